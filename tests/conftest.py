@@ -12,10 +12,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-# Before anything imports torch or a Hugging Face library; for the processes that tests start too.
-os.environ.setdefault("OMP_NUM_THREADS", "1")
-os.environ.setdefault("HF_HUB_OFFLINE", "1")
-os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
+import environment  # isolates os.environ, so it comes before torch and the Hugging Face libraries
+
 # The scripts of learners import what tests share, too.
 os.environ["PYTHONPATH"] = os.pathsep.join([os.path.dirname(__file__), os.environ.get("PYTHONPATH", "")]).rstrip(":")
 
@@ -100,3 +98,9 @@ def small_disk(tmp_path: Path) -> Iterator[SmallDisk]:
     disk = SmallDisk(tmp_path / "disk")
     yield disk
     disk.unmount()
+
+
+@pytest.fixture
+def hub_environment() -> dict[str, str]:
+    """Environment variables for a child process that downloads from the Hub."""
+    return environment.for_hub()

@@ -1,0 +1,31 @@
+"""Makes the tests independent of the caller's environment variables. Importing this module applies the change."""
+
+import json
+import os
+
+# Settings of the libraries under test, of launchers and of terminals. Cache locations (HF_HOME) are kept.
+_PREFIXES = (
+    "HF_HUB_", "HF_DILOCO_", "HF_ENDPOINT", "HF_TOKEN", "TRANSFORMERS_", "ACCELERATE_", "FSDP_", "WANDB_", "RAY_",
+    "SLURM_", "TORCHELASTIC_", "PMI_", "OMPI_", "MV2_", "MASTER_",
+)  # fmt: skip
+_NAMES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "FORCE_COLOR", "NO_COLOR", "PYTHONWARNINGS")
+_HUB_PREFIXES = ("HF_HUB_", "HF_ENDPOINT")
+_SAVED = "TESTS_HUB_ENVIRONMENT"  # pytest-xdist workers inherit the isolated environment, and find the caller's here
+
+
+def for_hub():
+    """The caller's Hub settings, for a child process that downloads a model."""
+    return {"HF_HUB_OFFLINE": "0", **json.loads(os.environ[_SAVED])}
+
+
+def _isolate():
+    hub = {name: value for name, value in os.environ.items() if name.startswith(_HUB_PREFIXES)}
+    for name in list(os.environ):
+        if name.startswith(_PREFIXES) or name in _NAMES:
+            del os.environ[name]
+    os.environ[_SAVED] = json.dumps(hub)
+    os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1", TOKENIZERS_PARALLELISM="false")
+
+
+if _SAVED not in os.environ:
+    _isolate()
