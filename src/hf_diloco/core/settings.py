@@ -36,39 +36,43 @@ def _setting(default: Any, help: str) -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class SyncerConfig:
-    """Everything that both sides must agree on. It belongs to the syncer and is told to each learner that joins.
+    """Settings of a run. The syncer owns them and sends them to each learner that joins.
 
     Raises:
-        ConfigError: a value is out of range; the message says which, what it was, and what is allowed.
+        ConfigError: A value has the wrong type or is out of range.
     """
 
     num_fragments: int = _setting(
         DEFAULT_NUM_FRAGMENTS,
-        "Fragments (P) that the parameters are split into. The default is lowered for a model with fewer pieces; "
-        "a number that is given, and above the number of pieces, is an error.",
+        "Number of fragments (P) that the parameters are split into. The default adapts to the model's size. An "
+        "explicit value that the model is too small for is an error.",
     )
     sync_every: int = _setting(
         DEFAULT_SYNC_EVERY,
-        "Outer steps (H) between two merges of one fragment. The default begins with fewer; a number that is given "
-        "holds from the first step on.",
+        "Number of steps (H) between two merges of a fragment. Larger values use less bandwidth. By default, merges "
+        "are more frequent early in the run; an explicit value applies from the first step.",
     )
     min_quorum: int = _setting(
         1,
-        "Fewest learners (K) in any merge. While fewer are here merges wait, and those train on; who has finished or "
-        "left for good is not waited for. 1: the fastest learner sets the pace.",
+        "Minimum number of learners (K) in a merge. With fewer connected, training continues and merges pause. "
+        "Learners that finished or left permanently are not waited for. With 1, the fastest learner sets the pace.",
     )
-    expected_learners: int = _setting(1, "Nobody trains before this many learners hold the initial parameters ...")
-    start_timeout_seconds: float = _setting(300.0, "... or this much time has passed since the first one did.")
-    overlap_steps: int = _setting(2, "Inner steps (tau) that a merge may take while training goes on.")
-    grace_fraction: float = _setting(0.8, "Share (gamma) of the slack time that the grace window may use.")
+    expected_learners: int = _setting(1, "Number of learners to wait for before training starts.")
+    start_timeout_seconds: float = _setting(
+        300.0, "Start without the missing learners this long after the first learner is ready."
+    )
+    overlap_steps: int = _setting(2, "Number of training steps (tau) that a merge may overlap with.")
+    grace_fraction: float = _setting(0.8, "Fraction (gamma) of the slack time that the grace window may use.")
     max_grace_seconds: float = _setting(
-        10.0, "Longest grace window. A learner whose inner step takes longer than this is often merged late."
+        10.0,
+        "Maximum length of the grace window, in which a merge waits for slower learners. A learner whose step takes "
+        "longer often misses merges.",
     )
     merge: str = _setting("rda", "How updates are merged: rda (radial-directional average, row by row) or average.")
     on_arrival: str = _setting(
         "carry",
-        "What a learner does when a merged fragment arrives: carry (replace only the progress that was merged, keep "
-        "the rest) or overwrite (the paper's: replace the whole fragment).",
+        "How a learner applies a merged fragment: carry (keep local progress that is not merged yet) or overwrite "
+        "(replace the fragment, as in the paper).",
     )
     outer_lr: float = _setting(1.0, "Learning rate of the outer optimizer (SGD).")
     outer_momentum: float | None = _setting(
@@ -77,19 +81,24 @@ class SyncerConfig:
         "turns its step but does not lengthen it.",
     )
     wire_format: str = _setting("bf16", "Format of updates and publications on the wire: fp32, bf16, int8 or int4.")
-    total_steps: int | None = _setting(None, "Outer step at which the run ends. Default: what the first learner says.")
-    num_shards: int | None = _setting(None, "Shards of the training set. Default: what the first learner says.")
+    total_steps: int | None = _setting(
+        None, "Global step at which the run ends. Default: taken from the first learner's script."
+    )
+    num_shards: int | None = _setting(
+        None, "Number of data shards, for scripts that call shard_dataset. Default: taken from the first learner."
+    )
     eval_every: int | None = _setting(
         None,
-        "Outer steps between two evaluations of the global model while the run goes on, by one learner with its own "
-        "evaluation set. Default: there are none.",
+        "Evaluate the global model every this many steps, on one learner's evaluation dataset. Default: never.",
     )
     finish_wait_seconds: float = _setting(
-        60.0, "How long the others may go on training after the first learner has finished."
+        60.0, "How long other learners may keep training after the first learner has finished."
     )
-    link_timeout_seconds: float = _setting(10.0, "A learner that shows no sign of life for this long is absent.")
-    checkpoint_every_seconds: float = _setting(60.0, "How often the syncer writes a checkpoint, in the background.")
-    keep_checkpoints: int = _setting(3, "How many checkpoints the run directory keeps.")
+    link_timeout_seconds: float = _setting(
+        10.0, "Heartbeat timeout: a learner that is silent for this long is disconnected."
+    )
+    checkpoint_every_seconds: float = _setting(60.0, "Interval between the syncer's background checkpoints.")
+    keep_checkpoints: int = _setting(3, "Number of syncer checkpoints to keep.")
 
     def __post_init__(self) -> None:
         require_types(self)
