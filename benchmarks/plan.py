@@ -22,7 +22,7 @@ import psutil
 from two_learners import unpack_smollm2
 
 from hf_diloco import SyncerConfig
-from hf_diloco.cli.shared.settings import as_flags
+from hf_diloco.cli.options import as_flags
 from hf_diloco.model.shapes import trained_shapes
 from hf_diloco.simulate.plan import Needs
 

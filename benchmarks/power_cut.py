@@ -23,7 +23,7 @@ from pathlib import Path
 import psutil
 from two_learners import SCRIPT, eval_loss
 
-from hf_diloco.cli.shared.launchers import clean_environment
+from hf_diloco.launcher.commands import clean_environment
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 COMMAND = [sys.executable, "-m", "hf_diloco.cli.main"]

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from hf_diloco.cli.shared.local_run import shorter
+from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.syncer.disk.tape import read_tape
 
 EXAMPLES = Path(__file__).resolve().parent

@@ -23,7 +23,8 @@ FLOORS = (
     ("links", "model", "data"),
     ("learner", "syncer"),
     ("integrations", "simulate", "report"),
-    ("chaos",),
+    ("chaos", "monitoring"),
+    ("launcher",),
     ("cli",),
 )
 MAY_IMPORT = {
@@ -77,7 +78,7 @@ def test_nothing_that_waits_looks_at_the_wall_clock():
     assert found == {
         "chaos/storm.py",
         "cli/doctor.py",
-        "cli/shared/run_status.py",
+        "monitoring/status.py",
         "syncer/disk/status_file.py",
         "syncer/disk/tape.py",
         "syncer/service.py",

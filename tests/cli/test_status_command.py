@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from hf_diloco.cli.shared.run_status import statuses
+from hf_diloco.monitoring.status import statuses
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast

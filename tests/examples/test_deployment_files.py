@@ -18,7 +18,7 @@ from accelerate.commands.launch import _validate_launch_command, launch_command_
 
 from hf_diloco import DiLoCoPlugin, SyncerConfig
 from hf_diloco.cli.app import make_app
-from hf_diloco.cli.shared.launchers import plan_launchers
+from hf_diloco.launcher.commands import plan_launchers
 
 pytestmark = pytest.mark.fast
 

@@ -12,12 +12,12 @@ from rich.console import Console
 
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault, choose, storm
 from hf_diloco.chaos.storm import Storm
-from hf_diloco.cli.shared.launchers import Launcher, names_of_gpus, plan_launchers
-from hf_diloco.cli.shared.local_run import LocalRun, new_run_dir
-from hf_diloco.cli.shared.settings import AccelerateConfig, RunDir, Script, ScriptArgs, as_flags, with_settings
-from hf_diloco.cli.shared.table import Display
+from hf_diloco.cli.options import AccelerateConfig, RunDir, Script, ScriptArgs, as_flags, with_settings
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers
+from hf_diloco.launcher.supervisor import LocalRun, new_run_dir
+from hf_diloco.monitoring.display import Display
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.tape import Line, read_tape
 

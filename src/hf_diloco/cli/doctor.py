@@ -13,11 +13,11 @@ import typer
 from rich.filesize import decimal
 
 import hf_diloco
-from hf_diloco.cli.shared.words import network_of_learner
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.port.inquiry import ask
 from hf_diloco.links.port.token import read_token
+from hf_diloco.monitoring.formatting import network_of_learner
 
 _TIMEOUT_SECONDS = 10.0
 _MEGABYTES = 16

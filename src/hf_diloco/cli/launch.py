@@ -9,9 +9,7 @@ from typing import Annotated, Any
 import typer
 from rich.console import Console
 
-from hf_diloco.cli.shared.launchers import names_of_gpus, plan_launchers
-from hf_diloco.cli.shared.local_run import LocalRun, new_run_dir
-from hf_diloco.cli.shared.settings import (
+from hf_diloco.cli.options import (
     AccelerateConfig,
     Advertise,
     MetricsPort,
@@ -22,10 +20,12 @@ from hf_diloco.cli.shared.settings import (
     as_flags,
     with_settings,
 )
-from hf_diloco.cli.shared.table import Display
-from hf_diloco.cli.shared.words import shorter
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.commands import names_of_gpus, plan_launchers
+from hf_diloco.launcher.supervisor import LocalRun, new_run_dir
+from hf_diloco.monitoring.display import Display
+from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 _RESTARTS = 10  # what --restart means

@@ -15,7 +15,7 @@ def main() -> None:
         match sys.argv[1:]:
             # Asked again and again, by people and by scripts: typer takes longer to load than this to answer.
             case ["status", run, *json] if not run.startswith("-") and json in ([], ["--json"]):
-                from hf_diloco.cli.shared.run_status import show_status
+                from hf_diloco.monitoring.status import show_status
 
                 show_status(run, as_json=bool(json))
             case words:

@@ -8,7 +8,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from hf_diloco.cli.shared.settings import as_flags, with_settings
+from hf_diloco.cli.options import as_flags, with_settings
 
 if TYPE_CHECKING:
     from hf_diloco.simulate.plan import Needs, Site

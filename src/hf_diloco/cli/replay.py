@@ -13,11 +13,11 @@ import typer
 from rich.console import Console
 from rich.progress import Progress
 
-from hf_diloco.cli.shared.launchers import Launcher, names_of_gpus, plan_launchers, shared_environment
-from hf_diloco.cli.shared.local_run import new_run_dir
-from hf_diloco.cli.shared.settings import AccelerateConfig, RunDir, Script, ScriptArgs
-from hf_diloco.cli.shared.words import shorter
+from hf_diloco.cli.options import AccelerateConfig, RunDir, Script, ScriptArgs
 from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers, shared_environment
+from hf_diloco.launcher.supervisor import new_run_dir
+from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.processes.child import Child, meaning
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.tape import read_tape

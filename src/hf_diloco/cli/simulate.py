@@ -20,7 +20,7 @@ from rich.console import Console
 from rich.progress import Progress, track
 from rich.table import Table
 
-from hf_diloco.cli.shared.settings import with_flags, with_settings
+from hf_diloco.cli.options import with_flags, with_settings
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.simulate.cluster import DECOUPLED, METHODS, Cluster

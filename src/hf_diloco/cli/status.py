@@ -8,9 +8,9 @@ from typing import Annotated, Any
 
 import typer
 
-from hf_diloco.cli.shared.run_status import ask_status, is_address, show_status
-from hf_diloco.cli.shared.words import network_of_learner, rate, size
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.monitoring.formatting import network_of_learner, rate, size
+from hf_diloco.monitoring.status import ask_status, is_address, show_status
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.status_file import NO_SYNCER, OVER
 

@@ -17,12 +17,12 @@ import psutil
 import typer
 from rich.console import Console
 
-from hf_diloco.cli.shared.metrics import Tracking, serve
-from hf_diloco.cli.shared.settings import Advertise, MetricsPort, ReportTo, with_settings
-from hf_diloco.cli.shared.table import Display
+from hf_diloco.cli.options import Advertise, MetricsPort, ReportTo, with_settings
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.port.handshake import join_address
+from hf_diloco.monitoring.display import Display
+from hf_diloco.monitoring.metrics import Tracking, serve
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 _REFRESH_SECONDS = 0.5

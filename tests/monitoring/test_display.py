@@ -5,8 +5,8 @@ import io
 import pytest
 from rich.console import Console
 
-from hf_diloco.cli.shared.table import Display, render
-from hf_diloco.cli.shared.words import plain_lines
+from hf_diloco.monitoring.display import Display, render
+from hf_diloco.monitoring.formatting import plain_lines
 from hf_diloco.processes.child import meaning
 
 pytestmark = pytest.mark.fast

@@ -16,7 +16,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from hf_diloco.cli.shared.words import (
+from hf_diloco.monitoring.formatting import (
     cells,
     evaluation_line,
     few_merges,

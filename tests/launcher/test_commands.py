@@ -5,8 +5,8 @@ import json
 import pytest
 from accelerate.commands.launch import _validate_launch_command, launch_command_parser
 
-from hf_diloco.cli.shared.launchers import clean_environment, plan_launchers
 from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.commands import clean_environment, plan_launchers
 
 pytestmark = pytest.mark.fast
 

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from hf_diloco.cli.shared.metrics import Tracking, serve
 from hf_diloco.errors import ConfigError
+from hf_diloco.monitoring.metrics import Tracking, serve
 from hf_diloco.syncer.disk.saved_run import Evaluation
 from hf_diloco.syncer.ledger import Ledger
 
 pytestmark = pytest.mark.fast
 
-EXAMPLES = Path(__file__).parents[3] / "examples"
+EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 @pytest.fixture

@@ -13,11 +13,11 @@ from functools import partial
 from pathlib import Path
 from types import FrameType
 
-from hf_diloco.cli.shared.launchers import Launcher, clean_environment, shared_environment
-from hf_diloco.cli.shared.notices import Notices
-from hf_diloco.cli.shared.table import Display
-from hf_diloco.cli.shared.words import count, learners, number, shorter, start_gate
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.launcher.commands import Launcher, clean_environment, shared_environment
+from hf_diloco.monitoring.display import Display
+from hf_diloco.monitoring.formatting import count, learners, number, shorter, start_gate
+from hf_diloco.monitoring.notices import Notices
 from hf_diloco.processes.child import TAIL_MARK, Child, meaning
 from hf_diloco.processes.guard import STANDBY, stop_signals
 from hf_diloco.syncer.disk.run_directory import RunDirectory

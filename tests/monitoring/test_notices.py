@@ -2,7 +2,7 @@
 
 import pytest
 
-from hf_diloco.cli.shared.notices import Notices
+from hf_diloco.monitoring.notices import Notices
 from hf_diloco.syncer.disk.tape import Tape
 
 pytestmark = pytest.mark.fast

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from hf_diloco.cli.shared.words import plain_lines
 from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.monitoring.formatting import plain_lines
 from hf_diloco.syncer.disk import status_file
 
 _ANSWER_SECONDS = 5.0
@@ -32,7 +32,7 @@ def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None
     run_dir, was_silent = Path(run), False
     new_notices: Callable[[], list[str]] = list
     if watch:
-        from hf_diloco.cli.shared.notices import Notices
+        from hf_diloco.monitoring.notices import Notices
 
         new_notices = Notices(run_dir / "tape.jsonl").new
     with contextlib.ExitStack() as stack, contextlib.suppress(KeyboardInterrupt):
@@ -40,7 +40,7 @@ def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None
         if sys.stdout.isatty() and not as_json:
             from rich.console import Console
 
-            from hf_diloco.cli.shared.table import Display
+            from hf_diloco.monitoring.display import Display
 
             display = stack.enter_context(Display(Console(highlight=False), run_dir if run_dir.exists() else None))
         for found in statuses(run, watch=watch, every_seconds=5.0 if display is None else 0.5):
