@@ -46,14 +46,14 @@ def test_learners_read_all_rows_between_them_and_each_its_own(files, tmp_path, s
     for learner_id in range(3):
         recorder = Recorder()
         trainer = make_trainer(
-            tmp_path, DiLoCoCallback(plugin(learner_id)), recorder, max_steps=4, dataloader_num_workers=num_workers
+            tmp_path, DiLoCoCallback(plugin(learner_id)), recorder, max_steps=6, dataloader_num_workers=num_workers
         )
         shard = shard_dataset(load(files, kind), num_shards=3, plugin=plugin(learner_id))
         trainer.train_dataset = shard if kind == "list" else shard.map(tokenize, remove_columns="text")
         trainer.train()
         read.append(rows_read(recorder))
         assert scripted.instances[-1].num_shards == 3
-    first, second = ([rows[: ROWS // 3] for rows in read], [rows[ROWS // 3 :] for rows in read])  # two passes
+    first, second = ([rows[: ROWS // 3] for rows in read], [rows[ROWS // 3 : ROWS * 2 // 3] for rows in read])
     assert sorted(chain(*first)) == sorted(chain(*second)) == list(range(ROWS))
 
 
@@ -61,16 +61,16 @@ def test_a_learner_that_resumes_goes_on_in_its_shard_of_a_stream(files, tmp_path
     def read(resume=None):
         recorder = Recorder()
         trainer = make_trainer(
-            tmp_path, DiLoCoCallback(plugin(0)), recorder, max_steps=4, save_strategy="steps", save_steps=2
+            tmp_path, DiLoCoCallback(plugin(0)), recorder, max_steps=3, save_strategy="steps", save_steps=2
         )
-        shard = shard_dataset(load(files, "stream"), num_shards=2, plugin=plugin(0))  # two files of three
+        shard = shard_dataset(load(files, "stream"), num_shards=2, plugin=plugin(0))
         trainer.train_dataset = shard.map(tokenize, remove_columns="text").shuffle(seed=1)
         trainer.train(resume_from_checkpoint=resume)
         return rows_read(recorder)
 
     whole = read()
     scripted.starts_at = 2
-    assert len(whole) == len({*whole}) == ROWS * 2 // 3
+    assert len(whole) == len({*whole}) == ROWS // 2
     assert read(resume=str(tmp_path / "out" / "learner-0" / "checkpoint-2")) == whole[2 * BATCH :]
 
 

@@ -1,128 +1,152 @@
-"""Give each learner its own shard of the training set, in its own order."""
+"""Static sharding of a training set across learners."""
 
 from __future__ import annotations
 
 import hashlib
 import logging
+from array import array
 from collections.abc import Iterator, Mapping
-from functools import partial
-from itertools import islice
+from itertools import compress
+from numbers import Integral
 from typing import Any
 
 import datasets
 import torch
 
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.shard_assignment import shard_mask, shard_positions
 from hf_diloco.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
-# Over how many shards the data of a learner is divided: the learner itself is made later, and has to say so.
+# The number of shards by (syncer, learner id). The learner is created later and reports it to the syncer.
 _divided: dict[tuple[str | None, int | None], int] = {}
 
 
-def shard_dataset(dataset: Any, *, num_shards: int | None = None, plugin: DiLoCoPlugin | None = None) -> Any:
-    """The shard of a training set that this learner reads; the shards are disjoint and cover it.
+def shard_dataset(
+    dataset: Any,
+    *,
+    num_shards: int | None = None,
+    shard: int | None = None,
+    by_files: bool = False,
+    plugin: DiLoCoPlugin | None = None,
+) -> Any:
+    """Return this learner's fixed shard of a training set.
 
-    Which one is read follows from the learner's id: always the same, on whatever machine it is started again. What
-    comes back is an ordinary data set: map, shuffle, or tokenize it, and give it to Trainer or to a DataLoader, which
-    split it over the learner's own ranks. Without a syncer the dataset is returned as it is.
+    The shards are disjoint, and together they hold exactly the examples of ``dataset``. Each one is a representative
+    sample, even if the data is sorted, periodic or stored with one source per file. All learners must pass the same
+    dataset, so give any earlier ``shuffle`` a fixed seed.
 
     Args:
-        dataset: A ``datasets.Dataset`` or a map-style torch dataset (contiguous shards), a
-            ``datasets.IterableDataset`` (whole files; if there are fewer than shards, every n-th example of one file),
-            or an iterable torch dataset (every ``num_shards``-th example).
-        num_shards: Number of shards; equal at all learners, and at least as large as their number. Learners that are
-            more read one that another reads, too. Default: ``HF_DILOCO_NUM_SHARDS``.
-        plugin: Where the defaults come from. Default: ``DiLoCoPlugin()``, that is, the environment.
+        dataset: A ``datasets.Dataset``, a ``datasets.IterableDataset``, or a map-style or iterable torch dataset. An
+            iterable torch dataset must yield the same order on all learners, with the same number of workers.
+        num_shards: Number of shards. Use the same value on all learners, and at least the number of learners.
+            Defaults to ``HF_DILOCO_NUM_SHARDS``.
+        shard: Index of the shard to return, with or without a syncer. Defaults to the learner id modulo ``num_shards``.
+        by_files: Give each shard whole files of a ``datasets.IterableDataset``, so that a learner downloads only its
+            own. Use this only if the files are alike in size and content. By default each learner reads every file
+            and keeps its own examples.
+        plugin: The learner's settings. Defaults to ``DiLoCoPlugin()``, which reads the environment.
+
+    Returns:
+        An ordinary dataset, which Trainer or Accelerate splits across the learner's ranks. Without a syncer and
+        without ``shard``, ``dataset`` itself.
 
     Raises:
-        ConfigError: the number of shards is unknown or out of range, or a shard would be empty.
-        TypeError: the dataset can neither be indexed nor is iterable as Trainer wants it.
+        ConfigError: ``num_shards`` is not set, an argument is out of range, a map-style dataset has fewer examples
+            than shards, or ``by_files`` cannot be applied.
+        TypeError: ``dataset`` is not one of the supported types.
+
+    Example:
+        >>> train_dataset = shard_dataset(stream.skip(200)).shuffle(seed=0).map(tokenize, batched=True)
     """
     plugin = plugin or DiLoCoPlugin()
-    if not plugin.syncer:
+    if shard is None and not plugin.syncer:
         return dataset
-    assert plugin.learner_id is not None  # DiLoCoPlugin has checked: there is a syncer
     num_shards = plugin.num_shards if num_shards is None else num_shards
     if num_shards is None:
         raise ConfigError(
-            "num_shards is not known. Set HF_DILOCO_NUM_SHARDS (or shard_dataset(num_shards=...)) to the same number "
-            "at all learners: at least as many as there are."
+            "shard_dataset needs the number of shards. Set HF_DILOCO_NUM_SHARDS or pass num_shards=. Use the same "
+            "value on all learners, and at least the number of learners."
         )
-    if num_shards < 1:
-        raise ConfigError(f"num_shards={num_shards} is out of range; it must be at least 1.")
-    index = plugin.learner_id % num_shards
-    if isinstance(dataset, datasets.IterableDataset):
-        shard = _shard_of_stream(dataset, num_shards, index)
-    elif isinstance(dataset, torch.utils.data.IterableDataset):
-        shard = _EveryNth(dataset, num_shards, index)
-    else:
-        shard = _shard_of_examples(dataset, num_shards, index)
+    if not isinstance(num_shards, Integral) or num_shards < 1:
+        raise ConfigError(f"num_shards={num_shards!r} is out of range; it must be an integer of at least 1.")
+    if shard is not None:
+        if not isinstance(shard, Integral) or not 0 <= shard < num_shards:
+            raise ConfigError(
+                f"shard={shard!r} is out of range; with num_shards={num_shards} it must be 0 to {num_shards - 1}."
+            )
+        return _select_shard(dataset, num_shards, shard, by_files)
+
+    assert plugin.learner_id is not None  # DiLoCoPlugin requires one with a syncer
+    shard = plugin.learner_id % num_shards
+    result = _select_shard(dataset, num_shards, shard, by_files)
     if plugin.learner_id >= num_shards:
         logger.warning(
-            "[learner %d] reads shard %d, as learner %d does: there are more learners than shards "
-            "(num_shards=%d). Start the run with HF_DILOCO_NUM_SHARDS at least the number of learners.",
-            plugin.learner_id, index, index, num_shards,
-        )  # fmt: skip
-        if isinstance(shard, datasets.IterableDataset):  # of tables the sampler has a seed of this learner's own
-            shard = shard.shuffle(seed=plugin.learner_id)
-    _divided[plugin.syncer, plugin.learner_id] = num_shards
-    return shard
+            "[learner %d] reads shard %d, as learner %d does, because there are more learners than shards "
+            "(num_shards=%d). Set HF_DILOCO_NUM_SHARDS to at least the number of learners.",
+            plugin.learner_id,
+            shard,
+            shard,
+            num_shards,
+        )
+        if isinstance(result, datasets.IterableDataset):  # map-style datasets get their order from the sampler
+            result = result.shuffle(seed=plugin.learner_id)
+    _divided[plugin.syncer, plugin.learner_id] = int(num_shards)
+    return result
 
 
 def num_shards_of(plugin: DiLoCoPlugin) -> int | None:
-    """Over how many shards :func:`shard_dataset` has divided this learner's data; None if it was not called."""
+    """Return the number of shards if :func:`shard_dataset` chose a shard for this learner, otherwise None."""
     return _divided.get((plugin.syncer, plugin.learner_id))
 
 
 def data_seed(seed: int, learner_id: int, from_step: int = 0) -> int:
-    """A seed of this learner's own for the order of its data.
+    """Return a per-learner seed for the data order.
 
-    Hashed, since samplers use seed + epoch: with seed + learner_id one learner's second epoch would be another's first.
+    It is hashed because samplers use seed + epoch: with seed + learner_id, one learner's second epoch would be
+    another's first.
 
     Args:
-        seed: The training script's.
-        learner_id: This learner's number.
-        from_step: The run's step at which it begins to read its data anew; another order each time, so that a learner
-            that is killed again and again does not train on the same first batches for ever.
+        seed: The training script's seed.
+        learner_id: The learner's id.
+        from_step: The global step at which the learner starts reading. Each restart gets a new order, so a learner
+            that fails repeatedly does not keep training on the same first batches.
     """
     text = f"hf-diloco data order {seed} {learner_id}" + (f" from step {from_step}" if from_step else "")
     digest = hashlib.blake2b(text.encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") % 2**31
 
 
-def _shard_of_stream(dataset: datasets.IterableDataset, num_shards: int, index: int) -> datasets.IterableDataset:
-    """By files, and not by ``split_dataset_by_node``.
+def _select_shard(dataset: Any, num_shards: int, shard: int, by_files: bool) -> Any:
+    if isinstance(dataset, datasets.IterableDataset):
+        # Imported here so that a change in the internals of datasets can only affect streams.
+        from hf_diloco.data.stream_shard import shard_stream
 
-    That one deals the files out when a pass begins, after ``datasets`` has shuffled them by the number of the pass and
-    Accelerate has split them over ranks. Learners at different passes, or with different numbers of ranks, would read
-    each other's.
-    """
-    num_files = dataset.num_shards
-    if num_files >= num_shards:
-        return dataset.shard(num_shards, index)
-    file = index % num_files
-    readers = range(file, num_shards, num_files)
-    is_own = partial(_is_nth, step=len(readers), first=readers.index(index))
-    return dataset.shard(num_files, file).filter(is_own, with_indices=True, input_columns=[])
-
-
-def _is_nth(row: int, *, step: int, first: int) -> bool:
-    return row % step == first
+        return dataset if num_shards == 1 else shard_stream(dataset, num_shards, shard, by_files=by_files)
+    if by_files:
+        raise ConfigError(
+            f"by_files=True needs a datasets.IterableDataset, got {type(dataset).__name__}. Remove by_files, or load "
+            "the dataset with streaming=True."
+        )
+    if isinstance(dataset, torch.utils.data.IterableDataset):
+        return _IterableShard(dataset, num_shards, shard)
+    return _map_style_shard(dataset, num_shards, shard)
 
 
-class _EveryNth(torch.utils.data.IterableDataset[Any]):
-    """Every n-th example of a data set that yields the same ones, in the same order, at all learners."""
+class _IterableShard(torch.utils.data.IterableDataset[Any]):
+    """One shard of a dataset that yields the same examples in the same order on all learners."""
 
-    def __init__(self, dataset: torch.utils.data.IterableDataset[Any], step: int, first: int) -> None:
-        self.dataset, self._step, self._first = dataset, step, first
+    def __init__(self, dataset: torch.utils.data.IterableDataset[Any], num_shards: int, shard: int) -> None:
+        self.dataset = dataset
+        self._num_shards = num_shards
+        self._shard = shard
 
     def __iter__(self) -> Iterator[Any]:
-        return islice(self.dataset, self._first, None, self._step)
+        return compress(self.dataset, shard_mask(self._num_shards, self._shard))
 
 
-def _shard_of_examples(dataset: Any, num_shards: int, index: int) -> Any:
+def _map_style_shard(dataset: Any, num_shards: int, shard: int) -> Any:
     if isinstance(dataset, Mapping):
         names = ", ".join(map(str, list(dataset)[:4]))
         raise TypeError(
@@ -130,21 +154,21 @@ def _shard_of_examples(dataset: Any, num_shards: int, index: int) -> Any:
         )
     if isinstance(dataset, str | bytes | bytearray):
         raise TypeError(
-            f"shard_dataset takes a data set, got {dataset[:80]!r}; load it first: datasets.load_dataset(..., "
+            f"shard_dataset takes a dataset, got {dataset[:80]!r}; load it first: datasets.load_dataset(..., "
             "split='train')."
         )
     if not hasattr(dataset, "__getitem__") or not hasattr(dataset, "__len__"):
         raise TypeError(
-            f"shard_dataset cannot split a {type(dataset).__name__}: it needs a datasets.Dataset, a "
-            "datasets.IterableDataset, a torch IterableDataset, or a map-style dataset with __len__ and __getitem__. "
-            "Let your dataset read its own part instead: DiLoCoPlugin().learner_id of num_shards."
+            f"shard_dataset cannot split a {type(dataset).__name__}. Pass a datasets.Dataset, a "
+            "datasets.IterableDataset, a torch IterableDataset, or a map-style dataset with __len__ and __getitem__."
         )
     size = len(dataset)
     if size < num_shards:
         raise ConfigError(
-            f"the training set has {size} examples, fewer than num_shards={num_shards}: some learners would have "
-            "nothing to read. Lower num_shards (HF_DILOCO_NUM_SHARDS) or use more data."
+            f"The training set has {size} examples, fewer than num_shards={num_shards}, so some shards would be "
+            "empty. Lower num_shards (HF_DILOCO_NUM_SHARDS) or use more data."
         )
+    positions = shard_positions(0, size, num_shards, shard)
     if isinstance(dataset, datasets.Dataset):
-        return dataset.shard(num_shards, index)
-    return torch.utils.data.Subset(dataset, range(size * index // num_shards, size * (index + 1) // num_shards))
+        return dataset.select(positions)
+    return torch.utils.data.Subset(dataset, array("q", positions.tobytes()))  # compact, and yields Python integers
