@@ -1,23 +1,20 @@
-"""The learner's half of the protocol as a state machine, the twin of :class:`~hf_diloco.core.rounds.Rounds`.
+"""Learner-side protocol state machine, the counterpart of :class:`~hf_diloco.core.rounds.Rounds`.
 
-``Progress`` knows what was trained, shipped and merged, and so what is due at the next step boundary. It does no I/O
-and never blocks: :class:`~hf_diloco.learner.exchange.Exchange` drives it, and so do the tests with virtual time.
+``Progress`` does no I/O and never blocks. :class:`~hf_diloco.learner.exchange.Exchange` drives it as follows:
 
-- A publication: ``handle`` gives an ``Arrival`` to decode, then comes ``decoded``; ``plan`` makes an operation of it.
-- An offer: ``plan`` has the fragment read, ``settle`` gives the ``Arrival`` to compare, then comes ``decoded``.
-- An update: after an ask ``plan`` has the fragment read, ``settle`` gives a ``Cut`` to encode, then comes ``encoded``.
+- Global update: ``handle`` returns an ``Arrival`` to decode. After ``decoded``, ``plan`` turns it into an operation.
+- Offer: ``plan`` schedules a read, ``settle`` returns the ``Arrival`` to compare, and ``decoded`` takes the result.
+- Local update: ``plan`` schedules a read, ``settle`` returns a ``Cut`` to encode, and ``encoded`` takes the result.
 
-An operation is planned at one boundary and executed at this one (a learner of one process) or at a later one. When it
-is planned, the exchange with the syncer goes on from the new value (``anchor``, ``version``); steps and tokens are
-settled when it is executed, since until then the model trains on without it. Operations on one fragment are executed in
-the order in which they were planned, so an update is cut from a value that all publications before it are in and none
-after it, and that is what its anchor was when it was planned. With several ranks a step is counted when the tokens of
-all ranks are known, a boundary later: steps and tokens of an update always belong together.
+An operation is planned at one step boundary and executed at that boundary (one rank) or a later one (several ranks).
+Planning advances the fragment's ``anchor`` and ``version``. Steps and tokens are counted on execution, because the
+model keeps training until then. Operations on a fragment execute in planning order, so a local update always matches
+the anchor it was planned with. With several ranks, a step is counted one boundary later, with the tokens of all ranks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Any
@@ -33,7 +30,7 @@ _LONGEST_STEP = 4  # times the usual one: an evaluation between two steps does n
 
 
 class Kind(IntEnum):
-    """Of an operation. Those with a payload bring the fragment's flat fp32 vector."""
+    """The type of an operation. A payload is the fragment's flat fp32 vector."""
 
     WELCOME = 1  # take over what the syncer told rank 0
     SUPPLY = 2  # read everything: the syncer has no parameters yet
@@ -56,7 +53,7 @@ class Kind(IntEnum):
 
 @dataclass(eq=False)
 class Operation:
-    """One thing that all ranks do at the same step boundary; the fields after ``payload`` are rank 0's."""
+    """Work that all ranks do at the same step boundary. Only rank 0 has the fields after ``payload``."""
 
     kind: Kind
     fragment_index: int = 0
@@ -72,10 +69,14 @@ Action = ms.Message | Shipped | Arrival | Cut | Settled
 
 
 class Progress:
-    """The learner's mind.
+    """Tracks the steps that were trained, sent and merged, and plans the work of each step boundary.
 
-    Questions may be asked by any thread at any time; what changes something, one at a time. ``hello`` is what it says
-    of itself on every link; clock and versions are filled in.
+    Any thread may read the state. Calls that change it must not run concurrently.
+
+    Args:
+        learner_id: Id of this learner.
+        hello: Template for the first message of each connection. The global step and versions are filled in.
+        clock: The learner's global step.
     """
 
     def __init__(self, learner_id: int, hello: ms.Hello, clock: Clock) -> None:
@@ -93,7 +94,8 @@ class Progress:
         self.tokens_overwritten = self.steps_overwritten = 0.0  # mean over the fragments
         self.paused_seconds = 0.0  # that training has stood still for our sake
         self._halts_at: int | None = None  # in a replay: steps of this process
-        self._learner_id, self._hello = learner_id, hello
+        self._learner_id = learner_id
+        self._hello = hello
         self._once: dict[Kind, Operation] = {}  # what concerns all ranks before anything else, in order
         self._must_start_over = self._is_starting_over = False
         self._newest_outer_step = self._num_participants = 0  # of all that was published to this learner
@@ -106,18 +108,18 @@ class Progress:
 
     @property
     def has_begun(self) -> bool:
-        """All fragments are held, and the start gate is open."""
+        """Whether the learner holds every fragment and may train."""
         is_healed = bool(self.fragments) and all(own.version is not None for own in self.fragments)
         return is_healed and (self.started_at is not None or self.released) and not self._once
 
     @property
     def has_final_values(self) -> bool:
-        """The run is over, and all that came of it is in the model, or planned to be."""
+        """Whether the run has finished and all its global updates are applied or planned."""
         return self.released and all(own.arrival is None for own in self.fragments)
 
     @property
     def has_work(self) -> bool:
-        """Something waits for the next boundary."""
+        """Whether an operation is pending for the next step boundary."""
         work = any(
             own.has_arrived or own.has_offer or (own.ask is not None and own.cut is None) for own in self.fragments
         )
@@ -125,21 +127,20 @@ class Progress:
 
     @property
     def halts(self) -> bool:
-        """No step more until the syncer says so: only in a replay."""
+        """Whether a replay has paused this learner."""
         return self._halts_at is not None and self.steps >= self._halts_at
 
     def unmerged_steps(self) -> int:
-        """Steps that are in no merge yet, of the fragment that has most of them."""
+        """Return the largest number of unmerged steps in any fragment."""
         return max((self.steps - own.accounted_steps for own in self.fragments), default=0)
 
     def metrics(self) -> dict[str, float]:
-        """By the name under which they are logged; the last two are of this process.
+        """Return the metrics to log. The last two cover this process only.
 
-        - ``diloco/outer_step``: of the newest merge that was heard of.
-        - ``diloco/staleness``: how many outer steps ago the values were made that this learner has applied, mean over
-          the fragments. Never below about half of H, since fragments are merged in turn.
-        - ``diloco/participants``: learners in that merge.
-        - ``diloco/steps_overwritten``: inner steps whose progress was given up, mean over the fragments.
+        - ``diloco/outer_step``: global step of the newest merge received.
+        - ``diloco/staleness``: mean age of the applied fragments in steps. About H/2 or more, as they merge in turn.
+        - ``diloco/participants``: number of learners in the newest merge.
+        - ``diloco/steps_overwritten``: discarded inner steps, averaged over fragments.
         - ``diloco/goodput``: tokens merged / tokens trained.
         """
         held = [own.version.outer_step for own in self.fragments if own.version is not None]
@@ -154,7 +155,7 @@ class Progress:
         }
 
     def report(self) -> ms.Progress:
-        """How far this learner is, and how fast."""
+        """Return a progress message for the syncer."""
         return ms.Progress(
             global_step=self.clock.global_step,
             steps=self.steps,
@@ -169,7 +170,7 @@ class Progress:
     # ------------------------------------------------------------------------------------------ the link, the syncer
 
     def link_up(self) -> ms.Hello:
-        """A new link. Its first message says what is in the model, and the syncer sends the rest again."""
+        """Record a new connection and return its first message, which lists the versions held."""
         self.linked = self.ever_linked = True
         self._said = None
         for own in self.fragments:
@@ -179,24 +180,54 @@ class Progress:
         return replace(self._hello, global_step=self.clock.global_step, held=held, applied_at=applied_at)
 
     def link_down(self, now: float) -> None:
-        """Training goes on; what is not merged is kept, and what has arrived is still applied."""
+        """Record a lost connection. Unmerged steps and received global updates are kept."""
         self.down_since = now if self.linked else self.down_since
         self.linked = False
         for own in self.fragments:
             own.ask = None
 
     def handle(self, message: ms.Message, now: float) -> Action | None:
-        """Take in what the syncer says; what is to be done at once.
+        """Process one message from the syncer.
+
+        Args:
+            message: The message.
+            now: Seconds on a monotonic clock.
+
+        Returns:
+            The action to perform immediately, if any.
 
         Raises:
-            LearnerRefusedError: this is another run.
-            MessageError: the message makes no sense.
+            LearnerRefusedError: The syncer serves a different run.
+            MessageError: The message refers to an unknown fragment.
         """
-        handler: Callable[[ms.Message, float], Action | None] | None
-        handler = getattr(self, f"_on_{type(message).__name__.lower()}", None)
-        return handler(message, now) if handler else None
+        match message:
+            case ms.Welcome():
+                self._on_welcome(message)
+            case ms.SendValues():
+                self._once[Kind.SUPPLY] = Operation(Kind.SUPPLY)
+            case ms.Start():
+                self.started_at = message.outer_step
+                self._once[Kind.KEEP_UP] = Operation(Kind.KEEP_UP, outer_step=message.outer_step)
+            case ms.Publication():
+                return self._on_publication(message)
+            case ms.Ask():
+                return self._own(message.fragment_index).ask_for(message, self.steps, now)
+            case ms.RoundClosed():
+                self._own(message.fragment_index).close(message.round)
+            case ms.UpdateRefused():
+                self._on_update_refused(message)
+            case ms.Evaluate():
+                self.must_evaluate = True
+                self.best_score = message.best_score
+            case ms.TrainUntil():
+                self._halts_at = message.steps
+            case ms.Stop():
+                self.stopped = True
+            case ms.Released():
+                self.released = True
+        return None
 
-    def _on_welcome(self, message: ms.Welcome, now: float) -> None:
+    def _on_welcome(self, message: ms.Welcome) -> None:
         if self.welcome is None:
             self.fragments = [OwnFragment(index) for index in range(message.num_fragments)]
         elif self.welcome.num_fragments != message.num_fragments:
@@ -208,38 +239,13 @@ class Progress:
             self._once[Kind.WELCOME] = Operation(Kind.WELCOME)  # all ranks go by it
         self.welcome = message
 
-    def _on_sendvalues(self, message: ms.SendValues, now: float) -> None:
-        self._once[Kind.SUPPLY] = Operation(Kind.SUPPLY)
-
-    def _on_start(self, message: ms.Start, now: float) -> None:
-        self.started_at = message.outer_step
-        self._once[Kind.KEEP_UP] = Operation(Kind.KEEP_UP, outer_step=message.outer_step)
-
-    def _on_evaluate(self, message: ms.Evaluate, now: float) -> None:
-        self.must_evaluate, self.best_score = True, message.best_score
-
-    def _on_stop(self, message: ms.Stop, now: float) -> None:
-        self.stopped = True
-
-    def _on_trainuntil(self, message: ms.TrainUntil, now: float) -> None:
-        self._halts_at = message.steps
-
-    def _on_released(self, message: ms.Released, now: float) -> None:
-        self.released = True
-
-    def _on_publication(self, message: ms.Publication, now: float) -> Action | None:
+    def _on_publication(self, message: ms.Publication) -> Action | None:
         self._newest_outer_step = max(self._newest_outer_step, message.version.outer_step)
         self._num_participants = message.num_participants
         action = self._own(message.fragment_index).publish(message, self._learner_id)
         return None if message.is_offer and isinstance(action, Arrival) else action
 
-    def _on_ask(self, message: ms.Ask, now: float) -> Action | None:
-        return self._own(message.fragment_index).ask_for(message, self.steps, now)
-
-    def _on_roundclosed(self, message: ms.RoundClosed, now: float) -> None:
-        self._own(message.fragment_index).close(message.round)
-
-    def _on_updaterefused(self, message: ms.UpdateRefused, now: float) -> None:
+    def _on_update_refused(self, message: ms.UpdateRefused) -> None:
         self._own(message.fragment_index).close(message.round)
         # All fragments at one boundary: one that stays broken would break the others again.
         self._must_start_over = self._must_start_over or message.start_over
@@ -250,14 +256,18 @@ class Progress:
         return self.fragments[index]
 
     def decoded(self, arrival: Arrival, value: Any, correction: Any = None) -> Action | None:
-        """A publication waits for the next boundary.
+        """Queue a decoded global update for the next step boundary.
 
         Args:
-            arrival: the publication.
-            value: the next anchor; None: it is not what the syncer published.
-            correction: value - anchor, and what was merged: to be added to the live value.
+            arrival: The global update.
+            value: The next anchor, or ``None`` if its digest did not match.
+            correction: The amount to add to the live parameters: ``value - anchor`` plus the merged local update.
+
+        Returns:
+            A request for the full fragment if the digest did not match, otherwise ``None``.
         """
-        arrival.value, arrival.correction = value, correction
+        arrival.value = value
+        arrival.correction = correction
         index = arrival.publication.fragment_index
         if value is not None or self.fragments[index].arrival is not arrival:  # an offer of an earlier link
             return None
@@ -265,16 +275,20 @@ class Progress:
         return ms.NeedFull(fragment_index=index)
 
     def encoded(self, cut: Cut, payload: Any) -> Action:
+        """Record the encoded payload of ``cut`` and return the update to send."""
         return self.fragments[cut.ask.fragment_index].encoded(payload)
 
     # ---------------------------------------------------------------------------------------------- step boundaries
 
     def begin(self, now: float) -> None:
+        """Start timing the first inner step."""
         self._stepped_at = now
 
     def step(self, loss: float | None, now: float) -> None:
+        """Record one inner step and its duration."""
         self.clock.step()
-        self._loss, self.has_trained = loss, True
+        self._loss = loss
+        self.has_trained = True
         seconds = now - self._stepped_at
         self._step_seconds = self._step_seconds or seconds
         seconds = min(seconds, _LONGEST_STEP * self._step_seconds)
@@ -282,10 +296,10 @@ class Progress:
         self._stepped_at = now
 
     def last_words(self, reason: str = "") -> list[ms.Message]:
-        """What to say after the last step: once on each link, since the syncer may be another one.
+        """Return the messages that follow the last step, once per connection because the syncer may have restarted.
 
         Args:
-            reason: of a learner that is about to leave; none: it has finished.
+            reason: Why the learner is leaving early. Empty if it has finished.
         """
         self._finished = self._finished or not reason
         if not self.linked or self._said == reason:
@@ -294,7 +308,7 @@ class Progress:
         return [self.report(), *([ms.Leaving(reason=reason)] if reason else [])]
 
     def plan(self, room: int, now: float) -> list[Operation]:
-        """Apply what has arrived, then answer: an update is cut from a value that everything applied before is in."""
+        """Return up to ``room`` operations. A fragment's global update is applied before the fragment is read."""
         if not room or self._is_starting_over:
             return []
         if self._once:
@@ -334,17 +348,21 @@ class Progress:
 
     def _start_over(self) -> Operation:
         """All fragments at one boundary, and nothing else until that is done."""
-        self._must_start_over, self._is_starting_over = False, True
+        self._must_start_over = False
+        self._is_starting_over = True
         settled = [own.start_over() for own in self.fragments]
         return Operation(Kind.START_OVER, outer_step=max(one.version.outer_step for one in settled), settled=settled)
 
     def settle(self, steps: int, tokens: int, done: Iterable[tuple[Operation, Any]]) -> list[Action]:
-        """A boundary is over; what follows.
+        """Record a completed step boundary.
 
         Args:
-            steps: so many more are done ...
-            tokens: ... with so many tokens, on all ranks together.
-            done: the operations that were executed, in their order, with what was read from the model.
+            steps: Number of newly completed inner steps.
+            tokens: Tokens in those steps, summed over ranks.
+            done: The executed operations in order, each with the parameters it read.
+
+        Returns:
+            The actions to perform, in order.
         """
         self.steps += steps
         self.tokens += tokens

@@ -1,13 +1,10 @@
-"""The syncer's half of the protocol as a state machine: messages in, messages out (paper Algorithm 2).
+"""Syncer-side protocol state machine (Algorithm 2 of the paper).
 
-``Rounds`` decides who is asked for which fragment, when a round closes, who was merged, what each learner is sent
-and when the run is over. It does no I/O and never blocks, and time is an argument: the syncer drives this object, over
-real links and over those inside one process, and so do the tests with virtual time. Its twin at the learner is
-:class:`~hf_diloco.core.progress.Progress`.
+``Rounds`` takes messages and returns actions. It does no I/O, never blocks and takes the time as an argument, so real
+runs, simulations and tests drive the same code. :class:`~hf_diloco.core.progress.Progress` is the learner's side.
 
-After all that happens, everything that depends on it or on the time is worked out anew (``_settle``), so that no order
-of messages, and no lost one, can leave something waiting that should not. A message that makes no sense (of an unknown
-learner, an answer to a round long closed) changes nothing.
+Every input ends in ``_settle``, which derives all pending work from the current state. A reordered or lost message
+therefore cannot leave work behind. Messages from unknown learners or about unknown fragments are ignored.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ from hf_diloco.core.open_rounds import (
     OpenRound,
     OpenRounds,
     RejectUpdate,
-)  # fmt: skip
+)
 from hf_diloco.core.pace import Pace
 from hf_diloco.core.settings import SyncerConfig
 
@@ -37,7 +34,7 @@ _MOST_IN_FLIGHT_WHILE_JOINING = 4  # full fragments on their way to one newcomer
 
 @dataclass(frozen=True, kw_only=True)
 class Recovered:
-    """What a run goes on from after its syncer died: the values that were published last."""
+    """The last published state of a run, from which a restarted syncer resumes."""
 
     held: Sequence[Version]  # version of each fragment, as an earlier incarnation made it
     merged: Sequence[Mapping[int, str]]  # for each fragment: id of the last update of each learner that is in it
@@ -51,14 +48,14 @@ Action = Send | AcceptUpdate | RejectUpdate | MergeRound | DiscardRound | SaveFi
 
 
 class Rounds:
-    """The syncer's mind.
+    """Schedules merge rounds and tracks the fragment versions that each learner holds.
 
     Args:
-        config: the run's settings, ``num_fragments`` being what the model really has.
-        incarnation: of this syncer process; versions and rounds carry it.
-        recovered: what to go on from, stamped with ``incarnation``: the versions before the stamp are the previous
-            ones. None: the run begins, and the first learner must supply the initial values.
-        now: the time; the learners of a run that goes on count as gone since then.
+        config: Run settings. ``num_fragments`` must be the number of fragments in the model's layout.
+        incarnation: Number of this syncer process. Versions and round ids include it.
+        recovered: State to resume from. Its versions are published again under ``incarnation``. If ``None``, the run
+            is new and the first learner supplies the initial parameters.
+        now: Current time in seconds. The learners of a resumed run count as disconnected from this time.
     """
 
     def __init__(
@@ -84,11 +81,14 @@ class Rounds:
         self.has_values = recovered is not None
         for learner_id in recovered.known_learners if recovered else ():
             member = self._new_member(learner_id, "")
-            member.linked, member.training, member.absent_since = False, True, now
+            member.linked = False
+            member.training = True
+            member.absent_since = now
             member.absent_because = "was here before the syncer was started again, and has not been back"
         for learner_id in recovered.gone_learners if recovered else ():
             member = self._new_member(learner_id, "")
-            member.linked, member.left = False, True
+            member.linked = False
+            member.left = True
         self._supplier: int | None = None
         self._first_healed_at: float | None = None
         self._merged_at: deque[int] = deque(maxlen=len(self.current) + 1)  # outer steps, since a quorum is here
@@ -98,60 +98,83 @@ class Rounds:
     # ------------------------------------------------------------------------------------------------ what to ask
 
     def handle(self, learner_id: int, message: ms.Message, now: float) -> list[Action]:
-        """Take in what a learner says; what is to be done.
+        """Process one message from a learner.
 
         Args:
-            learner_id: who says it.
-            message: a Hello is that of a learner that was let in; a lost link is a Goodbye that is not for good; an
-                Update whose payload must not be merged has no steps.
-            now: seconds on any clock that does not go back.
+            learner_id: The sender.
+            message: The message. Pass ``Hello`` only for an admitted learner, ``Goodbye(for_good=False)`` for a lost
+                connection, and an ``Update`` with zero steps for a payload that must not be merged.
+            now: Seconds on a monotonic clock.
+
+        Returns:
+            The actions to perform, in order.
         """
-        handler = getattr(self, f"_on_{type(message).__name__.lower()}", None)
-        member, fragment_index = self.members.get(learner_id), getattr(message, "fragment_index", None)
         if isinstance(message, ms.Hello):
             self._join(learner_id, message, now)
-        elif handler and member and (fragment_index is None or 0 <= fragment_index < len(self.current)):
-            handler(member, message, now)
-            if fragment_index is not None:
-                self._to_publish.add(fragment_index)
+        elif (member := self.members.get(learner_id)) is not None:
+            self._dispatch(member, message, now)
         return self._settle(now)
 
     def merged(self, round_id: RoundId, now: float) -> list[Action]:
-        """The merge that was asked for is done: the new value can be published."""
+        """Record that a ``MergeRound`` is complete, and return the actions that publish it."""
         if (round := self.open_rounds.take_merged(round_id)) is not None:
             self._take_version(round, now)
         return self._settle(now)
 
     def saved(self, now: float) -> list[Action]:
-        """The initial values are there, and on disk; or the final ones are."""
-        self.has_values, self._supplier = True, None
+        """Record that the initial or final parameters are on disk, and return the next actions."""
+        self.has_values = True
+        self._supplier = None
         self._ending.saved(now)
         return self._settle(now)
 
     def tick(self, now: float) -> list[Action]:
+        """Return the actions that are due by ``now``. Call this at ``wake_at``."""
         return self._settle(now)
 
     @property
     def phase(self) -> str:
-        """Training, draining (last rounds), saving or finished."""
+        """One of ``training``, ``draining`` (final rounds), ``saving`` and ``finished``."""
         return self._ending.phase
 
     def present(self, now: float) -> list[Member]:
+        """Return the learners that can take part in a round."""
         return [member for member in self.members.values() if member.present(now)]
 
     @property
     def effective_sync_every(self) -> float:
-        """Outer steps between two merges of a fragment: H, fewer in the beginning, more if the network is slow."""
+        """Measured steps between merges of a fragment: below H early in a run, above H on a slow network."""
         steps = self._merged_at[-1] - self._merged_at[0] if self._merged_at else 0
         if steps < self.config.sync_every:  # too soon to tell, or it catches up
             return self._due.interval
         return steps * len(self.current) / (len(self._merged_at) - 1)
 
     def done(self, now: float) -> bool:
-        """The final values are saved, and every learner has them, took leave, or is away or hangs for too long."""
+        """Return whether the final parameters are saved and every learner has them, has left or has timed out."""
         return self._ending.done(now)
 
     # ----------------------------------------------------------------------------------------- messages, one by one
+
+    def _dispatch(self, member: Member, message: ms.Message, now: float) -> None:
+        if isinstance(message, ms.Update | ms.Applied | ms.NeedFull):
+            if not 0 <= message.fragment_index < len(self.current):
+                return
+            self._to_publish.add(message.fragment_index)
+        match message:
+            case ms.Supplied():
+                self._on_supplied(message)
+            case ms.Progress():
+                self._on_progress(member, message, now)
+            case ms.Update():
+                self._on_update(member, message, now)
+            case ms.Applied():
+                self._on_applied(member, message, now)
+            case ms.NeedFull():
+                self._on_need_full(member, message)
+            case ms.Leaving():
+                self._on_leaving(member, now)
+            case ms.Goodbye():
+                self._on_goodbye(member, message, now)
 
     def _join(self, learner_id: int, hello: ms.Hello, now: float) -> None:
         member = self.members.get(learner_id)
@@ -166,7 +189,9 @@ class Rounds:
         self.open_rounds.forget_asks(learner_id)
         if self._supplier == learner_id:
             self._supplier = None  # what it had sent of the values went down with the old link
-        member.linked, member.stop_sent, member.released = True, False, False
+        member.linked = True
+        member.stop_sent = False
+        member.released = False
         member.linked_at = now
         member.to_merge.clear()  # a leaving learner says so again on its new link
         member.global_step = max(member.global_step, hello.global_step)
@@ -178,23 +203,27 @@ class Rounds:
         fragments = [HeldFragment() for _ in self.current]
         for held, current, merged in zip(fragments, self.current, self._merged_before, strict=True):
             if learner_id in merged:
-                held.merged_update, held.merged_version = merged[learner_id], current
+                held.merged_update = merged[learner_id]
+                held.merged_version = current
         member = self.members[learner_id] = Member(learner_id, incarnation, fragments)
         return member
 
-    def _on_leaving(self, member: Member, message: ms.Leaving, now: float) -> None:
+    def _on_leaving(self, member: Member, now: float) -> None:
         if member.linked:
-            member.to_merge, member.leaving_at = set(range(len(self.current))), now
+            member.to_merge = set(range(len(self.current)))
+            member.leaving_at = now
 
     def _on_goodbye(self, member: Member, message: ms.Goodbye, now: float) -> None:
         if member.linked:
-            member.absent_since, member.absent_because = now, message.reason
-        member.linked, member.left = False, member.left or message.for_good
+            member.absent_since = now
+            member.absent_because = message.reason
+        member.linked = False
+        member.left = member.left or message.for_good
         self.open_rounds.forget_asks(member.learner_id)
         if self._supplier == member.learner_id:
             self._supplier = None
 
-    def _on_supplied(self, member: Member, message: ms.Supplied, now: float) -> None:
+    def _on_supplied(self, message: ms.Supplied) -> None:
         if not self.has_values:  # they count when they are on disk
             first = Version(self.incarnation, message.global_step)
             self.outer_step = max(self.outer_step, message.global_step)
@@ -207,7 +236,8 @@ class Rounds:
         if message.step_seconds > 0:
             member.step_seconds = message.step_seconds
         if message.steps > member.steps:
-            member.steps, member.progressed_at = message.steps, now
+            member.steps = message.steps
+            member.progressed_at = now
         member.finished = member.finished or message.finished
 
     def _on_update(self, member: Member, update: ms.Update, now: float) -> None:
@@ -255,7 +285,7 @@ class Rounds:
             if message.version == self.current[message.fragment_index] and member.progressed_at is not None:
                 self._pace.sync_seconds.add(now - self._closed_at[message.fragment_index])
 
-    def _on_needfull(self, member: Member, message: ms.NeedFull, now: float) -> None:
+    def _on_need_full(self, member: Member, message: ms.NeedFull) -> None:
         member.fragments[message.fragment_index].in_flight = None
         member.hold(message.fragment_index, None)
 
@@ -287,7 +317,8 @@ class Rounds:
         self._closed_at[fragment_index] = now if round.closed_at is None else round.closed_at
         for learner_id, update_id in round.participants:
             held = self.members[learner_id].fragments[fragment_index]
-            held.merged_update, held.merged_version = update_id, self.current[fragment_index]
+            held.merged_update = update_id
+            held.merged_version = self.current[fragment_index]
         self._pace.round_seconds.add(now - round.opened_at)
         if self.phase == "training" and not any(member.finished for member in self.members.values()):
             self._merged_at.append(self.outer_step)  # later t stands still
@@ -317,7 +348,7 @@ class Rounds:
         self._actions.append(Send((member.learner_id,), ms.Start(outer_step=self.outer_step)))
 
     def waits_for(self, now: float) -> dict[str, float | None]:
-        """For how many learners the start of the run or its merges wait, for people who watch; empty if they do not."""
+        """Return the learner counts that block the start or the next merge, or an empty dict if nothing is blocked."""
         if self.started:
             quorum = self.members.quorum()
             num_here = sum(member.state(now) == "training" for member in self.members.values())
@@ -374,7 +405,8 @@ class Rounds:
                 fits, held.full_needed = fits and not held.full_needed, False
                 is_offer = self._previous[fragment_index] is None and not held.was_offered
                 by_base.setdefault((held.version if fits else None, is_offer), []).append(member.learner_id)
-                held.in_flight, held.was_offered = current, True
+                held.in_flight = current
+                held.was_offered = True
             for (base, is_offer), learner_ids in by_base.items():
                 self._publish_to(tuple(learner_ids), fragment_index, base, is_offer=is_offer)
 
