@@ -8,6 +8,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hf_diloco.core.messages import RoundId, Version
+from hf_diloco.syncer.disk import events
+
 NUM_FRAGMENTS = 8
 
 
@@ -18,6 +21,17 @@ class Fault(NamedTuple):
     learner_id: int
     steps_away: int
     kills: bool
+
+
+def update(learner_id: int, update_id: str, tokens: int = 1, **fields: Any) -> events.Participant:
+    """A merged update of one step."""
+    return events.Participant(learner_id=learner_id, update_id=update_id, steps=1, tokens=tokens, **fields)
+
+
+def merge_of(*updates: events.Participant, version: tuple[int, int] = (1, 1), **fields: Any) -> events.Round:
+    """A merge, of fragment 0 by default."""
+    fields = {"fragment_index": 0, "digest": "", **fields}
+    return events.Round(round=RoundId(*version), version=Version(*version), participants=list(updates), **fields)
 
 
 def many_faults(num_learners: int, num_steps: int) -> list[Fault]:
@@ -58,15 +72,28 @@ def lines(num_learners: int, num_steps: int, faults: Sequence[Fault] = ()) -> It
         losses = [2 + 6 * math.exp(-4 * step / num_steps) + 0.3 * math.sin(one + step * (one + 1)) for one in here]
         yield {
             "kind": "round", "seconds": now, "fragment_index": step % NUM_FRAGMENTS, "version": [1, step],
-            "bytes_received": 1_000_000 * len(here), "bytes_published": 1_000_000,
+            "round": [1, step], "digest": "", "bytes_received": 1_000_000 * len(here), "bytes_published": 1_000_000,
             "participants": [
-                {"learner_id": one, "update_id": f"{one}-{begun[one]}/1.{step}", "tokens": 800,
+                {"learner_id": one, "update_id": f"{one}-{begun[one]}/1.{step}", "steps": 8, "tokens": 800,
                  "tokens_trained": 100 * (step - begun[one]) + 400, "loss": loss}
                 for one, loss in zip(here, losses, strict=True)
             ],
         }  # fmt: skip
         if step % 20 == 0:
-            yield {"kind": "evaluation", "seconds": now, "learner_id": 0, "outer_step": step, "loss": losses[0]}
+            yield {
+                "kind": "evaluation",
+                "seconds": now,
+                "learner_id": 0,
+                "outer_step": step,
+                "loss": losses[0],
+                "score": losses[0],
+            }
         for one in here:
-            yield {"kind": "applied", "seconds": now + 0.2, "learner_id": one, "version": [1, step]}
+            yield {
+                "kind": "applied",
+                "seconds": now + 0.2,
+                "learner_id": one,
+                "fragment_index": step % NUM_FRAGMENTS,
+                "version": [1, step],
+            }
     yield {"kind": "finish", "seconds": now + 1, "merges": num_steps, "stopped": False}

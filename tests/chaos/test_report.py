@@ -8,18 +8,20 @@ from typing import Any
 
 import pytest
 from rich.console import Console
+from tapes import merge_of, update
 
 from hf_diloco.chaos.faults import Fault
 from hf_diloco.chaos.report import judge, merged_tokens, render, unaccounted
 from hf_diloco.chaos.storm import Happening
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.ledger import Account
 
 pytestmark = pytest.mark.fast
 
 
 def merge(seconds: float, index: int, *participants: tuple[int, str, int]) -> dict[str, Any]:
-    shown = [{"learner_id": who, "update_id": name, "tokens": tokens} for who, name, tokens in participants]
-    return {"kind": "round", "seconds": seconds, "fragment_index": index, "participants": shown}
+    event = merge_of(*(update(*one) for one in participants), fragment_index=index)
+    return {**events.to_line(event), "seconds": seconds}
 
 
 # Learner 0 lives (a); learner 1 is killed (b) and comes back (c); two fragments.
@@ -31,7 +33,7 @@ TAPE = [
     {"kind": "leave", "seconds": 4.2, "learner_id": 1},
     merge(5.0, 0, (0, "a/1.3", 12)),
     {"kind": "start", "seconds": 7.0, "time": 1007.0},
-    {"kind": "recovered", "seconds": 7.0, "merges_lost": 0},
+    events.Recovered(seconds=7.0, incarnation=2, outer_step=3, fragments=[], merges_lost=0),
     merge(8.0, 1, (0, "a/2.1", 12), (1, "c/2.1", 7)),
     merge(9.5, 0, (1, "c/2.2", 7)),
 ]
@@ -78,7 +80,10 @@ def tampered(number: int, **changes: Any) -> list[dict[str, Any]]:
         (tampered(5, tokens=13), "learner 0 has trained 32 tokens; merged were, by fragment, 33, 32"),
         (TAPE[:5] + TAPE[6:], "learner 0 has trained 32 tokens; merged were, by fragment, 20, 32"),
         ([*TAPE, TAPE[9]], "update c/2.2 of fragment 0 was merged twice"),
-        ([*TAPE, {"kind": "recovered", "seconds": 11.0, "merges_lost": 3}], "3 merges were lost with a syncer"),
+        (
+            [*TAPE, events.Recovered(seconds=11.0, incarnation=2, outer_step=3, fragments=[], merges_lost=3)],
+            "3 merges were lost with a syncer",
+        ),
     ],
 )
 def test_what_does_not_add_up_is_found(tape: list[dict[str, Any]], problem: str):

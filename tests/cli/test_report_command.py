@@ -50,9 +50,9 @@ def test_300_learners_fit_on_a_page(hf_diloco, tmp_path):
         (
             '{"kind": "start", "seconds": 0, "time": 1}\n{"kind": "join", "seconds": 1, "worker": 0}\n',
             1,
-            "this release",
+            "invalid 'join' event: Object missing required field `learner_id`",
         ),
-        ("not JSON\n", 1, "is damaged, or no event tape"),
+        ("not JSON\n", 1, "is damaged or is not an event tape"),
     ],
 )
 def test_what_cannot_be_drawn_is_said(hf_diloco, tmp_path, tape, code, said):

@@ -323,7 +323,7 @@ def test_a_malformed_hello_is_not_said_again_and_again():
         deadline = time.monotonic() + DEADLINE_SECONDS
         while exchange.fatal is None and time.monotonic() < deadline:
             exchange.pause(is_idle=True)
-        with pytest.raises(MessageError, match=r"Hello\.total_steps must be int"):
+        with pytest.raises(MessageError, match=r"Invalid Hello message: Expected `int.*total_steps"):
             exchange.check()
     finally:
         exchange.close()

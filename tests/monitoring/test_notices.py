@@ -1,6 +1,7 @@
 """Warnings and refusals on the tape, as `hf-diloco launch` shows them."""
 
 import pytest
+from tapes import merge_of, update
 
 from hf_diloco.monitoring.notices import Notices
 from hf_diloco.syncer.disk.tape import Tape
@@ -14,9 +15,9 @@ def test_each_is_told_once_and_updates_are_not_among_them(tmp_path):
     tape = Tape(path)
     tape.write("warning", learner_ids=[0], text="of the life before")
     notices = Notices(path)
-    tape.write("recovered", outer_step=1200)
-    tape.write("join", learner_id=0, tokens_lost=0)
-    tape.write("join", learner_id=1, tokens_lost=4096)
+    tape.write("recovered", incarnation=2, outer_step=1200, fragments=[])
+    tape.write("join", learner_id=0, incarnation="a", tokens_lost=0)
+    tape.write("join", learner_id=1, incarnation="a", tokens_lost=4096)
     tape.write("warning", learner_ids=[0, 1], text="they read the same")
     tape.write("refusal", learner_id=1, reason="another layout")
     tape.write("refusal", learner_id=1, update_id="a", reason="NaN", start_over=False)
@@ -37,8 +38,7 @@ def test_it_knows_who_was_merged_last(tmp_path):
     assert notices.merged == {}
     tape = Tape(path)
     for incarnation, updates in ((1, {0: "a/1.1", 1: "b/1.1"}), (2, {0: "c/2.1"})):
-        participants = [{"learner_id": who, "update_id": update_id} for who, update_id in updates.items()]
-        tape.write("round", version=[incarnation, 7], participants=participants)
+        tape.record(merge_of(*(update(*one) for one in updates.items()), version=(incarnation, 7)))
         tape.write("refusal", learner_id=1, update_id="d/2.1", round=[2, 1], reason="NaN", start_over=False)
     assert notices.new() == []
     assert notices.merged == {None: 2, 0: "c", 1: "b"}

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from tapes import merge_of, update
 
 from hf_diloco.core.messages import Hello, Progress
 from hf_diloco.syncer.disk.saved_run import Facts, History
@@ -25,9 +26,7 @@ def report(account, tokens, *, overwritten=0):
 
 def merge(ledger, incarnation, tokens, *, trained=0):
     """Of one of two fragments."""
-    ledger.add_merge(
-        [{"learner_id": 1, "update_id": f"{incarnation}/1.7", "tokens": tokens, "tokens_trained": trained}]
-    )
+    ledger.add_merge([update(1, f"{incarnation}/1.7", tokens, tokens_trained=trained)])
 
 
 def tokens(account):
@@ -82,10 +81,11 @@ def test_merges_tell_what_was_trained_by_a_process_that_the_checkpoint_does_not_
     """The power was cut before the first checkpoint: the next process of the learner is told what is lost."""
     facts = Facts(1, 0, started=True, known_learners=[1], accounts=[Account(1, incarnation="earlier").save()],
                   num_merges=0, num_participants=0, tape_bytes=0, bytes_sent=3)  # fmt: skip
-    update = {"learner_id": 1, "update_id": "a/1.7", "tokens": 140, "tokens_trained": 100, "loss": 2.5}
     ledger = Ledger(2)
     history = History({1}, set(), 1, processes={1: "a"})
-    merge = {"participants": [update], "version": [1, 7], "bytes_received": 20, "bytes_published": 10}
+    merge = merge_of(
+        update(1, "a/1.7", 140, tokens_trained=100, loss=2.5), version=(1, 7), bytes_received=20, bytes_published=10
+    )
     ledger.restore(facts, history, [merge])
     account = ledger.account(1)
     assert tokens(account) == (100, 70, 0), "it may come back"

@@ -13,14 +13,17 @@ from rich.text import Text
 
 from hf_diloco.chaos.faults import NETWORK_KINDS
 from hf_diloco.chaos.storm import Happening
-from hf_diloco.syncer.disk.tape import Line
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.ledger import Account
 
 _NOTICED_SECONDS = 5.0  # after the end of a fault: what comes later has another reason
 
 
 def judge(
-    tape: Sequence[Line], happened: Iterable[Happening], accounts: Sequence[Account], survivors: Collection[int]
+    tape: Sequence[events.Event | events.Line],
+    happened: Iterable[Happening],
+    accounts: Sequence[Account],
+    survivors: Collection[int],
 ) -> dict[str, Any]:
     """The numbers of a run.
 
@@ -30,26 +33,32 @@ def judge(
         accounts: of its learners, when it was over.
         survivors: learners whose last process came to the end of the run.
     """
-    began_at = tape[0]["time"] - tape[0]["seconds"]
-    merges = [line["seconds"] for line in tape if line["kind"] == "round"]
+    recorded = list(events.as_events(tape))
+    began_at = next(event.time - event.seconds for event in recorded if isinstance(event, events.Start))
+    merges = [event.seconds for event in recorded if isinstance(event, events.Round)]
     return {
-        "faults": [_consequences(tape, one, began_at) for one in happened],
+        "faults": [_consequences(recorded, one, began_at) for one in happened],
         "seconds_between_merges": max((later - earlier for earlier, later in pairwise(merges)), default=None),
-        "tokens": {name: sum(getattr(account, f"tokens_{name}") for account in accounts)
-                   for name in ("trained", "merged", "lost")},
+        "tokens": {
+            name: sum(getattr(account, f"tokens_{name}") for account in accounts)
+            for name in ("trained", "merged", "lost")
+        },
         "problems": unaccounted(tape, accounts, survivors),
-    }  # fmt: skip
+    }
 
 
-def merged_tokens(tape: Sequence[Line], seconds: float) -> float:
+def merged_tokens(tape: Sequence[events.Event | events.Line], seconds: float) -> float:
     """Tokens merged in so many seconds from the first merge on, as a mean over the fragments."""
-    num_fragments = next((line["num_fragments"] for line in tape if line["kind"] == "layout"), 1)
-    rounds = [line for line in tape if line["kind"] == "round"]
-    within = [line for line in rounds if line["seconds"] <= rounds[0]["seconds"] + seconds]
-    return float(sum(item["tokens"] for line in within for item in line["participants"])) / num_fragments
+    recorded = list(events.as_events(tape))
+    num_fragments = next((event.num_fragments for event in recorded if isinstance(event, events.Layout)), 1)
+    rounds = [event for event in recorded if isinstance(event, events.Round)]
+    within = [event for event in rounds if event.seconds <= rounds[0].seconds + seconds]
+    return float(sum(item.tokens for event in within for item in event.participants)) / num_fragments
 
 
-def unaccounted(tape: Iterable[Line], accounts: Iterable[Account], survivors: Collection[int]) -> list[str]:
+def unaccounted(
+    tape: Iterable[events.Event | events.Line], accounts: Iterable[Account], survivors: Collection[int]
+) -> list[str]:
     """Whatever does not add up.
 
     A process that came to the end of the run has counted its tokens itself. In each fragment the updates that were
@@ -58,16 +67,16 @@ def unaccounted(tape: Iterable[Line], accounts: Iterable[Account], survivors: Co
     problems, num_fragments = [], 1
     tokens: Counter[tuple[str, int]] = Counter()  # by process and fragment
     merged: Counter[tuple[str, int]] = Counter()  # by update and fragment
-    for line in tape:
-        if line["kind"] == "layout":
-            num_fragments = line["num_fragments"]
-        elif line["kind"] == "recovered" and line["merges_lost"]:
-            problems.append(f"{line['merges_lost']} merges were lost with a syncer")
-        elif line["kind"] == "round":
-            for item in line["participants"]:
-                update_id, index = item["update_id"], line["fragment_index"]
+    for event in events.as_events(tape):
+        if isinstance(event, events.Layout):
+            num_fragments = event.num_fragments
+        elif isinstance(event, events.Recovered) and event.merges_lost:
+            problems.append(f"{event.merges_lost} merges were lost with a syncer")
+        elif isinstance(event, events.Round):
+            for item in event.participants:
+                update_id, index = item.update_id, event.fragment_index
                 merged[update_id, index] += 1
-                tokens[update_id.partition("/")[0], index] += item["tokens"]
+                tokens[item.incarnation, index] += item.tokens
     problems += [f"update {name} of fragment {index} was merged twice" for (name, index), n in merged.items() if n > 1]
     for account in accounts:
         if account.learner_id in survivors:
@@ -84,27 +93,27 @@ def unaccounted(tape: Iterable[Line], accounts: Iterable[Account], survivors: Co
     return problems
 
 
-def _consequences(tape: Sequence[Line], one: Happening, began_at: float) -> dict[str, Any]:
+def _consequences(tape: Sequence[events.Event], one: Happening, began_at: float) -> dict[str, Any]:
     """After how many seconds the syncer noticed (or another one was there), and after how many merges went on."""
     fault, at = one.fault, one.began_at - began_at
     until = (one.ended_at or one.began_at) - began_at + _NOTICED_SECONDS
     who = fault.learner_id if fault.concerns_one else None  # None: anybody
-    later = [line for line in tape if line["seconds"] >= at]
+    later = [event for event in tape if event.seconds >= at]
     if fault.kills_syncer:
-        signs = (number for number, line in enumerate(later) if line["kind"] == "start")
+        signs = (number for number, event in enumerate(later) if isinstance(event, events.Start))
     else:
-        gone = ((number, line) for number, line in enumerate(later) if line["kind"] == "leave")
-        signs = (number for number, line in gone if line["seconds"] <= until and who in (None, line["learner_id"]))
+        gone = ((number, event) for number, event in enumerate(later) if isinstance(event, events.Leave))
+        signs = (number for number, event in gone if event.seconds <= until and who in (None, event.learner_id))
     noticed = merged = None
     if (number := next(signs, None)) is not None:
-        noticed = later[number]["seconds"] - at
-        merged = next((line["seconds"] - at for line in later[number:] if _is_merge_of(who, line)), None)
+        noticed = later[number].seconds - at
+        merged = next((event.seconds - at for event in later[number:] if _is_merge_of(who, event)), None)
     missed = "" if one.hit or fault.kind in NETWORK_KINDS else ", which hit nobody"
     return {"fault": f"{fault}{missed}", "at_seconds": at, "noticed_after": noticed, "merged_again_after": merged}
 
 
-def _is_merge_of(learner_id: int | None, line: Line) -> bool:
-    who = [item["learner_id"] for item in line["participants"]] if line["kind"] == "round" else []
+def _is_merge_of(learner_id: int | None, event: events.Event) -> bool:
+    who = [item.learner_id for item in event.participants] if isinstance(event, events.Round) else []
     return bool(who) and learner_id in (None, *who)
 
 

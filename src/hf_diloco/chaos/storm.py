@@ -15,6 +15,7 @@ import psutil
 
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault
 from hf_diloco.processes.guard import is_launcher
+from hf_diloco.syncer.disk import events
 
 _WEATHER_SECONDS = 0.2  # until a network has changed, with some to spare
 _HELPERS = "hfd-"  # so begin the names of the processes that belong to links
@@ -33,8 +34,15 @@ class Happening:
         """For `hf-diloco report`."""
         whose = self.fault.learner_id if self.fault.concerns_one else None
         lasted_seconds = (self.ended_at or self.began_at) - self.began_at
-        return {"kind": "fault", "time": self.began_at, "learner_id": whose, "fault": str(self.fault),
-                "lasted_seconds": lasted_seconds, "drawn": self.fault.learner_id}  # fmt: skip
+        return events.to_line(
+            events.Fault(
+                time=self.began_at,
+                learner_id=whose,
+                fault=str(self.fault),
+                lasted_seconds=lasted_seconds,
+                drawn=self.fault.learner_id,
+            )
+        )
 
 
 class Storm:

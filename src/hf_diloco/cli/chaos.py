@@ -18,8 +18,9 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers
 from hf_diloco.launcher.supervisor import LocalRun, new_run_dir
 from hf_diloco.monitoring.display import Display
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import Line, read_tape
+from hf_diloco.syncer.disk.tape import read_events
 
 _RESTARTS = 1000  # in a row
 
@@ -122,7 +123,7 @@ def chaos(
         raise typer.Exit(1)
 
 
-def _train(run: StormyRun, settings: dict[str, Any], console: Console) -> tuple[list[Line], dict[str, Any]]:
+def _train(run: StormyRun, settings: dict[str, Any], console: Console) -> tuple[list[events.Event], dict[str, Any]]:
     """Its tape, and the report on it."""
     from hf_diloco.chaos.report import judge
     from hf_diloco.syncer.disk.saved_run import latest_run
@@ -136,5 +137,5 @@ def _train(run: StormyRun, settings: dict[str, Any], console: Console) -> tuple[
         raise typer.Exit(1)
     survivors = [learner_id for learner_id, learner in enumerate(run.learners) if not learner.called_off]
     accounts = [Account(**values) for values in saved.facts.accounts]
-    tape = read_tape(run.directory.tape)
+    tape = list(read_events(run.directory.tape))
     return tape, judge(tape, run.storm.happened, accounts, survivors)

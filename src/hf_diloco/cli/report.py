@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import heapq
 import importlib.util
-import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import iterate_tape
+from hf_diloco.syncer.disk.tape import read_events
 
 
 def report(
@@ -39,11 +39,6 @@ def report(
         raise ConfigError(f"{run_dir} is no run directory: it has no event tape ({directory.tape.name}).") from None
     except OSError as error:
         raise DiLoCoError(f"the event tape cannot be read: {error}") from error
-    except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise DiLoCoError(
-            f"{directory.tape} is not an event tape as this release of hf-diloco writes it ({error!r}). Use the "
-            "release that the run was made with."
-        ) from error
     if not story.merges:
         raise DiLoCoError(f"nothing has been merged in {run_dir} yet: there is nothing to show.")
     target = out or directory.path / "report.html"
@@ -54,12 +49,11 @@ def report(
     typer.echo(f"The report is in {target}")
 
 
-def _events(directory: RunDirectory) -> Iterator[Mapping[str, Any]]:
-    """The tape's lines, and between them the faults that `hf-diloco chaos` did to the run."""
-    if not directory.faults.exists():
-        return iterate_tape(directory.tape)
-    start = next(iterate_tape(directory.tape))
-    began_at = start["time"] - start["seconds"]
-    faults = [json.loads(line) for line in directory.faults.read_text(encoding="utf-8").splitlines()]
-    done: Iterator[Mapping[str, Any]] = ({**fault, "seconds": fault["time"] - began_at} for fault in faults)
-    return heapq.merge(iterate_tape(directory.tape), done, key=lambda line: line["seconds"])
+def _events(directory: RunDirectory) -> Iterator[events.Event]:
+    """Yield the tape's events and the faults that `hf-diloco chaos` injected, ordered by time."""
+    start, faults = next(read_events(directory.tape), None), []
+    if directory.faults.exists() and isinstance(start, events.Start):
+        faults = [event for event in read_events(directory.faults) if isinstance(event, events.Fault)]
+        for fault in faults:
+            fault.seconds = fault.time - start.time + start.seconds
+    return heapq.merge(read_events(directory.tape), faults, key=lambda event: event.seconds)

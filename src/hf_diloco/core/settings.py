@@ -5,9 +5,12 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import math
+import typing
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
+
+import msgspec
 
 from hf_diloco.errors import ConfigError
 
@@ -131,13 +134,15 @@ class SyncerConfig:
 
 
 def require_types(config: Any) -> None:
-    """Each field is of the type that its annotation says; where a float is wanted an int is as good."""
-    kinds: dict[str, tuple[type, ...]] = {"int": (int,), "float": (int, float), "str": (str,), "None": (type(None),)}
+    """Check each field of a dataclass against its annotation. An int is accepted for a float."""
+    hints = typing.get_type_hints(type(config))
     for name, annotation in annotations_of(config).items():
-        value, allowed = getattr(config, name), annotation.split(" | ")
-        if isinstance(value, bool) or not any(isinstance(value, kinds[kind]) for kind in allowed):
+        value = getattr(config, name)
+        try:
+            msgspec.convert(float(value) if isinstance(value, float) else value, hints[name])  # numpy.float64 too
+        except msgspec.ValidationError:
             shown = type(value).__name__ if name == "token" else f"{value!r} ({type(value).__name__})"
-            raise ConfigError(f"{name} must be {' or '.join(allowed)}, not {shown}.")
+            raise ConfigError(f"{name} must be {annotation.replace(' | ', ' or ')}, not {shown}.") from None
 
 
 def annotations_of(config: Any) -> dict[str, str]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from hf_diloco.syncer.disk.tape import Line, follow_tape, whole_bytes
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.tape import follow_events, whole_bytes
 
 
 class Notices:
@@ -27,24 +28,24 @@ class Notices:
         """What has been added since the last call."""
         texts = []
         with contextlib.suppress(FileNotFoundError):  # not there yet
-            for end, line in follow_tape(self._tape, self._seen_bytes):
+            for end, event in follow_events(self._tape, self._seen_bytes):
                 self._seen_bytes = end
-                if line["kind"] == "round":
-                    updates = {who["learner_id"]: who["update_id"] for who in line["participants"]}
-                    self.merged |= {who: update_id.partition("/")[0] for who, update_id in updates.items()}
-                    self.merged[None] = line["version"][0]
-                texts.append(_text(line))
+                if isinstance(event, events.Round):
+                    self.merged |= {update.learner_id: update.incarnation for update in event.participants}
+                    self.merged[None] = event.version.incarnation
+                texts.append(_text(event))
         return [text for text in texts if text]
 
 
-def _text(line: Line) -> str | None:
-    if line["kind"] == "recovered":
-        return f"The run goes on at step {line['outer_step']:,}, from its last merge."
-    if line["kind"] == "join" and line["tokens_lost"]:
-        lost = f"{line['tokens_lost']:,} tokens that its last process had not had merged are lost"
-        return f"Learner {line['learner_id']} is back: {lost}."
-    if line["kind"] == "warning":
-        return f"Warning: {line['text']}"
-    if line["kind"] == "refusal" and "update_id" not in line and "fragment_index" not in line:
-        return f"Learner {line['learner_id']} is refused: {line['reason']}"
+def _text(event: events.Event) -> str | None:
+    match event:
+        case events.Recovered():
+            return f"The run goes on at step {event.outer_step:,}, from its last merge."
+        case events.Join() if event.tokens_lost:
+            lost = f"{event.tokens_lost:,} tokens that its last process had not had merged are lost"
+            return f"Learner {event.learner_id} is back: {lost}."
+        case events.Warned():
+            return f"Warning: {event.text}"
+        case events.Refusal(rejects_learner=True):
+            return f"Learner {event.learner_id} is refused: {event.reason}"
     return None

@@ -6,9 +6,11 @@ import datetime
 import math
 from array import array
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
+
+from hf_diloco.syncer.disk import events
 
 _OBEYS = "told to stop"  # the reason of a learner that got a signal
 
@@ -104,15 +106,28 @@ class Story:
     _processes: dict[str, _Process] = field(default_factory=lambda: defaultdict(_Process))
     _outage: Incident | None = None  # no merge since
 
-    def read(self, lines: Iterable[Mapping[str, Any]]) -> Story:
-        """Take in a whole tape, oldest line first."""
-        for line in lines:
-            if not self._learners or line["kind"] == "finish":  # nobody trains: time stands still
-                self._pauses = line["seconds"] - self.end
-            now = line["seconds"] - self._pauses
-            if handle := getattr(self, f"_on_{line['kind']}", None):
-                handle(line, now)
-            if line["kind"] != "fault":  # nobody may have been there to write anything
+    def read(self, lines: Iterable[events.Event | events.Line]) -> Story:
+        """Take in a whole tape, oldest event first."""
+        handlers: dict[type[events.Event], Callable[[Any, float], None]] = {
+            events.Start: self._on_start,
+            events.Join: self._on_join,
+            events.Leave: self._on_leave,
+            events.Finish: self._on_finish,
+            events.Layout: self._on_layout,
+            events.Round: self._on_round,
+            events.Evaluation: self._on_evaluation,
+            events.Applied: self._on_applied,
+            events.Refusal: self._on_refusal,
+            events.Fault: self._on_fault,
+            events.Warned: self._on_warning,
+        }
+        for event in events.as_events(lines):
+            if not self._learners or isinstance(event, events.Finish):  # nobody trains: time stands still
+                self._pauses = event.seconds - self.end
+            now = event.seconds - self._pauses
+            if handle := handlers.get(type(event)):
+                handle(event, now)
+            if not isinstance(event, events.Fault):  # nobody may have been there to write anything
                 self.end = now
         for learner in self._learners.values():
             self._turn(learner, "gone", self.end)
@@ -130,11 +145,11 @@ class Story:
 
     # ----------------------------------------------------------------------------------------- who is there, who is not
 
-    def _on_start(self, line: Mapping[str, Any], now: float) -> None:
+    def _on_start(self, event: events.Start, now: float) -> None:
         if self.began_at is None:
-            self.began_at = line["time"]
+            self.began_at = event.time
         elif self._stopped_at is not None:
-            pause = datetime.timedelta(seconds=round(line["seconds"] - self._stopped_at))
+            pause = datetime.timedelta(seconds=round(event.seconds - self._stopped_at))
             self.incidents.append(
                 Incident(now, None, "was stopped", f"it went on {pause} later; that is left out here")
             )
@@ -147,11 +162,11 @@ class Story:
                     self._turn(learner, "lost", self.end)
         self._stopped_at, self.has_finished = None, False
 
-    def _on_join(self, line: Mapping[str, Any], now: float) -> None:
-        learner = self._learner(line)
+    def _on_join(self, event: events.Join, now: float) -> None:
+        learner = self._learner(event.learner_id)
         if learner.state in ("recovering", "training"):
             self._lose(learner, now, "another link took the place of its link")
-        is_same = learner.process == line["incarnation"]
+        is_same = learner.process == event.incarnation
         if learner.process and not is_same:
             self._processes[learner.process].has_ended = True
             if learner.state == "lost" and learner.incident is None:
@@ -166,17 +181,17 @@ class Story:
         if learner.state == "lost":
             learner.state = "away" if is_same else "dead"
         self._turn(learner, "recovering", now)
-        learner.process, learner.last_sign = line["incarnation"], now
+        learner.process, learner.last_sign = event.incarnation, now
         self._processes[learner.process].has_ended = False
 
-    def _on_leave(self, line: Mapping[str, Any], now: float) -> None:
-        learner = self._learner(line)
-        if not line["for_good"]:
-            self._lose(learner, now, line["reason"])
+    def _on_leave(self, event: events.Leave, now: float) -> None:
+        learner = self._learner(event.learner_id)
+        if not event.for_good:
+            self._lose(learner, now, event.reason)
             return
         self._turn(learner, "gone", now)
         self._processes[learner.process].has_ended = True
-        learner.incident = Incident(now, learner.learner_id, "took leave", line["reason"])  # if it ever comes back
+        learner.incident = Incident(now, learner.learner_id, "took leave", event.reason)  # if it ever comes back
 
     def _lose(self, learner: _Learner, at: float, reason: str) -> None:
         noticed = max(at - learner.last_sign, 0.0)
@@ -191,73 +206,71 @@ class Story:
             self.spells.append(Spell(learner.learner_id, known, learner.since, now))
         learner.state, learner.since = state, now
 
-    def _on_finish(self, line: Mapping[str, Any], now: float) -> None:
-        self._stopped_at, self.has_finished = line["seconds"], not line["stopped"]
+    def _on_finish(self, event: events.Finish, now: float) -> None:
+        self._stopped_at, self.has_finished = event.seconds, not event.stopped
         last_merge = self.merges[-1].at if self.merges else 0.0
         for learner in self._learners.values():
             self._processes[learner.process].has_ended = True
             obeyed = learner.incident is not None and learner.incident.what == "left"
-            if learner.state == "lost" and (obeyed if line["stopped"] else learner.since >= last_merge):
+            if learner.state == "lost" and (obeyed if event.stopped else learner.since >= last_merge):
                 learner.state = "gone"  # its link ended because the run had, or was stopped
                 self.incidents = [one for one in self.incidents if one is not learner.incident]
             self._turn(learner, "gone", now)
         self._learners = {}
 
-    def _learner(self, line: Mapping[str, Any]) -> _Learner:
-        return self._learners.setdefault(line["learner_id"], _Learner(line["learner_id"]))
+    def _learner(self, learner_id: int) -> _Learner:
+        return self._learners.setdefault(learner_id, _Learner(learner_id))
 
     # -------------------------------------------------------------------------------------------------- what was merged
 
-    def _on_layout(self, line: Mapping[str, Any], now: float) -> None:
-        self._num_fragments, self.total_steps = line["num_fragments"], line["total_steps"]
+    def _on_layout(self, event: events.Layout, now: float) -> None:
+        self._num_fragments, self.total_steps = event.num_fragments, event.total_steps
 
-    def _on_round(self, line: Mapping[str, Any], now: float) -> None:
-        for participant in line["participants"]:
-            self.participations.extend((now, participant["learner_id"], _number(participant.get("loss"))))
+    def _on_round(self, event: events.Round, now: float) -> None:
+        for participant in event.participants:
+            self.participations.extend((now, participant.learner_id, _number(participant.loss)))
             self._count(participant)
-            learner = self._learner(participant)
+            learner = self._learner(participant.learner_id)
             if learner.state == "recovering":
                 self._turn(learner, "training", now)
                 if learner.incident:
                     learner.incident.merged_seconds, learner.incident = now - learner.incident.at, None
         if self._outage:
             self._outage.merged_seconds, self._outage = now - self._outage.at, None
-        index, step = line["fragment_index"], line["version"][1]
+        index, step = event.fragment_index, event.version.outer_step
         interval = step - self._merged_at_step.get(index, math.nan)
         self._merged_at_step[index] = step
         self.outer_step = max(self.outer_step, step)
         num_linked = sum(learner.state in ("recovering", "training") for learner in self._learners.values())
-        sent = num_linked * line["bytes_published"]
-        self.merges.append(
-            Merge(now, len(line["participants"]), interval, line["bytes_received"], sent, self.tokens)
-        )  # fmt: skip
+        sent = num_linked * event.bytes_published
+        self.merges.append(Merge(now, len(event.participants), interval, event.bytes_received, sent, self.tokens))
 
-    def _on_evaluation(self, line: Mapping[str, Any], now: float) -> None:
-        self.evaluations.append((now, line["loss"]))
+    def _on_evaluation(self, event: events.Evaluation, now: float) -> None:
+        self.evaluations.append((now, event.loss))
 
-    def _on_applied(self, line: Mapping[str, Any], now: float) -> None:
-        learner = self._learner(line)
+    def _on_applied(self, event: events.Applied, now: float) -> None:
+        learner = self._learner(event.learner_id)
         learner.last_sign = now
         if learner.state == "training":  # one that has just joined is given everything, however old
-            self.arrivals.extend((now, self.outer_step - line["version"][1]))
+            self.arrivals.extend((now, self.outer_step - event.version.outer_step))
 
-    def _count(self, participant: Mapping[str, Any]) -> None:
-        process = self._processes[participant["update_id"].partition("/")[0]]
-        process.merged += participant["tokens"] / self._num_fragments
-        process.trained = max(process.trained, participant.get("tokens_trained", 0), process.merged)
+    def _count(self, participant: events.Participant) -> None:
+        process = self._processes[participant.incarnation]
+        process.merged += participant.tokens / self._num_fragments
+        process.trained = max(process.trained, participant.tokens_trained, process.merged)
 
     # ---------------------------------------------------------------------------------------------- what else was said
 
-    def _on_refusal(self, line: Mapping[str, Any], now: float) -> None:
-        if "fragment_index" not in line:  # else it asked for a fragment in full, which costs nothing but bytes
-            what = "sent a wrong update" if "update_id" in line else "was refused"
-            self._say(Incident(now, line["learner_id"], what, line["reason"]))
+    def _on_refusal(self, event: events.Refusal, now: float) -> None:
+        if event.rejects_learner or event.rejects_update:  # a rejected fragment is only sent again
+            what = "sent a wrong update" if event.rejects_update else "was refused"
+            self._say(Incident(now, event.learner_id, what, event.reason))
 
-    def _on_fault(self, line: Mapping[str, Any], now: float) -> None:
-        self.incidents.append(Incident(now, line["learner_id"], "was hit by", line["fault"]))
+    def _on_fault(self, event: events.Fault, now: float) -> None:
+        self.incidents.append(Incident(now, event.learner_id, "was hit by", event.fault))
 
-    def _on_warning(self, line: Mapping[str, Any], now: float) -> None:
-        self._say(Incident(now, None, "warned", line["text"]))
+    def _on_warning(self, event: events.Warned, now: float) -> None:
+        self._say(Incident(now, None, "warned", event.text))
 
     def _say(self, incident: Incident) -> None:
         for last in self.incidents[-1:]:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from typing import Any
 
+from msgspec import UNSET
 from torch import Tensor
 
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.messages import RoundId, Version
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.syncer.disk.tape import Line
+from hf_diloco.syncer.disk import events
 
 
 @dataclass(eq=False)
@@ -81,7 +83,7 @@ class Recording:
         DiLoCoError: nothing was merged, or a line contradicts others.
     """
 
-    def __init__(self, lines: Iterable[Line]) -> None:
+    def __init__(self, lines: Iterable[events.Event | events.Line]) -> None:
         self.config, self.incarnation = SyncerConfig(), 1  # of the syncer
         self.is_simulated = False  # nothing was trained: a replay takes any model, and only steps and turns are given
         self.layout: FragmentLayout | None = None  # of a simulated run it is that of the model which is trained by it
@@ -93,89 +95,101 @@ class Recording:
         self.ends = "the tape ends"  # why there is no more to be done again
         self.is_whole = False  # up to the end of the run
         self._by_incarnation: dict[str, Life] = {}
-        kinds = set()
-        for number, line in enumerate(lines, 1):
-            if line["kind"] == "recovered" and self._goes_back(line):
-                self.ends = f"the run went back to older values (line {number})"
+        handlers: dict[type[events.Event], Callable[[int, Any], None]] = {
+            events.Start: self._on_start,
+            events.Recovered: self._on_recovered,
+            events.Layout: self._on_layout,
+            events.Values: self._on_values,
+            events.Join: self._on_join,
+            events.Begin: self._on_begin,
+            events.Applied: self._on_applied,
+            events.Round: self._on_round,
+            events.Finish: self._on_finish,
+        }
+        seen = set()
+        for number, event in enumerate(events.as_events(lines), 1):
+            if isinstance(event, events.Recovered) and self._goes_back(event):
+                self.ends = f"the run was rolled back (line {number})"
                 break
-            kinds.add(line["kind"])
+            seen.add(type(event))
             try:
-                if read := getattr(self, f"_on_{line['kind']}", None):
-                    read(number, line)
-            except (AttributeError, LookupError, TypeError, ValueError) as error:
+                if handle := handlers.get(type(event)):
+                    handle(number, event)
+            except (LookupError, ValueError) as error:
                 raise DiLoCoError(
-                    f"line {number} of the tape, of kind {line['kind']}, makes no sense ({error!r}): it was changed, "
-                    "lines before it are missing, or an earlier hf-diloco wrote it, which did not note all of this."
+                    f"Line {number} of the event tape contradicts earlier lines ({error!r}). The tape was edited or is "
+                    "incomplete."
                 ) from error
-        if missing := [kind for kind in ("start", "layout", "values", "round") if kind not in kinds]:
-            raise DiLoCoError(f"the tape has no line of kind {missing[0]}: there is nothing to do again.")
+        if missing := [kind for kind in ("start", "layout", "values", "round") if events.KINDS[kind] not in seen]:
+            raise DiLoCoError(f"The event tape has no {missing[0]!r} event, so there is nothing to replay.")
         self._order()
 
-    def _on_start(self, number: int, line: Line) -> None:
+    def _on_start(self, number: int, event: events.Start) -> None:
         if not self.initial[0]:  # else it goes on with the run
-            self.config, self.incarnation = config_from_dict(line["config"]), line["incarnation"]
+            self.config, self.incarnation = config_from_dict(event.config), event.incarnation
             self.lives, self._by_incarnation = {}, {}
 
-    def _goes_back(self, line: Line) -> bool:
+    def _goes_back(self, event: events.Recovered) -> bool:
         newest = {merge.fragment_index: merge.version.outer_step for merge in self.merges}
-        return any(line["fragments"][index]["adopted"][1] != outer_step for index, outer_step in newest.items())
+        return any(event.fragments[index].adopted.outer_step != outer_step for index, outer_step in newest.items())
 
-    def _on_recovered(self, number: int, line: Line) -> None:
-        for index, fragment in enumerate(line["fragments"]):
-            self.restarts.append(Restart(number, index, line["incarnation"], Version(*fragment["checkpoint"])))
+    def _on_recovered(self, number: int, event: events.Recovered) -> None:
+        for index, fragment in enumerate(event.fragments):
+            self.restarts.append(Restart(number, index, event.incarnation, fragment.checkpoint))
 
-    def _on_layout(self, number: int, line: Line) -> None:
-        names = ("num_fragments", "total_steps", "num_shards")
-        self.config = replace(self.config, **{name: line[name] for name in names})
-        if line["shapes"] is None:
+    def _on_layout(self, number: int, event: events.Layout) -> None:
+        self.config = replace(
+            self.config, num_fragments=event.num_fragments, total_steps=event.total_steps, num_shards=event.num_shards
+        )
+        if event.shapes is UNSET:
+            raise DiLoCoError("This run cannot be replayed: it was started before hf-diloco recorded learner steps.")
+        if event.shapes is None:
             self.is_simulated = True
             return
-        self.layout = FragmentLayout.build(line["shapes"], line["num_fragments"])
-        if self.layout.fingerprint != line["fingerprint"]:
+        self.layout = FragmentLayout.build(event.shapes, event.num_fragments)
+        if self.layout.fingerprint != event.fingerprint:
             raise DiLoCoError(f"line {number} of the tape was changed: its shapes do not have its fingerprint.")
 
-    def _on_values(self, number: int, line: Line) -> None:
-        self.supplier, self.initial = self.lives[line["learner_id"]][-1], (number, line["digests"])
+    def _on_values(self, number: int, event: events.Values) -> None:
+        self.supplier, self.initial = self.lives[event.learner_id][-1], (number, event.digests)
 
-    def _on_join(self, number: int, line: Line) -> None:
-        if line["incarnation"] not in self._by_incarnation:
+    def _on_join(self, number: int, event: events.Join) -> None:
+        if event.incarnation not in self._by_incarnation:
             fragments = range(self.config.num_fragments)
-            life = Life(line["learner_id"], line["incarnation"])
+            life = Life(event.learner_id, event.incarnation)
             life.arrivals, life.cuts = [[] for _ in fragments], [[] for _ in fragments]
             self._by_incarnation[life.incarnation] = life
             self.lives.setdefault(life.learner_id, []).append(life)
-        for index, (incarnation, outer_step, at_step) in enumerate(line["held"]):  # what it got as its link was lost
-            self._arrive(line["learner_id"], index, Version(incarnation, outer_step), at_step)
+        for index, (incarnation, outer_step, at_step) in enumerate(event.held):  # what it got as its link was lost
+            self._arrive(event.learner_id, index, Version(incarnation, outer_step), at_step)
 
-    def _on_begin(self, number: int, line: Line) -> None:
-        for learner_id in line["learner_ids"]:
+    def _on_begin(self, number: int, event: events.Begin) -> None:
+        for learner_id in event.learner_ids:
             life = self.lives[learner_id][-1]
-            life.begins_at = line["outer_step"] if life.begins_at is None else life.begins_at
+            life.begins_at = event.outer_step if life.begins_at is None else life.begins_at
 
-    def _on_applied(self, number: int, line: Line) -> None:
-        self._arrive(line["learner_id"], line["fragment_index"], Version(*line["version"]), line["at_step"])
+    def _on_applied(self, number: int, event: events.Applied) -> None:
+        self._arrive(event.learner_id, event.fragment_index, event.version, event.at_step)
 
     def _arrive(self, learner_id: int, fragment_index: int, version: Version, at_step: int) -> None:
         arrivals = self.lives[learner_id][-1].arrivals[fragment_index]
         if version > (arrivals[-1].version if arrivals else Version(0, 0)):  # else said again on a new link
             arrivals.append(Arrival(version, at_step))
 
-    def _on_round(self, number: int, line: Line) -> None:
-        index, round_id = line["fragment_index"], RoundId(*line["round"])
-        merge = Merge(number, index, Version(*line["version"]), line["digest"], [])
-        for one in line["participants"]:
-            life = self._by_incarnation.get(one["update_id"].partition("/")[0])
+    def _on_round(self, number: int, event: events.Round) -> None:
+        index, round_id = event.fragment_index, event.round
+        merge = Merge(number, index, event.version, event.digest, [])
+        for one in event.participants:
+            life = self._by_incarnation.get(one.incarnation)
             if life is None:
-                raise DiLoCoError(f"{merge} has an update of a process that never joined: {one['update_id']}.")
-            cut = Cut(
-                life.learner_id, round_id, Version(*one["anchor"]), one["at_step"], one["steps"], one["tokens"]
-            )  # fmt: skip
+                raise DiLoCoError(f"{merge} has an update of a process that never joined: {one.update_id}.")
+            cut = Cut(life.learner_id, round_id, one.anchor, one.at_step, one.steps, one.tokens)
             life.cuts[index].append(cut)
             merge.cuts.append(cut)
         self.merges.append(merge)
 
-    def _on_finish(self, number: int, line: Line) -> None:
-        self.is_whole = not line["stopped"]
+    def _on_finish(self, number: int, event: events.Finish) -> None:
+        self.is_whole = not event.stopped
 
     def _order(self) -> None:
         """Put the deeds of each life in order: an update is cut after its anchor came, and before the next value."""

@@ -18,7 +18,8 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.simulate.cluster import DECOUPLED, Cluster
 from hf_diloco.simulate.cluster_run import ClusterRun
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
-from hf_diloco.syncer.disk.tape import TAPE_FORMAT, Tape
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.terms import Terms
 
 _TOKENS = 1_000_000  # of a step with all slices
@@ -109,14 +110,22 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
             if run.is_over:
                 break
             yield run.outer_step
-        record("finish", merges=run.participants.total(), stopped=False)
+        record(**events.to_line(events.Finish(merges=run.participants.total(), stopped=False)))
 
 
 def _begin_tape(record: Callable[..., None], terms: Terms) -> None:
     layout, config = terms.layout, terms.config
     # No wall clock: the same seed gives the same tape.
-    record("start", format=TAPE_FORMAT, time=0.0, incarnation=1, address="", config=config_to_dict(config))
+    record(**events.to_line(events.Start(time=0.0, incarnation=1, address="", config=config_to_dict(config))))
     record(
-        "layout", fingerprint=layout.fingerprint, num_fragments=layout.num_fragments, total_steps=config.total_steps,
-        num_shards=config.num_shards, num_parameters=layout.num_parameters, shapes=None,
-    )  # fmt: skip
+        **events.to_line(
+            events.Layout(
+                fingerprint=layout.fingerprint,
+                num_fragments=layout.num_fragments,
+                total_steps=config.total_steps,
+                num_shards=config.num_shards,
+                num_parameters=layout.num_parameters,
+                shapes=None,
+            )
+        )
+    )

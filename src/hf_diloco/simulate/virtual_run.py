@@ -30,6 +30,7 @@ from hf_diloco.core.progress import Action, Kind, Operation, Progress
 from hf_diloco.core.rounds import Rounds
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.learner.exchange import decoded
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.state import GlobalState
 from hf_diloco.syncer.terms import Terms
 from hf_diloco.syncer.updates import participant
@@ -85,7 +86,7 @@ class VirtualRun:
         record: Callable[..., object] = lambda kind, **fields: None,
     ) -> None:
         self.now = 0.0
-        self._record = record
+        self._write_line = record
         self.participants: Counter[int] = Counter()  # merges by number of learners
         hello = ms.Hello(
             incarnation="0", host="", shapes=tuple(models[0].shapes.items()), held=(), constants_digest="",
@@ -95,7 +96,7 @@ class VirtualRun:
         self.state = GlobalState(self.terms.layout, self.terms.config)
         self._rounds = Rounds(self.terms.config)
         self._accepted: dict[ms.RoundId, MergeAccumulator] = {}
-        self._participants: dict[ms.RoundId, list[dict[str, object]]] = {}  # as the tape shows them
+        self._participants: dict[ms.RoundId, list[events.Participant]] = {}  # as the tape shows them
         self._arrived: tuple[VirtualLearner, ms.Update, Slabs] | None = None  # the update that is being handled
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
@@ -175,14 +176,19 @@ class VirtualRun:
         if isinstance(message, ms.Hello):
             welcome = self.terms.welcome(self._rounds.incarnation, self._rounds.outer_step)
             self._record(
-                "join", learner_id=learner.learner_id, incarnation=message.incarnation, host="", tokens_lost=0,
-                held=message.arrivals,
-            )  # fmt: skip
+                events.Join(
+                    learner_id=learner.learner_id,
+                    incarnation=message.incarnation,
+                    host="",
+                    tokens_lost=0,
+                    held=message.arrivals,
+                )
+            )
             self._send(ms.Send((learner.learner_id,), welcome))
         elif isinstance(message, ms.Supplied):
             for fragment in self.terms.layout.fragments:
                 self.state.set_initial(fragment.index, learner.model.read(fragment))
-            self._record("values", learner_id=learner.learner_id, digests=list(self.state.digests))
+            self._record(events.Values(learner_id=learner.learner_id, digests=list(self.state.digests)))
             self._do(self._rounds.saved(self.now))
             return
         elif isinstance(message, ms.Update) and message.steps:
@@ -191,16 +197,21 @@ class VirtualRun:
             self._arrived = learner, message, partial(decoded_slabs, payload, message.wire_format, size)
         elif isinstance(message, ms.Applied):
             self._record(
-                "applied", learner_id=learner.learner_id, fragment_index=message.fragment_index,
-                version=list(message.version), digest=message.digest, at_step=message.at_step,
-            )  # fmt: skip
+                events.Applied(
+                    learner_id=learner.learner_id,
+                    fragment_index=message.fragment_index,
+                    version=message.version,
+                    digest=message.digest,
+                    at_step=message.at_step,
+                )
+            )
         elif isinstance(message, ms.Goodbye):
             self._leave(learner.learner_id, message)
             return
         self._do(self._rounds.handle(learner.learner_id, message, self.now))
 
     def _leave(self, learner_id: int, goodbye: ms.Goodbye) -> None:
-        self._record("leave", learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good)
+        self._record(events.Leave(learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good))
         self._do(self._rounds.handle(learner_id, goodbye, self.now))
 
     def _do(self, wanted: Iterable[object]) -> None:
@@ -237,21 +248,35 @@ class VirtualRun:
             participant(learner.learner_id, update, tokens_trained=learner.tokens, loss=None, weight=weight, norm=norm)
         )
 
+    def _record(self, event: events.Event) -> None:
+        fields = events.to_line(event)
+        self._write_line(fields.pop("kind"), **fields)
+
     def _record_merge(self, merge: MergeRound) -> None:
         index, participants = merge.fragment_index, self._participants.pop(merge.round)
         num_bytes = encoded_size(self.terms.layout.fragments[index].num_parameters, self.terms.config.wire_format)
         self._record(
-            "round", round=list(merge.round), fragment_index=index, version=list(merge.version),
-            digest=self.state.digests[index], participants=participants, num_asked=merge.num_asked,
-            bytes_received=num_bytes * len(participants), bytes_published=num_bytes, journal=None,
-            quorum_seconds=round(merge.quorum_seconds, 4), grace_seconds=round(merge.grace_seconds, 4),
-            merge_seconds=0.0, journal_seconds=0.0,
-        )  # fmt: skip
+            events.Round(
+                round=merge.round,
+                fragment_index=index,
+                version=merge.version,
+                digest=self.state.digests[index],
+                participants=participants,
+                num_asked=merge.num_asked,
+                bytes_received=num_bytes * len(participants),
+                bytes_published=num_bytes,
+                journal=None,
+                quorum_seconds=round(merge.quorum_seconds, 4),
+                grace_seconds=round(merge.grace_seconds, 4),
+                merge_seconds=0.0,
+                journal_seconds=0.0,
+            )
+        )
 
     def _send(self, action: ms.Send) -> None:
         message, payload = action.message, None
         if isinstance(message, ms.Start):
-            self._record("begin", learner_ids=list(action.learner_ids), outer_step=message.outer_step)
+            self._record(events.Begin(learner_ids=list(action.learner_ids), outer_step=message.outer_step))
         if isinstance(message, ms.Publication):
             message, payload = self.state.fill(message)
             payload = payload.clone()  # the full value changes with the next merge

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from hf_diloco.core.messages import Hello, Progress
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.saved_run import Evaluation, Facts, History
-from hf_diloco.syncer.disk.tape import Line
 
 _RATE_SECONDS = 120.0  # a large model makes few steps in that time
 _FEWEST_RATE_SECONDS = 2.0  # reports come in bursts
@@ -84,11 +84,11 @@ class Account:
     def trained_by(self, update_id: str) -> int:
         return self.trained.get(_process(update_id), 0)
 
-    def merge(self, participant: Mapping[str, Any], num_fragments: int) -> None:
-        process = _process(participant["update_id"])
-        merged = self.merged[process] = self.merged.get(process, 0.0) + participant["tokens"] / num_fragments
+    def merge(self, participant: events.Participant, num_fragments: int) -> None:
+        process = participant.incarnation
+        merged = self.merged[process] = self.merged.get(process, 0.0) + participant.tokens / num_fragments
         # The learner may have died before it reported its last steps, or the syncer since its last checkpoint.
-        self.trained[process] = max(self.trained.get(process, 0), participant["tokens_trained"], math.floor(merged))
+        self.trained[process] = max(self.trained.get(process, 0), participant.tokens_trained, math.floor(merged))
 
     @property
     def tokens_trained(self) -> int:
@@ -149,19 +149,19 @@ class Ledger:
         self._num_fragments = num_fragments
         self._rates: defaultdict[str, Rate] = defaultdict(Rate)
 
-    def restore(self, facts: Facts, history: History, merges: Iterable[Line]) -> None:
+    def restore(self, facts: Facts, history: History, merges: Iterable[events.Round]) -> None:
         """Go on from the facts of a checkpoint, and what has happened since; ``merges`` are those that are not lost."""
         self.accounts = {values["learner_id"]: Account(**values) for values in facts.accounts}
         self.num_merges, self.num_participants = facts.num_merges, facts.num_participants
         self.bytes_received, self.bytes_sent = facts.bytes_received, facts.bytes_sent
         self.evaluations = [*(Evaluation(*one) for one in facts.evaluations), *history.evaluations]
-        for line in merges:
-            self.add_merge(line["participants"])
-            self.bytes_received += line["bytes_received"]
-            self.bytes_sent += line["bytes_published"] * len(line["participants"])
-            for participant in line["participants"]:
-                account = self.account(participant["learner_id"])
-                account.global_step, account.loss = line["version"][1], participant["loss"]
+        for merge in merges:
+            self.add_merge(merge.participants)
+            self.bytes_received += merge.bytes_received
+            self.bytes_sent += merge.bytes_published * len(merge.participants)
+            for participant in merge.participants:
+                account = self.account(participant.learner_id)
+                account.global_step, account.loss = merge.version.outer_step, participant.loss
         for learner_id, incarnation in history.processes.items():
             self.account(learner_id).incarnation = incarnation
 
@@ -169,13 +169,13 @@ class Ledger:
         """Of this id; a new one if it has none."""
         return self.accounts.setdefault(learner_id, Account(learner_id))
 
-    def add_merge(self, participants: Sequence[Mapping[str, Any]]) -> None:
+    def add_merge(self, participants: Sequence[events.Participant]) -> None:
         """One merge more, with what the tape says of its participants."""
         for participant in participants:
-            self.account(participant["learner_id"]).merge(participant, self._num_fragments)
+            self.account(participant.learner_id).merge(participant, self._num_fragments)
         self.num_merges += 1
         self.num_participants += len(participants)
-        self.last_participants = sorted(participant["learner_id"] for participant in participants)
+        self.last_participants = sorted(participant.learner_id for participant in participants)
 
     @property
     def best_evaluation(self) -> Evaluation | None:

@@ -19,11 +19,12 @@ from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound, R
 from hf_diloco.core.rounds import Action, Recovered, Rounds
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.base import SyncerLinks
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.journal import Journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Evaluation, Facts, History, SavedRun
 from hf_diloco.syncer.disk.saver import Saver
-from hf_diloco.syncer.disk.tape import Line, Tape
+from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.ledger import Ledger
 from hf_diloco.syncer.state import GlobalState
 from hf_diloco.syncer.supply import Supply
@@ -84,17 +85,18 @@ class Run:
         )  # fmt: skip
         self.rounds = Rounds(self.terms.config, incarnation=incarnation, recovered=recovered, now=time.monotonic())
         fragments = [
-            {"adopted": list(version), "digest": value_digest, "checkpoint": list(in_checkpoint)}
+            events.RecoveredFragment(adopted=version, digest=value_digest, checkpoint=in_checkpoint)
             for version, value_digest, in_checkpoint in zip(state.versions, state.digests, saved.versions, strict=True)
         ]
-        self._tape.write(
-            "recovered",
+        self._tape.record(
+            events.Recovered(
+                incarnation=incarnation,
+                outer_step=self.outer_step,
+                fragments=fragments,
+                merges=len(merges),
+                merges_lost=len(lost),
+            ),
             durable=True,  # a version stamped by this incarnation must be known before anybody holds it
-            incarnation=incarnation,
-            outer_step=self.outer_step,
-            fragments=fragments,
-            merges=len(merges),
-            merges_lost=len(lost),
         )
         for index in range(state.layout.num_fragments):
             state.stamp(index, incarnation)
@@ -104,7 +106,7 @@ class Run:
             self.outer_step, saved.checkpoint.path, len(merges),
         )  # fmt: skip
         if lost:
-            self._lost_until = max(line["version"][1] for line in lost)
+            self._lost_until = max(line.version.outer_step for line in lost)
             self._tape.warn(_what_is_lost(lost, self.outer_step, self.state.layout.num_fragments))
 
     @property
@@ -125,10 +127,15 @@ class Run:
         tokens_lost = self.ledger.account(learner_id).begin(hello)
         lost = f"; {tokens_lost:,} tokens that its last process had not had merged are lost" if tokens_lost else ""
         logger.info("[syncer · step %d] learner %d (%s) is here%s", self.outer_step, learner_id, hello.host, lost)
-        self._tape.write(
-            "join", learner_id=learner_id, incarnation=hello.incarnation, host=hello.host, tokens_lost=tokens_lost,
-            held=hello.arrivals,
-        )  # fmt: skip
+        self._tape.record(
+            events.Join(
+                learner_id=learner_id,
+                incarnation=hello.incarnation,
+                host=hello.host,
+                tokens_lost=tokens_lost,
+                held=hello.arrivals,
+            )
+        )
         to_welcome = [learner_id]
         if self._evaluator == learner_id:
             self._evaluator = None  # what it had to say may have gone with the old link
@@ -153,7 +160,7 @@ class Run:
             self._undivided.discard(learner_id)
         how = "took leave" if goodbye.for_good else "is away"
         logger.info("[syncer · step %d] learner %d %s: %s", self.outer_step, learner_id, how, goodbye.reason)
-        self._tape.write("leave", learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good)
+        self._tape.record(events.Leave(learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good))
         self._tell(learner_id, goodbye)
         waits_for = self.rounds.waits_for(time.monotonic())
         if waits_for and self.rounds.started:
@@ -184,7 +191,7 @@ class Run:
         elif isinstance(message, ms.NeedFull):
             index = message.fragment_index
             if 0 <= index < len(self.rounds.current) and self.rounds.members[learner_id].fragments[index].version:
-                self._tape.write("refusal", learner_id=learner_id, fragment_index=index, reason="misfit")
+                self._tape.record(events.Refusal(learner_id=learner_id, fragment_index=index, reason="misfit"))
             self._tell(learner_id, message)
         elif isinstance(message, ms.Leaving):
             logger.info("[syncer · step %d] learner %d leaves soon: %s", self.outer_step, learner_id, message.reason)
@@ -196,20 +203,21 @@ class Run:
             self.ledger.account(learner_id).has_ended = True
             self.leave(learner_id, message)
         elif self.supply.take(learner_id, message, payload, self.state):
-            self._tape.write("values", learner_id=learner_id, digests=self.state.digests)
+            self._tape.record(events.Values(learner_id=learner_id, digests=self.state.digests))
             self._tell(learner_id, message)
             self._saver.begin(self._facts())  # nobody trains before a syncer that dies could go on from it
 
     def _on_applied(self, learner_id: int, message: ms.Applied) -> None:
         if not 0 <= message.fragment_index < len(self.rounds.current):
             return
-        self._tape.write(
-            "applied",
-            learner_id=learner_id,
-            fragment_index=message.fragment_index,
-            version=list(message.version),
-            digest=message.digest,
-            at_step=message.at_step,
+        self._tape.record(
+            events.Applied(
+                learner_id=learner_id,
+                fragment_index=message.fragment_index,
+                version=message.version,
+                digest=message.digest,
+                at_step=message.at_step,
+            )
         )
         self._tell(learner_id, message)
 
@@ -234,7 +242,7 @@ class Run:
             return
         logger.info("[syncer · step %d] evaluation loss %.4f", message.outer_step, message.loss)
         evaluation = Evaluation(message.outer_step, message.loss, message.score)
-        self._tape.write("evaluation", learner_id=learner_id, **evaluation._asdict())
+        self._tape.record(events.Evaluation(learner_id=learner_id, **evaluation._asdict()))
         self.ledger.evaluations.append(evaluation)
 
     def _is_linked(self, learner_id: int) -> bool:
@@ -259,7 +267,7 @@ class Run:
                 self._updates.accept(stale_anchor=action.stale_anchor)
             elif isinstance(action, RejectUpdate):
                 self.ledger.account(action.learner_id).reject(action.reason, time.monotonic())
-                self._tape.write("late", learner_id=action.learner_id, reason=action.reason)
+                self._tape.record(events.Late(learner_id=action.learner_id, reason=action.reason))
             elif isinstance(action, MergeRound):
                 self._updates.merge(action)
                 self._actions.extend(self.rounds.merged(action.round, time.monotonic()))
@@ -272,7 +280,7 @@ class Run:
     def _send(self, action: ms.Send) -> None:
         message, payload = action.message, None
         if isinstance(message, ms.Start):
-            self._tape.write("begin", learner_ids=list(action.learner_ids), outer_step=message.outer_step)
+            self._tape.record(events.Begin(learner_ids=list(action.learner_ids), outer_step=message.outer_step))
         if isinstance(message, ms.Publication):
             message, payload = self.state.fill(message)
             message = replace(message, num_participants=len(self.ledger.last_participants))
@@ -305,7 +313,7 @@ class Run:
             self._tape.warn(str(error))
             return
         if path is not None:
-            self._tape.write("checkpoint", path=f"{path.parent.name}/{path.name}")
+            self._tape.record(events.Checkpoint(path=f"{path.parent.name}/{path.name}"))
             if not self.rounds.has_values:
                 self._do(self.rounds.saved(now))
         if self._may_checkpoint() and not self._saver.is_writing and self._saver.is_due(now):
@@ -342,7 +350,7 @@ class Run:
             self._tape.warn(warning)
         path = self._saver.write_now(self._facts(), self._tape)
         self.saved = True
-        self._tape.write("checkpoint", durable=True, path=f"{path.parent.name}/{path.name}")
+        self._tape.record(events.Checkpoint(path=f"{path.parent.name}/{path.name}"), durable=True)
 
     def status(self, now: float) -> dict[str, Any]:
         is_over = self.rounds.phase == "finished"  # then they have left, and nothing is to be said of it
@@ -376,16 +384,16 @@ class Run:
         return phases.get(self.rounds.phase, "no learners" if is_deserted else "training")
 
 
-def _norms(merges: Sequence[Line], num_fragments: int) -> list[list[float]]:
+def _norms(merges: Sequence[events.Round], num_fragments: int) -> list[list[float]]:
     """Of each fragment, per inner step of the updates that were merged."""
     norms: list[list[float]] = [[] for _ in range(num_fragments)]
     for line in merges:
-        norms[line["fragment_index"]] += [update["norm"] / update["steps"] for update in line["participants"]]
+        norms[line.fragment_index] += [update.norm / update.steps for update in line.participants]
     return norms
 
 
-def _what_is_lost(lost: Sequence[Line], outer_step: int, num_fragments: int) -> str:
-    tokens = sum(update["tokens"] for line in lost for update in line["participants"]) / num_fragments
+def _what_is_lost(lost: Sequence[events.Round], outer_step: int, num_fragments: int) -> str:
+    tokens = sum(update.tokens for line in lost for update in line.participants) / num_fragments
     return (
         f"merges that are lost: {len(lost)}, of {tokens:,.0f} tokens. What they published is missing in the journal or "
         "torn: by a power cut, or because the run directory is a copy that was made while the run went on. It goes on "

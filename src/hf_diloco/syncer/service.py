@@ -16,6 +16,7 @@ from hf_diloco.core import messages as ms
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_to_dict
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import (
     History,
@@ -26,7 +27,7 @@ from hf_diloco.syncer.disk.saved_run import (
     traces,
 )
 from hf_diloco.syncer.disk.status_file import write_status
-from hf_diloco.syncer.disk.tape import TAPE_FORMAT, Tape
+from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
 from hf_diloco.syncer.run import Run
 from hf_diloco.syncer.terms import Terms, fragments_misfit
@@ -103,10 +104,15 @@ class Syncer:
             self._links.open()
             self._directory.write_address(self._links.address)
             self._directory.write_config(self.config)
-            self._tape.write(
-                "start", durable=True, format=TAPE_FORMAT, time=time.time(), incarnation=self._incarnation,
-                address=self._links.address, config=config_to_dict(self.config),
-            )  # fmt: skip
+            self._tape.record(
+                events.Start(
+                    time=time.time(),
+                    incarnation=self._incarnation,
+                    address=self._links.address,
+                    config=config_to_dict(self.config),
+                ),
+                durable=True,
+            )
             if self._missing:
                 self._tape.warn(self._missing)
             if self._saved is not None and self._history is not None:
@@ -119,7 +125,7 @@ class Syncer:
             if self.has_model:
                 self._export()
             num_merges = self._run.ledger.num_merges if self._run is not None else 0
-            self._tape.write("finish", durable=True, merges=num_merges, stopped=not has_ended)
+            self._tape.record(events.Finish(merges=num_merges, stopped=not has_ended), durable=True)
         finally:
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
             self._tape.close()
@@ -225,14 +231,15 @@ class Syncer:
                 "[syncer] num_fragments lowered from %d to %d, all that this model allows",
                 terms.lowered_from, terms.config.num_fragments,
             )  # fmt: skip
-        self._tape.write(
-            "layout",
-            fingerprint=terms.layout.fingerprint,
-            num_fragments=terms.config.num_fragments,
-            total_steps=terms.config.total_steps,
-            num_shards=terms.config.num_shards,
-            num_parameters=terms.layout.num_parameters,
-            shapes=terms.layout.shapes,
+        self._tape.record(
+            events.Layout(
+                fingerprint=terms.layout.fingerprint,
+                num_fragments=terms.config.num_fragments,
+                total_steps=terms.config.total_steps,
+                num_shards=terms.config.num_shards,
+                num_parameters=terms.layout.num_parameters,
+                shapes=dict(terms.layout.shapes),
+            )
         )
         return Run(terms, self._links, self._tape, self._directory, incarnation=self._incarnation)
 
@@ -249,7 +256,7 @@ class Syncer:
 
     def _refuse(self, learner_id: int, reason: str) -> None:
         logger.warning("[syncer] learner %d refused: %s", learner_id, reason)
-        self._tape.write("refusal", learner_id=learner_id, reason=reason)
+        self._tape.record(events.Refusal(learner_id=learner_id, reason=reason))
         self._links.send([learner_id], ms.Refused(reason=reason))
 
     def status(self) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -22,6 +22,7 @@ from hf_diloco.core.merge import MergeAccumulator, row_norms, token_weight
 from hf_diloco.core.open_rounds import MergeRound
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.journal import Journal
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.ledger import Ledger
@@ -37,7 +38,7 @@ class _Collected:
     """What has been accepted for one round."""
 
     sum: MergeAccumulator
-    participants: list[dict[str, Any]] = field(default_factory=list)  # as the tape will show them
+    participants: list[events.Participant] = field(default_factory=list)  # as the tape will show them
     bytes_received: int = 0
 
 
@@ -48,12 +49,22 @@ class _Shipped(NamedTuple):
     norms: Tensor  # of its rows
 
 
-def participant(learner_id: int, update: ms.Update, **more: float | None) -> dict[str, Any]:
-    """One of a merge, as the tape shows it."""
-    return {
-        "learner_id": learner_id, "update_id": update.update_id, "steps": update.steps, "tokens": update.tokens,
-        "at_step": update.at_step, "anchor": list(update.anchor), **more,
-    }  # fmt: skip
+def participant(
+    learner_id: int, update: ms.Update, *, tokens_trained: int, loss: float | None, weight: float, norm: float
+) -> events.Participant:
+    """Describe a merged update for the event tape."""
+    return events.Participant(
+        learner_id=learner_id,
+        update_id=update.update_id,
+        steps=update.steps,
+        tokens=update.tokens,
+        at_step=update.at_step,
+        anchor=update.anchor,
+        tokens_trained=tokens_trained,
+        loss=loss,
+        weight=weight,
+        norm=norm,
+    )
 
 
 class Updates:
@@ -105,8 +116,8 @@ class Updates:
         start_over = in_a_row >= _START_OVER_AFTER
         self._refused_in_a_row[learner_id] = 0 if start_over else in_a_row
         logger.warning("[syncer · step %d] update of learner %d refused: %s", self._outer_step(), learner_id, reason)
-        self._tape.write(
-            "refusal", learner_id=learner_id, update_id=message.update_id, reason=reason, start_over=start_over
+        self._tape.record(
+            events.Refusal(learner_id=learner_id, update_id=message.update_id, reason=reason, start_over=start_over)
         )
         refused = ms.UpdateRefused(
             round=message.round, fragment_index=message.fragment_index, reason=reason, start_over=start_over
@@ -141,22 +152,23 @@ class Updates:
             merged_at = time.monotonic()
             difference, _ = self._state.payload(action.fragment_index, full=False)
             place = self._journal.append(difference)
-            self._tape.write(
-                "round",
+            self._tape.record(
+                events.Round(
+                    round=action.round,
+                    fragment_index=action.fragment_index,
+                    version=action.version,
+                    digest=self._state.digests[action.fragment_index],
+                    participants=participants,
+                    num_asked=action.num_asked,
+                    bytes_received=collected.bytes_received,
+                    bytes_published=difference.numel(),
+                    journal=place,
+                    quorum_seconds=round(action.quorum_seconds, 4),
+                    grace_seconds=round(action.grace_seconds, 4),
+                    merge_seconds=round(merged_at - started, 4),
+                    journal_seconds=round(time.monotonic() - merged_at, 4),
+                ),
                 durable=True,  # who was merged must be known before anybody learns the result
-                round=list(action.round),
-                fragment_index=action.fragment_index,
-                version=list(action.version),
-                digest=self._state.digests[action.fragment_index],
-                participants=participants,
-                num_asked=action.num_asked,
-                bytes_received=collected.bytes_received,
-                bytes_published=difference.numel(),
-                journal=place,
-                quorum_seconds=round(action.quorum_seconds, 4),
-                grace_seconds=round(action.grace_seconds, 4),
-                merge_seconds=round(merged_at - started, 4),
-                journal_seconds=round(time.monotonic() - merged_at, 4),
             )
         self._rooms.append(collected.sum.room)
         self._ledger.add_merge(participants)

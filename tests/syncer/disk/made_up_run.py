@@ -62,9 +62,9 @@ class MadeUpRun:
             self.state.merge(index, torch.randn(FRAGMENT_PARAMETERS), version, {0: update_id})
             difference, _ = self.state.payload(index, full=False)
             self.tape.write(
-                "round", fragment_index=index, version=version, digest=self.state.digests[index],
-                participants=[{"learner_id": 0, "update_id": update_id}], bytes_published=difference.numel(),
-                journal=self.journal.append(difference),
+                "round", round=version, fragment_index=index, version=version, digest=self.state.digests[index],
+                participants=[{"learner_id": 0, "update_id": update_id, "steps": 1, "tokens": 1}],
+                bytes_published=difference.numel(), journal=self.journal.append(difference),
             )  # fmt: skip
             self.published[index, version] = self.state.published[index].clone()
 

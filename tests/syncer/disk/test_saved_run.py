@@ -5,14 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from tapes import merge_of
 
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.saved_run import History
 
 pytestmark = pytest.mark.fast
 
 
 def round_line(outer_step: int, incarnation: int = 1) -> dict[str, Any]:
-    return {"kind": "round", "fragment_index": 0, "version": [incarnation, outer_step]}
+    return events.to_line(merge_of(version=(incarnation, outer_step)))
 
 
 def history(*lines: dict[str, Any], known: tuple[int, ...] = (0, 1)) -> History:
@@ -24,10 +26,10 @@ def test_what_a_syncer_went_on_without_is_void() -> None:
         round_line(8),
         round_line(12),
         {"kind": "start", "incarnation": 2},
-        {"kind": "recovered", "fragments": [{"adopted": [1, 8]}]},
+        {"kind": "recovered", "incarnation": 2, "outer_step": 8, "fragments": [{"adopted": [1, 8]}]},
         round_line(13, incarnation=2),
     )
-    assert [line["version"] for line in read.merges] == [[1, 8], [2, 13]]
+    assert [list(line.version) for line in read.merges] == [[1, 8], [2, 13]]
     assert read.incarnation == 2
 
 

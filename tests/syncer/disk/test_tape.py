@@ -1,14 +1,17 @@
 import json
 import logging
+import math
 import resource
 import threading
 import time
 
 import pytest
+from tapes import merge_of, update
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.saved_run import traces
-from hf_diloco.syncer.disk.tape import Tape, iterate_tape, read_tape
+from hf_diloco.syncer.disk.tape import Tape, iterate_tape, read_events, read_tape
 
 pytestmark = pytest.mark.fast
 
@@ -70,7 +73,7 @@ def test_a_full_disk_holds_the_writer_up_until_there_is_room(tmp_path, caplog):
         writer.join(1.5)
         assert writer.is_alive()
     assert "cannot be written" in caplog.text
-    assert "Learners train on" in caplog.text
+    assert "Training continues" in caplog.text
     writer.join(30)
     assert not writer.is_alive()
     tape.close()
@@ -95,3 +98,29 @@ def test_a_copy_that_is_shorter_than_its_checkpoint_says_is_filled_up(tmp_path):
     tape.close()
     assert [line["kind"] for line in iterate_tape(path, 1000)] == ["finish"]
     assert [line["kind"] for line in read_tape(path)] == ["start", "finish"]
+
+
+def test_events_round_trip(tmp_path):
+    written = [
+        events.Start(config={"max_grace_seconds": math.inf}),
+        merge_of(update(0, "a/1.1"), journal=("step-0", 7)),
+        events.Refusal(learner_id=1, reason="another model"),
+    ]
+    tape = Tape(tmp_path / "tape.jsonl")
+    for event in written:
+        tape.record(event)
+    tape.close()
+    assert [*map(events.to_line, read_events(tmp_path / "tape.jsonl"))] == [*map(events.to_line, written)]
+    assert read_tape(tmp_path / "tape.jsonl")[-1].keys() == {"kind", "seconds", "learner_id", "reason"}
+
+
+def test_unknown_kinds_and_keys_are_ignored():
+    lines = [{"kind": "lease", "seconds": 2, "shard": 0}, {"kind": "finish", "stopped": True, "new": 1}]
+    assert list(events.as_events(lines)) == [events.Event(seconds=2.0), events.Finish(stopped=True)]
+
+
+def test_an_invalid_event_names_the_file_and_the_field(tmp_path):
+    path = tmp_path / "tape.jsonl"
+    path.write_text(json.dumps({**events.to_line(merge_of()), "version": [1, "7"]}) + "\n")
+    with pytest.raises(DiLoCoError, match=r"tape\.jsonl .* invalid 'round' event: Expected `int`.*version\[1\]"):
+        traces(path)

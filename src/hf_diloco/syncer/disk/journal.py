@@ -11,13 +11,12 @@ prove broken, nothing is lost either.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor
 
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step, flush, step_name
 from hf_diloco.syncer.disk.tape import Tape
 
@@ -78,18 +77,18 @@ class Journal:
         )
 
 
-def read_difference(directory: Path, line: Mapping[str, Any]) -> Tensor | None:
+def read_difference(directory: Path, line: events.Round) -> Tensor | None:
     """What the merge in this line of the tape published; None if it is not there, or not whole."""
-    if line["journal"] is None:
+    if line.journal is None:
         return None
-    name, first_byte = line["journal"]
+    name, first_byte = line.journal
     try:
         with (directory / name).open("rb") as file:
             file.seek(first_byte)
-            content = bytearray(file.read(line["bytes_published"]))
+            content = bytearray(file.read(line.bytes_published))
     except OSError:
         return None
-    return torch.frombuffer(content, dtype=torch.uint8) if len(content) == line["bytes_published"] > 0 else None
+    return torch.frombuffer(content, dtype=torch.uint8) if len(content) == line.bytes_published > 0 else None
 
 
 def prune_journal(directory: Path, checkpoints: Path) -> None:

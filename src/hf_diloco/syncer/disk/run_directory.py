@@ -19,8 +19,8 @@ from hf_diloco.config import read_secret_file
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_from_dict, config_to_dict
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
-from hf_diloco.syncer.disk import status_file
-from hf_diloco.syncer.disk.tape import iterate_tape
+from hf_diloco.syncer.disk import events, status_file
+from hf_diloco.syncer.disk.tape import read_events
 
 
 class RunDirectory:
@@ -194,10 +194,14 @@ class RunDirectory:
     def _told_by_first_learner(self) -> dict[str, Any] | None:
         """What the settings left to the first learner; None until one has supplied the values of the run."""
         told: dict[str, Any] = {}
-        for line in iterate_tape(self.tape) if self.tape.exists() else ():
-            if line.get("kind") == "layout":
-                told = {name: line[name] for name in ("num_fragments", "total_steps", "num_shards") if name in line}
-            elif line.get("kind") == "values":
+        for event in read_events(self.tape) if self.tape.exists() else ():
+            if isinstance(event, events.Layout):
+                told = {
+                    "num_fragments": event.num_fragments,
+                    "total_steps": event.total_steps,
+                    "num_shards": event.num_shards,
+                }
+            elif isinstance(event, events.Values):
                 return told
         return None
 

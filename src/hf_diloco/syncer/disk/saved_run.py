@@ -13,6 +13,7 @@ from torch import Tensor
 import hf_diloco
 from hf_diloco.core.messages import Version
 from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import (
     Checkpoint,
     checkpoints_by_step,
@@ -22,7 +23,7 @@ from hf_diloco.syncer.disk.checkpoint import (
 )
 from hf_diloco.syncer.disk.journal import read_difference
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import Line, iterate_tape
+from hf_diloco.syncer.disk.tape import read_events
 from hf_diloco.syncer.state import GlobalState, SavedFragment, published_tensors
 from hf_diloco.syncer.supply import Supply
 from hf_diloco.syncer.terms import Terms
@@ -148,9 +149,11 @@ class SavedRun:
             started=facts.started,
             final=facts.final,
         )
-        return history.read(iterate_tape(tape, facts.tape_bytes)) if tape.exists() else history
+        return history.read(read_events(tape, facts.tape_bytes)) if tape.exists() else history
 
-    def restore(self, state: GlobalState, history: History, journal: Path) -> tuple[list[Line], list[Line]]:
+    def restore(
+        self, state: GlobalState, history: History, journal: Path
+    ) -> tuple[list[events.Round], list[events.Round]]:
         """Put the values that were published last into ``state``: the checkpoint's, and the journal's on top of them.
 
         Returns:
@@ -159,15 +162,15 @@ class SavedRun:
         """
         for index in range(state.layout.num_fragments):
             state.load_fragment(index, self.fragment(index))
-        merged: list[Line] = []
-        lost: list[Line] = []
+        merged: list[events.Round] = []
+        lost: list[events.Round] = []
         torn: set[int] = set()  # fragments
         for line in history.merges:
-            index, version = line["fragment_index"], Version(*line["version"])
+            index, version = line.fragment_index, line.version
             if version > state.versions[index]:  # else the checkpoint had it already when it copied this fragment
-                updates = {who["learner_id"]: who["update_id"] for who in line["participants"]}
+                updates = {who.learner_id: who.update_id for who in line.participants}
                 difference = None if index in torn else read_difference(journal, line)
-                if difference is None or not state.replay(index, difference, version, line["digest"], updates):
+                if difference is None or not state.replay(index, difference, version, line.digest, updates):
                     torn.add(index)
                     lost.append(line)
                     continue
@@ -211,7 +214,7 @@ def latest_run(directory: RunDirectory) -> SavedRun | None:
 
 def traces(tape: Path) -> History:
     """What a tape tells of a run that has no checkpoint, or none any more."""
-    return History(set(), set(), incarnation=0).read(iterate_tape(tape) if tape.exists() else ())
+    return History(set(), set(), incarnation=0).read(read_events(tape) if tape.exists() else ())
 
 
 def _group(fragment_index: int) -> str:
@@ -229,30 +232,31 @@ class History:
     final: bool = False  # the checkpoint holds the final values
     finished: bool = False  # the run came to its end, and its syncer with it
     processes: dict[int, str] = field(default_factory=dict)  # incarnation of the last one of each learner that joined
-    merges: list[Line] = field(default_factory=list)  # lines of kind ``round`` that still hold
+    merges: list[events.Round] = field(default_factory=list)  # lines of kind ``round`` that still hold
     evaluations: list[Evaluation] = field(default_factory=list)
 
-    def read(self, lines: Iterable[Line]) -> History:
-        for line in lines:
-            if line["kind"] == "start":
-                self.incarnation, self.finished = line["incarnation"], False
-            elif line["kind"] == "join":
-                self.known_learners.add(line["learner_id"])
-                self.gone_learners.discard(line["learner_id"])
-                self.processes[line["learner_id"]] = line["incarnation"]
-            elif line["kind"] == "leave" and line["for_good"]:
-                self.known_learners.discard(line["learner_id"])
-                self.gone_learners.add(line["learner_id"])
-            elif line["kind"] == "round":
-                self.merges.append(line)
-                self.started = True
-            elif line["kind"] == "evaluation":
-                self.evaluations.append(Evaluation(line["outer_step"], line["loss"], line["score"]))
-            elif line["kind"] == "recovered":  # a syncer came back: what is newer than its values is void
-                adopted = [fragment["adopted"] for fragment in line["fragments"]]
-                self.merges = [one for one in self.merges if one["version"] <= adopted[one["fragment_index"]]]
-            elif line["kind"] == "finish":
-                self.finished = not line["stopped"]
+    def read(self, lines: Iterable[events.Event | events.Line]) -> History:
+        for event in events.as_events(lines):
+            match event:
+                case events.Start():
+                    self.incarnation, self.finished = event.incarnation, False
+                case events.Join():
+                    self.known_learners.add(event.learner_id)
+                    self.gone_learners.discard(event.learner_id)
+                    self.processes[event.learner_id] = event.incarnation
+                case events.Leave(for_good=True):
+                    self.known_learners.discard(event.learner_id)
+                    self.gone_learners.add(event.learner_id)
+                case events.Round():
+                    self.merges.append(event)
+                    self.started = True
+                case events.Evaluation():
+                    self.evaluations.append(Evaluation(event.outer_step, event.loss, event.score))
+                case events.Recovered():  # merges newer than what the restarted syncer resumed from are void
+                    adopted = [fragment.adopted for fragment in event.fragments]
+                    self.merges = [one for one in self.merges if one.version <= adopted[one.fragment_index]]
+                case events.Finish():
+                    self.finished = not event.stopped
         return self
 
     def forget(self) -> None:

@@ -1,7 +1,4 @@
-"""The event tape: one JSON line for each thing that happened to the run. Written and read here and nowhere else.
-
-docs/tape.md says what is in the lines.
-"""
+"""Reads and writes the event tape: one JSON line per event of a run. :mod:`.events` defines the events."""
 
 from __future__ import annotations
 
@@ -10,32 +7,42 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.syncer.disk.events import TAPE_FORMAT, Event, Line, Start, Warned, from_line, to_line
+
+__all__ = [
+    "TAPE_FORMAT",
+    "Line",
+    "Tape",
+    "follow_events",
+    "follow_tape",
+    "iterate_tape",
+    "read_events",
+    "read_tape",
+    "whole_bytes",
+]
 
 logger = logging.getLogger(__name__)
-
-TAPE_FORMAT = 1  # said in each line of kind ``start``; another number when a reader of today would misread a tape
-Line = Mapping[str, Any]
 
 _RETRY_SECONDS = 1.0
 _SAY_EVERY_SECONDS = 30.0
 
 
 class Tape:
-    """``tape.jsonl``: the log of the run, what its merges can be checked against, and what a restart goes by.
+    """Appends to ``tape.jsonl``, the log that recovery, replay and reports are based on.
 
     Args:
-        path: of the file; it is made, or appended to. A last line that a crash cut off is removed.
-        stopping: set when the run shall end, also if the disk is full.
-        least_bytes: its size when the checkpoint that the run goes on from was begun. In a copy that was made while
-            the run went on it may be shorter; empty lines make up for it, so that later ones are found behind it.
+        path: The file to create or append to. An incomplete last line is removed.
+        stopping: Set it to stop waiting for disk space.
+        least_bytes: Size of the tape according to the checkpoint that the run resumes from. A copy of a live run can
+            have a shorter tape. It is padded with empty lines, so that new events are found after that offset.
 
     Raises:
-        DiLoCoError: it cannot be opened.
+        DiLoCoError: The file cannot be opened.
     """
 
     def __init__(self, path: Path, stopping: threading.Event | None = None, *, least_bytes: int = 0) -> None:
@@ -46,18 +53,21 @@ class Tape:
             self._file.truncate(self.size_bytes)
             self.size_bytes += self._file.write(b"\n" * (least_bytes - self.size_bytes))
         except OSError as error:
-            raise DiLoCoError(f"the event tape {path} cannot be written: {error}") from error
+            raise DiLoCoError(f"The event tape {path} cannot be written: {error}") from error
         self._start = time.monotonic() - _seconds_so_far(path)
 
-    def write(self, kind: str, *, durable: bool = False, **fields: Any) -> None:
-        """Append one line; ``durable`` lines are on disk when this returns.
+    def record(self, event: Event, *, durable: bool = False) -> None:
+        """Append an event. A ``durable`` event is on disk when this returns.
 
-        A full disk holds the syncer up here until there is room: what is merged must be known before anybody learns
-        the result. Learners train on meanwhile.
+        Blocks while the disk is full, because a merge must be recorded before it is published.
 
         Raises:
-            DiLoCoError: the disk is full or gone, and the run is to be stopped.
+            DiLoCoError: The tape cannot be written and the run is stopping.
         """
+        self.write(**to_line(event), durable=durable)
+
+    def write(self, kind: str, *, durable: bool = False, **fields: Any) -> None:
+        """Like :meth:`record`, for an event given as JSON values."""
         line = json.dumps({"kind": kind, "seconds": round(time.monotonic() - self._start, 4), **fields}) + "\n"
         said_at = -_SAY_EVERY_SECONDS
         while True:
@@ -66,19 +76,21 @@ class Tape:
                 return
             except OSError as error:
                 if self.stopping.is_set():
-                    raise DiLoCoError(f"the event tape {self._path} cannot be written: {error}") from error
+                    raise DiLoCoError(f"The event tape {self._path} cannot be written: {error}") from error
                 if time.monotonic() - said_at >= _SAY_EVERY_SECONDS:
                     said_at = time.monotonic()
                     logger.error(
-                        "[syncer] the event tape %s cannot be written: %s. Learners train on; merges wait until there "
-                        "is room.", self._path, error,
-                    )  # fmt: skip
+                        "[syncer] The event tape %s cannot be written: %s. Training continues, but merges are paused "
+                        "until you free disk space.",
+                        self._path,
+                        error,
+                    )
                 self.stopping.wait(_RETRY_SECONDS)
 
     def warn(self, text: str, learner_ids: Sequence[int] = ()) -> None:
-        """Say in the log and on the tape what is wrong, with these learners; `hf-diloco launch` shows it."""
+        """Log a warning and record it on the tape, so that `hf-diloco launch` shows it."""
         logger.warning("[syncer] %s", text)
-        self.write("warning", learner_ids=list(learner_ids), text=text)
+        self.record(Warned(learner_ids=list(learner_ids), text=text))
 
     def _append(self, line: bytes, *, durable: bool) -> None:
         try:
@@ -92,31 +104,42 @@ class Tape:
         self.size_bytes += len(line)
 
     def close(self) -> None:
-        """No more lines. Idempotent."""
+        """Close the file. Idempotent."""
         self._file.close()
 
 
+def read_events(path: Path, first_byte: int = 0) -> Iterator[Event]:
+    """Yield the validated events of a tape. An incomplete last line is skipped.
+
+    Args:
+        path: The tape, usually ``RUN_DIR/tape.jsonl``.
+        first_byte: Offset of the line to start at.
+
+    Raises:
+        OSError: The file cannot be read.
+        DiLoCoError: The file is damaged or has an unsupported format.
+    """
+    return (event for _, event in follow_events(path, first_byte))
+
+
+def follow_events(path: Path, first_byte: int = 0) -> Iterator[tuple[int, Event]]:
+    """Like :func:`read_events`, but pair each event with the offset to continue reading from."""
+    for end, line in follow_tape(path, first_byte):
+        yield end, from_line(line, f"{path} (before byte {end:,})")
+
+
 def read_tape(path: Path) -> list[Line]:
-    """All whole lines of a tape, as :func:`iterate_tape` gives them."""
+    """Return all complete lines of a tape as dictionaries. See :func:`read_events` for typed events."""
     return list(iterate_tape(path))
 
 
 def iterate_tape(path: Path, first_byte: int = 0) -> Iterator[Line]:
-    """The whole lines of a tape one by one; a last one that is still being written, or was cut off, is left out.
-
-    Args:
-        path: of the tape.
-        first_byte: where to begin; it must be the first of a line.
-
-    Raises:
-        OSError: it cannot be read.
-        DiLoCoError: it has another format, or is no tape.
-    """
+    """Like :func:`read_events`, but yield each line as a dictionary."""
     return (line for _, line in follow_tape(path, first_byte))
 
 
 def follow_tape(path: Path, first_byte: int = 0) -> Iterator[tuple[int, Line]]:
-    """As :func:`iterate_tape`, each line with the byte behind it: to go on from there when there are more."""
+    """Like :func:`follow_events`, but yield each line as a dictionary."""
     with path.open("rb") as file:
         file.seek(first_byte)
         for written in file:
@@ -127,16 +150,15 @@ def follow_tape(path: Path, first_byte: int = 0) -> Iterator[tuple[int, Line]]:
 
 def _parsed(written: bytes, path: Path, first_byte: int) -> Line:
     try:
-        line = dict(json.loads(written))
+        line = dict(json.loads(written))  # not msgspec.json: a setting may be Infinity
     except (TypeError, ValueError):
         raise DiLoCoError(
-            f"{path} is damaged, or no event tape: bring it back from a copy. At byte {first_byte:,} it says: "
+            f"{path} is damaged or is not an event tape. Restore it from a backup. Found at byte {first_byte:,}: "
             f"{written[:80].decode(errors='replace').strip()}"
         ) from None
     if (found := line.get("format", TAPE_FORMAT)) != TAPE_FORMAT:
         raise DiLoCoError(
-            f"{path} has format {found}, this release of hf-diloco reads format {TAPE_FORMAT}. Use the release that "
-            "wrote it."
+            f"{path} has format {found}, but this release of hf-diloco reads format {TAPE_FORMAT}. Upgrade hf-diloco."
         )
     return line
 
@@ -157,6 +179,6 @@ def whole_bytes(path: Path) -> int:
 
 def _seconds_so_far(path: Path) -> float:
     """Since the tape began, by the wall clock: nothing else lives on between two syncers."""
-    for line in iterate_tape(path):
-        return max(0.0, time.time() - float(line.get("time", time.time())) + float(line["seconds"]))
-    return 0.0
+    first = next(read_events(path), Event())
+    elapsed = time.time() - first.time if isinstance(first, Start) and first.time else 0.0
+    return max(0.0, first.seconds + elapsed)

@@ -1,0 +1,250 @@
+"""Typed events of the event tape. Each class is one ``kind`` of line, and its fields are the line's JSON keys.
+
+Readers ignore unknown kinds and keys. A field that is added later needs a default, so that older tapes stay readable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+from msgspec import UNSET, Struct, UnsetType, field
+
+from hf_diloco.core.messages import RoundId, Version
+from hf_diloco.errors import DiLoCoError
+
+TAPE_FORMAT = 1  # raise it only if an older reader would misread the tape
+Line = Mapping[str, Any]  # an event as plain JSON values
+
+
+class Event(Struct, kw_only=True, tag_field="kind"):
+    """Base class of all events. An event of an unknown kind is read as this class."""
+
+    seconds: float = 0.0  # since the start of the tape; set when the event is written
+
+
+class Start(Event, kw_only=True, tag="start"):
+    """A syncer process started."""
+
+    format: int = TAPE_FORMAT
+    time: float = 0.0  # wall clock; 0 in a simulation
+    incarnation: int = 1  # counts the syncer processes of the run
+    address: str = ""
+    config: dict[str, Any] = field(default_factory=dict)
+
+
+class Layout(Event, kw_only=True, tag="layout"):
+    """The first learner described its model."""
+
+    fingerprint: str = ""
+    num_fragments: int
+    total_steps: int | None = None
+    num_shards: int | None = None
+    num_parameters: int = 0
+    shapes: dict[str, tuple[int, ...]] | UnsetType | None = UNSET  # None: simulated; unset: not recorded
+
+
+class Values(Event, kw_only=True, tag="values"):
+    """The syncer received the initial parameters."""
+
+    learner_id: int = 0
+    digests: list[str] = field(default_factory=list)  # per fragment
+
+
+class Join(Event, kw_only=True, tag="join"):
+    """A learner connected."""
+
+    learner_id: int
+    incarnation: str  # identifies the learner process; unchanged by a reconnect
+    host: str = ""
+    tokens_lost: int = 0  # with its previous process
+    held: list[list[int]] = field(default_factory=list)  # per fragment: version (two numbers) and inner step
+
+
+class Begin(Event, kw_only=True, tag="begin"):
+    """Learners were told to start training."""
+
+    learner_ids: list[int]
+    outer_step: int
+
+
+class Participant(Struct, kw_only=True):
+    """One learner's update in a merge."""
+
+    learner_id: int
+    update_id: str  # "<learner incarnation>/<round>"
+    steps: int
+    tokens: int
+    at_step: int = 0  # inner steps of the process when it made the update
+    anchor: Version = Version(0, 0)  # the version that the update is relative to
+    tokens_trained: int = 0  # total of the process
+    loss: float | None = None
+    weight: float = 0.0
+    norm: float = 0.0
+
+    @property
+    def incarnation(self) -> str:
+        """The learner process that made the update."""
+        return self.update_id.partition("/")[0]
+
+
+class Round(Event, kw_only=True, tag="round"):
+    """A fragment was merged."""
+
+    round: RoundId
+    fragment_index: int
+    version: Version
+    digest: str
+    participants: list[Participant]  # in summation order
+    num_asked: int = 0
+    bytes_received: int = 0
+    bytes_published: int = 0
+    journal: tuple[str, int] | None = None  # file name and offset of the published difference
+    quorum_seconds: float = 0.0
+    grace_seconds: float = 0.0
+    merge_seconds: float = 0.0
+    journal_seconds: float = 0.0
+
+
+class Applied(Event, kw_only=True, tag="applied"):
+    """A learner applied a merged fragment to its model."""
+
+    learner_id: int
+    fragment_index: int
+    version: Version
+    digest: str = ""
+    at_step: int = 0
+
+
+class Leave(Event, kw_only=True, tag="leave"):
+    """A learner disconnected."""
+
+    learner_id: int
+    reason: str = ""
+    for_good: bool = False  # it is not expected to rejoin
+
+
+class Evaluation(Event, kw_only=True, tag="evaluation"):
+    """A learner evaluated the global model."""
+
+    learner_id: int
+    outer_step: int
+    loss: float
+    score: float  # selects the best evaluation; lower is better
+
+
+class Late(Event, kw_only=True, tag="late"):
+    """An update missed its merge. The learner sends that progress again."""
+
+    learner_id: int
+    reason: str = ""
+
+
+class Refusal(Event, kw_only=True, tag="refusal"):
+    """The syncer rejected a learner or an update, or a learner rejected a merged fragment."""
+
+    learner_id: int
+    reason: str
+    update_id: str | UnsetType = UNSET  # set for a rejected update
+    start_over: bool | UnsetType = UNSET
+    fragment_index: int | UnsetType = UNSET  # set for a rejected fragment
+
+    @property
+    def rejects_update(self) -> bool:
+        """Whether a single update was rejected."""
+        return self.update_id is not UNSET
+
+    @property
+    def rejects_learner(self) -> bool:
+        """Whether the learner itself was rejected."""
+        return self.update_id is UNSET and self.fragment_index is UNSET
+
+
+class Warned(Event, kw_only=True, tag="warning"):
+    """A warning for the user."""
+
+    learner_ids: list[int] = field(default_factory=list)
+    text: str
+
+
+class Checkpoint(Event, kw_only=True, tag="checkpoint"):
+    """The syncer saved a checkpoint."""
+
+    path: str  # relative to the run directory
+
+
+class RecoveredFragment(Struct, kw_only=True):
+    """The version of one fragment that a restarted syncer resumed from."""
+
+    adopted: Version
+    digest: str = ""
+    checkpoint: Version = Version(0, 0)  # its version before the journal was replayed
+
+
+class Recovered(Event, kw_only=True, tag="recovered"):
+    """A restarted syncer restored the global parameters."""
+
+    incarnation: int
+    outer_step: int
+    fragments: list[RecoveredFragment]
+    merges: int = 0  # replayed on top of the checkpoint
+    merges_lost: int = 0
+
+
+class Finish(Event, kw_only=True, tag="finish"):
+    """The syncer shut down cleanly."""
+
+    merges: int = 0
+    stopped: bool  # before the end of the run
+
+
+class Fault(Event, kw_only=True, tag="fault"):
+    """``hf-diloco chaos`` injected a fault. Stored in ``faults.jsonl``, next to the tape."""
+
+    time: float = 0.0  # wall clock
+    learner_id: int | None  # None: not limited to one learner
+    fault: str
+    lasted_seconds: float = 0.0
+    drawn: int = 0  # the learner that the schedule drew
+
+
+KINDS: dict[str, type[Event]] = {str(kind.__struct_config__.tag): kind for kind in Event.__subclasses__()}
+
+
+def to_line(event: Event) -> dict[str, Any]:
+    """Return the kind and fields of an event as JSON values, without ``seconds``, which the writer adds."""
+    line: dict[str, Any] = msgspec.to_builtins(event, enc_hook=_plain_int)
+    del line["seconds"]
+    return line
+
+
+def _plain_int(value: object) -> int:
+    if isinstance(value, int):  # settings mark their defaults with a subclass
+        return int(value)
+    raise NotImplementedError(f"{type(value).__name__} cannot be written to the event tape")
+
+
+def from_line(line: Line, where: str = "The event tape") -> Event:
+    """Validate one line and return its event.
+
+    Args:
+        line: The line as JSON values.
+        where: Its location, for the error message.
+
+    Raises:
+        DiLoCoError: A field is missing or has the wrong type.
+    """
+    kind = KINDS.get(str(line.get("kind")))
+    try:
+        return msgspec.convert(line, kind) if kind else msgspec.convert({"seconds": line.get("seconds", 0.0)}, Event)
+    except msgspec.ValidationError as error:
+        raise DiLoCoError(
+            f"{where} has an invalid {line.get('kind')!r} event: {error}. Restore the tape from a backup."
+        ) from None
+
+
+def as_events(lines: Iterable[Event | Line]) -> Iterator[Event]:
+    """Validate plain lines, such as those from ``read_tape``, and pass events through."""
+    for number, line in enumerate(lines, 1):
+        yield line if isinstance(line, Event) else from_line(line, f"Line {number} of the event tape")
