@@ -8,6 +8,7 @@ class ScriptedLearner:
 
     instances: list["ScriptedLearner"] = []  # noqa: RUF012
     starts_at, jumps, ends_at, finishes, join_error = None, {}, None, True, None
+    uploads = True
     run_steps = None  # of the run; None: as many as the learner says
 
     def __init__(

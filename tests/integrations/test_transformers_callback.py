@@ -85,13 +85,6 @@ def test_attach_puts_it_before_the_reporters(tmp_path, scripted):
     assert late.args.output_dir.endswith("learner-2")
 
 
-def test_learners_do_not_push(scripted, tmp_path):
-    args = TrainingArguments(output_dir=str(tmp_path), use_cpu=True, push_to_hub=True)
-    with pytest.warns(DiLoCoWarning, match="push_to_hub is off for this learner"):
-        DiLoCoCallback(plugin()).on_init_end(args, None, None)
-    assert not args.push_to_hub
-
-
 def test_what_cannot_work_is_refused_when_the_trainer_is_made(tmp_path, monkeypatch):
     monkeypatch.setattr(TrainingArguments, "n_gpu", property(lambda self: 4, lambda self, new: None))
     args = TrainingArguments(output_dir=str(tmp_path), use_cpu=True)

@@ -15,6 +15,7 @@ from rich.progress import Progress
 
 from hf_diloco.cli.options import AccelerateConfig, RunDir, Script, ScriptArgs
 from hf_diloco.errors import ConfigError
+from hf_diloco.integrations.directories import REPLAY_OUTPUTS
 from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers, shared_environment
 from hf_diloco.launcher.supervisor import new_run_dir
 from hf_diloco.monitoring.formatting import shorter
@@ -87,6 +88,7 @@ class _Learners:
         self._links, self._directory, self._launchers, self._script = links, directory, launchers, script
         self._shared = {
             **shared_environment(launchers),
+            REPLAY_OUTPUTS: str(directory.path / "outputs"),
             "HF_DILOCO_TOKEN_FILE": str(directory.token),
             "HF_DILOCO_NUM_SHARDS": str(num_shards or len(launchers)),
         }

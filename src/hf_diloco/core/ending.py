@@ -22,6 +22,7 @@ class Ending:
         self.phase = phase
         self._config, self._members = config, members
         self._finish_at: float | None = None  # when those who still train are told to stop
+        self._uploader: int | None = None  # the first learner that held the final values
         self._saved_at = 0.0  # when the final values were on disk
 
     def stop_stragglers(self, now: float) -> list[Send]:
@@ -74,7 +75,9 @@ class Ending:
             versions = [held.version for held in member.fragments]
             if member.linked and not member.released and versions == list(current):
                 member.released, member.released_at = True, now
-                actions.append(Send((member.learner_id,), Released()))
+                if self._uploader is None:
+                    self._uploader = member.learner_id
+                actions.append(Send((member.learner_id,), Released(uploads=member.learner_id == self._uploader)))
         return actions
 
     def done(self, now: float) -> bool:

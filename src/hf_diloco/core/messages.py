@@ -269,6 +269,8 @@ class TrainUntil:
 class Released:
     """The final values are on disk and you hold them: done."""
 
+    uploads: bool = False  # this learner is the one that pushes the model to the Hub
+
 
 @dataclass(frozen=True, kw_only=True)
 class Notice:

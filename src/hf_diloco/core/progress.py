@@ -86,7 +86,7 @@ class Progress:
         self.linked = self.ever_linked = False
         self.down_since = 0.0
         self.started_at: int | None = None  # outer step when the start gate opened, or at the last new link
-        self.stopped = self.released = False
+        self.stopped = self.released = self.uploads = False
         self.has_trained = False
         self.must_evaluate = False  # the syncer wants it
         self.best_score: float | None = None  # of the run's evaluations before
@@ -224,7 +224,7 @@ class Progress:
             case ms.Stop():
                 self.stopped = True
             case ms.Released():
-                self.released = True
+                self.released, self.uploads = True, message.uploads
         return None
 
     def _on_welcome(self, message: ms.Welcome) -> None:

@@ -1,52 +1,58 @@
-"""A learner's own Trainer checkpoints: which it can go on from, and what Trainer leaves out when it loads one."""
+"""Finds, loads and keeps a learner's Trainer checkpoints."""
 
 from __future__ import annotations
 
 import json
 import logging
+import os
 import warnings
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors import safe_open
-from transformers import PreTrainedModel, Trainer
-from transformers.trainer_callback import TrainerState
-from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
+from transformers import PreTrainedModel, Trainer, trainer_utils
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
+from hf_diloco.integrations.directories import (
+    TRAINER_STATE,
+    current_learner_directory,
+    newest_checkpoint,
+    redirect_get_last_checkpoint,
+)
 from hf_diloco.syncer.disk.checkpoint import replace_directory
 
 logger = logging.getLogger(__name__)
 
-_LAST_FILE = "trainer_state.json"  # Trainer writes it when all others are there
+# A learner that was started without the runner can look for its checkpoint before it creates the callback.
+if os.environ.get("HF_DILOCO_SYNCER"):
+    redirect_get_last_checkpoint(trainer_utils)
 
 
 def last_checkpoint(output_dir: str) -> str | None:
-    """The newest Trainer checkpoint in ``output_dir`` of a training that has not come to its end; None without one.
+    """Find the checkpoint that this learner should resume from.
 
-    For ``trainer.train(resume_from_checkpoint=last_checkpoint(trainer.args.output_dir))``: the directory is that of the
-    Trainer with the callback in it, which is this learner's own. A learner that is killed while it saves leaves half a
-    checkpoint behind, which Trainer would fail to load: it does not count. Nor do those that are older than what
-    ``trainer.save_state()`` has written when the training was over: the same command begins a new one then.
+    Incomplete checkpoints are skipped. So are checkpoints older than the state that ``trainer.save_state()`` writes
+    after training, so repeating the command of a finished training starts a new one.
+
+    Args:
+        output_dir: The script's output directory, or the learner's own (``trainer.args.output_dir``).
+
+    Returns:
+        The path of the newest usable checkpoint, or None if there is none.
+
+    Example:
+        ``trainer.train(resume_from_checkpoint=last_checkpoint(trainer.args.output_dir))``
     """
-    ended = Path(output_dir, _LAST_FILE)
-    ended_at = ended.stat().st_mtime_ns if ended.exists() else 0
-    found: list[tuple[int, Path]] = []
-    for path in Path(output_dir).glob(f"{PREFIX_CHECKPOINT_DIR}-*"):
-        step = path.name.rpartition("-")[2]
-        if step.isdigit() and _is_whole(path) and (path / _LAST_FILE).stat().st_mtime_ns > ended_at:
-            found.append((int(step), path))
-    return str(max(found)[1]) if found else None
-
-
-def _is_whole(checkpoint: Path) -> bool:
-    try:
-        TrainerState.load_from_json(str(checkpoint / _LAST_FILE))
-    except (OSError, json.JSONDecodeError, TypeError):
-        return False
-    return True
+    given = Path(output_dir)
+    own = current_learner_directory(given) or given
+    for directory in [own] if own.name == given.name else [own, given]:
+        ended = directory / TRAINER_STATE
+        ended_ns = ended.stat().st_mtime_ns if ended.exists() else 0
+        if checkpoint := newest_checkpoint(directory, written_after_ns=ended_ns):
+            return checkpoint
+    return None
 
 
 def keep_best(trainer: Trainer) -> None:
@@ -62,8 +68,7 @@ def keep_best(trainer: Trainer) -> None:
         replace_directory(aside, target)
     elif trainer.args.should_save:
         warnings.warn(
-            "the best global model is not kept: Trainer saves no model with FSDP, unless fsdp_state_dict_type is "
-            "FULL_STATE_DICT.",
+            "The best global model was not saved. With FSDP, set fsdp_state_dict_type to FULL_STATE_DICT.",
             DiLoCoWarning,
             stacklevel=2,
         )
@@ -82,13 +87,13 @@ def load_all(trainer: Trainer, checkpoint: str) -> None:
     by_ranks = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled  # saved and loaded under the names in memory
     if by_ranks or not names or not isinstance(model, PreTrainedModel) or names <= model.state_dict().keys():
         return
-    logger.info("%s: some names differ from those in memory; loading all of it", checkpoint)
+    logger.info("Reloading %s with from_pretrained, because its tensor names differ from the model's.", checkpoint)
     loaded: Any = type(model).from_pretrained(checkpoint, output_loading_info=True)
     whole, found = loaded
     if missing := sorted(found["missing_keys"]):
         raise DiLoCoError(
-            f"{checkpoint} does not hold the whole model: {missing[0]!r} and {len(missing) - 1} others are not in it. "
-            "Resume from a checkpoint of this model; or load what there is with from_pretrained, and train without "
+            f"{checkpoint} does not hold the whole model: {missing[0]!r} and {len(missing) - 1} other tensors are "
+            "missing. Resume from a checkpoint of this model, or load it with from_pretrained and train without "
             "resume_from_checkpoint."
         )
     with torch.no_grad():

@@ -21,6 +21,7 @@ from hf_diloco.data.sharding import num_shards_of
 from hf_diloco.data.tokens import TokenCounter
 from hf_diloco.errors import ConfigError, DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.arguments import check_optimizer
+from hf_diloco.integrations.autoattach.hooks import mark_joined
 from hf_diloco.integrations.model_files import model_files
 from hf_diloco.integrations.schedules import LENGTH_TOLERANCE, follow
 from hf_diloco.learner.agreement import ranks_of_this_learner
@@ -87,6 +88,7 @@ class Membership:
         is_training: Callable[[FrameType | None], bool],
     ) -> None:
         _check_alone(plugin)
+        mark_joined()
         self._is_training, self._thread = is_training, threading.get_ident()
         self.preemption = Preemption(is_training)
         self.has_ended = False  # the rest of the loop needs no more of the learner

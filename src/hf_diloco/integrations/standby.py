@@ -1,43 +1,49 @@
-"""``python -m hf_diloco.integrations.standby SCRIPT...``: the next process of a learner that may die.
+"""``python -m hf_diloco.integrations.standby TARGET...``: a preloaded replacement for a learner process.
 
-Most of a restart is the import of torch and transformers. ``hf-diloco launch`` therefore keeps a process that has made
-them, and the helper of its link, before the learner dies. When its standard input ends it is that learner, and runs the
-script.
+Importing torch and Transformers takes most of a restart. The launcher therefore keeps a process that has imported them
+and started its RPC fork server. When its standard input closes, that process runs the training program.
 """
 
 from __future__ import annotations
 
 import importlib
 import os
-import runpy
 import sys
+from functools import partial
 
+from hf_diloco.integrations.runner import find_target, run
 from hf_diloco.links.host import helper
+from hf_diloco.processes.target import RUNNER
 
 
 def main() -> None:
-    """Get ready, wait, run the script."""
-    del sys.argv[0]
-    sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))
-    helper.ahead["torch_rpc.zygote"] = helper.start("torch_rpc.zygote", ["courier"])
-    for name in ("transformers", "accelerate"):
-        importlib.import_module(f"hf_diloco.integrations.{name}")
+    """Preload the libraries, wait, and run the program."""
+    words = sys.argv[1:]
+    target = find_target(words)
+    target.set_import_path()
+    if target.kind != "executable":
+        helper.ahead["torch_rpc.zygote"] = helper.start("torch_rpc.zygote", ["courier"])
+        for name in ("transformers", "accelerate"):
+            importlib.import_module(f"hf_diloco.integrations.{name}")
     helper.set_name("standby")
     sys.stdin.read()
     helper.set_name("learner")
-    sys.addaudithook(_start_anew_for_environment)
-    runpy.run_path(sys.argv[0], run_name="__main__")
+    sys.addaudithook(partial(_restart_if_environment_changes, words, os.getcwd(), sys.path[0]))
+    run(target)
 
 
-def _start_anew_for_environment(event: str, _arguments: object) -> None:
-    """Libraries read the environment when they are imported: a script that changes it before it joins starts anew."""
-    if event == "os.putenv" and helper.ahead:
-        frame = sys._getframe(1)
-        while frame.f_back and frame.f_globals.get("__name__") in ("os", "_collections_abc"):
-            frame = frame.f_back
-        path = frame.f_code.co_filename
-        if path.startswith(sys.path[0]) and "-packages" not in path:  # not a library's, though it may lie there too
-            os.execv(sys.executable, [sys.executable, *sys.argv])
+def _restart_if_environment_changes(words: list[str], directory: str, sources: str, event: str, _: object) -> None:
+    """Libraries read the environment on import, so a script that changes it before joining needs a fresh process."""
+    if event != "os.putenv" or not helper.ahead:
+        return
+    frame = sys._getframe(1)
+    while frame.f_back and frame.f_globals.get("__name__") in ("os", "_collections_abc", "collections.abc"):
+        frame = frame.f_back
+    path, module = frame.f_code.co_filename, frame.f_globals.get("__name__", "")
+    is_library = "-packages" in path or module.startswith("hf_diloco.")
+    if module == "__main__" or (path.startswith(sources) and not is_library):
+        os.chdir(directory)
+        os.execv(sys.executable, [sys.executable, "-m", RUNNER, *words])
 
 
 if __name__ == "__main__":

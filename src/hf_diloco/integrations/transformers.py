@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import warnings
 import weakref
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, NoReturn, cast
 
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
@@ -19,7 +17,9 @@ from hf_diloco.data.sharding import data_seed
 from hf_diloco.errors import ConfigError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.arguments import plugin_of
 from hf_diloco.integrations.checkpoints import keep_best, load_all
+from hf_diloco.integrations.directories import use_learner_directory
 from hf_diloco.integrations.membership import Membership, check_token, reseed
+from hf_diloco.integrations.outputs import Outputs
 from hf_diloco.integrations.schedules import warn_if_stuck, warn_of_length
 from hf_diloco.integrations.trainer_stack import end_training, put_first, resumed_from, save, serves, trainer_above
 from hf_diloco.links.base import LearnerLink
@@ -50,9 +50,9 @@ class DiLoCoCallback(TrainerCallback):
 
     What it changes for this learner, because each learner is a world of its own: ``args.output_dir`` becomes
     ``{output_dir}/learner-{id}``, ``args.run_name`` ends in ``-learner-{id}`` (what comes before is the group in
-    Weights & Biases, if ``WANDB_RUN_GROUP`` is not set), ``args.push_to_hub`` is off (all would push to one repository;
-    push what the syncer exports, which nothing does by itself), and the order of the data depends on the learner's id
-    as well as on ``args.data_seed`` (or ``args.seed``).
+    Weights & Biases, if ``WANDB_RUN_GROUP`` is not set), and the order of the data depends on the learner's id
+    as well as on ``args.data_seed`` (or ``args.seed``). What the script saves after training is also copied to the
+    original ``output_dir``. With ``push_to_hub``, one learner uploads the final model; checkpoints are not uploaded.
 
     While it trains, SIGTERM (and the end of an ``accelerate launch`` above it) makes this learner ship what it has,
     take leave and save a Trainer checkpoint of the step it is at; then ``train()`` does not return, but raises
@@ -70,6 +70,7 @@ class DiLoCoCallback(TrainerCallback):
         self._plugin = plugin_of(plugin)
         self._make_link = link
         self._membership: Membership | None = None  # of the train() that is at work
+        self._outputs: Outputs | None = None
         self._loss: float | None = None
         self._has_warned_of_schedule = False
         self._saved_at = -1  # Trainer's step of its last checkpoint
@@ -93,7 +94,7 @@ class DiLoCoCallback(TrainerCallback):
         if self._plugin.syncer:
             _check(args)
             _check_alone(trainer_above())
-            self._separate(args)
+            use_learner_directory(args, self._plugin.learner_id)
 
     def on_train_begin(
         self,
@@ -141,6 +142,7 @@ class DiLoCoCallback(TrainerCallback):
         self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(lr_scheduler, stacklevel=2)
         if trainer:
             put_first(trainer, self)
+            self._outputs = Outputs.begin(trainer)
 
     def on_step_end(
         self,
@@ -231,6 +233,8 @@ class DiLoCoCallback(TrainerCallback):
         member.keep_global(best)
         if member.told_to_stop:
             self._end_preempted()
+        if self._outputs is not None:
+            self._outputs.end(is_global=member.holds_global, uploads=member.learner.uploads)
         self._end()
 
     # ------------------------------------------------------------------------------------------------- what they need
@@ -282,26 +286,6 @@ class DiLoCoCallback(TrainerCallback):
                 member.end_loop()
         if member.told_to_stop:
             member.drain()
-
-    def _separate(self, args: TrainingArguments) -> None:
-        """Give this learner its own directory and run name. Idempotent."""
-        own, directory = f"learner-{self._plugin.learner_id}", Path(args.output_dir or "tmp_trainer")
-        if directory.name != own:
-            name = args.run_name or directory.absolute().name
-            if "wandb" in (args.report_to or ()):  # which Trainer starts after this event
-                os.environ.setdefault("WANDB_RUN_GROUP", name)
-            args.run_name = f"{name}-{own}"
-            args.output_dir = str(directory / own)
-            if args.should_save:
-                (directory / own).mkdir(parents=True, exist_ok=True)
-        if args.push_to_hub:
-            args.push_to_hub = False
-            warnings.warn(
-                "push_to_hub is off for this learner: all learners would push to one repository. Push what the syncer "
-                "exports (the directory `model` in its run directory, or `hf-diloco export`).",
-                DiLoCoWarning,
-                stacklevel=2,
-            )
 
     def _order_data(self, args: TrainingArguments, state: TrainerState, dataloader: Any) -> None:
         """Give the data this learner's own order: a new one if it begins anew, the old one if Trainer resumes."""

@@ -22,6 +22,8 @@ from hf_diloco.model.snapshots import Snapshot
 class Follower(Rank):
     """Has the methods of :class:`~hf_diloco.learner.leader.Leader`, but no link, and decides nothing."""
 
+    uploads = False
+
     def join(self, *, interrupted: Callable[[], bool] = never) -> bool:
         """As rank 0 does; it has the values from there."""
         self._interrupted = interrupted

@@ -188,6 +188,11 @@ class Leader(Rank):
         progress.paused_seconds += time.monotonic() - began_at
         return word is not Word.STOP and self.global_step < self.total_steps
 
+    @property
+    def uploads(self) -> bool:
+        """Whether the syncer chose this learner to push the final model to the Hub."""
+        return self._exchange.progress.uploads
+
     def is_best(self, score: float) -> bool:
         best = self._exchange.progress.best_score
         return self._ranks.any(best is None or score < best)

@@ -1,0 +1,56 @@
+"""``python -m hf_diloco.integrations.runner TARGET...``: run an unedited training program as one rank of a learner."""
+
+from __future__ import annotations
+
+import sys
+from argparse import Namespace
+from collections.abc import Sequence
+from typing import Any
+
+from hf_diloco.errors import ConfigError
+from hf_diloco.integrations.autoattach.hooks import install, reject
+from hf_diloco.integrations.autoattach.imports import when_imported
+from hf_diloco.processes.target import Target
+
+_PROGRAM_OPTIONS = ("training_script", "training_script_args", "module", "no_python", "quiet")
+
+
+def find_target(words: Sequence[str]) -> Target:
+    """Parse the command line, or exit with a message if its program does not exist."""
+    try:
+        return Target.parse(words)
+    except ConfigError as error:
+        reject(str(error))
+
+
+def run(target: Target) -> None:
+    """Run the program with the callback attached, unless attaching is turned off."""
+    if target.attaches:
+        install()
+        if target.kind != "script":
+            when_imported("accelerate.commands.launch", _launch_in_process)
+    target.run()
+
+
+def _launch_in_process(module: Any) -> None:
+    """Commands such as ``trl sft`` call ``accelerate launch``, but this process already is one of the ranks."""
+
+    def launch_command(args: Namespace) -> None:
+        defaults = vars(module.launch_command_parser().parse_args(["script"]))
+        options = [
+            f"--{name}"
+            for name, default in defaults.items()
+            if name not in (*_PROGRAM_OPTIONS, "nondefault") and getattr(args, name, default) != default
+        ]
+        if options:
+            reject(
+                f"the command passes {', '.join(options)} to `accelerate launch`, but hf-diloco starts the learner's "
+                "processes. Use --nproc-per-learner or --accelerate-config before the command instead."
+            )
+        find_target([*(["-m"] if args.module else []), args.training_script, *args.training_script_args]).run()
+
+    module.launch_command = launch_command
+
+
+if __name__ == "__main__":
+    run(find_target(sys.argv[1:]))

@@ -1,0 +1,124 @@
+"""The model ends up where the script put it: in output_dir and, once, on the Hub."""
+
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from huggingface_hub import HfApi
+from safetensors.torch import load_file
+from trainers import make_trainer, plugin
+from transformers import TrainerCallback
+
+from hf_diloco import DiLoCoCallback, last_checkpoint
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.integrations.directories import REPLAY_OUTPUTS
+
+pytestmark = pytest.mark.fast
+
+
+def weights(directory):
+    return {name: tensor.clone() for name, tensor in load_file(Path(directory) / "model.safetensors").items()}
+
+
+def assert_same(found, expected):
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+
+
+@pytest.fixture
+def hub(monkeypatch):
+    """Records the Hub calls that Trainer makes."""
+    calls = SimpleNamespace(repositories=set(), uploads=[])
+
+    def create_repo(repo_id, **_):
+        calls.repositories.add(repo_id)
+        return SimpleNamespace(repo_id=repo_id)
+
+    def upload_folder(*, repo_id, folder_path, **_):
+        calls.uploads.append((repo_id, weights(folder_path)))
+
+    for function in (create_repo, upload_folder):
+        monkeypatch.setattr(HfApi, function.__name__, staticmethod(function))
+        monkeypatch.setattr(f"transformers.trainer.{function.__name__}", function, raising=False)  # older releases
+    return calls
+
+
+class StopsEarly(TrainerCallback):
+    def on_step_end(self, args, state, control, **kwargs):
+        control.should_training_stop = True
+
+
+@pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
+@pytest.mark.parametrize(
+    ("arguments", "method", "repository"),
+    [
+        ({"push_to_hub": True}, "save_model", "out"),
+        ({"push_to_hub": True, "hub_model_id": "team/model"}, "push_to_hub", "team/model"),
+        ({}, "push_to_hub", "out"),
+    ],
+)
+def test_the_global_model_is_saved_and_uploaded_once_without_learner_0(run, hub, arguments, method, repository):
+    run = run(expected_learners=3)
+    early = run.trainer(0, StopsEarly(), **arguments)
+    first = run.trainer(1, save_strategy="steps", save_steps=3, **arguments)
+    second = run.trainer(2, **arguments)
+    run.train(early, first, second)
+    assert not hub.uploads
+    for trainer in (early, first, second, early):
+        assert trainer.args.push_to_hub == ("push_to_hub" in arguments)
+        getattr(trainer, method)()
+    ((name, uploaded),) = hub.uploads
+    assert hub.repositories == {name} == {repository}
+    for found in (uploaded, weights(run.path / "out"), weights(run.path / "out" / "learner-2")):
+        assert_same(found, weights(run.directory.model))
+    assert not list((run.path / "out").glob("checkpoint-*"))
+
+
+def test_files_of_an_earlier_training_do_not_mix_with_the_new_model(tmp_path, scripted):
+    out = tmp_path / "out"
+    (out / "learner-2").mkdir(parents=True)
+    for name in ("learner-2/adapter_config.json", "model.safetensors.index.json", "config.json", "notes.txt"):
+        (out / name).write_text("old")
+        os.utime(out / name, (1, 1))
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
+    trainer.train()
+    trainer.create_model_card()
+    trainer.save_model()
+    assert [path.name for path in out.glob("*.*") if path.read_bytes() == b"old"] == ["notes.txt"]
+    assert "\n# out\n" in (out / "README.md").read_text()
+
+
+def test_nothing_is_written_outside_a_learner_directory_that_the_script_named(tmp_path, scripted):
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), output_dir=str(tmp_path / "learner-2"))
+    trainer.train()
+    trainer.save_model()
+    assert os.listdir(tmp_path) == ["learner-2"]
+
+
+def test_a_failed_copy_names_the_intact_model(tmp_path, scripted):
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
+    trainer.train()
+    (tmp_path / "out" / "config.json").mkdir()
+    with pytest.raises(DiLoCoError, match=r"intact in .*learner-2"):
+        trainer.save_model()
+    (tmp_path / "out" / "config.json").rmdir()
+    trainer.save_model()
+    assert_same(weights(tmp_path / "out"), weights(trainer.args.output_dir))
+
+
+def test_a_replay_neither_reads_nor_writes_the_original_outputs(tmp_path, scripted, monkeypatch):
+    out = tmp_path / "out"
+    make_trainer(tmp_path, DiLoCoCallback(plugin()), save_strategy="steps").train()
+    before = {path: path.stat().st_mtime_ns for path in out.rglob("*")}
+    monkeypatch.setenv("HF_DILOCO_SYNCER", "localhost:29600")
+    monkeypatch.setenv("HF_DILOCO_LEARNER_ID", "2")
+    assert last_checkpoint(str(out)) == str(out / "learner-2" / "checkpoint-6")
+
+    monkeypatch.setenv(REPLAY_OUTPUTS, str(tmp_path / "replay"))
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), save_strategy="steps")
+    assert [last_checkpoint(str(path)) for path in (out, out / "learner-2", trainer.args.output_dir)] == [None] * 3
+    trainer.train()
+    trainer.save_model()
+    assert last_checkpoint(str(out)) == str(tmp_path / "replay" / "learner-2" / "checkpoint-6")
+    assert {path: path.stat().st_mtime_ns for path in out.rglob("*")} == before

@@ -1,0 +1,110 @@
+"""Which Trainers the runner attaches to, and which scripts it rejects."""
+
+import sys
+from pathlib import Path
+
+import pytest
+from children import Process
+
+from hf_diloco.processes.target import ATTACHED, NOT_ATTACHABLE, RUNNER
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+
+pytestmark = pytest.mark.distributed
+
+PRELUDE = f"""
+import sys, torch
+from pathlib import Path
+sys.path.append({str(Path(__file__).parent)!r})
+from scripted import ScriptedLearner
+from trainers import make_trainer
+from hf_diloco import DiLoCoCallback
+from hf_diloco.integrations import membership
+membership.Leader = ScriptedLearner
+"""
+REPORT = "\nprint('joined for', [learner.total_steps for learner in ScriptedLearner.instances])"
+STEP = "torch.optim.SGD([torch.zeros(1)]).step()\n"
+LEARNER = {"HF_DILOCO_SYNCER": "127.0.0.1:29600", "HF_DILOCO_LEARNER_ID": "1"}
+
+
+@pytest.fixture
+def start(tmp_path):
+    def start(body, words=("train.py",), module=RUNNER):
+        (tmp_path / "train.py").write_text(PRELUDE + body + REPORT)
+        environment = {**LEARNER, "HF_DILOCO_TOKEN_FILE": str(directory.token)}
+        process = Process([sys.executable, "-m", module, *words], tmp_path / "log", environment, directory=tmp_path)
+        return process.wait(), process.tail(20_000)
+
+    directory = RunDirectory(tmp_path / "run")
+    directory.read_or_make_token(tls=False)
+    return start
+
+
+@pytest.mark.parametrize(
+    ("module", "words"),
+    [
+        (RUNNER, ["train.py"]),
+        (RUNNER, ["accelerate-launch", "train.py"]),
+        ("hf_diloco.integrations.standby", ["-m", "train"]),
+    ],
+)
+def test_an_unedited_script_joins_and_its_files_reach_output_dir(start, tmp_path, module, words):
+    body = """
+from trainers import Trainer, TrainingArguments, make_data, make_model
+trainer = Trainer(make_model(), TrainingArguments("out", max_steps=6, use_cpu=True), train_dataset=make_data())
+assert trainer.args.output_dir == "out/learner-1"
+trainer.train()
+trainer.model.save_pretrained(trainer.args.output_dir + "/final")
+"""
+    code, log = start(body, words, module)
+    assert code == 0, log
+    assert f"{ATTACHED} to Trainer." in log
+    assert "joined for [6]" in log
+    assert (tmp_path / "out" / "final" / "model.safetensors").is_file()
+
+
+def test_an_explicit_callback_wins_and_other_stages_stay_local(start):
+    body = """
+make_trainer(Path(), max_steps=1).train()
+trainer = make_trainer(Path(), max_steps=2)
+trainer.add_callback(DiLoCoCallback())
+trainer.train()
+make_trainer(Path(), max_steps=3).train()
+"""
+    code, log = start(body)
+    assert code == 0, log
+    assert "joined for [2]" in log
+    assert ATTACHED not in log
+
+
+def test_an_optimizer_may_run_before_the_trainer(start):
+    code, log = start(STEP + "Trainer = make_trainer\nTrainer(Path()).train()")
+    assert code == 0, log
+    assert "joined for [6]" in log
+
+
+@pytest.mark.parametrize(
+    ("body", "words", "remedy"),
+    [
+        (STEP, ["train.py"], "with DiLoCo("),
+        ("make_trainer(Path()).train(trial={})", ["train.py"], "one run per trial"),
+        ("", ["accelerate-launch", "--num_processes", "2", "train.py"], "passes --num_processes to"),
+    ],
+)
+def test_a_script_that_cannot_be_attached_stops_before_it_trains(start, body, words, remedy):
+    code, log = start(body, words)
+    assert code == NOT_ATTACHABLE, log
+    assert remedy in log
+    assert "joined for" not in log
+
+
+def test_get_last_checkpoint_finds_the_newest_complete_checkpoint_of_this_learner(start, tmp_path):
+    states = {"out/learner-0/checkpoint-9": "{}", "out/learner-1/checkpoint-4": "{}", "out/learner-1/checkpoint-6": "{"}
+    for name, state in {**states, "out/checkpoint-2": "{}", "ddp/checkpoint-2": "{}"}.items():
+        (tmp_path / name).mkdir(parents=True)
+        (tmp_path / name / "trainer_state.json").write_text(state)
+    body = """
+from transformers.trainer_utils import get_last_checkpoint
+print(*map(get_last_checkpoint, ["out", "out/learner-1", "ddp", "ddp/learner-1"]))
+"""
+    _, log = start(body)
+    assert "out/learner-1/checkpoint-4 out/learner-1/checkpoint-4 ddp/checkpoint-2 ddp/checkpoint-2" in log
