@@ -26,7 +26,7 @@ def test_a_run_that_finishes(launch):
     assert "model: run/model" in output.splitlines(), "from the working directory, as that is shorter"
     at_the_end = output.rpartition("finished · step")[2]
     assert at_the_end.count(" tokens merged") == 2
-    assert "under way" not in at_the_end
+    assert " pending" not in at_the_end
     assert "lost tokens" not in at_the_end
     import transformers
 
@@ -148,7 +148,7 @@ def test_scripts_that_do_not_use_hf_diloco_are_told_so(launch):
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
     output = run.output.read_text()
-    assert "waiting for learners (0 of 2 here)" in output
+    assert "waiting for learners (0 of 2 ready)" in output
     assert "No learner ever joined the run" in output
     assert "with DiLoCo(...) as diloco:" in output.replace("\n", " ")
 
@@ -158,7 +158,7 @@ def test_who_is_refused_is_named_and_why_the_others_wait(launch):
     run = launch("--steps", 20, "--other-model-at", 1)
     wait_until(lambda: "Ctrl-C ends it" in run.output.read_text(), "what is said of it")
     output = run.output.read_text()
-    assert "Learner 1 is refused: " in output or "Learner 0 is refused: " in output  # whoever came second
+    assert "Learner 1 was rejected: " in output or "Learner 0 was rejected: " in output  # whoever came second
     assert "The run has not begun: it is waiting for learners (" in output
     run.signal(signal.SIGINT)
     assert run.wait() == 1, run.text()

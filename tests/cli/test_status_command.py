@@ -40,10 +40,10 @@ def test_it_prints_what_another_learner_is_started_by(hf_diloco, run):
     assert "HF_DILOCO_SYNCER=10.0.0.5:29600 HF_DILOCO_LEARNER_ID=3 " in out
     assert " HF_DILOCO_NUM_SHARDS=3 " in out
     assert "learner 3 reads that of learner 0 again" in out
-    assert "1,500 tokens/s on top of 1,500, fetch 538.0 MB first, and then take 7.0 MB/s to the syncer and 6.0" in out
+    assert "1,500 tokens/s to the current 1,500. It would download 538.0 MB to join, then upload 7.0 MB/s" in out
     found = json.loads(run.status.read_text())
     run.status.write_text(json.dumps({**found, "sync_every": 24, "effective_sync_every": 6.0}))
-    assert "from it (for now: later merges are 4 times as far apart)." in hf_diloco("status", run.path, "--join")[1]
+    assert "6.0 MB/s (merges become 4 times less frequent" in hf_diloco("status", run.path, "--join")[1]
 
 
 def test_as_json(hf_diloco, run):
@@ -63,7 +63,7 @@ def test_a_run_that_was_stopped(hf_diloco, run):
     os.utime(run.status, (0, 0))
     code, out, error = hf_diloco("status", run.path, "--watch")
     assert (code, out.partition(" ")[0]) == (0, "stopped")
-    assert error.startswith("`hf-diloco launch --resume")
+    assert error.startswith("To resume, run `hf-diloco launch --resume")
     assert "there is no syncer to join" in hf_diloco("status", run.path, "--join")[2]
 
 
@@ -80,11 +80,11 @@ def test_watching_ends_with_the_run(run, capsys, monkeypatch):
 
 def test_what_is_not_there_or_no_status_is_said(hf_diloco, run, tmp_path):
     assert hf_diloco("status", tmp_path / "no")[0] == 2
-    assert "is no run directory" in hf_diloco("status", tmp_path)[2]
+    assert "is not a run directory" in hf_diloco("status", tmp_path)[2]
     run.status.write_text("[1")
     assert "cannot be read" in hf_diloco("status", run.path)[2]
     run.status.unlink()
-    assert "--watch waits for it" in hf_diloco("status", run.path)[2]
+    assert "--watch to wait for it" in hf_diloco("status", run.path)[2]
     run.tape.write_text('{"kind": "start"}\n')
     assert "was simulated" in hf_diloco("status", run.path, "--watch")[2]
 
@@ -96,7 +96,7 @@ def test_a_syncer_that_died_is_missed_at_once(hf_diloco, run):
     run.status.write_text(json.dumps({"state": "training", "host": socket.gethostname(), "pid": child.pid}))
     _, out, error = hf_diloco("status", run.path)
     assert out.startswith("no syncer")
-    assert "If it is not started again: `hf-diloco launch --resume" in error
-    assert "has died: join when it has been started again" in hf_diloco("status", run.path, "--join")[2]
+    assert "s ago. To resume, run `hf-diloco launch --resume" in error
+    assert "is not running. Restart it" in hf_diloco("status", run.path, "--join")[2]
     run.status.write_text(json.dumps({"state": "training", "host": "another", "pid": child.pid}))
     assert hf_diloco("status", run.path)[1].startswith("training")

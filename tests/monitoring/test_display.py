@@ -1,10 +1,12 @@
 """What people see of a run: the live table, and its plain lines."""
 
 import io
+import math
 
 import pytest
 from rich.console import Console
 
+from hf_diloco.errors import DiLoCoError
 from hf_diloco.monitoring.display import Display, render
 from hf_diloco.monitoring.formatting import plain_lines
 from hf_diloco.processes.child import meaning
@@ -13,7 +15,8 @@ pytestmark = pytest.mark.fast
 
 STATUS = {
     "state": "training", "outer_step": 1200, "total_steps": 3000, "ends_in_seconds": 312.4, "merges": 7,
-    "last_participants": [0, 2], "bytes_received": 1_500_000, "bytes_received_per_second": 12_300.5, "bytes_sent": 2e9,
+    "last_participants": [0, 2], "bytes_received": 1_500_000, "bytes_received_per_second": 12_300.5,
+    "bytes_sent": 2_000_000_000,
     "learners": [
         {"learner_id": 0, "state": "training", "global_step": 1200, "loss": 2.5, "tokens_per_second": 1234.5,
          "computing": 0.9961, "tokens_trained": 2000, "tokens_merged": 1500},
@@ -32,13 +35,11 @@ def test_a_status_as_lines():
     run, first, second = plain_lines(STATUS)
     assert run == (
         "training · step 1,200 of 3,000 · 0:05:12 left · 7 merges, the last from learners 0, 2 · "
-        "network: in 12.3 kB/s, out 0 bytes/s · in all 1.5 MB, 2.0 GB"
+        "network: 1.5 MB received (12.3 kB/s), 2.0 GB sent (0 bytes/s) · global model: set --eval-every to evaluate it"
     )
-    assert first == (
-        "  learner 0: training, step 1,200, loss 2.5000, 1,234 tokens/s, 1,500 tokens merged, 500 under way"
-    )
+    assert first == ("  learner 0: training, step 1,200, loss 2.5000, 1,234 tokens/s, 1,500 tokens merged, 500 pending")
     assert second == (
-        "  learner 2: absent, step -, loss -, - tokens/s, - tokens merged, its process ended, lost tokens 4,096"
+        "  learner 2: disconnected, step -, loss -, - tokens/s, 0 tokens merged, its process ended, lost tokens 4,096"
     )
 
 
@@ -49,7 +50,7 @@ def test_the_table_fits_60_columns():
     assert [line.split() for line in lines if line.startswith("0 ")] == [
         ["0", "training", "1,200", "1,234", "99.6%", "2.5000"]
     ]
-    assert "2: its process ended, lost tokens 4,096" in lines
+    assert "learner 2: its process ended, lost tokens 4,096" in lines
 
 
 @pytest.mark.parametrize(("loss", "shown"), [(1.276e38, "1.28e+38"), (-2e9, "-2.00e+09"), (99999.5, "99999.5000")])
@@ -59,23 +60,25 @@ def test_a_huge_loss_is_short(loss, shown):
 
 
 def test_an_interval_is_shown_if_it_is_stretched():
-    assert "learners 0, 2 · H 24 -> 31" in screen({**STATUS, "sync_every": 24, "effective_sync_every": 31.2})
+    assert "learners 0, 2 · every 31 steps instead of 24" in screen(
+        {**STATUS, "sync_every": 24, "effective_sync_every": 31.2}, 80
+    )
     for effective in (24.4, 3.0):
-        assert " H " not in screen({**STATUS, "sync_every": 24, "effective_sync_every": effective})
+        assert "instead" not in screen({**STATUS, "sync_every": 24, "effective_sync_every": effective})
 
 
 def test_a_run_that_waits_says_for_whom_and_how_long():
     waiting = {"state": "waiting", "learners_needed": 3, "learners_here": 1, "starts_in_seconds": 250.4}
-    assert "when it has loaded its model" in screen(waiting)
-    text = "for learners (1 of 3 here, without the others in 250 s)"
+    assert "after it has loaded its model" in screen(waiting)
+    text = "for learners (1 of 3 ready, starting anyway in 250 s)"
     assert plain_lines(waiting)[0].startswith(f"waiting {text} · step")
-    assert text in screen(waiting).splitlines()
-    assert plain_lines({**waiting, "starts_in_seconds": None})[0].startswith("waiting for learners (1 of 3 here) ·")
+    assert f"waiting {text}" in screen(waiting, 80).splitlines()
+    assert plain_lines({**waiting, "starts_in_seconds": None})[0].startswith("waiting for learners (1 of 3 ready) ·")
 
 
 def test_merges_that_wait_say_for_whom():
     waiting = {**STATUS, "learners_needed": 2, "learners_here": 1}
-    assert "· waiting for 2 learners (min_quorum), 1 here" in plain_lines(waiting)[0]
+    assert "· waiting for 2 learners (min_quorum), 1 ready" in plain_lines(waiting)[0]
 
 
 def test_of_many_learners_those_are_shown_of_whom_there_is_something_to_say():
@@ -84,14 +87,13 @@ def test_of_many_learners_those_are_shown_of_whom_there_is_something_to_say():
     text = screen({**STATUS, "learners": many, "last_participants": list(range(299))})
     assert "from 299 learners" in text
     assert "250: no step for 41 s" in text
-    assert "and 284 others" in text
+    assert "and 286 more" in text
     assert len(text.splitlines()) < 24
 
 
 @pytest.mark.parametrize(
     "status",
     [
-        STATUS,
         {"state": None, "learners": None, "last_participants": None},
         {"state": "\x1b[31mred", "learners": [None, 3, {"learner_id": "[bold]x", "state": "[/]", "loss": "nan"}]},
         {"outer_step": "x", "merges": [], "bytes_sent": {}, "last_participants": [None, "[red]"], "learners": {}},
@@ -99,7 +101,19 @@ def test_of_many_learners_those_are_shown_of_whom_there_is_something_to_say():
         {"learners": [dict.fromkeys(("learner_id", "note", *STATUS["learners"][0]), "\x1b[31m[/]")]},
     ],
 )
-def test_whatever_the_status_holds_it_is_shown(status):
+def test_a_status_with_wrong_types_is_rejected(status):
+    with pytest.raises(DiLoCoError, match=r"cannot be read: Expected .* at `\$\."):
+        plain_lines(status)
+
+
+def test_escape_codes_markup_and_infinite_numbers_are_harmless():
+    text = "\x1b[31m[/]"
+    status = {
+        **STATUS,
+        "state": text,
+        "ends_in_seconds": math.inf,
+        "learners": [{"state": text, "note": text, "loss": math.nan}],
+    }
     assert "\x1b" not in "".join(plain_lines(status))
     assert "\x1b" not in screen(status)
 
@@ -122,7 +136,7 @@ def test_on_a_terminal_there_is_a_table(tmp_path):
         display.update(STATUS)
         display.message("hello [bold]")
     assert "computing" in file.getvalue()
-    assert "One more learner? hf-diloco status " in file.getvalue()
+    assert "To add a learner: hf-diloco status " in file.getvalue()
     assert "hello [bold]" in file.getvalue()
 
 
@@ -132,17 +146,17 @@ def test_a_run_too_short_for_merging_to_help_says_so(merges, participants, is_sa
     status = {**STATUS, "merges": merges, "num_fragments": 24, "mean_participants": participants}
     display = Display(Console(file=file))
     display.end({**status, "state": "stopped"})
-    assert "a fragment" not in file.getvalue()
+    assert "Each fragment" not in file.getvalue()
     display.end({**status, "state": "finished"})
-    assert ("2.5 merges a fragment: the learners had no time to profit from each other" in file.getvalue()) is is_said
+    assert ("Each fragment was merged only 2.5 times" in file.getvalue()) is is_said
 
 
 def test_few_merges_because_of_nan_are_not_called_too_few_steps():
     file = io.StringIO()
     status = {**STATUS, "state": "finished", "merges": 9, "num_fragments": 24, "mean_participants": 1.9}
     Display(Console(file=file)).end({**status, "learners": [{"learner_id": 0, "state": "left", "updates_refused": 40}]})
-    assert "refused updates 40" in file.getvalue()
-    assert "when their loss is NaN or infinite" in file.getvalue()
+    assert "rejected updates 40" in file.getvalue()
+    assert "NaN or infinite loss" in file.getvalue()
 
 
 def test_exit_codes_in_words():
@@ -154,7 +168,7 @@ def test_exit_codes_in_words():
 def test_restarts_are_shown():
     run, learner = plain_lines({**STATUS, "syncer_restarts": 1, "learners": [{**STATUS["learners"][0], "restarts": 3}]})
     assert "· syncer restarts 1 ·" in run
-    assert learner.endswith("under way, restarts 3")
+    assert learner.endswith("pending, restarts 3")
 
 
 def test_the_display_of_a_run_outlives_a_full_disk():
@@ -168,6 +182,29 @@ def test_the_display_of_a_run_outlives_a_full_disk():
 
 def test_when_the_global_model_is_evaluated_next():
     run, *_ = plain_lines({**STATUS, "evaluations": [], "eval_every": 20, "outer_step": 213})
-    assert run.endswith("global model: evaluated next at step 220")
+    assert run.endswith("global model: next evaluation at step 220")
     run, *_ = plain_lines({**STATUS, "evaluations": [], "eval_every": None})
-    assert run.endswith("with --eval-every N only")
+    assert run.endswith("set --eval-every to evaluate it")
+
+
+@pytest.mark.parametrize(
+    ("run_state", "finished", "shown"),
+    [
+        ("finishing", True, "finished"),
+        ("finished", False, "left"),
+        ("finished", None, "finished"),
+        ("training", None, "left"),
+    ],
+)
+def test_a_learner_that_exited_after_training_is_finished(run_state, finished, shown):
+    status = {"state": run_state, "learners": [{"state": "left", "finished": finished}]}
+    assert plain_lines(status)[1].startswith(f"  learner 0: {shown},")
+
+
+def test_coverage_is_shown_during_and_after_the_run():
+    dataset = {"dataset": "a", "learner_ids": [0, 2], "num_examples": 100, "num_trained": 70, "num_unread": 30}
+    status, file = {**STATUS, "coverage": [dataset]}, io.StringIO()
+    Display(Console(file=file)).end({**status, "state": "finished"})
+    for text in (screen(status, 80), file.getvalue()):
+        assert "data: 70 examples trained (0.70 epochs), 0 repeated, 30 unread" in text
+    assert "data:" not in screen(STATUS)

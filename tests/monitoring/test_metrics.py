@@ -10,7 +10,7 @@ import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from hf_diloco.errors import ConfigError
-from hf_diloco.monitoring.metrics import Tracking, serve
+from hf_diloco.monitoring.metrics import Tracking, numbers, serve
 from hf_diloco.syncer.disk.saved_run import Evaluation
 from hf_diloco.syncer.ledger import Ledger
 
@@ -27,7 +27,7 @@ def status():
         ledger.account(learner_id).loss = 2.5 + learner_id
     ledger.evaluations = [Evaluation(100, 2.25, 2.25)]
     ledger.status({}, now=0.0)
-    return {"state": "training", "outer_step": 120, "ends_in_seconds": 60.5, **ledger.status({}, now=5.0)}
+    return ledger.status({}, now=5.0).to_dict() | {"state": "training", "outer_step": 120, "ends_in_seconds": 60.5}
 
 
 def test_prometheus_gets_all_that_the_dashboard_shows(status):
@@ -38,6 +38,7 @@ def test_prometheus_gets_all_that_the_dashboard_shows(status):
         text = answer.read().decode()
     assert 'hf_diloco_learner_loss{learner="1"} 3.5' in text
     assert "hf_diloco_eval_loss 2.25" in text
+    assert "# HELP hf_diloco_outer_step Global step of the run." in text
     panels = json.loads((EXAMPLES / "grafana.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel["targets"]]
     assert len(queries) >= len(panels)
@@ -60,3 +61,12 @@ def test_a_tracker_gets_one_run_with_all_learners(status, tmp_path):
 def test_a_tracker_that_is_not_there_is_named(name, tmp_path):
     with pytest.raises(ConfigError, match=f"--report-to {name}"):
         Tracking(name, tmp_path)
+
+
+def test_coverage_is_summed_over_datasets(status):
+    assert "examples_trained" not in numbers(status)
+    table = {"dataset": "a", "num_examples": 100, "num_trained": 70, "num_repeated": 4, "num_unread": 30}
+    assert numbers(status | {"coverage": [table]})["examples_unread"] == {None: 30}
+    found = numbers(status | {"coverage": [table, {"dataset": "stream", "num_trained": 5}]})
+    assert (found["examples_trained"], found["examples_repeated"]) == ({None: 75}, {None: 4})
+    assert "examples_unread" not in found

@@ -23,10 +23,10 @@ def test_each_is_told_once_and_updates_are_not_among_them(tmp_path):
     tape.write("refusal", learner_id=1, update_id="a", reason="NaN", start_over=False)
     tape.write("refusal", learner_id=1, fragment_index=0, reason="misfit")
     assert notices.new() == [
-        "The run goes on at step 1,200, from its last merge.",
-        "Learner 1 is back: 4,096 tokens that its last process had not had merged are lost.",
+        "Resumed the run at step 1,200.",
+        "Learner 1 restarted; 4,096 unmerged tokens were lost.",
         "Warning: they read the same",
-        "Learner 1 is refused: another layout",
+        "Learner 1 was rejected: another layout",
     ]
     assert notices.new() == []
     tape.close()

@@ -20,6 +20,7 @@ def test_every_line_is_documented_and_says_what_a_replay_needs(tmp_path):
     for learner_id in (0, 1):
         world.start(train, world, learner_id, steps=20)
     world.join()
+    assert [learner.finished for learner in world.directory.load_status().learners] == [True, True]
     tape = read_tape(world.directory.tape)
     rounds = [line for line in tape if line["kind"] == "round"]
     page = PAGE.read_text()

@@ -1,4 +1,4 @@
-"""A run's status in words and numbers. Nothing of rich that draws: `hf-diloco status` is to answer at once."""
+"""Formats the status of a run as text. Keep imports light: `hf-diloco status` loads this module."""
 
 from __future__ import annotations
 
@@ -11,161 +11,159 @@ from typing import Any
 
 from rich.filesize import decimal
 
+from hf_diloco.syncer.disk.status_file import LearnerStatus, Status, StatusLike, as_status
+
 _MOST_NAMES = 4
 _FEWEST_MERGES = 3  # of each fragment; with fewer, two learners are as good as one (docs/quality.md)
 _BARS = "▁▂▃▄▅▆▇█"
 
 
-def plain_lines(status: Mapping[str, Any]) -> list[str]:
-    """All of it: one line for the run, one for each learner."""
-    run = [f"{word(status.get('state'))}{start_gate(status)}", steps_line(status), merges_line(status)]
+def plain_lines(status: StatusLike) -> list[str]:
+    """Return one line for the run, one per learner and one per dataset."""
+    status = as_status(status)
+    run = [f"{word(status.state)}{start_gate(status)}", steps_line(status), merges_line(status)]
     lines = [" · ".join(part for part in (*run, network_line(status), evaluation_line(status)) if part)]
-    for learner in learners(status):
-        row, said = cells(learner), note(learner)
+    for learner in status.learners:
+        row, remark = cells(learner, status), note(learner)
         lines.append(
             f"  learner {row['learner']}: {row['state']}, step {row['step']}, loss {row['loss']}, "
-            f"{row['tokens/s']} tokens/s, {tokens(learner)}{said and f', {said}'}"
+            f"{row['tokens/s']} tokens/s, {tokens(learner)}{remark and f', {remark}'}"
         )
-    return lines
+    return lines + [f"  {line}" for line in coverage_lines(status)]
 
 
-def steps_line(status: Mapping[str, Any]) -> str:
-    """How far the run is, and for how long it goes on."""
-    seconds = number(status.get("ends_in_seconds"))
-    left = (
-        f" · {datetime.timedelta(seconds=round(seconds))} left" if seconds and status.get("state") == "training" else ""
-    )
-    return f"step {count(status.get('outer_step'))} of {count(status.get('total_steps'))}{left}"
+def steps_line(status: Status) -> str:
+    """Describe the progress and the estimated time remaining."""
+    line = f"step {count(status.outer_step)} of {count(status.total_steps)}"
+    seconds = number(status.ends_in_seconds)
+    if seconds and status.state == "training" and 0 < seconds < datetime.timedelta.max.total_seconds():
+        line += f" · {datetime.timedelta(seconds=round(seconds))} left"
+    return line
 
 
-def merges_line(status: Mapping[str, Any]) -> str:
-    """Merges: how many, of whom, and what is unusual about them."""
-    last = status.get("last_participants")
-    names = [word(item) for item in last] if isinstance(last, list) else []
+def merges_line(status: Status) -> str:
+    """Describe the merges and anything that delays them."""
+    names = [str(learner_id) for learner_id in status.last_participants]
     plural = "s" if len(names) > 1 else ""
     who = f"{len(names)} learners" if len(names) > _MOST_NAMES else f"learner{plural} {', '.join(names)}"
-    merges = f"{count(status.get('merges'))} merges{f', the last from {who}' if names else ''}"
-    restarts = f" · syncer restarts {count(status['syncer_restarts'])}" if status.get("syncer_restarts") else ""
-    return f"{merges}{pace(status)}{quorum(status)}{restarts}"
+    parts = [f"{count(status.merges)} merges{f', the last from {who}' if names else ''}"]
+    # The measured interval varies by a tenth even when the network and the syncer keep up.
+    if status.sync_every and (status.effective_sync_every or 0) > 1.1 * status.sync_every:
+        parts.append(f"every {count(status.effective_sync_every)} steps instead of {count(status.sync_every)}")
+    if status.state == "training" and status.learners_needed is not None:
+        parts.append(f"waiting for {status.learners_needed} learners (min_quorum), {count(status.learners_here)} ready")
+    if status.syncer_restarts:
+        parts.append(f"syncer restarts {count(status.syncer_restarts)}")
+    return " · ".join(parts)
 
 
-def few_merges(status: Mapping[str, Any]) -> str:
-    """Of a run that is over, if it was too short for several learners to be worth it."""
-    merges, num_fragments = number(status.get("merges")), number(status.get("num_fragments"))
-    if status.get("state") != "finished" or not merges or not num_fragments:
+def coverage_lines(status: Status) -> list[str]:
+    """Return one line per dataset with the examples trained, repeated and unread."""
+    return [f"data: {dataset}" for dataset in status.coverage]
+
+
+def few_merges(status: Status) -> str:
+    """Return a warning if a finished run merged too rarely to benefit from several learners."""
+    if status.state != "finished" or not status.merges or not status.num_fragments:
         return ""
-    if (number(status.get("mean_participants")) or 0) <= 1 or merges >= _FEWEST_MERGES * num_fragments:
+    if (status.mean_participants or 0) <= 1 or status.merges >= _FEWEST_MERGES * status.num_fragments:
         return ""
-    if any(number(learner.get("updates_refused")) for learner in learners(status)):
-        return "What learners sent was refused, as it is when their loss is NaN or infinite: see their logs."
+    if any(learner.updates_refused for learner in status.learners):
+        return "The syncer rejected updates. Check the learners' logs for a NaN or infinite loss."
     return (
-        f"{merges / num_fragments:.1f} merges a fragment: the learners had no time to profit from each other. Train "
-        "longer, or merge more often (--sync-every)."
+        f"Each fragment was merged only {status.merges / status.num_fragments:.1f} times, too rarely to benefit from "
+        "several learners. Train longer or lower --sync-every."
     )
 
 
-def network_line(status: Mapping[str, Any]) -> str:
-    """What the syncer receives and sends: now, and in all."""
-    keys = {"in": "bytes_received", "out": "bytes_sent"}
-    if not any(status.get(key) for key in keys.values()):
+def network_line(status: Status) -> str:
+    """Describe the syncer's total traffic and, while it runs, its bandwidth use."""
+    if not status.bytes_received and not status.bytes_sent:
         return ""
-    so_far = f"in all {', '.join(size(status.get(key)) for key in keys.values())}"
-    if status.get("state") not in ("waiting", "training", "finishing", "stopping"):
-        return f"network: {so_far}"
-    now = (f"{name} {size(status.get(f'{key}_per_second') or 0)}/s" for name, key in keys.items())
-    return f"network: {', '.join(now)} · {so_far}"
+    received, sent = f"{size(status.bytes_received)} received", f"{size(status.bytes_sent)} sent"
+    if status.state in ("waiting", "training", "finishing", "stopping"):
+        received += f" ({size(status.bytes_received_per_second or 0)}/s)"
+        sent += f" ({size(status.bytes_sent_per_second or 0)}/s)"
+    return f"network: {received}, {sent}"
 
 
-def network_of_learner(status: Mapping[str, Any]) -> tuple[float, float, str]:
-    """Bytes a second that each takes to the syncer and from it, and what to know of that in the beginning of a run."""
-    num_training = sum(learner.get("state") == "training" for learner in learners(status)) or 1
-    received, sent = (number(status.get(f"bytes_{way}_per_second")) or 0.0 for way in ("received", "sent"))
-    wanted, effective = number(status.get("sync_every")) or 1.0, number(status.get("effective_sync_every")) or 1.0
-    early = (
-        f" (for now: later merges are {wanted / effective:.0f} times as far apart)" if wanted > 1.5 * effective else ""
-    )
+def network_of_learner(status: StatusLike) -> tuple[float, float, str]:
+    """Return one learner's upload and download in bytes per second, and a remark if they will drop later."""
+    status = as_status(status)
+    num_training = sum(learner.state == "training" for learner in status.learners) or 1
+    received, sent = number(status.bytes_received_per_second) or 0.0, number(status.bytes_sent_per_second) or 0.0
+    ratio = (status.sync_every or 1) / (status.effective_sync_every or 1)
+    early = f" (merges become {ratio:.0f} times less frequent later in the run)" if ratio > 1.5 else ""
     return received / num_training, sent / num_training, early
 
 
-def evaluation_line(status: Mapping[str, Any]) -> str:
-    """How good the global model is, and how that went."""
-    shown = status.get("evaluations")
-    if not shown and status.get("state") == "training" and "eval_every" in status:
-        if not (every := status["eval_every"]):
-            return "global model: evaluated with --eval-every N only"
-        step = number(status.get("outer_step")) or 0
-        return f"global model: evaluated next at step {count(every * (step // every + 1))}"
-    pairs: list[Any] = [status.get("best_evaluation"), *shown] if isinstance(shown, list) and shown else [None]
-    if not all(isinstance(pair, list | tuple) and len(pair) == 2 and None not in map(number, pair) for pair in pairs):
-        return ""
-    (best_step, best), *_, (_, last) = pairs
-    losses = [loss for _, loss in pairs[1:]]
+def evaluation_line(status: Status) -> str:
+    """Describe the latest and best evaluation of the global model, or when the first one is due."""
+    losses = [loss for _, loss in status.evaluations if math.isfinite(loss)]
+    if not losses or status.best_evaluation is None:
+        if status.state != "training":
+            return ""
+        if not (every := status.eval_every):
+            return "global model: set --eval-every to evaluate it"
+        return f"global model: next evaluation at step {count(every * (status.outer_step // every + 1))}"
+    best_step, best = status.best_evaluation
     scale = (len(_BARS) - 1) / ((max(losses) - min(losses)) or 1)
     curve = "".join(_BARS[round((loss - min(losses)) * scale)] for loss in losses)
-    return f"global model: loss {last:.4f} {curve} best {best:.4f} at step {count(best_step)}"
+    return f"global model: loss {losses[-1]:.4f} {curve} best {best:.4f} at step {count(best_step)}"
 
 
-def pace(status: Mapping[str, Any]) -> str:
-    """H as it was set and in effect, if network or syncer cannot keep up; a tenth more is how merges happen to fall."""
-    wanted, effective = number(status.get("sync_every")), number(status.get("effective_sync_every"))
-    if wanted is None or effective is None or effective <= 1.1 * wanted:
+def start_gate(status: StatusLike) -> str:
+    """Return the text that follows "waiting" for a run that has not started."""
+    status = as_status(status)
+    if status.state != "waiting" or status.learners_needed is None:
         return ""
-    return f" · H {count(wanted)} -> {count(effective)}"
-
-
-def start_gate(status: Mapping[str, Any]) -> str:
-    """For whom a run waits that has not started."""
-    if status.get("state") != "waiting" or number(status.get("learners_needed")) is None:
-        return ""
-    seconds = number(status.get("starts_in_seconds"))
-    without = "" if seconds is None else f", without the others in {seconds:.0f} s"
-    return f" for learners ({count(status.get('learners_here'))} of {count(status['learners_needed'])} here{without})"
-
-
-def quorum(status: Mapping[str, Any]) -> str:
-    """For whom the merges of a run wait that has started."""
-    needed = number(status.get("learners_needed"))
-    if status.get("state") != "training" or needed is None:
-        return ""
-    return f" · waiting for {count(needed)} learners (min_quorum), {count(status.get('learners_here'))} here"
+    timeout = "" if status.starts_in_seconds is None else f", starting anyway in {status.starts_in_seconds:.0f} s"
+    return f" for learners ({count(status.learners_here)} of {count(status.learners_needed)} ready{timeout})"
 
 
 def learners(status: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """What the status says of each learner."""
-    items = status.get("learners")
-    return [item for item in items if isinstance(item, dict)] if isinstance(items, list) else []
+    """Return the learners of a status given as JSON values."""
+    return list(status.get("learners", []))
 
 
-def cells(learner: Mapping[str, Any]) -> dict[str, str]:
-    """One learner's row, by column."""
-    loss, computing = number(learner.get("loss")), number(learner.get("computing"))
-    trains = learner.get("state") not in ("joining", "absent", "left")
+def learner_state(learner: LearnerStatus, status: Status) -> str:
+    """Return the state to display. In JSON, ``left`` also covers a learner that exited after finishing."""
+    has_finished = status.state == "finished" if learner.finished is None else learner.finished
+    if learner.state == "left" and has_finished:
+        return "finished"
+    return "disconnected" if learner.state == "absent" else word(learner.state)
+
+
+def cells(learner: LearnerStatus, status: Status) -> dict[str, str]:
+    """Return a learner's table row by column name."""
+    loss, computing = number(learner.loss), number(learner.computing)
+    trains = learner.is_connected and learner.state != "joining"
     return {
-        "learner": count(learner.get("learner_id")),
-        "state": word(learner.get("state")),
-        "step": count(learner.get("global_step")),
-        "tokens/s": rate(learner.get("tokens_per_second")) if trains else "-",
+        "learner": str(learner.learner_id),
+        "state": learner_state(learner, status),
+        "step": count(learner.global_step),
+        "tokens/s": rate(learner.tokens_per_second) if trains else "-",
         "computing": f"{computing:.1%}" if trains and computing is not None else "-",
         "loss": "-" if loss is None else f"{loss:.4f}" if abs(loss) < 1e6 else f"{loss:.2e}",
     }
 
 
-def note(learner: Mapping[str, Any]) -> str:
-    """What else there is to say of it: what it waits for, why it was not merged, what it has lost."""
+def note(learner: LearnerStatus) -> str:
+    """Describe what a learner waits for, why it was not merged and what it has lost."""
     counts = {
-        "restarts": "restarts", "tokens_lost": "lost tokens", "updates_late": "late updates",
-        "updates_refused": "refused updates",
-    }  # fmt: skip
-    said = [f"{what} {count(learner[name])}" for name, what in counts.items() if number(learner.get(name))]
-    return ", ".join([*([word(learner["note"], 200)] if learner.get("note") else []), *said])
+        "restarts": learner.restarts,
+        "lost tokens": learner.tokens_lost,
+        "late updates": learner.updates_late,
+        "rejected updates": learner.updates_refused,
+    }
+    parts = [word(learner.note, 200)] if learner.note else []
+    return ", ".join(parts + [f"{name} {count(value)}" for name, value in counts.items() if value])
 
 
-def tokens(learner: Mapping[str, Any]) -> str:
-    """What became of those that it has trained; who has just begun has most of them under way."""
-    trained, merged, lost = (number(learner.get(f"tokens_{what}")) or 0 for what in ("trained", "merged", "lost"))
-    rest = round(trained - merged - lost)
-    where = "not" if learner.get("state") == "absent" else "under way"
-    return f"{count(learner.get('tokens_merged'))} tokens merged{f', {rest:,} {where}' if rest > 0 else ''}"
+def tokens(learner: LearnerStatus) -> str:
+    """Describe how many of a learner's tokens are merged."""
+    rest = learner.tokens_trained - learner.tokens_merged - learner.tokens_lost
+    return f"{count(learner.tokens_merged)} tokens merged{f', {rest:,} pending' if rest > 0 else ''}"
 
 
 def shorter(path: Path) -> Path:

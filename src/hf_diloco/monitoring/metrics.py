@@ -1,39 +1,73 @@
-"""The run as a whole, in the tools by which people watch their runs and machines."""
+"""Exports the status of a run to Prometheus and to Accelerate's experiment trackers."""
 
 from __future__ import annotations
 
 import time
 import warnings
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import get_args, get_type_hints
+
+from msgspec import Meta
 
 from hf_diloco.errors import ConfigError
+from hf_diloco.syncer.disk.status_file import LearnerStatus, Status, StatusLike, as_status
 
-Status = Mapping[str, Any]
 _TRACK_EVERY_SECONDS = 10.0
 
 
-def numbers(status: Status) -> dict[str, dict[int | None, float]]:
-    """All numbers of a status by name, and of each its value for each learner; by None, that for the run."""
+def _described_fields(record: type) -> dict[str, str]:
+    hints = get_type_hints(record, include_extras=True)
+    return {
+        name: meta.description or ""
+        for name, hint in hints.items()
+        for meta in get_args(hint)
+        if isinstance(meta, Meta)
+    }
+
+
+_RUN_METRICS = _described_fields(Status)
+_LEARNER_METRICS = _described_fields(LearnerStatus)
+METRICS = {  # help text by name, without the prefix "hf_diloco_"
+    **_RUN_METRICS,
+    "examples_trained": "Examples whose training step is merged, counted once per epoch.",
+    "examples_repeated": "Additional reads of examples within an epoch.",
+    "examples_unread": "Examples not trained on yet. Absent while the length of a dataset is unknown.",
+    **{f"learner_{name}": text for name, text in _LEARNER_METRICS.items()},
+}
+
+
+def numbers(status: StatusLike) -> dict[str, dict[int | None, float]]:
+    """Return the available metrics by name and learner ID. The ID is None for a metric of the whole run."""
+    status = as_status(status)
     found: dict[str, dict[int | None, float]] = defaultdict(dict)
-    for learner_id, row in [(None, status), *((row["learner_id"], row) for row in status.get("learners", []))]:
-        for name, value in row.items():
-            if isinstance(value, int | float) and name not in ("learner_id", "pid"):
-                found[name if learner_id is None else f"learner_{name}"][learner_id] = float(value)
+    if not status:
+        return found
+    for name in _RUN_METRICS:
+        if (value := getattr(status, name)) is not None:
+            found[name][None] = float(value)
+    for learner in status.learners:
+        for name in _LEARNER_METRICS:
+            if (value := getattr(learner, name)) is not None:
+                found[f"learner_{name}"][learner.learner_id] = float(value)
+    if datasets := status.coverage:
+        found["examples_trained"][None] = sum(dataset.num_trained for dataset in datasets)
+        found["examples_repeated"][None] = sum(dataset.num_repeated for dataset in datasets)
+        if all(dataset.num_unread is not None for dataset in datasets):
+            found["examples_unread"][None] = sum(dataset.num_unread or 0 for dataset in datasets)
     return found
 
 
 class Tracking:
-    """Logs a status now and then to trackers of accelerate.
+    """Logs the status to Accelerate's experiment trackers every ten seconds.
 
     Args:
-        names: as accelerate and Trainer's ``report_to`` know them, with commas between.
-        directory: of the run; its name is the run's.
+        names: Comma-separated tracker names, as in Trainer's ``report_to``.
+        directory: The run directory. Its name becomes the name of the tracked run.
 
     Raises:
-        ConfigError: one of them is unknown or not installed.
+        ConfigError: A tracker is unknown or not installed.
     """
 
     def __init__(self, names: str, directory: Path) -> None:
@@ -46,12 +80,12 @@ class Tracking:
         except (ImportError, ValueError) as error:
             raise ConfigError(f"--report-to {names}: {error}") from error
         if len(self._accelerator.log_with) < len(names.split(",")):
-            raise ConfigError(f"--report-to {names}: not all of these are installed.")
+            raise ConfigError(f"--report-to {names}: a tracker is not installed. Install it or remove it.")
         self._accelerator.init_trackers(directory.name)
         self._next_at = 0.0
 
-    def log(self, status: Status, *, now: bool = False) -> None:
-        """Log it, if it is time or ``now``."""
+    def log(self, status: StatusLike, *, now: bool = False) -> None:
+        """Log the status if the interval has passed or ``now`` is set."""
         if status and (now or time.monotonic() >= self._next_at):
             self._next_at = time.monotonic() + _TRACK_EVERY_SECONDS
             values = {
@@ -59,32 +93,32 @@ class Tracking:
                 for name, by_learner in numbers(status).items()
                 for learner_id, value in by_learner.items()
             }
-            self._accelerator.log(values, step=status["outer_step"])
+            self._accelerator.log(values, step=as_status(status).outer_step)
 
-    def end(self, status: Status) -> None:
-        """Log the last one."""
+    def end(self, status: StatusLike) -> None:
+        """Log the final status and close the trackers."""
         self.log(status, now=True)
         self._accelerator.end_training()
 
 
-def serve(host: str, port: int, read_status: Callable[[], Status]) -> None:
-    """Let Prometheus fetch the status from ``http://host:port/metrics``, from now on.
+def serve(host: str, port: int, read_status: Callable[[], StatusLike]) -> None:
+    """Serve Prometheus metrics at ``http://host:port/metrics`` from a background thread.
 
     Raises:
-        ConfigError: its client is not installed, or the port cannot be listened at.
+        ConfigError: prometheus-client is not installed, or the port is unavailable.
     """
     try:
         from prometheus_client import CollectorRegistry, start_http_server
         from prometheus_client.core import GaugeMetricFamily
         from prometheus_client.registry import Collector
     except ImportError:
-        raise ConfigError("--metrics-port needs Prometheus' client: pip install 'hf-diloco[metrics]'") from None
+        raise ConfigError("--metrics-port requires prometheus-client: pip install 'hf-diloco[metrics]'") from None
 
     class Run(Collector):
         def collect(self) -> Iterator[GaugeMetricFamily]:
             for name, values in numbers(read_status()).items():
                 labels = ["learner"] if name.startswith("learner_") else []
-                family = GaugeMetricFamily(f"hf_diloco_{name}", name.replace("_", " "), labels=labels)
+                family = GaugeMetricFamily(f"hf_diloco_{name}", METRICS[name], labels=labels)
                 for learner_id, value in values.items():
                     family.add_metric([str(learner_id)] * len(labels), value)
                 yield family

@@ -1,4 +1,4 @@
-"""What `hf-diloco launch` reads on the event tape: what people are to know, and who was merged."""
+"""Turns new events on the tape into messages for the user."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from hf_diloco.syncer.disk.tape import follow_events, whole_bytes
 
 
 class Notices:
-    """Follows a run's tape for warnings, refused learners, and what was lost; refused updates are not among them.
-
-    Attributes:
-        merged: by learner id, the process (incarnation) of it that was merged last; by None, the syncer's that merged.
+    """Follows the event tape for warnings, rejected learners and lost progress.
 
     Args:
-        tape: ``tape.jsonl`` of the run, which need not be there yet. What is on it already is not told.
+        tape: The run's ``tape.jsonl``, which may not exist yet. Existing events are skipped.
+
+    Attributes:
+        merged: The most recently merged incarnation of each learner. The key None holds the syncer's.
     """
 
     def __init__(self, tape: Path) -> None:
@@ -40,12 +40,12 @@ class Notices:
 def _text(event: events.Event) -> str | None:
     match event:
         case events.Recovered():
-            return f"The run goes on at step {event.outer_step:,}, from its last merge."
+            return f"Resumed the run at step {event.outer_step:,}."
         case events.Join() if event.tokens_lost:
-            lost = f"{event.tokens_lost:,} tokens that its last process had not had merged are lost"
-            return f"Learner {event.learner_id} is back: {lost}."
+            lost = f"{event.tokens_lost:,} unmerged tokens were lost"
+            return f"Learner {event.learner_id} restarted; {lost}."
         case events.Warned():
             return f"Warning: {event.text}"
         case events.Refusal(rejects_learner=True):
-            return f"Learner {event.learner_id} is refused: {event.reason}"
+            return f"Learner {event.learner_id} was rejected: {event.reason}"
     return None

@@ -1,9 +1,10 @@
-"""How a run is doing, as its directory or its syncer says. No typer here: loading that takes longer than all this."""
+"""Reads and prints the status of a run. It avoids typer, whose import would dominate the command's run time."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -13,21 +14,22 @@ from typing import Any
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.monitoring.formatting import plain_lines
 from hf_diloco.syncer.disk import status_file
+from hf_diloco.syncer.disk.status_file import Status, as_status
 
 _ANSWER_SECONDS = 5.0
 
 
 def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None:
-    """What `hf-diloco status` prints.
+    """Print the status of a run.
 
     Args:
-        run: run directory, or address of the syncer.
-        watch: again and again while it changes, until the run has finished.
-        as_json: one line each time.
+        run: A run directory, or the syncer's ``HOST:PORT``.
+        watch: Keep printing changes until the run ends.
+        as_json: Print each status as one line of JSON.
 
     Raises:
-        ConfigError: there is no run.
-        DiLoCoError: its status cannot be read, or there is none yet (without ``watch``).
+        ConfigError: ``run`` is not a run directory.
+        DiLoCoError: The status cannot be read or, without ``watch``, has not been written yet.
     """
     run_dir, was_silent = Path(run), False
     new_notices: Callable[[], list[str]] = list
@@ -47,63 +49,51 @@ def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None
             if as_json:
                 print(json.dumps(found), flush=True)
                 continue
+            status = as_status(found)
             if display is None:
-                print(*new_notices(), *plain_lines(found), sep="\n", flush=True)
+                print(*new_notices(), *plain_lines(status), sep="\n", flush=True)
             else:
                 for notice in new_notices():
                     display.message(notice, style="yellow")
-                display.update(found)
-            is_silent = run_dir.exists() and (found.get("state") == "stopped" or "written_at" in found)
+                display.update(status)
+            is_silent = run_dir.exists() and (status.state == "stopped" or status.written_at is not None)
             if is_silent and not was_silent:
-                print(_how_it_goes_on(run_dir, found), file=sys.stderr, flush=True)
+                print(_resume_hint(run_dir, status), file=sys.stderr, flush=True)
             was_silent = is_silent
 
 
-def _how_it_goes_on(run_dir: Path, status: dict[str, Any]) -> str:
-    """After the last word of a syncer."""
+def _resume_hint(run_dir: Path, status: Status) -> str:
     silence = ""
-    if "written_at" in status:
-        silence = f"The syncer last wrote {time.time() - status['written_at']:,.0f} s ago. If it is not started again: "
-    return (
-        f"{silence}`hf-diloco launch --resume --run-dir {run_dir}` with the options and the script of before goes on "
-        "with the run."
-    )
+    if status.written_at is not None:
+        silence = f"The syncer last reported {time.time() - status.written_at:,.0f} s ago. "
+    command = f"hf-diloco launch --resume --run-dir {shlex.quote(str(run_dir))}"
+    return f"{silence}To resume, run `{command}` with the same options and script."
 
 
 def statuses(run: str, *, watch: bool, every_seconds: float) -> Iterator[dict[str, Any]]:
-    """The run's status; with ``watch`` again and again while it changes, and until the run has finished.
-
-    Raises:
-        ConfigError: there is no run.
-        DiLoCoError: its status cannot be read, or there is none yet (without ``watch``).
-    """
+    """Yield the status as JSON values and, with ``watch``, each change. See :func:`show_status` for errors."""
     last: dict[str, Any] | None = None
     while True:
         found = ask_status(run)
         if not found and not watch:
-            raise DiLoCoError(f"the syncer of {run} has not come so far as to write a status; --watch waits for it.")
+            raise DiLoCoError(f"The syncer of {run} has not written a status yet. Use --watch to wait for it.")
         if found and found != last:
             yield found
         elif last is None:
-            print(f"Waiting for the syncer of {run}; Ctrl-C ends it. Its log: {Path(run) / 'logs'}", file=sys.stderr)
+            print(f"Waiting for the syncer of {run} (Ctrl-C to quit). Logs: {Path(run) / 'logs'}", file=sys.stderr)
         last = found
-        if not watch or found.get("state") in status_file.OVER:
+        if not watch or as_status(found).state in status_file.OVER:
             return
         time.sleep(every_seconds)
 
 
 def ask_status(run: str) -> dict[str, Any]:
-    """Of this run directory, or of the syncer at this address; empty if there is none yet.
-
-    Raises:
-        ConfigError: there is no run.
-        DiLoCoError: it cannot be read.
-    """
+    """Return the status of a run directory or syncer address as JSON values; empty if there is none yet."""
     return _ask(run) if is_address(run) else _read(Path(run))
 
 
 def is_address(run: str) -> bool:
-    """And not a run directory."""
+    """Whether ``run`` is ``HOST:PORT`` rather than a path."""
     return run.rpartition(":")[2].isdigit() and not Path(run).exists()
 
 
@@ -120,7 +110,8 @@ def _ask(address: str) -> dict[str, Any]:
         raise
     except (OSError, EOFError) as error:
         raise DiLoCoError(
-            f"the syncer at {address} does not answer ({error}). If the run has not ended: hf-diloco doctor {address}"
+            f"The syncer at {address} does not answer ({error}). If the run is still active, check the connection "
+            f"with `hf-diloco doctor {shlex.quote(address)}`."
         ) from error
 
 
@@ -132,9 +123,9 @@ def _read(run_dir: Path) -> dict[str, Any]:
 
         directory = RunDirectory(run_dir, create=False)
         if directory.has_tape:
-            raise ConfigError(f"{run_dir} was simulated, or its status was deleted: see `hf-diloco report`.") from None
+            raise ConfigError(f"{run_dir} was simulated, or its status was deleted. Use `hf-diloco report`.") from None
         if directory.checkpoints.is_dir():
             return {}
-        raise ConfigError(f"{run_dir} is no run directory; give the --run-dir of a run.") from None
+        raise ConfigError(f"{run_dir} is not a run directory. Pass the --run-dir of a run.") from None
     except (OSError, TypeError, ValueError) as error:
-        raise DiLoCoError(f"the status of the run cannot be read: {error}") from error
+        raise DiLoCoError(f"The status of the run cannot be read: {error}") from error

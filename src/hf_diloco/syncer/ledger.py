@@ -12,6 +12,7 @@ from typing import Any
 from hf_diloco.core.messages import Hello, Progress
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.saved_run import Evaluation, Facts, History
+from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
 
 _RATE_SECONDS = 120.0  # a large model makes few steps in that time
 _FEWEST_RATE_SECONDS = 2.0  # reports come in bursts
@@ -114,17 +115,25 @@ class Account:
         self.num_late += 1
         self.late = now, reason
 
-    def to_dict(self, state: str, note: str, now: float) -> dict[str, Any]:
+    def status(self, state: str, note: str, now: float) -> LearnerStatus:
         """For ``status.json``."""
         was_late = self.late[1] if now < self.late[0] + _LATE_SECONDS else ""
-        return {
-            "learner_id": self.learner_id, "state": state, "note": note or was_late, "host": self.host,
-            "global_step": self.global_step, "steps": self.steps, "loss": self.loss,
-            "tokens_trained": self.tokens_trained, "tokens_merged": self.tokens_merged,
-            "tokens_lost": self.tokens_lost, "tokens_overwritten": sum(self.overwritten.values()),
-            "restarts": len({*self.trained, self.incarnation}) - 1, "updates_late": self.num_late,
-            "updates_refused": self.num_refused,
-        }  # fmt: skip
+        return LearnerStatus(
+            learner_id=self.learner_id,
+            state=state,
+            note=note or was_late,
+            host=self.host,
+            global_step=self.global_step,
+            steps=self.steps,
+            loss=self.loss,
+            tokens_trained=self.tokens_trained,
+            tokens_merged=self.tokens_merged,
+            tokens_lost=self.tokens_lost,
+            tokens_overwritten=sum(self.overwritten.values()),
+            restarts=len({*self.trained, self.incarnation}) - 1,
+            updates_late=self.num_late,
+            updates_refused=self.num_refused,
+        )
 
 
 def _process(update_id: str) -> str:
@@ -191,28 +200,27 @@ class Ledger:
         """What this count, which is at ``total`` now, grows by in a second (:meth:`Rate.of`)."""
         return self._rates[name].of(total, now)
 
-    def status(self, members: Mapping[int, tuple[str, str]], now: float) -> dict[str, Any]:
+    def status(self, members: Mapping[int, tuple[str, str]], now: float) -> Status:
         """Its part of ``status.json``; of each member its state in one word, and what there is to say of it."""
         learners = []
         for learner_id, account in sorted(self.accounts.items()):
             process = account.incarnation
             paused = self.rate(f"{process} paused", account.paused_seconds, now)
-            learners.append(
-                account.to_dict(*members.get(learner_id, ("absent", "")), now)
-                | {"tokens_per_second": self.rate(process, account.trained.get(process, 0), now),
-                   "computing": None if paused is None else max(1 - paused, 0.0)}
-            )  # fmt: skip
+            learner = account.status(*members.get(learner_id, ("absent", "")), now)
+            learner.tokens_per_second = self.rate(process, account.trained.get(process, 0), now)
+            learner.computing = None if paused is None else max(1 - paused, 0.0)
+            learners.append(learner)
         best = self.best_evaluation
-        return {
-            "merges": self.num_merges,
-            "last_participants": self.last_participants,
-            "mean_participants": self.num_participants / self.num_merges if self.num_merges else None,
-            "bytes_received": self.bytes_received,
-            "bytes_sent": self.bytes_sent,
-            "bytes_received_per_second": self.rate("received", self.bytes_received, now),
-            "bytes_sent_per_second": self.rate("sent", self.bytes_sent, now),
-            "eval_loss": self.evaluations[-1].loss if self.evaluations else None,
-            "evaluations": [(one.outer_step, one.loss) for one in self.evaluations[-_SHOWN_EVALUATIONS:]],
-            "best_evaluation": best and (best.outer_step, best.loss),
-            "learners": learners,
-        }
+        return Status(
+            merges=self.num_merges,
+            last_participants=self.last_participants,
+            mean_participants=self.num_participants / self.num_merges if self.num_merges else None,
+            bytes_received=self.bytes_received,
+            bytes_sent=self.bytes_sent,
+            bytes_received_per_second=self.rate("received", self.bytes_received, now),
+            bytes_sent_per_second=self.rate("sent", self.bytes_sent, now),
+            eval_loss=self.evaluations[-1].loss if self.evaluations else None,
+            evaluations=[(one.outer_step, one.loss) for one in self.evaluations[-_SHOWN_EVALUATIONS:]],
+            best_evaluation=(best.outer_step, best.loss) if best else None,
+            learners=learners,
+        )

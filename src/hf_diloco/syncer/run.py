@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
+import msgspec
 from torch import Tensor
 
 from hf_diloco.core import messages as ms
@@ -24,6 +24,7 @@ from hf_diloco.syncer.disk.journal import Journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Evaluation, Facts, History, SavedRun
 from hf_diloco.syncer.disk.saver import Saver
+from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.ledger import Ledger
 from hf_diloco.syncer.state import GlobalState
@@ -352,7 +353,7 @@ class Run:
         self.saved = True
         self._tape.record(events.Checkpoint(path=f"{path.parent.name}/{path.name}"), durable=True)
 
-    def status(self, now: float) -> dict[str, Any]:
+    def status(self, now: float) -> Status:
         is_over = self.rounds.phase == "finished"  # then they have left, and nothing is to be said of it
         members = {
             who: (member.state(now), "" if is_over else member.note(now)) for who, member in self.rounds.members.items()
@@ -362,19 +363,23 @@ class Run:
         assert self.terms.config.total_steps is not None
         steps_per_second = self.ledger.rate("steps", self.outer_step, now)
         steps_left = self.terms.config.total_steps - self.outer_step
-        return {
-            "state": self._state_word(),
-            "syncer_restarts": self.rounds.incarnation - 1,
-            "outer_step": self.outer_step,
-            "total_steps": self.terms.config.total_steps,
-            "ends_in_seconds": steps_left / steps_per_second if steps_per_second else None,
-            "num_fragments": self.terms.config.num_fragments,
-            "eval_every": self.terms.config.eval_every,
-            "model_bytes": 4 * self.terms.layout.num_parameters,
-            "effective_sync_every": round(self.rounds.effective_sync_every, 1),
+        status = self.ledger.status(members, now)
+        for learner in status.learners:
+            if (member := self.rounds.members.get(learner.learner_id)) and member.incarnation:
+                learner.finished = member.finished  # unknown for a learner that left under an earlier syncer
+        return msgspec.structs.replace(
+            status,
+            state=self._state_word(),
+            syncer_restarts=self.rounds.incarnation - 1,
+            outer_step=self.outer_step,
+            total_steps=self.terms.config.total_steps,
+            ends_in_seconds=steps_left / steps_per_second if steps_per_second else None,
+            num_fragments=self.terms.config.num_fragments,
+            eval_every=self.terms.config.eval_every,
+            model_bytes=4 * self.terms.layout.num_parameters,
+            effective_sync_every=round(self.rounds.effective_sync_every, 1),
             **self.rounds.waits_for(now),
-            **self.ledger.status(members, now),
-        }
+        )
 
     def _state_word(self) -> str:
         if not self.rounds.started:

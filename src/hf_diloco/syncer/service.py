@@ -26,7 +26,7 @@ from hf_diloco.syncer.disk.saved_run import (
     run_of_step,
     traces,
 )
-from hf_diloco.syncer.disk.status_file import write_status
+from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
 from hf_diloco.syncer.run import Run
@@ -262,27 +262,25 @@ class Syncer:
     def status(self) -> dict[str, Any]:
         """What ``status.json`` says, once a second: the run at a glance; see :meth:`Run.status`."""
         now = time.monotonic()
-        before = {
-            "state": "waiting",
-            "outer_step": 0,
-            "total_steps": self.config.total_steps,
-            "merges": 0,
-            "learners_needed": self.config.expected_learners,
-            "learners_here": 0,
-            "learners": [],
-        }
-        found = before if self._run is None else self._run.status(now)
-        config = self.config if self._run is None else self._run.terms.config  # with what the first learner said
-        if self._stopping.is_set() and found["state"] != "finished":
-            found["state"] = "stopped"
-        return {
-            "version": hf_diloco.__version__,
-            "address": self._links.address,
-            "seconds": round(now - self._start, 1),
-            "sync_every": config.sync_every,
-            "num_shards": config.num_shards or config.expected_learners,
-            **found,
-        }
+        if self._run is None:
+            config = self.config
+            status = Status(
+                state="waiting",
+                total_steps=config.total_steps,
+                learners_needed=config.expected_learners,
+                learners_here=0,
+            )
+        else:
+            config = self._run.terms.config  # completed by the first learner
+            status = self._run.status(now)
+        if self._stopping.is_set() and status.state != "finished":
+            status.state = "stopped"
+        status.version = hf_diloco.__version__
+        status.address = self._links.address
+        status.seconds = round(now - self._start, 1)
+        status.sync_every = config.sync_every
+        status.num_shards = config.num_shards or config.expected_learners
+        return status.to_dict()
 
     def _write_status(self) -> None:
         try:

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
+from hf_diloco.core.coverage import Coverage
 from hf_diloco.core.messages import RoundId, Version
 from hf_diloco.errors import DiLoCoError
 
@@ -172,6 +173,7 @@ class Checkpoint(Event, kw_only=True, tag="checkpoint"):
     """The syncer saved a checkpoint."""
 
     path: str  # relative to the run directory
+    coverage: tuple[Coverage, ...] = ()  # per dataset; empty if not tracked
 
 
 class RecoveredFragment(Struct, kw_only=True):
@@ -197,6 +199,7 @@ class Finish(Event, kw_only=True, tag="finish"):
 
     merges: int = 0
     stopped: bool  # before the end of the run
+    coverage: tuple[Coverage, ...] = ()  # per dataset; empty if not tracked
 
 
 class Fault(Event, kw_only=True, tag="fault"):

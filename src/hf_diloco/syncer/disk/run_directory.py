@@ -253,8 +253,12 @@ class RunDirectory:
         except (OSError, ValueError):
             return None
 
+    def load_status(self) -> status_file.Status:
+        """Return the latest status. It is false if the syncer has not written a valid one."""
+        return status_file.as_status(self.read_status())
+
     def read_status(self) -> dict[str, Any]:
-        """As :func:`status_file.load_status`; empty when there is none (or none that is whole)."""
+        """Like :meth:`load_status`, but return JSON values."""
         try:
             return status_file.load_status(self.status)
         except (OSError, TypeError, ValueError):

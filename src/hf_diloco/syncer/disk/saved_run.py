@@ -8,9 +8,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 from torch import Tensor
 
 import hf_diloco
+from hf_diloco.core.coverage import Coverage
 from hf_diloco.core.messages import Version
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.syncer.disk import events
@@ -57,6 +59,7 @@ class Facts:
     evaluations: list[Evaluation] = field(default_factory=list)
     bytes_received: int = 0
     bytes_sent: int = 0
+    coverage: tuple[Coverage, ...] = ()
 
 
 def save_run(
@@ -72,7 +75,7 @@ def save_run(
     described: list[dict[str, Any]] = []
     meta: dict[str, Any] = {
         "library_version": hf_diloco.__version__, "terms": terms.to_dict(), "fingerprint": terms.layout.fingerprint,
-        "facts": vars(facts), "fragments": described,
+        "facts": msgspec.to_builtins(facts), "fragments": described,
     }  # fmt: skip
     num_bytes = sum(tensor.numel() * tensor.element_size() for tensor in supply.constants.values())
     linked = earlier if num_bytes >= _LINK_FROM_BYTES and not supply.settled else None
@@ -102,18 +105,16 @@ class SavedRun:
 
     @classmethod
     def from_checkpoint(cls, checkpoint: Checkpoint) -> SavedRun:
-        """Make sense of a checkpoint.
+        """Validate the metadata of a checkpoint.
 
         Raises:
-            DiLoCoError: another release wrote it.
+            DiLoCoError: The metadata is invalid.
         """
-        version = checkpoint.meta.get("library_version")
-        if version != hf_diloco.__version__:
-            raise DiLoCoError(
-                f"the checkpoint {checkpoint.path} was written by hf-diloco {version}, this is "
-                f"{hf_diloco.__version__}. Install that version to go on with this run, or choose another --run-dir."
-            )
-        return cls(checkpoint, Terms.from_dict(checkpoint.meta["terms"]), Facts(**checkpoint.meta["facts"]))
+        try:
+            facts = msgspec.convert(checkpoint.meta.get("facts"), Facts)
+        except msgspec.ValidationError as error:
+            raise DiLoCoError(f"The checkpoint {checkpoint.path} has invalid metadata: {error}.") from None
+        return cls(checkpoint, Terms.from_dict(checkpoint.meta["terms"]), facts)
 
     @property
     def versions(self) -> list[Version]:

@@ -1,58 +1,163 @@
-"""``status.json``: the run at a glance. The syncer writes it once a second; whoever watches reads it."""
+"""The status of a run, and ``status.json``, which the syncer rewrites once a second.
 
-from __future__ import annotations
+Field names are the JSON keys. Numeric fields are also exported as metrics, with their description as the help text.
+Every field has a default, so the status of any release can be read.
+"""
 
 import json
 import os
-import socket
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
-NAME = "status.json"  # in the run directory
-NO_SYNCER, SILENT = "no syncer", "silent"  # states of a run of which nobody writes any more
-OVER = ("finished", "stopped")  # and of one whose status is the last
+import msgspec
+from msgspec import Meta, Struct, field
+
+from hf_diloco.core.coverage import Coverage
+from hf_diloco.errors import DiLoCoError
+
+NAME = "status.json"
+NO_SYNCER, SILENT = "no syncer", "silent"  # set by the reader: the syncer has died, or has not written recently
+OVER = ("finished", "stopped")  # states after which the status no longer changes
 _SILENT_SECONDS = 10.0
+_OMITTED_IF_NONE = ("learners_needed", "learners_here", "host", "pid", "time", "written_at")
+
+
+def _help(text: str) -> Meta:
+    return Meta(description=text)
+
+
+class LearnerStatus(Struct, kw_only=True):
+    """Status of one learner ID. Token counts include its earlier processes."""
+
+    learner_id: int = 0
+    state: str = ""  # joining, training, idle, finished, absent (disconnected) or left (exited gracefully)
+    finished: Annotated[bool | None, _help("Whether the learner completed its training.")] = None
+    note: str = ""  # why it is not being merged
+    host: str = ""
+    global_step: Annotated[int | None, _help("Global step that the learner has reached.")] = None
+    steps: Annotated[int, _help("Inner steps of the learner's current process.")] = 0
+    loss: Annotated[float | None, _help("Latest training loss.")] = None
+    tokens_trained: Annotated[int, _help("Tokens trained on.")] = 0
+    tokens_merged: Annotated[int, _help("Tokens merged into the global model, averaged over fragments.")] = 0
+    tokens_lost: Annotated[int, _help("Tokens that will never be merged.")] = 0
+    tokens_overwritten: Annotated[int, _help("Lost tokens whose progress a merged fragment overwrote.")] = 0
+    restarts: Annotated[int, _help("Restarts of the learner.")] = 0
+    updates_late: Annotated[int, _help("Updates that missed their merge and were sent again.")] = 0
+    updates_refused: Annotated[int, _help("Updates rejected as invalid.")] = 0
+    tokens_per_second: Annotated[float | None, _help("Training throughput over the last two minutes.")] = None
+    computing: Annotated[float | None, _help("Fraction of time not spent on synchronization.")] = None
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the learner is connected to the syncer."""
+        return self.state not in ("absent", "left")
+
+
+class Status(Struct, kw_only=True):
+    """Status of a run. ``Status()`` stands for a status that has not been written yet, and is false."""
+
+    version: str | None = None  # of hf-diloco on the syncer
+    address: str = ""
+    state: str = ""  # waiting, training, no learners, finishing, finished or stopped
+    seconds: Annotated[float, _help("Uptime of the syncer process in seconds.")] = 0.0
+    syncer_restarts: Annotated[int, _help("Restarts of the syncer.")] = 0
+    outer_step: Annotated[int, _help("Global step of the run.")] = 0
+    total_steps: Annotated[int | None, _help("Global step at which the run ends.")] = None
+    ends_in_seconds: Annotated[float | None, _help("Estimated time remaining in seconds.")] = None
+    sync_every: Annotated[int | None, _help("Configured steps between two merges of a fragment.")] = None
+    effective_sync_every: Annotated[float | None, _help("Measured steps between two merges of a fragment.")] = None
+    num_shards: Annotated[int | None, _help("Data shards for shard_dataset.")] = None
+    num_fragments: Annotated[int | None, _help("Fragments that the model is split into.")] = None
+    model_bytes: Annotated[int | None, _help("Size of the trainable parameters in fp32.")] = None
+    learners_needed: Annotated[int | None, _help("Learners needed to start or merge, while waiting.")] = None
+    learners_here: Annotated[int | None, _help("Learners that are ready, while waiting.")] = None
+    starts_in_seconds: Annotated[float | None, _help("Seconds until the run starts without missing learners.")] = None
+    merges: Annotated[int, _help("Fragment merges so far.")] = 0
+    last_participants: list[int] = field(default_factory=list)
+    mean_participants: Annotated[float | None, _help("Mean number of learners per merge.")] = None
+    bytes_received: Annotated[int, _help("Payload bytes received by the syncer.")] = 0
+    bytes_sent: Annotated[int, _help("Payload bytes sent by the syncer.")] = 0
+    bytes_received_per_second: Annotated[float | None, _help("Inbound bandwidth over the last two minutes.")] = None
+    bytes_sent_per_second: Annotated[float | None, _help("Outbound bandwidth over the last two minutes.")] = None
+    eval_every: Annotated[int | None, _help("Steps between evaluations of the global model.")] = None
+    eval_loss: Annotated[float | None, _help("Latest evaluation loss of the global model.")] = None
+    evaluations: list[tuple[int, float]] = field(default_factory=list)  # global step and loss of the latest ones
+    best_evaluation: tuple[int, float] | None = None
+    coverage: tuple[Coverage, ...] = ()  # per dataset; empty if coverage is not tracked
+    learners: list[LearnerStatus] = field(default_factory=list)
+    host: str | None = None
+    pid: int | None = None
+    time: Annotated[float | None, _help("Unix time of this status.")] = None
+    written_at: Annotated[float | None, _help("Unix time of the last status of an unresponsive syncer.")] = None
+
+    def __bool__(self) -> bool:
+        return self != Status()
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the status as JSON values."""
+        values: dict[str, Any] = msgspec.to_builtins(self, enc_hook=int)  # default settings are a subclass of int
+        if self.state != "waiting" and self.starts_in_seconds is None:
+            del values["starts_in_seconds"]
+        return {name: value for name, value in values.items() if value is not None or name not in _OMITTED_IF_NONE}
+
+
+StatusLike = Status | Mapping[str, Any]
+
+
+def as_status(values: StatusLike) -> Status:
+    """Validate a status given as JSON values. A :class:`Status` is passed through.
+
+    Raises:
+        DiLoCoError: A field has the wrong type.
+    """
+    try:
+        return msgspec.convert(values, Status)
+    except msgspec.ValidationError as error:
+        raise DiLoCoError(f"The status of the run cannot be read: {error}") from None
 
 
 def write_status(path: Path, status: Mapping[str, Any]) -> None:
-    """Replace it in one move, so that a reader never sees half of it, and say who has written it.
+    """Replace the file atomically, adding the writer's host, process ID and time.
 
     Raises:
-        OSError: it cannot be written.
+        OSError: The file cannot be written.
     """
-    aside = path.with_suffix(".tmp")
-    aside.write_text(json.dumps({**status, "host": socket.gethostname(), "pid": os.getpid(), "time": time.time()}))
-    aside.replace(path)
+    temporary = path.with_suffix(".tmp")
+    temporary.write_text(json.dumps({**status, "host": os.uname().nodename, "pid": os.getpid(), "time": time.time()}))
+    temporary.replace(path)
 
 
 def load_status(path: Path) -> dict[str, Any]:
-    """What the syncer last wrote.
+    """Return the validated JSON values that the syncer last wrote.
 
-    Its state is ``no syncer`` if that one has died, and ``silent`` if it may have: it has not written for a while, but
-    last ``written_at`` (wall clock).
+    If the syncer has died or has not written recently, ``state`` is replaced and ``written_at`` is added.
 
     Raises:
-        OSError: it cannot be read, or is not there yet.
-        TypeError, ValueError: it is broken.
+        OSError: The file cannot be read.
+        ValueError: The file is not a valid status.
     """
     with path.open(encoding="utf-8") as file:
-        status = dict(json.load(file))
+        values: dict[str, Any] = json.load(file)
         written_at = os.fstat(file.fileno()).st_mtime
-    if status.get("state") not in OVER:
-        if status.get("host") == socket.gethostname() and not _is_there(status["pid"]):
-            status |= {"state": NO_SYNCER, "written_at": written_at}
+    try:
+        status = msgspec.convert(values, Status)
+    except msgspec.ValidationError as error:
+        raise ValueError(f"{path}: {error}") from None
+    if status.state not in OVER:
+        if status.host == os.uname().nodename and status.pid and not _is_running(status.pid):
+            values |= {"state": NO_SYNCER, "written_at": written_at}
         elif time.time() - written_at > _SILENT_SECONDS:
-            status |= {"state": SILENT, "written_at": written_at}
-    return status
+            values |= {"state": SILENT, "written_at": written_at}
+    return values
 
 
-def _is_there(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
     try:
         os.kill(pid, 0)
-    except ProcessLookupError:
+    except (ProcessLookupError, OverflowError):
         return False
-    except PermissionError:  # it is somebody else's
+    except PermissionError:  # it belongs to another user
         pass
     return True
