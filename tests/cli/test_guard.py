@@ -20,7 +20,10 @@ DRAINS = "import signal, sys; signal.signal(15, lambda *_: sys.exit(CODE)); prin
         (["--stopped-exit-code", "75"], 0, True, 75),
         (["--stopped-exit-code", "75"], 3, True, 3),
         (["--stopped-exit-code", "75"], 0, False, 0),
+        (["--stopped-exit-code", "75"], 143, True, 75),
+        (["--stopped-exit-code", "75"], 143, False, 143),
         ([], 0, True, 0),
+        ([], 143, True, 143),
     ],
 )
 def test_who_was_told_to_stop_can_be_told_from_who_has_finished(options, own_code, stopped, code):
@@ -33,6 +36,11 @@ def test_who_was_told_to_stop_can_be_told_from_who_has_finished(options, own_cod
         if stopped:
             process.send_signal(signal.SIGTERM)
         assert process.wait(60) == code
+
+
+def test_torchrun_gives_its_ranks_the_whole_grace_period():
+    command = [*GUARD, "--grace-seconds", "99.5", "printenv", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"]
+    assert subprocess.check_output(command, text=True) == "100\n"
 
 
 def test_nohup_is_respected(tmp_path):

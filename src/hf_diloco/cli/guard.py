@@ -15,7 +15,7 @@ def guard(
     command: Annotated[list[str], typer.Argument(metavar="COMMAND...", help="The program and its arguments.")],
     grace_seconds: Annotated[
         float,
-        typer.Option(metavar="SECONDS", min=0, help="From SIGTERM to SIGKILL for what is still there."),
+        typer.Option(metavar="SECONDS", min=0, help="Time between SIGTERM and SIGKILL."),
     ] = 30.0,
     stopped_exit_code: Annotated[
         int,
@@ -23,17 +23,18 @@ def guard(
             metavar="CODE",
             min=0,
             max=125,
-            help="Takes the place of exit code 0 if the learner was told to stop: for schedulers that start again what "
-            "has failed, and not what has ended well.",
+            help="Exit code for a learner that stopped because of a signal, so that a scheduler can tell preemption "
+            "from completion and failure.",
         ),
     ] = 0,
 ) -> None:
-    """Run one learner so that SIGTERM reaches it: in a container, under a service manager, in a batch job.
+    """Run a learner in a container, service or batch job, and forward SIGTERM to it.
 
-    `accelerate launch` does not pass SIGTERM on to the training script, and as the first process of a container it
-    ignores it. `hf-diloco guard accelerate launch train.py` passes on SIGTERM, Ctrl-C and SIGHUP as SIGTERM, waits
-    until the learner has drained and saved, and leaves no process behind. Exit code: that of COMMAND, or CODE.
+    `accelerate launch` does not forward SIGTERM to the training script, and ignores it as the first process of a
+    container. `hf-diloco guard accelerate launch train.py` forwards SIGTERM, Ctrl-C and SIGHUP as SIGTERM, waits for
+    the learner to send its updates and save, and then ends any remaining processes. Exits with the exit code of
+    COMMAND, or with CODE after a signal.
     """
     if shutil.which(command[0]) is None:
-        raise ConfigError(f"there is no program {command[0]!r}; give it as you would to the shell.")
+        raise ConfigError(f"there is no program {command[0]!r} on PATH. Check the name, or give its full path.")
     raise typer.Exit(Guard(command, grace_seconds, on_leash=False, stopped_exit_code=stopped_exit_code).run())

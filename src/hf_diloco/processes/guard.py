@@ -57,7 +57,7 @@ class Guard:
         on_leash: the end of standard input is a request to stop, and what the command prints is copied into a log.
             Otherwise this is a foreground process, and the command gets a process group of its own: Ctrl-C in the
             terminal is for the guard alone.
-        stopped_exit_code: takes the place of 0 if the command was told to stop.
+        stopped_exit_code: if not 0, the exit code for a command that ended because it was asked to stop.
     """
 
     def __init__(
@@ -102,14 +102,16 @@ class Guard:
                 os.set_inheritable(int(name), False)
         program = shutil.which(self._command[0]) or self._command[0]
         no_input: tuple[Any, ...] = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
+        # Slurm signals every process of a job. torchrun then kills its ranks after this time, by default 30 s.
+        environment = {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(math.ceil(min(self._grace_seconds, 1e6))), **os.environ}
         if not self._on_leash:
-            return os.posix_spawn(program, self._command, os.environ, file_actions=[no_input], setpgroup=0)
+            return os.posix_spawn(program, self._command, environment, file_actions=[no_input], setpgroup=0)
         if STANDBY in self._command[:_NUM_WORDS]:
             waits, self._input = os.pipe()
             no_input = (os.POSIX_SPAWN_DUP2, waits, 0)
         printed, output = os.pipe()
         outputs = [(os.POSIX_SPAWN_DUP2, output, number) for number in (1, 2)]
-        main = os.posix_spawn(program, self._command, os.environ, file_actions=[no_input, *outputs])
+        main = os.posix_spawn(program, self._command, environment, file_actions=[no_input, *outputs])
         os.close(output)
         self._log = threading.Thread(target=_copy, args=(printed,), daemon=True)  # a disk that hangs holds up no end
         self._log.start()
@@ -168,7 +170,11 @@ class Guard:
         code = self._exit_code or 0
         if code == _TERMINATED and self._heirs and is_launcher(self._command):
             code = max(code or 0 for code in self._heirs.values())
-        return self._stopped_exit_code if code == 0 and self._told_at is not None else code
+        # A launcher that receives SIGTERM itself exits with 1 or 143, however its ranks ended.
+        is_stopped = code in (0, _TERMINATED) or (code == 1 and is_launcher(self._command))
+        if self._stopped_exit_code and self._told_at is not None and is_stopped:
+            return self._stopped_exit_code
+        return code
 
 
 def _copy(printed: int) -> None:
