@@ -1,15 +1,40 @@
-"""Settings of a learner: where its syncer is, and who it is. The others are the run's: ``core.settings``."""
+"""Learner settings. The settings of the run are defined in ``core.settings`` and re-exported here."""
 
 from __future__ import annotations
 
+import codecs
+import contextlib
+import ipaddress
 import os
 import shlex
 import stat
 from dataclasses import dataclass, field
 from typing import Any
 
-from hf_diloco.core.settings import annotations_of, require, require_types
+from hf_diloco.core.settings import (
+    DEFAULT_NUM_FRAGMENTS,
+    DefaultNumber,
+    SyncerConfig,
+    annotations_of,
+    config_from_dict,
+    config_to_dict,
+    require,
+    require_types,
+)
 from hf_diloco.errors import ConfigError
+
+__all__ = [
+    "DEFAULT_NUM_FRAGMENTS",
+    "DefaultNumber",
+    "DiLoCoPlugin",
+    "SyncerConfig",
+    "config_from_dict",
+    "config_to_dict",
+    "read_secret_file",
+    "split_address",
+]
+
+_BYTE_ORDER_MARK = "\ufeff"
 
 
 @dataclass(frozen=True)
@@ -28,27 +53,27 @@ def _fillable(default: Any, help: str, *, repr: bool = True) -> Any:
 
 @dataclass(kw_only=True)
 class DiLoCoPlugin:
-    """Where the syncer is and who this learner is.
+    """Connection settings and identity of one learner.
 
-    A field that is not given is filled from the environment variable ``HF_DILOCO_<FIELD>``; what is given wins, also
-    ``syncer=None``. Without a syncer address nothing is synced: the script trains as if hf-diloco were not there, and
-    says so once.
+    An omitted argument is read from the environment variable ``HF_DILOCO_<ARGUMENT>``. An explicit argument takes
+    precedence, including ``syncer=None``. Without a syncer address, the script trains as it would without hf-diloco.
 
     Raises:
-        ConfigError: a value cannot be parsed, or a syncer is given without ``learner_id`` or token.
+        ConfigError: A value is invalid, or ``syncer`` is set without ``learner_id``.
+
+    Example:
+        >>> plugin = DiLoCoPlugin(syncer="10.0.0.5:29600", learner_id=0, token_file="run/token")
     """
 
     syncer: str | None = _fillable(None, "Address of the syncer, host:port.")
-    learner_id: int | None = _fillable(None, "Number of this learner, unique in the run; keep it when you restart it.")
-    token_file: str | None = _fillable(None, "File with the run's token (run directory: token).")
-    token: str | None = _fillable(None, "The token itself; a file is safer.", repr=False)
-    num_shards: int | None = _fillable(None, "Over how many shards shard_dataset splits the training set.")
-    join_timeout_seconds: float = _fillable(60.0, "How long to look for the syncer before giving up at the start.")
-    lost_timeout_seconds: float = _fillable(
-        600.0, "How long a learner that has finished waits for a syncer that went away."
-    )
+    learner_id: int | None = _fillable(None, "Id of this learner, unique in the run. Keep it across restarts.")
+    token_file: str | None = _fillable(None, "Path to a copy of the run's auth token file, RUN_DIR/token.")
+    token: str | None = _fillable(None, "The auth token as a string. Prefer token_file.", repr=False)
+    num_shards: int | None = _fillable(None, "Number of shards for shard_dataset. Not needed otherwise.")
+    join_timeout_seconds: float = _fillable(60.0, "How long to retry the first connection to the syncer.")
+    lost_timeout_seconds: float = _fillable(600.0, "How long a finished learner waits for an unreachable syncer.")
     drain_seconds: float = _fillable(
-        10.0, "How long a learner that leaves early (SIGTERM, early stopping) waits for what it has to be merged."
+        10.0, "How long a learner that leaves early (SIGTERM, early stopping) waits for its updates to be merged."
     )
 
     def __post_init__(self) -> None:
@@ -63,10 +88,8 @@ class DiLoCoPlugin:
             require(self, name, getattr(self, name) >= 0, "at least 0")
         if not self.syncer:
             return
-        host, _, port = self.syncer.rpartition(":")
-        is_host = host and not any(letter in "/@" or letter.isspace() for letter in host)
-        if not is_host or not port.isdecimal() or not 0 < int(port) < 65536:
-            raise ConfigError(f"syncer={self.syncer!r} is not an address; give host:port, e.g. 10.0.0.5:29600.")
+        self.syncer = self.syncer.strip()
+        split_address(self.syncer)
         if self.learner_id is None:
             raise ConfigError(
                 "a syncer is set but no learner_id. Set HF_DILOCO_LEARNER_ID (or DiLoCoPlugin(learner_id=...)) to a "
@@ -78,19 +101,19 @@ class DiLoCoPlugin:
             raise ConfigError(f"num_shards={self.num_shards} is out of range; it must be at least 1.")
 
     def read_token(self) -> str:
-        """The run's token, from ``token`` or ``token_file``.
+        """Return the run's auth token, from ``token`` or ``token_file``.
 
         Raises:
-            ConfigError: neither is set, or the file cannot be read, or others can read it too.
+            ConfigError: Neither is set, or the file is empty, unreadable or accessible to other users.
         """
         if self.token:
-            return self.token.strip()
+            return self.token.removeprefix(_BYTE_ORDER_MARK).strip()
         if not self.token_file:
             raise ConfigError(
                 "a syncer is set but no token. Copy the file `token` from the syncer's run directory to this machine "
                 "and set HF_DILOCO_TOKEN_FILE to its path."
             )
-        token = read_secret_file(self.token_file)
+        token = read_secret_file(os.path.expanduser(self.token_file))
         if not token:
             raise ConfigError(
                 f"token_file={self.token_file!r} is empty. Copy it from the syncer's run directory again."
@@ -101,25 +124,75 @@ class DiLoCoPlugin:
     def address(self) -> tuple[str, int]:
         """Host and port of the syncer."""
         assert self.syncer
-        host, _, port = self.syncer.rpartition(":")
-        return host.strip("[]"), int(port)
+        return split_address(self.syncer)
 
 
-def read_secret_file(path: str | os.PathLike[str]) -> str:
-    """The text of a file that only its owner may read.
+def split_address(address: str, *, name: str = "syncer", any_port: bool = False) -> tuple[str, int]:
+    """Split ``host:port`` or ``[IPv6 address]:port`` into host and port.
+
+    Args:
+        address: The text to parse.
+        name: The setting or flag to name in the error message.
+        any_port: Also accept port 0, which lets the system choose a port to listen on.
 
     Raises:
-        ConfigError: it cannot be read, or others can read it too.
+        ConfigError: The host or the port is missing or malformed.
+    """
+    text = address.strip()
+    host, _, digits = text.rpartition(":")
+    if host.startswith("[") and host.endswith("]"):
+        host = host[1:-1]
+    port = int(digits) if digits.isdecimal() and len(digits) <= 5 else -1
+    lacks_port = _is_ipv6(text) and 0 < port < 1024  # fd00::1:2 is a host, whereas ::1:8080 has a port
+    if lacks_port or not _is_host(host) or not (0 if any_port else 1) <= port < 65536:
+        raise ConfigError(
+            f"{name}={address!r} is not an address; give host:port, such as 10.0.0.5:29600 or [fd00::5]:29600."
+        )
+    return host, port
+
+
+def _is_ipv6(text: str) -> bool:
+    try:
+        ipaddress.IPv6Address(text)
+    except ValueError:
+        return False
+    return True
+
+
+def _is_host(text: str) -> bool:
+    try:
+        name = text.encode("idna").decode()
+    except UnicodeError:
+        return False
+    return _is_ipv6(text) or (bool(name) and all(letter.isalnum() or letter in ".-_" for letter in name))
+
+
+def read_secret_file(path: str | os.PathLike[str], *, repair: bool = False) -> str:
+    """Return the text of a file that only its owner may access.
+
+    Args:
+        path: The file. A byte order mark, as Windows tools write it, is removed.
+        repair: Remove group permissions instead of failing. Kubernetes adds them to every file of a volume that is
+            mounted with ``fsGroup``.
+
+    Raises:
+        ConfigError: The file is unreadable or accessible to other users.
     """
     try:
-        with open(path, encoding="utf-8") as file:
+        with open(path, "rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
+            if repair and mode & 0o070 and not mode & 0o007:
+                with contextlib.suppress(OSError):  # reported below
+                    os.fchmod(file.fileno(), mode & 0o700)
+                mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             if mode & 0o077:
                 raise ConfigError(
-                    f"{path} holds a secret and other users of this machine may read or write it (mode {mode:04o}). "
+                    f"{path} holds a secret but is accessible to other users (mode {mode:04o}). "
                     f"Run: chmod 600 {shlex.quote(str(path))}"
                 )
-            return file.read().strip()
+            content = file.read()
+        is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        return content.decode("utf-16" if is_utf16 else "utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from error
 

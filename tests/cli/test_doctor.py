@@ -6,14 +6,24 @@ import re
 import socket
 import threading
 import time
+from unittest import mock
 
 import pytest
 
+from hf_diloco import __version__
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.links import loopback_check
 from hf_diloco.links.port.handshake import INQUIRY, welcome
 from hf_diloco.links.port.inquiry import answer
 
 pytestmark = pytest.mark.fast
+
+
+@pytest.fixture(autouse=True)
+def check_transfer():
+    """The real transfer starts processes; tests/links/test_portability.py runs it."""
+    with mock.patch.object(loopback_check, "check_transfer") as replaced:
+        yield replaced
 
 
 @pytest.fixture
@@ -60,9 +70,9 @@ def test_status_from_another_machine(hf_diloco, address, monkeypatch):
 def test_what_does_not_pass_comes_with_what_to_do(hf_diloco, address):
     code, out, _ = hf_diloco("doctor", address)
     assert code == 1
-    assert "ok      token      it is that of the run" in out
-    assert "NOT OK  version    hf-diloco 0.1.0 here, 0.0.9 there. pip install hf-diloco==0.0.9" in out
-    assert re.search("NOT OK  clock      (1:00:00|0:59:5.) behind the syncer's machine. Logs", out)
+    assert "ok      token      accepted by the syncer" in out
+    assert f"NOT OK  version    hf-diloco {__version__} here, 0.0.9 on the syncer. Install the same" in out
+    assert re.search("NOT OK  clock      (1:00:00|0:59:5.) behind the syncer's machine. Log ", out)
     assert "ok      bandwidth" in out
 
 
@@ -72,6 +82,33 @@ def test_a_wrong_token_is_said(hf_diloco, address, monkeypatch):
         code, out, error = hf_diloco(command, address)
         assert code == 1
         assert "does not accept this learner's token" in out + error
+
+
+@pytest.mark.parametrize(
+    ("content", "mode", "expected"),
+    [
+        (b"secret", 0o644, "NOT OK  token .*chmod 600"),
+        (b"secret." + b"0" * 59, 0o600, "NOT OK  token .*damaged"),
+        (b"", 0o600, "NOT OK  token .*is empty"),
+        ("secret\r\n".encode("utf-8-sig"), 0o600, "ok      token"),
+        ("secret\r\n".encode("utf-16"), 0o600, "ok      token"),
+    ],
+)
+def test_a_copied_token_works_or_its_problem_is_named(
+    hf_diloco, address, tmp_path, monkeypatch, content, mode, expected
+):
+    (tmp_path / "copy").write_bytes(content)
+    (tmp_path / "copy").chmod(mode)
+    monkeypatch.delenv("HF_DILOCO_TOKEN")
+    monkeypatch.setenv("HF_DILOCO_TOKEN_FILE", str(tmp_path / "copy"))
+    assert re.search(expected, hf_diloco("doctor", address)[1])
+
+
+def test_a_failed_transfer_is_reported(hf_diloco, check_transfer):
+    check_transfer.side_effect = OSError("no shared memory")
+    code, out, _ = hf_diloco("doctor")
+    assert code == 1
+    assert re.search("NOT OK  transfer .*no shared memory", out)
 
 
 def test_nobody_there(hf_diloco, monkeypatch):

@@ -40,5 +40,5 @@ def test_the_token_of_another_run(start_run: Any, tmp_path: Path) -> None:
     assert learner.wait() == 1
     said = r"AuthenticationError: .* does not accept this learner's token.*HF_DILOCO_TOKEN_FILE"
     assert re.search(said, learner.tail()), learner.tail()
-    wait_until(lambda: "came with a wrong token" in run.syncer.tail(), "the syncer to say so too")
+    wait_until(lambda: ": wrong token" in run.syncer.tail(), "the syncer to say so too")
     assert not [line for line in run.tape() if line["kind"] == "join"]

@@ -108,7 +108,7 @@ def test_what_is_no_piece_is_refused(syncer: Syncer, number: int, total: int, of
 
 
 def test_another_token_is_refused(syncer: Syncer) -> None:
-    with pytest.raises(MessageError, match="another link"):
+    with pytest.raises(MessageError, match="another connection"):
         syncer.gateway.put("other", 0, 0, 1, None, torch.ones(1, dtype=torch.uint8))
 
 
@@ -199,7 +199,7 @@ def test_no_more_pieces_than_a_window(syncer: Syncer, monkeypatch: pytest.Monkey
     monkeypatch.setattr(gateway, "MAX_HELD_BYTES", 1)
     for number in range(WINDOW):
         assert not syncer.put(number, 1 << 16).done()
-    with pytest.raises(MessageError, match="under way"):
+    with pytest.raises(MessageError, match="in flight"):
         syncer.put(WINDOW, 1 << 16)
 
 

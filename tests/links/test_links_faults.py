@@ -244,7 +244,7 @@ GARBAGE = {
     "tls": bytes.fromhex("16030100f8010000f40303") + bytes(64),
     "zeros": bytes(4096),
     "ssh": b"SSH-2.0-OpenSSH_9.6\r\n",
-    "greeting_then_noise": b"HFDL\x00\x01C\x00" + bytes(64),
+    "greeting_then_noise": b"HFDL\x00\x02C\x00" + bytes(64),
     "silence": b"",
 }
 
@@ -285,7 +285,7 @@ def test_who_is_refused_is_told_why(syncer: RpcSyncerLinks, connect: Callable, m
     assert "HF_DILOCO_TOKEN_FILE" in str(down.fatal)
     assert syncer.receive(0.0) is None
     monkeypatch.setattr(handshake, "LINK_PROTOCOL", 99)
-    with pytest.raises(LearnerRefusedError, match=r"link protocol 99.*link protocol 1\b"):
+    with pytest.raises(LearnerRefusedError, match=r"protocol 99.*protocol 2\b"):
         handshake.connect("127.0.0.1", port_of(syncer), Token(TOKEN, None), handshake.CONTROL, {}, 10)
 
 
@@ -296,7 +296,7 @@ def test_the_door_proves_that_it_knows_the_token() -> None:
             sock, _ = listener.accept()
             with sock:
                 sock.recv(8)
-                sock.sendall(b"HFDL\x00\x01" + bytes(16) + bytes(32))
+                sock.sendall(b"HFDL\x00\x02" + bytes(16) + bytes(32))
                 sock.recv(64)
                 sock.sendall(b"+" + bytes(32))
 

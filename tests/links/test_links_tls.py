@@ -72,8 +72,8 @@ def test_who_is_let_in_from_elsewhere(secured: tuple[RpcSyncerLinks, str], netwo
     port = port_of(syncer)
     assert _from_elsewhere(network, port, token)[0] is None
     for wrong, text in (
-        (other, "has another certificate than the one this token names.*HF_DILOCO_SYNCER"),
-        (TOKEN, "speaks TLS, and this learner's token names no certificate.*HF_DILOCO_TOKEN_FILE"),
+        (other, "certificate of the server .* does not match the auth token.*HF_DILOCO_SYNCER"),
+        (TOKEN, "requires TLS, but the auth token has no certificate fingerprint.*HF_DILOCO_TOKEN_FILE"),
         (token.replace(TOKEN, "of another run"), "does not accept this learner's token"),
     ):
         error, seconds = _from_elsewhere(network, port, wrong)

@@ -254,7 +254,7 @@ def test_links_are_locked_in(traffic: Traffic) -> None:
 def test_the_self_test_finds_a_sandbox_that_does_not_hold() -> None:
     probe = "from hf_diloco.links.torch_rpc import sandbox; sandbox.check_locked(may_connect=False)"
     tried = subprocess.run([sys.executable, "-c", probe], capture_output=True, text=True)
-    assert "NoSandboxError: opening a file was not forbidden" in tried.stderr
+    assert "NoSandboxError: opening a file was not blocked" in tried.stderr
 
 
 def test_who_holds_the_token_announces_too_much(traffic: Traffic) -> None:
@@ -289,7 +289,7 @@ def test_a_wrong_token_is_refused_soon_and_both_sides_say_so(tmp_path: Path) -> 
                 handshake.connect("127.0.0.1", port, wrong, handshake.CONTROL, {}, DEADLINE_SECONDS)
             assert time.monotonic() - began < REFUSED_SECONDS
             warning = (
-                r"(?m)^\d{4}-\d\d-\d\d [\d:,]+ WARNING \[door\] a learner at 127\.0\.0\.1:\d+ came with a wrong token"
+                r"(?m)^\d{4}-\d\d-\d\d [\d:,]+ WARNING \[listener\] Rejected a learner at 127\.0\.0\.1:\d+: wrong token"
             )
             wait_until(lambda: re.search(warning, log.read_text()) is not None, "both say so", REFUSED_SECONDS)
             link = RpcLearnerLink("127.0.0.1", port, wrong.secret, 1, "a")

@@ -17,7 +17,7 @@ COMMANDS: dict[str, dict[str, Any]] = {
     "syncer": {"no_args_is_help": True},
     "status": {"no_args_is_help": True},
     "report": {"no_args_is_help": True},
-    "doctor": {"no_args_is_help": True},
+    "doctor": {},
     "replay": {"no_args_is_help": True},
     "export": {"no_args_is_help": True},
     "simulate": {},

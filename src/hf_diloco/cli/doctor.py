@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import datetime
+import itertools
+import os
 import socket
 import time
 from collections.abc import Iterator
@@ -13,8 +15,8 @@ import typer
 from rich.filesize import decimal
 
 import hf_diloco
-from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.errors import DiLoCoError
+from hf_diloco.config import DiLoCoPlugin, split_address
+from hf_diloco.errors import DiLoCoError, LearnerRefusedError
 from hf_diloco.links.port.inquiry import ask
 from hf_diloco.links.port.token import read_token
 from hf_diloco.monitoring.formatting import network_of_learner
@@ -28,24 +30,29 @@ Finding = tuple[str, str, str]  # what was looked at, what was found, what to do
 
 
 def doctor(
-    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the syncer.")],
+    address: Annotated[
+        str | None,
+        typer.Argument(metavar="[HOST:PORT]", help="Address of the syncer. Omit it to check only this machine."),
+    ] = None,
 ) -> None:
-    """Can this machine be a learner of the run at HOST:PORT? Each line passes or says what to do.
+    """Check that this machine can join the run at HOST:PORT, and suggest a fix for each problem.
 
-    HF_DILOCO_TOKEN_FILE names the run's token. Exit code 1: something does not pass.
+    Checks the network, auth token, versions, clock and free space, and transfers a test payload over RPC on this
+    machine. Set HF_DILOCO_TOKEN_FILE to the run's auth token file. Exits with code 1 if a check fails.
     """
-    plugin = DiLoCoPlugin(syncer=address, learner_id=0)
+    network = () if address is None else _network(address)
     remedies = []
-    for what, found, remedy in (*_network(plugin), *_machine()):
+    for what, found, remedy in itertools.chain(network, _machine()):
         remedies += [remedy] if remedy else []
         typer.echo(f"{'NOT OK' if remedy else 'ok':6}  {what:9}  {found}{remedy and f'. {remedy}'}")
     if remedies:
         raise typer.Exit(1)
 
 
-def _network(plugin: DiLoCoPlugin) -> Iterator[Finding]:
-    """The way to the syncer, up to the first thing that stops it."""
-    host, port = plugin.address
+def _network(address: str) -> Iterator[Finding]:
+    """Check the connection to the syncer, up to the first failure."""
+    host, port = split_address(address)
+    plugin = DiLoCoPlugin(syncer=address, learner_id=0)
     try:
         ip = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0]
     except OSError as error:
@@ -56,28 +63,30 @@ def _network(plugin: DiLoCoPlugin) -> Iterator[Finding]:
     try:
         socket.create_connection((host, port), timeout=_TIMEOUT_SECONDS).close()
     except ConnectionRefusedError:
-        remedy = "Is the syncer running, with --listen 0.0.0.0:PORT (not 127.0.0.1)?"
+        remedy = "Check that the syncer is running with --listen 0.0.0.0:PORT, not 127.0.0.1."
         yield "port", f"{ip} refuses connections to port {port}", remedy
         return
     except OSError as error:
         yield "port", f"port {port} of {ip}: {error}", "Open it in the firewall of the syncer's machine."
         return
-    yield "port", f"{port} is open; {1000 * (time.monotonic() - began):.1f} ms there and back", ""
+    yield "port", f"{port} is open; {1000 * (time.monotonic() - began):.1f} ms round trip", ""
     try:
         token = read_token(plugin.read_token())
-    except (DiLoCoError, ValueError):
-        remedy = "Copy RUN_DIR/token from the syncer's machine, and name the file by HF_DILOCO_TOKEN_FILE."
-        yield "token", "there is none here that can be read", remedy
+    except DiLoCoError as error:
+        yield "token", "no usable auth token", str(error)
         return
     try:
         status, up, down = ask(host, port, token, _TIMEOUT_SECONDS, megabytes=_MEGABYTES)
-    except (DiLoCoError, OSError, EOFError, ValueError) as error:
-        yield "token", "the syncer does not let this machine in", str(error)
+    except LearnerRefusedError as error:
+        yield "version", "incompatible", str(error)
         return
-    yield "token", "it is that of the run", ""
+    except (DiLoCoError, OSError, EOFError, ValueError) as error:
+        yield "token", "the handshake with the syncer failed", str(error)
+        return
+    yield "token", "accepted by the syncer", ""
     theirs, ours = status.get("version", hf_diloco.__version__), hf_diloco.__version__
-    remedy = "" if theirs == ours else f"pip install hf-diloco=={theirs}"
-    yield "version", f"hf-diloco {ours} here, {theirs} there", remedy
+    remedy = "" if theirs == ours else "Install the same version on both."
+    yield "version", f"hf-diloco {ours} here, {theirs} on the syncer", remedy
     if "time" in status:
         yield _clock(time.time() - status["time"])
     yield _bandwidth(status, (_MEGABYTES << 20) / up, (_MEGABYTES << 20) / down)
@@ -87,8 +96,8 @@ def _clock(ahead_seconds: float) -> Finding:
     """Against the syncer's, which writes its own down once a second. No merge depends on it."""
     way = "ahead of" if ahead_seconds > 0 else "behind"
     if abs(ahead_seconds) < _CLOCK_SECONDS:
-        return "clock", "it is that of the syncer's machine", ""
-    remedy = "Logs and trackers will not fit together: timedatectl set-ntp true, at the one that is wrong."
+        return "clock", "in sync with the syncer's machine", ""
+    remedy = "Log timestamps will not line up. Run `timedatectl set-ntp true` on both machines."
     return "clock", f"{datetime.timedelta(seconds=round(abs(ahead_seconds)))} {way} the syncer's machine", remedy
 
 
@@ -97,14 +106,25 @@ def _bandwidth(status: dict[str, Any], up: float, down: float) -> Finding:
     *needs, early = network_of_learner(status)
     found = f"{decimal(int(up))}/s up, {decimal(int(down))}/s down"
     if any(needs):
-        found += f"; a learner of this run takes {decimal(int(needs[0]))}/s and {decimal(int(needs[1]))}/s{early}"
+        found += f"; a learner of this run needs {decimal(int(needs[0]))}/s and {decimal(int(needs[1]))}/s{early}"
     is_enough = up > needs[0] and down > needs[1]
-    return "bandwidth", found, "" if is_enough else "Merges will lie further apart: --wire-format int4 takes a quarter."
+    return "bandwidth", found, "" if is_enough else "Merges will be less frequent. Use --wire-format int4 to send less."
+
+
+def _transfer() -> Finding:
+    try:
+        from hf_diloco.links.loopback_check import check_transfer  # imports torch
+
+        check_transfer(_MEGABYTES << 20)
+    except Exception as error:  # an unusual platform can fail in any way, and that is the finding
+        return "transfer", "RPC does not work on this machine", f"{type(error).__name__}: {error}"
+    return "transfer", f"{_MEGABYTES} MiB sent and received over RPC on this machine", ""
 
 
 def _machine() -> Iterator[Finding]:
-    shared = psutil.disk_usage("/dev/shm").free
-    remedy = "" if shared >= _LEAST_SHARED else "Workers of a DataLoader need more: docker run --shm-size 1g."
+    yield _transfer()
+    shared = psutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else 0
+    remedy = "" if shared >= _LEAST_SHARED else "DataLoader workers need more. With Docker, pass --shm-size 1g."
     yield "/dev/shm", f"{decimal(shared)} free", remedy
     disk = psutil.disk_usage(".").free
     yield "disk", f"{decimal(disk)} free here", "" if disk >= _LEAST_DISK else "Make room for checkpoints and logs."

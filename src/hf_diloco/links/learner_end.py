@@ -46,7 +46,7 @@ class _Courier:
         self.channel: Channel
         self.is_up = False
         self.since = time.monotonic()
-        self.kind, self.reason = "lost", "the courier process ended"
+        self.kind, self.reason = "lost", "the RPC client process exited"
 
 
 class RpcLearnerLink:
@@ -148,7 +148,7 @@ class RpcLearnerLink:
         if message["op"] == "ready":
             self._zygote_is_ready = True
             if message["no_sandbox"]:
-                logger.info("[learner %d] couriers run without a sandbox: %s", self.learner_id, message["no_sandbox"])
+                logger.info("[learner %d] the RPC client is not sandboxed: %s", self.learner_id, message["no_sandbox"])
             self._link()
         elif message["op"] == "unsupported":
             self._give_up(UnsupportedError(message["text"]))
@@ -163,8 +163,8 @@ class RpcLearnerLink:
         self._zygote_is_ready = False
         if self._is_over:
             return
-        self._error = f"the process that makes couriers ended (exit code {code})"
-        logger.warning("[learner %d] %s; starting another", self.learner_id, self._error)
+        self._error = f"the RPC fork server exited (exit code {code})"
+        logger.warning("[learner %d] %s; restarting it", self.learner_id, self._error)
         self._later(self._restart_zygote)
 
     def _restart_zygote(self) -> None:
@@ -174,7 +174,7 @@ class RpcLearnerLink:
             try:
                 self._start_zygote()
             except OSError as error:
-                self._error = f"no process for couriers can be started: {error}"
+                self._error = f"cannot start the RPC fork server: {error}"
                 self._later(self._restart_zygote)
 
     def _link(self) -> None:
@@ -186,7 +186,7 @@ class RpcLearnerLink:
             try:
                 ours, theirs = socket.socketpair()
             except OSError as error:
-                self._error = f"no link can be made: {error}"
+                self._error = f"cannot open a connection: {error}"
                 return self._later(self._link)
             courier = _Courier(next(self._numbers))
             courier.channel = Channel(
@@ -223,11 +223,11 @@ class RpcLearnerLink:
         try:
             received = LentReceived(self.learner_id, from_wire(document), payload, [release])
         except MessageError as error:
-            courier.reason = f"the syncer sent something that is no message: {error}"
+            courier.reason = f"the syncer sent an invalid message: {error}"
         else:
             if self._inbox.put(courier.number, received, courier.channel.frame_bytes):
                 return
-            courier.reason = "the syncer sends faster than this learner can handle it"
+            courier.reason = "this learner's receive queue is full"
         release()
         self._kill(courier)
 
@@ -242,7 +242,7 @@ class RpcLearnerLink:
                 self._inbox.put(courier.number, LinkDown(self.learner_id, courier.reason))
                 if time.monotonic() - courier.since > _PROVEN_SECONDS:
                     self._retry_seconds = _FIRST_RETRY_SECONDS
-        logger.info("[learner %d] link: %s", self.learner_id, courier.reason)
+        logger.info("[learner %d] connection closed: %s", self.learner_id, courier.reason)
         if courier.kind == "authentication":
             return self._give_up(AuthenticationError(courier.reason))
         if courier.kind == "refused":
@@ -275,7 +275,7 @@ class RpcLearnerLink:
         if courier:
             courier.channel.post({"op": "tick"})
             if time.monotonic() - courier.channel.heard > max(self._timeout, SHORTEST_LOCAL_TIMEOUT_SECONDS):
-                courier.reason = f"the courier process has not moved for {self._timeout:g} s"
+                courier.reason = f"the RPC client process has not responded for {self._timeout:g} s"
                 self._kill(courier)
         self._zygote.look()
         if self._zygote_is_ready:

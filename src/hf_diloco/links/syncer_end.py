@@ -51,7 +51,7 @@ class _Link:
         self.token = secrets.token_hex(16)
         self.channel: Channel
         self.is_up = self.is_over = self.is_drained = False
-        self.reason = "the gateway process ended"
+        self.reason = "the RPC server process exited"
 
 
 class RpcSyncerLinks:
@@ -117,7 +117,7 @@ class RpcSyncerLinks:
             self._changed.wait_for(lambda: self._zygote_is_ready or self._problem, _START_SECONDS)
             problem = self._problem
             if not self._zygote_is_ready and problem is None:
-                problem = TimeoutError(f"the gateway process did not start within {_START_SECONDS:g} s")
+                problem = TimeoutError(f"The RPC server process did not start within {_START_SECONDS:g} s")
         if problem:
             self.close()
             raise problem
@@ -157,7 +157,7 @@ class RpcSyncerLinks:
                 link.channel.post({"op": "drain"})
             with self._changed:
                 self._changed.wait_for(lambda: all(link.is_drained or link.is_over for link in links), drain_seconds)
-        self._door.channel.post({"op": "quit", "reason": "the syncer closed its links"})
+        self._door.channel.post({"op": "quit", "reason": "the syncer closed the connection"})
         for link in list(self._links.values()):
             link.channel.post({"op": "leave"})
         self._zygote.channel.post({"op": "quit"})
@@ -200,7 +200,7 @@ class RpcSyncerLinks:
             try:
                 start()
             except OSError as error:
-                logger.error("a process cannot be started: %s", error)
+                logger.error("Cannot start a process: %s", error)
                 self._later(_RESTART_SECONDS, restart)
 
         self._later(_RESTART_SECONDS, restart)
@@ -214,9 +214,9 @@ class RpcSyncerLinks:
         with self._lock:
             if self._is_over:
                 return
-            logger.warning("the door process ended (exit code %d); starting another", code)
+            logger.warning("the listener process exited (exit code %d); restarting it", code)
             for link in list(self._links.values()):
-                self._end(link, "the door process ended")
+                self._end(link, "the listener process exited")
         self._restart(self._start_door)
 
     def _zygote_gone(self, _reason: str) -> None:
@@ -226,10 +226,10 @@ class RpcSyncerLinks:
             if self._is_over:
                 return
             if not was_ready and self._problem is None and not self._inbox.known:
-                self._problem = UnsupportedError(f"the gateway process ended (exit code {code}); it said why above")
+                self._problem = UnsupportedError(f"The RPC server process exited with code {code}. See the log above.")
                 self._changed.notify_all()
                 return
-        logger.warning("the process that makes gateways ended (exit code %d); starting another", code)
+        logger.warning("the RPC fork server exited (exit code %d); restarting it", code)
         self._restart(self._start_zygote)
 
     def _zygote_says(self, message: dict[str, Any]) -> None:
@@ -237,7 +237,7 @@ class RpcSyncerLinks:
             if message["op"] == "ready":
                 self._zygote_is_ready = True
                 if message["no_sandbox"]:
-                    logger.warning("gateways run without a sandbox: %s", message["no_sandbox"])
+                    logger.warning("The RPC server processes are not sandboxed: %s", message["no_sandbox"])
             elif message["op"] == "unsupported":
                 self._problem = UnsupportedError(message["text"])
             elif message["op"] == "exited":
@@ -265,16 +265,16 @@ class RpcSyncerLinks:
 
     def _hello(self, control: int, request: dict[str, Any], peer: str) -> None:
         def refuse(text: str, kind: str = "lost") -> None:
-            self._say_refused(f"a learner at {peer} is not let in: {text}")
+            self._say_refused(f"rejected a learner at {peer}: {text}")
             refused = {"op": "decision", "control": control, "refused": text, "kind": kind}
             self._door.channel.post({**refused, "timeout": self._timeout})
 
         kinds = {"learner_id": int, "incarnation": str, "host": str, "host_key": str}
         is_whole = all(type(request.get(name)) is kind for name, kind in kinds.items())
         if not is_whole or not 0 <= request["learner_id"] < 2**31 or len(request["incarnation"]) > _MAX_NAME_CHARACTERS:
-            return refuse("the syncer did not understand the learner's request")
+            return refuse("the learner's request is malformed")
         if len(self._links) + len(self._dying) >= _MAX_LINKS:
-            return refuse(f"the syncer has {_MAX_LINKS} links and takes no more")
+            return refuse(f"the syncer has reached its limit of {_MAX_LINKS} connections")
         if self._is_over or not self._zygote_is_ready:
             return refuse("the syncer is not ready")
         present = self._links.get(request["learner_id"])
@@ -282,11 +282,11 @@ class RpcSyncerLinks:
             text = f"learner id {present.learner_id} is already in use by {present.host}; give each learner its own "
             return refuse(text + "HF_DILOCO_LEARNER_ID", "in_use")
         if present:
-            self._end(present, "replaced by a new link of the same learner")
+            self._end(present, "replaced by a new connection from the same learner")
         try:
             self._admit(_Link(next(self._numbers), control, request, peer))
         except OSError as error:
-            refuse(f"the syncer cannot make a link now: {error}")
+            refuse(f"the syncer cannot open a connection: {error}")
 
     def _say_refused(self, text: str) -> None:
         """Who is refused asks again and again: the same is said once in a while."""
@@ -337,11 +337,11 @@ class RpcSyncerLinks:
             received = LentReceived(link.learner_id, from_wire(document), payload, [release])
         except MessageError as error:
             release()
-            self._end(link, f"the learner sent something that is no message: {error}")
+            self._end(link, f"the learner sent an invalid message: {error}")
             return
         if not self._inbox.put(link.number, received, link.channel.frame_bytes):
             release()
-            self._end(link, "the learner sends faster than the syncer can handle it")
+            self._end(link, "the syncer's receive queue for this learner is full")
 
     def _gateway_gone(self, link: _Link) -> None:
         with self._lock:
@@ -360,7 +360,7 @@ class RpcSyncerLinks:
             if link.is_up:
                 self._inbox.put(link.number, LinkDown(link.learner_id, reason))
             self._changed.notify_all()
-        logger.info("[learner %d] link ended: %s", link.learner_id, reason)
+        logger.info("[learner %d] connection closed: %s", link.learner_id, reason)
         self._zygote.channel.post({"op": "kill", "number": link.number})
         self._door.channel.post({"op": "drop", "control": link.control, "reason": reason})
 
@@ -377,4 +377,4 @@ class RpcSyncerLinks:
             for link in list(self._links.values()):
                 link.channel.post({"op": "tick"})
                 if time.monotonic() - link.channel.heard > self._timeout:
-                    self._end(link, f"the gateway process has not moved for {self._timeout:g} s")
+                    self._end(link, f"the RPC server process has not responded for {self._timeout:g} s")

@@ -6,6 +6,7 @@ nothing can be left behind, and the size of /dev/shm does not matter.
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import itertools
 import mmap
@@ -13,15 +14,12 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from hf_diloco.errors import MessageError
-
-if TYPE_CHECKING:
-    from hf_diloco.links.host.channel import Channel
 
 PIECE_BYTES = 8 << 20  # what one RPC call carries of a payload
 WINDOW = 4  # pieces that the courier may have under way, each way
@@ -29,6 +27,26 @@ MAX_HELD_BYTES = 1 << 30  # above this, what comes in waits until the main proce
 MAX_PAYLOAD_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2  # no run with more fits on this host
 _GRAIN_BYTES = 1 << 16
 _MAX_FREE = 8  # as many as there may be open rounds
+
+# Portable Python builds (conda-forge, older uv) lack os.memfd_create and these constants of the Linux ABI.
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
+_F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
+_F_SEAL_SHRINK, _F_SEAL_GROW = 2, 4
+
+
+class Borrower(Protocol):
+    """A channel to a process that maps our regions."""
+
+    def post(self, message: dict[str, Any], *, buffer: Buffer | None = None) -> bool: ...
+
+
+def _create_memory_file() -> int:
+    fd: int = _LIBC.memfd_create(b"hf-diloco", _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
+    if fd < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return fd
 
 
 def map_region(fd: int, size: int) -> Tensor:
@@ -38,8 +56,8 @@ def map_region(fd: int, size: int) -> Tensor:
         MessageError: whoever made it could shrink it, and so end this process.
         OSError, ValueError: it is no region, or smaller.
     """
-    if not fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:
-        raise MessageError("a memory region that is not sealed")
+    if not fcntl.fcntl(fd, _F_GET_SEALS) & _F_SEAL_SHRINK:
+        raise MessageError("the shared memory region is not sealed")
     return torch.frombuffer(mmap.mmap(fd, size, mmap.MAP_SHARED), dtype=torch.uint8)
 
 
@@ -53,16 +71,16 @@ class Buffer:
 
     def __init__(self, number: int, size: int) -> None:
         self.number, self.size, self.holds = number, size, 1
-        self.fd = os.memfd_create("hf-diloco", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self.fd = _create_memory_file()
         try:
             os.ftruncate(self.fd, size)
-            fcntl.fcntl(self.fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
+            fcntl.fcntl(self.fd, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW)
             self.tensor = map_region(self.fd, size)
         except BaseException:
             os.close(self.fd)
             raise
         self._reserved: set[int] = set()  # pieces that have their pages
-        self.passed_to: weakref.WeakSet[Any] = weakref.WeakSet()  # channels whose other side has mapped it
+        self.passed_to: weakref.WeakSet[Borrower] = weakref.WeakSet()  # channels whose other side has mapped it
 
     def reserve(self, offset: int, size: int) -> None:
         """Take the memory for these bytes, without the GIL. A full machine says so here (OSError)."""
@@ -79,7 +97,7 @@ class Buffer:
             MessageError: it is something else.
         """
         if not isinstance(piece, Tensor) or piece.dtype != torch.uint8 or piece.shape != (size,):
-            raise MessageError("not the piece of a payload that was expected")
+            raise MessageError("a payload chunk has an unexpected type or size")
         self.reserve(offset, size)
         self.tensor[offset : offset + size].copy_(piece)
 
@@ -123,7 +141,7 @@ class BufferPool:
             self.held_bytes += buffer.size
         return buffer
 
-    def lend(self, payload: Tensor, channels: Sequence[Channel], document: dict[str, Any]) -> None:
+    def lend(self, payload: Tensor, channels: Sequence[Borrower], document: dict[str, Any]) -> None:
         """Send ``document`` on the channels with one copy of the payload, which is free when all have released it."""
         assert (payload.dtype, payload.dim()) == (torch.uint8, 1)
         document = {**document, "size": payload.numel()}

@@ -66,7 +66,7 @@ class FrameReader:
                 numbers.frombytes(content[: len(content) // 4 * 4])
                 self._fds.extend(numbers)
         if flags & socket.MSG_CTRUNC:
-            raise FrameError("descriptors were lost; is the limit of open files (ulimit -n) too low?")
+            raise FrameError("file descriptors were lost; raise the open-file limit (ulimit -n)")
         if not data:
             return None
         self._bytes += data
@@ -80,7 +80,7 @@ class FrameReader:
             return None
         (length,) = _HEADER.unpack_from(self._bytes)
         if length > MAX_FRAME_BYTES:
-            raise FrameError(f"a frame of {length} bytes; at most {MAX_FRAME_BYTES} are allowed")
+            raise FrameError(f"the frame has {length} bytes; at most {MAX_FRAME_BYTES} are allowed")
         if len(self._bytes) < 4 + length:
             return None
         with memoryview(self._bytes) as view:
@@ -103,7 +103,7 @@ def encode_frame(message: dict[str, Any], num_fds: int = 0) -> bytes:
     """
     text = json.dumps({**message, "fds": num_fds} if num_fds else message).encode()
     if len(text) > MAX_FRAME_BYTES:
-        raise FrameError(f"a message of {len(text)} bytes; at most {MAX_FRAME_BYTES} are allowed")
+        raise FrameError(f"the message has {len(text)} bytes; at most {MAX_FRAME_BYTES} are allowed")
     return _HEADER.pack(len(text)) + text
 
 

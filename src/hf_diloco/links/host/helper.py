@@ -11,6 +11,7 @@ import logging
 import os
 import resource
 import signal
+import site
 import socket
 import subprocess
 import sys
@@ -28,6 +29,7 @@ from hf_diloco.links.host.loop import Loop
 logger = logging.getLogger(__name__)
 
 PARENT_POLL_SECONDS = 0.2
+_THREAD_STACK_BYTES = 8 << 20
 _PR_SET_PDEATHSIG, _PR_SET_NAME = 1, 15
 
 
@@ -37,10 +39,14 @@ def begin(name: str) -> tuple[socket.socket, int]:
         signal.signal(number, signal.SIG_IGN)  # the parent decides when this ends, after it has drained
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # strangers can make a gateway abort; that is no news
     raise_file_limit()
+    threading.stack_size(_THREAD_STACK_BYTES)  # the default is `ulimit -s`, which counts against the memory limit
     level = os.environ.get("HF_DILOCO_LOG_LEVEL", "WARNING").upper()
     known = isinstance(logging.getLevelName(level), int)
+    label = "listener" if name == "door" else "rpc"
     logging.basicConfig(
-        level=level if known else "WARNING", stream=sys.stderr, format=f"%(asctime)s %(levelname)s [{name}] %(message)s"
+        level=level if known else "WARNING",
+        stream=sys.stderr,
+        format=f"%(asctime)s %(levelname)s [{label}] %(message)s",
     )
     set_name(name)
     return socket.socket(fileno=int(sys.argv[1])), int(sys.argv[2])
@@ -88,8 +94,8 @@ def require_linux() -> None:
     """
     if not sys.platform.startswith("linux"):
         raise UnsupportedError(
-            f"hf-diloco links learners and syncer on Linux only; this is {sys.platform}. Run both on Linux (a "
-            "container will do)."
+            f"hf-diloco runs on Linux only; this is {sys.platform}. Run the learners and the syncer on Linux, for "
+            "example in a container."
         )
 
 
@@ -107,6 +113,7 @@ def start(module: str, arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             env=_environment(),
+            cwd="/" if sys.version_info < (3, 11) else None,  # Python 3.10 ignores PYTHONSAFEPATH
         )
     return process, ours
 
@@ -151,8 +158,11 @@ class Helper:
 
 
 def _environment() -> dict[str, str]:
-    root = str(Path(hf_diloco.__file__).parent.parent)
-    path = [root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
+    root = os.path.realpath(Path(hf_diloco.__file__).parent.parent)
+    path = [os.path.abspath(entry) for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
+    # On PYTHONPATH, site-packages would precede the standard library, and backports such as dataclasses would hide it.
+    if root not in map(os.path.realpath, [*site.getsitepackages(), site.getusersitepackages()]):
+        path.insert(0, root)
     environment = {name: value for name, value in os.environ.items() if name != "HF_DILOCO_TOKEN"}
     return environment | {
         "PYTHONPATH": os.pathsep.join(path),
@@ -163,5 +173,4 @@ def _environment() -> dict[str, str]:
         "MKL_NUM_THREADS": "1",
         "CUDA_VISIBLE_DEVICES": "",
         "TORCH_CPP_LOG_LEVEL": "ERROR",
-        "TP_SOCKET_IFNAME": "lo",
     }

@@ -117,4 +117,4 @@ class Loop:
         try:
             callback(*args)
         except Exception:
-            logger.exception("a callback of the link loop failed")
+            logger.exception("A callback failed in the connection event loop")

@@ -17,7 +17,7 @@ import socket
 import ssl
 import threading
 import time
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,15 @@ from hf_diloco.links.host import helper
 from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.loop import Loop, tick_seconds
 from hf_diloco.links.port import tls
-from hf_diloco.links.port.handshake import CONTROL, INQUIRY, join_address, keep_alive, send_document, welcome
+from hf_diloco.links.port.handshake import (
+    CONTROL,
+    INQUIRY,
+    IncompatiblePeerError,
+    join_address,
+    keep_alive,
+    send_document,
+    welcome,
+)
 from hf_diloco.links.port.inquiry import answer
 from hf_diloco.links.port.relay import MAX_CONNECTIONS, OUT_OF_FILES, relay
 
@@ -37,6 +45,7 @@ _MAX_STRANGERS = 64  # connections that have not proved the token yet
 _STRANGER_SECONDS = 5.0
 _DECISION_SECONDS = 20.0
 _LOG_PAUSE_SECONDS = 1.0
+_MAX_INCOMPATIBLE_HOSTS = 1024
 
 
 @dataclass
@@ -61,6 +70,7 @@ class _Door:
         self._relays: Counter[str] = Counter()  # data connections by link token
         self._last_log = -_LOG_PAUSE_SECONDS
         self._num_unsaid = 0  # warnings since then
+        self._incompatible_hosts: deque[str] = deque(maxlen=_MAX_INCOMPATIBLE_HOSTS)  # already reported
 
     def run(self) -> None:
         self._loop.run()
@@ -98,7 +108,7 @@ class _Door:
     def _tick(self) -> None:
         self._channel.post({"op": "tick"})
         if time.monotonic() - self._channel.heard > self._timeout:
-            logger.warning("the syncer has not moved for %.0f s; the door closes", self._timeout)
+            logger.warning("The syncer has not responded for %.0f s; closing its port.", self._timeout)
             os._exit(0)
 
     def _drop(self, number: int, reason: str) -> None:
@@ -165,10 +175,13 @@ class _Door:
             may_speak = self._tls is None or isinstance(sock, ssl.SSLSocket) or tls.is_loopback(peer)
             kind, request = welcome(sock, self._secret, may_speak=may_speak)
         except AuthenticationError:
-            self._warn("a learner at %s came with a wrong token", where)
+            self._warn("Rejected a learner at %s: wrong token", where)
+            kind = b""
+        except IncompatiblePeerError as error:
+            self._report_incompatible(peer, error)
             kind = b""
         except (OSError, EOFError, MessageError) as error:
-            logger.info("not let in: %s: %s", where, error)
+            logger.info("Rejected a connection from %s: %s", where, error)
             kind = b""
         finally:
             self._forget_stranger(sock)
@@ -181,7 +194,7 @@ class _Door:
                 self._data(sock, str(request.get("token")))
         except (OSError, EOFError, MessageError, TypeError, ValueError, queue.Empty) as error:
             self._warn_of_files(error)
-            logger.info("connection of %s ended: %s", where, error)
+            logger.info("The connection from %s ended: %s", where, error)
         finally:
             sock.close()
 
@@ -190,7 +203,7 @@ class _Door:
         if not tls.speaks_tls(sock):
             return sock
         if self._tls is None:
-            raise MessageError("it speaks TLS, which is switched off here (--no-tls)")
+            raise MessageError("the client uses TLS, which is disabled on this syncer (--no-tls)")
         secured = self._tls.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
         with self._lock:  # the wrapped socket has taken the descriptor over
             self._strangers[secured] = self._strangers.pop(sock, time.monotonic())
@@ -214,9 +227,9 @@ class _Door:
         with self._lock:
             port = self._ports.get(token)
             if port is None:
-                raise MessageError("no such link")
+                raise MessageError("the learner is not connected")
             if self._relays[token] == MAX_CONNECTIONS:
-                raise MessageError("its link has too many connections")
+                raise MessageError("the learner has too many connections")
             self._relays[token] += 1
         try:
             relay(sock, socket.create_connection(("127.0.0.1", port), timeout=5))
@@ -225,9 +238,17 @@ class _Door:
                 self._relays[token] -= 1
                 self._relays += Counter()  # drops what is zero
 
+    def _report_incompatible(self, host: str, error: IncompatiblePeerError) -> None:
+        """Warn once per host, however often a scheduler restarts the learner."""
+        with self._lock:
+            if host in self._incompatible_hosts:
+                return
+            self._incompatible_hosts.append(host)
+        logger.warning("Rejected a learner at %s: %s", host, error)
+
     def _warn_of_files(self, error: Exception) -> None:
         if isinstance(error, OSError) and error.errno in OUT_OF_FILES:
-            self._warn("the door cannot serve all who come: %s (ulimit -n)", error)
+            self._warn("Cannot accept more connections: %s. Raise the open-file limit (ulimit -n).", error)
 
     def _warn(self, text: str, *args: object) -> None:
         """Strangers shall not fill the log."""
@@ -238,7 +259,7 @@ class _Door:
             if is_soon:
                 return
             num_unsaid, self._num_unsaid, self._last_log = self._num_unsaid, 0, now
-        logger.warning(text + (f" ({num_unsaid} more before it)" if num_unsaid else ""), *args)
+        logger.warning(text + (f" ({num_unsaid} earlier warnings suppressed)" if num_unsaid else ""), *args)
 
 
 def _wait_for_end(sock: socket.socket) -> None:

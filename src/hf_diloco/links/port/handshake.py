@@ -23,7 +23,10 @@ from hf_diloco.errors import AuthenticationError, ConfigError, LearnerRefusedErr
 from hf_diloco.links.port import tls
 from hf_diloco.links.port.token import Token
 
-LINK_PROTOCOL = 1
+# Covers the handshake and core.messages. Raise it when the previous release could not take part in a run. The layout
+# of _GREETING and _ANSWER never changes, so that any two releases can report the mismatch.
+LINK_PROTOCOL = 2
+_RELEASE_OF_PROTOCOL = {1: "hf-diloco 0.1.0"}
 # A learner's liveness connection; one that is relayed to its gateway; a question about the run.
 CONTROL, DATA, INQUIRY = b"C", b"D", b"I"
 MAX_REQUEST_BYTES = 1 << 14
@@ -33,6 +36,14 @@ _GREETING = struct.Struct("!4sHc1x")  # magic, protocol, kind
 _ANSWER = struct.Struct("!4sH16s")  # magic, protocol, library version
 _NONCE_BYTES = _PROOF_BYTES = 32
 _ACCEPTED, _REJECTED = b"+", b"-"
+_COPY_TOKEN = (
+    "Copy the file `token` from the syncer's run directory to this machine, and check HF_DILOCO_TOKEN_FILE (or "
+    "HF_DILOCO_TOKEN)."
+)
+
+
+class IncompatiblePeerError(MessageError):
+    """The peer uses another version of the protocol."""
 
 
 def host_key() -> str:
@@ -104,29 +115,26 @@ def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> None:
         raise _TlsDemanded
     if magic == _MAGIC_TLS:
         raise AuthenticationError(
-            f"the syncer at {where} speaks TLS, and this learner's token names no certificate. Copy the file `token` "
-            "from the syncer's run directory to this machine and check HF_DILOCO_TOKEN_FILE (or HF_DILOCO_TOKEN)."
+            f"The syncer at {where} requires TLS, but the auth token has no certificate fingerprint. {_COPY_TOKEN}"
         )
     if magic != _MAGIC:
-        raise MessageError(f"what answers at {where} is not a syncer of hf-diloco")
+        raise MessageError(f"the server at {where} is not an hf-diloco syncer")
     if protocol != LINK_PROTOCOL:
         other = library.rstrip(b"\0").decode("ascii", "replace")
         raise LearnerRefusedError(
-            f"this learner has hf-diloco {__version__} (link protocol {LINK_PROTOCOL}), the syncer at {where} has "
-            f"{other} (link protocol {protocol}); install the same version on both."
+            f"This machine has hf-diloco {__version__} (protocol {LINK_PROTOCOL}), but the syncer at {where} has "
+            f"hf-diloco {other} (protocol {protocol}). Install the same version on both."
         )
     server_nonce, client_nonce = _receive(sock, _NONCE_BYTES), secrets.token_bytes(_NONCE_BYTES)
     sock.sendall(client_nonce + _proof(token.secret, b"learner", kind, server_nonce, client_nonce))
     if _receive(sock, 1) != _ACCEPTED:
         raise AuthenticationError(
-            f"the syncer at {where} does not accept this learner's token. Copy the file `token` from the syncer's "
-            "run directory to this machine and check HF_DILOCO_TOKEN_FILE (or HF_DILOCO_TOKEN); a token belongs "
-            "to one run."
+            f"The syncer at {where} does not accept this learner's token. Each run has its own. {_COPY_TOKEN}"
         )
     proof = _receive(sock, _PROOF_BYTES)
     if not hmac.compare_digest(proof, _proof(token.secret, b"syncer", kind, server_nonce, client_nonce)):
         raise AuthenticationError(
-            f"what answers at {where} does not know this run's token: it is not this run's syncer. Check the "
+            f"The server at {where} does not know the auth token, so it is not this run's syncer. Check the "
             "address (HF_DILOCO_SYNCER) and the token (HF_DILOCO_TOKEN_FILE)."
         )
 
@@ -137,18 +145,22 @@ def welcome(sock: socket.socket, secret: str, *, may_speak: bool) -> tuple[bytes
     Raises:
         OSError: it broke, or took too long.
         AuthenticationError: wrong secret.
-        MessageError: not a learner, or of another version, or ``may_speak`` is False (then it is told to speak TLS).
+        IncompatiblePeerError: the learner uses another version of the protocol.
+        MessageError: not a learner, or ``may_speak`` is False (then it is told to speak TLS).
     """
     magic, protocol, kind = _GREETING.unpack(_receive(sock, _GREETING.size))
     if magic != _MAGIC or kind not in (CONTROL, DATA, INQUIRY):
-        raise MessageError("not a learner")
+        raise MessageError("the client is not an hf-diloco learner")
     if not may_speak:
         sock.sendall(_ANSWER.pack(_MAGIC_TLS, LINK_PROTOCOL, b""))
-        raise MessageError("it comes from elsewhere and speaks without TLS")
+        raise MessageError("remote clients must use TLS")
     nonce = secrets.token_bytes(_NONCE_BYTES)
     sock.sendall(_ANSWER.pack(_MAGIC, LINK_PROTOCOL, __version__.encode()[:16]) + nonce)
     if protocol != LINK_PROTOCOL:
-        raise MessageError(f"link protocol {protocol}; this syncer speaks {LINK_PROTOCOL} (hf-diloco {__version__})")
+        raise IncompatiblePeerError(
+            f"it has {_RELEASE_OF_PROTOCOL.get(protocol, 'a newer hf-diloco')} (protocol {protocol}), but this syncer "
+            f"has hf-diloco {__version__} (protocol {LINK_PROTOCOL}). Install the same version on both."
+        )
     client_nonce = _receive(sock, _NONCE_BYTES)
     proof = _receive(sock, _PROOF_BYTES)
     if not hmac.compare_digest(proof, _proof(secret, b"learner", kind, nonce, client_nonce)):
@@ -173,13 +185,13 @@ def receive_document(sock: socket.socket) -> dict[str, Any]:
     """
     (length,) = struct.unpack("!I", _receive(sock, 4))
     if length > MAX_REQUEST_BYTES:
-        raise MessageError(f"a request of {length} bytes")
+        raise MessageError(f"the request is too large ({length} bytes)")
     try:
         document = json.loads(_receive(sock, length))
     except (ValueError, RecursionError) as error:
-        raise MessageError("a request that is not JSON") from error
+        raise MessageError("the request is not JSON") from error
     if not isinstance(document, dict):
-        raise MessageError("a request that is not an object")
+        raise MessageError("the request is not an object")
     return document
 
 
@@ -192,7 +204,7 @@ def _receive(sock: socket.socket, size: int) -> bytes:
     data = b""
     while len(data) < size:
         if not (piece := sock.recv(size - len(data))):
-            raise EOFError("the connection ended in the middle of the greeting" if data else "the connection ended")
+            raise EOFError("the connection ended during the handshake" if data else "the connection ended")
         data += piece
     return data
 

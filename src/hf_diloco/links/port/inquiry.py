@@ -41,7 +41,7 @@ def ask(host: str, port: int, token: Token, timeout: float, *, megabytes: int = 
             line = file.readline()
             sent = time.monotonic()
             if len(file.read()) != megabytes * len(_PIECE):
-                raise MessageError(f"the syncer at {host}:{port} broke off its answer")
+                raise MessageError(f"the syncer at {host}:{port} sent an incomplete response")
         return Answer(json.loads(line), sent - began, time.monotonic() - sent)
 
 

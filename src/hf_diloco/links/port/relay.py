@@ -84,14 +84,15 @@ def _relay_plain(first: socket.socket, second: socket.socket) -> None:
 def _pump(source: socket.socket, sink: socket.socket) -> None:
     try:
         try:
-            _splice(source, sink)
+            transfer = _splice if hasattr(os, "splice") else _copy  # some Python builds lack it
+            transfer(source, sink)
         except OSError as error:
             if error.errno not in (errno.EINVAL, errno.ENOSYS):  # this kernel or sandbox cannot; nothing was moved yet
                 raise
             _copy(source, sink)
     except OSError as error:
         if error.errno in OUT_OF_FILES:
-            logger.warning("a connection of a link ends: %s (ulimit -n)", error)
+            logger.warning("A connection was closed: %s. Raise the open-file limit (ulimit -n).", error)
     for sock in (source, sink):
         with contextlib.suppress(OSError):
             sock.shutdown(socket.SHUT_RDWR)

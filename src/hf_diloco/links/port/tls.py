@@ -58,9 +58,10 @@ def secure(sock: socket.socket, pinned: str, where: str) -> ssl.SSLSocket:
         certificate = secured.getpeercert(binary_form=True) or b""
         if not hmac.compare_digest(fingerprint(certificate), pinned):
             raise AuthenticationError(
-                f"what answers at {where} has another certificate than the one this token names: it is not this run's "
-                "syncer, or the token is old. Check the address (HF_DILOCO_SYNCER) and copy the file `token` from the "
-                "syncer's run directory again (HF_DILOCO_TOKEN_FILE). If both are right, somebody stands between."
+                f"The certificate of the server at {where} does not match the auth token: it is not this run's syncer, "
+                "or the token is outdated. Check the address (HF_DILOCO_SYNCER) and copy the file `token` from the "
+                "syncer's run directory again (HF_DILOCO_TOKEN_FILE). If both are correct, the connection is being "
+                "intercepted, for example by a proxy."
             )
         return secured
     except TimeoutError:
@@ -71,8 +72,8 @@ def secure(sock: socket.socket, pinned: str, where: str) -> ssl.SSLSocket:
         if isinstance(error, AuthenticationError):
             raise
         raise MessageError(
-            f"what answers at {where} does not speak TLS ({error.strerror or error}). If its syncer was started with "
-            "--no-tls, copy its file `token` again: this one asks for TLS."
+            f"the TLS handshake with {where} failed ({error.strerror or error}). If the syncer was started with "
+            "--no-tls, copy its file `token` again: this auth token requires TLS."
         ) from error
 
 

@@ -33,7 +33,7 @@ def read_token(text: str) -> Token:
     secret, dot, fingerprint = text.strip().partition(".")
     if not secret or (dot and not _FINGERPRINT.fullmatch(fingerprint)):
         raise ConfigError(
-            f"the token is damaged ({len(text.strip())} characters; a secret, a dot and 64 hex digits are expected). "
+            f"The auth token is damaged ({len(text.strip())} characters; expected a secret, a dot and 64 hex digits). "
             "Copy the file `token` from the syncer's run directory again."
         )
     return Token(secret, fingerprint or None)

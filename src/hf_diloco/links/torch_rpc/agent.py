@@ -1,7 +1,6 @@
 """A torch.distributed.rpc agent without rendezvous: it is told its peer's address and tells nobody anything.
 
-Two private names of torch are used here and nowhere else: the key ``addrs/<name>`` under which an agent looks up
-its peers, and ``_update_group_membership``. :func:`self_test` says clearly when a release has changed them.
+This module and ``wire`` hold all uses of private RPC interfaces. :func:`self_test` detects a release that changes them.
 """
 
 # torch does not annotate these:
@@ -19,16 +18,20 @@ import torch.distributed.rpc as rpc
 from torch.distributed.rpc import api, internal
 
 from hf_diloco.errors import UnsupportedError
+from hf_diloco.links.host.buffers import Buffer, exact_piece
 from hf_diloco.links.torch_rpc import sandbox, wire
 
 _URL_PREFIX = "uv://127.0.0.1:"
+# Given "lo", RPC takes its first address, which can be ::1 (gVisor). Given an impossible name, it takes 127.0.0.1.
+_NO_INTERFACE = "no/interface"
+_TEST_PAYLOAD = b"hf-diloco self-test"
 
 
 class Agent:
     """The one agent of this process, listening on loopback only. It ends with the process (``os._exit``)."""
 
     def __init__(self, name: str, *, num_threads: int) -> None:
-        os.environ["TP_SOCKET_IFNAME"] = "lo"
+        os.environ["TP_SOCKET_IFNAME"] = _NO_INTERFACE
         self._store = dist.HashStore()
         options = rpc.TensorPipeRpcBackendOptions(
             num_worker_threads=num_threads, rpc_timeout=60, _transports=["uv"], _channels=["basic"]
@@ -51,25 +54,40 @@ class Agent:
         return name
 
 
+def _shared_payload() -> torch.Tensor:
+    """A payload in shared memory, as fragments are."""
+    size = len(_TEST_PAYLOAD)
+    try:
+        buffer = Buffer(0, size)
+        buffer.write(0, size, torch.tensor(list(_TEST_PAYLOAD), dtype=torch.uint8))
+    except (OSError, AttributeError) as error:
+        raise UnsupportedError(
+            f"Cannot allocate shared memory ({error}). hf-diloco requires glibc 2.27 or later, and a kernel or "
+            "container that allows memfd_create."
+        ) from error
+    return exact_piece(buffer.tensor, 0, size)
+
+
 def self_test(*, sandboxed: bool) -> None:
     """An agent starts, reaches an agent (itself) without rendezvous, and refuses pickles. In a throw-away process.
 
     Raises:
         UnsupportedError: not so with this torch release.
     """
+    payload = _shared_payload()
     if sandboxed:
         sandbox.before_agent()
     try:
         agent = Agent("self", num_threads=2)
         to_self = agent.add_peer(agent.port)
         wire.offer("echo", lambda value: value)
-        if wire.call(to_self, "echo", "x", timeout_seconds=10).wait() != "x":
-            raise UnsupportedError("a call came back changed")
+        if bytes(wire.call(to_self, "echo", payload, timeout_seconds=10).wait().tolist()) != _TEST_PAYLOAD:
+            raise UnsupportedError("the test payload was corrupted")
         if sandboxed:
             sandbox.lock(may_connect=False)
             sandbox.check_locked(may_connect=False)
             if wire.call(to_self, "echo", torch.ones(1), timeout_seconds=10).wait() != 1:
-                raise sandbox.NoSandboxError("RPC needs what the sandbox forbids")
+                raise sandbox.NoSandboxError("RPC needs a system call that the sandbox blocks")
         foreign = pickle.dumps((os.getpid, ()))
         try:
             rpc._invoke_rpc_python_udf(agent._agent.get_worker_info(to_self), foreign, [], 10.0, False).wait()
@@ -77,14 +95,14 @@ def self_test(*, sandboxed: bool) -> None:
             if "refused" not in str(error):
                 raise
         else:
-            raise UnsupportedError("a pickle was not refused")
+            raise UnsupportedError("a pickle was not rejected")
         if internal.deserialize(foreign, []).__class__ is not AttributeError:
             raise UnsupportedError("the codec was not replaced")
     except sandbox.NoSandboxError:
         raise
     except Exception as error:
         raise UnsupportedError(
-            f"torch {torch.__version__} changed the parts of torch.distributed.rpc that hf-diloco's links stand on "
-            f"({type(error).__name__}: {str(error)[:200]}); install torch {wire.TESTED_TORCH}, with which hf-diloco is "
-            "tested."
+            f"The torch.distributed.rpc self-test failed with torch {torch.__version__} ({type(error).__name__}: "
+            f"{str(error)[:200]}). Check that 127.0.0.1 is reachable, and use a tested torch version "
+            f"({wire.TESTED_TORCH})."
         ) from error

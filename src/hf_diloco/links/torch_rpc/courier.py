@@ -107,7 +107,7 @@ class Courier:
             if self._args["sandboxed"]:
                 sandbox.lock(may_connect=True)
         except Exception as error:
-            self._end(f"the syncer's gateway cannot be reached: {str(error)[:200]}", kind="unreachable")
+            self._end(f"cannot reach the syncer's RPC server: {str(error)[:200]}", kind="unreachable")
         self._channel.post({"op": "up"})
         for work in (self._watch_control, self._send_tells, self._poll, self._upload, self._download):
             threading.Thread(target=self._guarded, args=(work, control), name=work.__name__, daemon=True).start()
@@ -116,7 +116,7 @@ class Courier:
             try:
                 self._beat()
             except Exception as error:
-                self._failed(error, "no answer from the syncer's gateway")
+                self._failed(error, "no response from the syncer's RPC server")
 
     def _guarded(self, work: Callable[[socket.socket], None], control: socket.socket) -> None:
         try:
@@ -219,7 +219,7 @@ class Courier:
         try:
             reason = str(handshake.receive_document(control).get("bye"))
         except (OSError, EOFError, MessageError):
-            reason = "the syncer has gone"
+            reason = "the connection to the syncer was lost"
         self._end(reason)
 
     def _send_tells(self, _control: socket.socket) -> None:
@@ -263,14 +263,14 @@ class Courier:
         while True:
             items = wire.call(self._ctl, "poll", self._token, seen, timeout_seconds=_NO_TIMEOUT, is_async=True).wait()
             if len(items) > wire.MAX_POLL_ITEMS or self._downloads.qsize() > _MAX_DOWNLOADS:
-                raise MessageError("the syncer announces more than it may")
+                raise MessageError("the syncer announced too many messages")
             for number, item in items:
                 if number <= seen:
                     continue
                 seen = number
                 if "size" in item:
                     if not 0 <= item["size"] <= MAX_PAYLOAD_BYTES:
-                        raise MessageError(f"a payload of {item['size']} bytes")
+                        raise MessageError(f"invalid payload size: {item['size']} bytes")
                     self._downloads.put((number, item["size"], item["message"]))
                 else:
                     self._channel.post({"op": "message", "message": item["message"]})

@@ -99,9 +99,9 @@ class Gateway:
         self._channel.post({"op": "tick"})
         now = time.monotonic()
         if now - self._called > self._timeout:
-            self._leave(f"no sign of life from the learner for {self._timeout:g} s")
+            self._leave(f"no heartbeat from the learner for {self._timeout:g} s")
         if now - self._channel.heard > self._timeout:
-            self._leave(f"the syncer has not moved for {self._timeout:g} s")
+            self._leave(f"the syncer has not responded for {self._timeout:g} s")
 
     def _leave(self, reason: str) -> None:
         self._channel.post({"op": "ended", "reason": reason})
@@ -127,7 +127,7 @@ class Gateway:
             self._items.append((self._num_items, len(str(message["message"])), item))
             self._answer_poll()
             if len(self._items) > _MAX_ITEMS:
-                self._leave("the learner does not take what the syncer sends")
+                self._leave("the learner is not reading the syncer's messages")
 
     def _check_drained(self) -> None:
         if self._draining and not self._items and not self._outgoing:
@@ -138,7 +138,7 @@ class Gateway:
 
     def _check(self, token: str) -> None:
         if not hmac.compare_digest(str(token), self._token):
-            raise MessageError("this call belongs to another link")
+            raise MessageError("this call belongs to another connection")
         self._called = time.monotonic()
 
     def beat(self, token: str) -> None:
@@ -180,7 +180,7 @@ class Gateway:
         self._check(token)
         payload = self._outgoing[number].payload
         if offset < 0 or not 1 <= size <= PIECE_BYTES or offset + size > payload.numel():
-            raise MessageError("outside the payload")
+            raise MessageError("the chunk is outside the payload")
         return exact_piece(payload, offset, size)
 
     def took(self, token: str, number: int) -> None:
@@ -227,7 +227,7 @@ class Gateway:
                 future.set_result(None)
                 return future
             if len(self._unanswered) >= WINDOW:
-                raise MessageError("more pieces than may be under way")
+                raise MessageError("too many chunks in flight")
             transfer = self._transfers.get(number) or self._begin(number, total)
         if piece is not None:
             self._write(transfer, offset, piece)
@@ -243,14 +243,14 @@ class Gateway:
 
     def _begin(self, number: int, total: int) -> _Transfer:
         if not 0 <= total <= MAX_PAYLOAD_BYTES or number >= self._next_transfer + _MAX_TRANSFERS:
-            raise MessageError("not a payload")
+            raise MessageError("invalid payload size or number")
         buffer = self._pool.take(total) if total else None
         transfer = self._transfers[number] = _Transfer(total, buffer, missing=total)
         return transfer
 
     def _write(self, transfer: _Transfer, offset: int, piece: Tensor) -> None:
         if transfer.buffer is None or not 0 <= offset < transfer.total or offset % PIECE_BYTES:
-            raise MessageError("outside the payload")
+            raise MessageError("the chunk is outside the payload")
         transfer.buffer.write(offset, min(PIECE_BYTES, transfer.total - offset), piece)
 
     def _deliver(self) -> None:

@@ -104,7 +104,9 @@ def limit_memory() -> None:
     """Bound the private memory of this process to what it has and DATA_BYTES: an announced length of 10 GB ends it."""
     with open("/proc/self/status", encoding="ascii") as file:
         used = next(int(line.split()[1]) << 10 for line in file if line.startswith("VmData:"))
-    resource.setrlimit(resource.RLIMIT_DATA, (used + DATA_BYTES, used + DATA_BYTES))
+    inherited = [limit for limit in resource.getrlimit(resource.RLIMIT_DATA) if limit != resource.RLIM_INFINITY]
+    limit = min([used + DATA_BYTES, *inherited])
+    resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
 
 
 def check_locked(*, may_connect: bool) -> None:
@@ -128,8 +130,8 @@ def check_locked(*, may_connect: bool) -> None:
         except PermissionError:
             continue
         except OSError as error:
-            raise NoSandboxError(f"{what} was not forbidden ({error.strerror})") from error
-        raise NoSandboxError(f"{what} was not forbidden")
+            raise NoSandboxError(f"{what} was not blocked ({error.strerror})") from error
+        raise NoSandboxError(f"{what} was not blocked")
 
 
 # ----------------------------------------------------------------------------------------------------------------- BPF
@@ -141,7 +143,7 @@ def _machine() -> tuple[int, int]:
     try:
         return _MACHINES[platform.machine()]
     except KeyError:
-        raise NoSandboxError(f"no list of system calls for processors of type {platform.machine()}") from None
+        raise NoSandboxError(f"the sandbox does not support {platform.machine()} processors") from None
 
 
 def _argument(index: int) -> int:

@@ -72,7 +72,7 @@ class _Zygote:
         try:
             pid = os.fork()
         except OSError as error:  # too many processes, or no memory: this link fails, the others stay
-            helper.logger.error("no %s can be started: %s", self._name, error)
+            helper.logger.error("Cannot start an RPC process (%s): %s", self._name, error)
             os.close(fd)
             self.say(op="exited", number=number)
             return
@@ -86,7 +86,7 @@ class _Zygote:
             helper.set_name(self._name)
             self.role(socket.socket(fileno=fd), {**args, "sandboxed": self.sandboxed})
         except BaseException as error:
-            helper.logger.exception("a %s failed: %s", self._name, error)
+            helper.logger.exception("An RPC process (%s) failed: %s", self._name, error)
         finally:
             os._exit(1)
 
@@ -142,7 +142,7 @@ def _prepare(zygote: _Zygote, name: str) -> tuple[str | None, str | None]:
     except UnsupportedError as error:
         return str(error), None
     except (ImportError, AttributeError) as error:
-        return f"torch.distributed.rpc cannot be used with this build of torch ({error}); install another build.", None
+        return f"Cannot import torch.distributed.rpc ({error}). Check PYTHONPATH and the torch installation.", None
     no_sandbox = _self_test(sandboxed=True)
     zygote.sandboxed = no_sandbox is None
     return _self_test(sandboxed=False) if no_sandbox else None, no_sandbox

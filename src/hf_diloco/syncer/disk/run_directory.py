@@ -221,8 +221,8 @@ class RunDirectory:
         if tls:
             if not self.certificate.exists():
                 self._write_secret(self.certificate, make_certificate())
-            certificate = read_secret_file(self.certificate)
-        present = read_secret_file(self.token) if self.token.exists() else secrets.token_hex(32)
+            certificate = read_secret_file(self.certificate, repair=True)
+        present = read_secret_file(self.token, repair=True) if self.token.exists() else secrets.token_hex(32)
         try:
             token = write_token(read_token(present).secret, certificate)
         except ValueError as error:

@@ -1,0 +1,46 @@
+"""Addresses and secret files as users type and copy them."""
+
+import pytest
+
+from hf_diloco.config import DiLoCoPlugin, read_secret_file, split_address
+from hf_diloco.errors import ConfigError
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("node_1.example:29600", ("node_1.example", 29600)),
+        (" 10.0.0.5:29600\r\n", ("10.0.0.5", 29600)),
+        ("[fd00::2]:80", ("fd00::2", 80)),
+        ("[fe80::1%eth0]:80", ("fe80::1%eth0", 80)),
+        ("::1:8080", ("::1", 8080)),
+    ],
+)
+def test_valid_addresses(text, expected):
+    assert DiLoCoPlugin(syncer=text, learner_id=0).address == expected
+
+
+@pytest.mark.parametrize(
+    "text", ["fd00::2", "fd00::1:2", "::1", "[fd00::2]", "[fd00::2:80", "[]:80", "a..b:80", "a:80:80", "<a>:80", "a:0"]
+)
+def test_invalid_addresses(text):
+    with pytest.raises(ConfigError, match="is not an address; give host:port"):
+        DiLoCoPlugin(syncer=text, learner_id=0)
+
+
+def test_a_listener_may_ask_for_any_port():
+    assert split_address("[::]:0", any_port=True) == ("::", 0)
+
+
+def test_a_syncer_restarts_after_kubernetes_added_group_permissions(tmp_path):
+    directory = RunDirectory(tmp_path)
+    token = directory.read_or_make_token()
+    for path in (directory.token, directory.certificate):
+        path.chmod(0o660)
+    assert directory.read_or_make_token() == token == read_secret_file(directory.token)
+    directory.token.chmod(0o664)
+    with pytest.raises(ConfigError, match="chmod 600"):
+        directory.read_or_make_token()
