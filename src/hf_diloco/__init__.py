@@ -18,11 +18,15 @@ if TYPE_CHECKING:
     from hf_diloco.integrations.accelerate import DiLoCo
     from hf_diloco.integrations.checkpoints import last_checkpoint
     from hf_diloco.integrations.transformers import DiLoCoCallback
+    from hf_diloco.launcher.run import Run
+    from hf_diloco.launcher.supervisor import RunResult
 
 _HOMES = {
     "DiLoCo": "hf_diloco.integrations.accelerate",
     "DiLoCoCallback": "hf_diloco.integrations.transformers",
     "DiLoCoPlugin": "hf_diloco.config",
+    "Run": "hf_diloco.launcher.run",
+    "RunResult": "hf_diloco.launcher.supervisor",
     "SyncerConfig": "hf_diloco.core.settings",
     "last_checkpoint": "hf_diloco.integrations.checkpoints",
     "shard_dataset": "hf_diloco.data.sharding",
@@ -34,6 +38,8 @@ __all__ = [
     "DiLoCoCallback",
     "DiLoCoError",
     "DiLoCoPlugin",
+    "Run",
+    "RunResult",
     "SyncerConfig",
     "__version__",
     "last_checkpoint",

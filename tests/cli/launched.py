@@ -76,9 +76,11 @@ def main() -> None:
         use_cpu=True, save_strategy="no", report_to="none", disable_tqdm=True, logging_steps=50,
     )  # fmt: skip
     wait_at("join")
-    callbacks = [Pace(), DiLoCoCallback()]
     model = (Normalized if "--batch-norm" in sys.argv else LlamaForCausalLM)(config)
-    Trainer(model, args, train_dataset=shard_dataset(data), callbacks=callbacks).train()
+    if "--unedited" in sys.argv:
+        Trainer(model, args, train_dataset=data, callbacks=[Pace()]).train()
+    else:
+        Trainer(model, args, train_dataset=shard_dataset(data), callbacks=[Pace(), DiLoCoCallback()]).train()
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ from typing import Any
 import psutil
 from children import DEADLINE_SECONDS, Process, running_children, wait_until
 
+from hf_diloco.processes.target import RUNNER
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.tape import read_tape
 
@@ -40,7 +41,7 @@ class Launch(Process):
         found = []
         for process in running_children():
             try:
-                is_training = str(TRAIN) in process.cmdline()[1:3] or process.name() == "hfd-learner"
+                is_training = RUNNER in process.cmdline()[2:4] or process.name() == "hfd-learner"
             except psutil.Error:
                 continue
             found += [process] if is_training else []
@@ -73,7 +74,7 @@ class Launch(Process):
     def assert_drained_and_saved(self) -> None:
         """Both learners took leave when they were told to stop, saved, and ended with 0; then the syncer ended."""
         for learner_id in (0, 1):
-            assert f"Learner {learner_id} has ended (exit code 0)." in self.output.read_text(), self.text()
+            assert f"Learner {learner_id} exited (exit code 0)." in self.output.read_text(), self.text()
             (checkpoint,) = (self.path / "out" / f"learner-{learner_id}").glob("checkpoint-*")
             assert (checkpoint / "optimizer.pt").exists()
         leaves = self.leaves()
@@ -81,7 +82,7 @@ class Launch(Process):
         assert all("told to stop" in line["reason"] and not line["for_good"] for line in leaves)
         for account in self.accounts():
             assert account["tokens_merged"] + account["tokens_overwritten"] == account["tokens_trained"] > 0
-        assert "was stopped before its end" in self.output.read_text()
+        assert "The run stopped early" in self.output.read_text()
         assert (self.directory.model / "model.safetensors").exists(), self.text()
 
     def until_training(self, num_learners: int = 2, seconds: float = DEADLINE_SECONDS) -> None:

@@ -3,14 +3,12 @@ import json
 import logging
 import signal
 import socket
-from types import SimpleNamespace
 
-import psutil
 import pytest
 import torch
 
 import hf_diloco as library
-from hf_diloco.cli.syncer import is_loopback, join_lines, parse_listen
+from hf_diloco.cli.syncer import parse_listen
 from hf_diloco.core.messages import Hello
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.errors import ConfigError
@@ -65,6 +63,7 @@ def test_every_setting_has_a_flag_with_its_own_help(hf_diloco, command):
         assert f"--{field.name.replace('_', '-')}" in out
         assert field.metadata["help"].split()[0] in out
     assert "(24)" in out  # defaults are shown
+    assert out.count("(--num-learners)") == (0 if command == "syncer" else 2)
 
 
 @pytest.mark.parametrize(
@@ -81,19 +80,26 @@ def test_every_setting_has_a_flag_with_its_own_help(hf_diloco, command):
         (["launch", "--num-learners", "2", "--run-dir", "USED", "SCRIPT"], "choose another --run-dir"),
         (["launch", "--num-learners", "2", "--expected-learners", "3", "SCRIPT"], "--expected-learners 3 is above"),
         (["launch", "--num-learners", "2", "--run-dir", "train.py", "SCRIPT"], "is no directory"),
-        (["launch", "--num-learners", "2", "--resume", "SCRIPT"], "give its --run-dir"),
-        (["launch", "--num-learners", "2", "--resume", "--run-dir", "new", "SCRIPT"], "holds no run to go on with"),
+        (["launch", "--num-learners", "2", "--resume", "SCRIPT"], "requires the --run-dir"),
+        (["launch", "--num-learners", "2", "--resume", "--run-dir", "new", "SCRIPT"], "has no run to resume"),
         (["launch", "--num-learners", "2", "--resume", "--run-dir", "BEGUN", "--outer-lr", "0.5", "SCRIPT"], "not 0.5"),
         (["launch", "--num-learners", "2", "--max-restarts", "-1", "SCRIPT"], "--max-restarts"),
         (["launch", "--num-learners", "2", "--nproc-per-learner", "0", "SCRIPT"], "--nproc-per-learner"),
         (["launch", "--num-learners", "2", "--accelerate-config", "missing.yaml", "SCRIPT"], "missing.yaml"),
         (
             ["launch", "--num-learners", "2", "--accelerate-config", "SCRIPT", "SCRIPT"],
-            "no file of `accelerate config`",
+            "not an Accelerate config file",
         ),
         (["chaos", "--kinds", "kill:learner,flood", "SCRIPT"], "no fault 'flood'; there are kill:learner, kill:rank"),
         (["chaos", "--min-quorum", "9", "SCRIPT"], "min_quorum=9 is above expected_learners=3"),
         (["chaos", "--run-dir", "USED", "SCRIPT"], "is not empty. Give another --run-dir."),
+        (["launch", "--num-learners", "2", "-m", "no_such_module"], "no_such_module"),
+        (["launch", "--num-learners", "2", "--env", "NOT_SET", "SCRIPT"], "must be NAME=VALUE"),
+        (["launch", "--num-learners", "2", "--data-shards", "0", "SCRIPT"], "num_shards=0"),
+        (["join", "SCRIPT", "--lr", "1"], "--lr"),
+        (["join", "29600", "SCRIPT"], "'29600'"),
+        (["join", "127.0.0.1:1", "SCRIPT"], "pass --token-file before the script"),
+        (["join", "127.0.0.1:1", "missing.py"], "missing.py"),
         (["guard"], "Usage"),
         (["guard", "no-such-program", "train.py"], "there is no program 'no-such-program'"),
         (["syncer", "--run-dir", "a"], "--listen"),
@@ -289,42 +295,3 @@ def test_listen_addresses(listen, expected):
 def test_what_is_no_address(listen):
     with pytest.raises(ConfigError, match="not an address"):
         parse_listen(listen)
-
-
-def test_what_only_this_machine_can_reach():
-    assert all(is_loopback(host) for host in ("127.0.0.1", "127.0.0.2", "::1", "localhost"))
-    assert not any(is_loopback(host) for host in ("0.0.0.0", "10.0.0.1", "::", "host.example"))
-
-
-def test_join_lines_hold_all_but_the_token(tmp_path):
-    directory = RunDirectory(tmp_path / "a run")
-    token = directory.read_or_make_token()
-    text = join_lines("127.0.0.1:29600", directory, range(2), 2)
-    assert token not in text
-    for learner_id in (0, 1):
-        assert (
-            f"HF_DILOCO_SYNCER=127.0.0.1:29600 HF_DILOCO_LEARNER_ID={learner_id} "
-            f"HF_DILOCO_TOKEN_FILE='{directory.token}' HF_DILOCO_NUM_SHARDS=2 "
-            "accelerate launch --num_processes 1 train.py"
-        ) in text
-    remote = join_lines("0.0.0.0:29600", directory, range(1), 1)
-    assert "HF_DILOCO_SYNCER=0.0.0.0" not in remote
-    assert "scp " in remote
-    assert token not in remote
-    assert "up to" not in remote
-    assert "HF_DILOCO_NUM_SHARDS=1 accelerate" in remote  # shard_dataset needs it even then
-    assert "and so on to HF_DILOCO_LEARNER_ID=99" in join_lines("[::1]:1", directory, range(100), 1)
-
-
-def test_join_lines_name_all_addresses_of_this_machine(tmp_path, monkeypatch):
-    lan = "10.99.0.7"
-    address = SimpleNamespace(family=socket.AF_INET, address=lan)
-    monkeypatch.setattr(psutil, "net_if_addrs", lambda: {"lan": [address]})
-    assert f"this machine is {lan}, too; --advertise" in join_lines("0.0.0.0:1", RunDirectory(tmp_path), [0], 1)
-
-
-@pytest.mark.parametrize(("advertise", "shown"), [("host.example", "host.example:29600"), ("1.2.3.4:80", "1.2.3.4:80")])
-def test_join_lines_name_the_address_that_is_advertised(tmp_path, advertise, shown):
-    directory = RunDirectory(tmp_path)
-    directory.advertised.write_text(advertise)
-    assert f"HF_DILOCO_SYNCER={shown} " in join_lines("0.0.0.0:29600", directory, [0], 1)

@@ -61,10 +61,7 @@ def test_status_from_another_machine(hf_diloco, address, monkeypatch):
     assert out.startswith("training · step 7 of -")
     monkeypatch.setenv("HF_DILOCO_TOKEN_FILE", "their token")
     _, out, _ = hf_diloco("status", address, "--join")
-    line = (
-        f"HF_DILOCO_SYNCER={address} HF_DILOCO_LEARNER_ID=1 HF_DILOCO_TOKEN_FILE='their token' HF_DILOCO_NUM_SHARDS=2"
-    )
-    assert line in out
+    assert f"hf-diloco join {address} --token-file 'their token' train.py" in out
 
 
 def test_what_does_not_pass_comes_with_what_to_do(hf_diloco, address):

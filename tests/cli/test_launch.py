@@ -88,8 +88,8 @@ def test_the_syncer_is_started_again_and_what_it_warns_of_is_shown(launch):
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
     output = run.output.read_text()
-    assert "The syncer died (killed by SIGKILL, out of memory?)." in output
-    assert "The syncer is started again." in output
+    assert "The syncer failed (killed by SIGKILL, possibly out of memory)." in output
+    assert "The syncer is restarting." in output
     assert "Warning: no learner has said what its running statistics are" in output, run.text()
     assert "Warning: the architecture (Normalized) is not a model class of tr" in output, run.text()
 
@@ -137,10 +137,10 @@ def test_a_learner_that_is_killed_is_named_and_the_other_goes_on(launch):
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
     output = run.output.read_text()
-    assert "Learner 1 died" in output
+    assert "Learner 1 failed (" in output
     assert "The run has finished" in output, run.text()
-    assert "learner 1 did not end well" in output
-    assert "Learner 0 has ended (exit code 0)" in output
+    assert "Learner 1 failed: killed by SIGKILL" in output
+    assert "Learner 0 exited (exit code 0)" in output
 
 
 def test_scripts_that_do_not_use_hf_diloco_are_told_so(launch):
@@ -156,10 +156,10 @@ def test_scripts_that_do_not_use_hf_diloco_are_told_so(launch):
 @pytest.mark.long
 def test_who_is_refused_is_named_and_why_the_others_wait(launch):
     run = launch("--steps", 20, "--other-model-at", 1)
-    wait_until(lambda: "Ctrl-C ends it" in run.output.read_text(), "what is said of it")
+    wait_until(lambda: "Press Ctrl-C to stop" in run.output.read_text(), "what is said of it")
     output = run.output.read_text()
     assert "Learner 1 was rejected: " in output or "Learner 0 was rejected: " in output  # whoever came second
-    assert "The run has not begun: it is waiting for learners (" in output
+    assert "Training has not started: the run is waiting for learners (" in output
     run.signal(signal.SIGINT)
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
@@ -171,12 +171,12 @@ def test_scripts_that_all_fail_end_the_run(launch):
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
     output = run.output.read_text()
-    assert "Learner 0 died (exit code 1)" in output
+    assert "Learner 0 failed (exit code 1)" in output
     assert "a mistake in the script" in output  # its last lines
-    first, said, rest = output.partition("No learner of this launch is left")  # of both, if they died at once
+    first, said, rest = output.partition("No launched learner is left")  # of both, if they died at once
     assert said
-    assert first.count("The others go on") <= 1
-    assert "The others go on" not in rest
+    assert first.count("The other learners continue") <= 1
+    assert "The other learners continue" not in rest
     assert "model: none" in output
 
 
@@ -196,12 +196,12 @@ def test_what_dies_is_started_again(launch):
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
     output = run.output.read_text()
-    assert "Learner 1 died (killed by SIGKILL, out of memory?). Its log" in output
-    assert "Learner 1 is started again." in output
+    assert "Learner 1 failed (killed by SIGKILL, possibly out of memory). See " in output
+    assert "Learner 1 is restarting." in output
     assert re.search("learner 1: .* tokens merged.*, restarts 1", output)
-    assert "The syncer died (killed by SIGKILL, out of memory?). Its log" in output
-    assert "The syncer is started again." in output
-    assert "started again in" not in output, "both had been merged: they need not wait"
+    assert "The syncer failed (killed by SIGKILL, possibly out of memory). See " in output
+    assert "The syncer is restarting." in output
+    assert "Restart 2 of" not in output, "both had been merged: they need not wait"
     assert "syncer restarts 1" in output
     assert run.directory.read_status()["address"] == address
     assert len(set(run.joins(0))) == 1, "the learners were kept alive"
@@ -215,7 +215,7 @@ def test_who_is_not_back_in_time_is_called_off(launch):
     run.trainer(1).kill()
     assert run.wait() == 0, run.text()
     run.assert_nothing_left()
-    assert "Learner 1 was not back before the run had ended." in run.output.read_text(), run.text()
+    assert "Learner 1 was cancelled: the run finished before it connected." in run.output.read_text(), run.text()
 
 
 @pytest.mark.long
@@ -225,9 +225,9 @@ def test_what_dies_again_and_again_is_given_up(launch):
     run.assert_nothing_left()
     output = run.output.read_text()
     for learner_id in (0, 1):
-        died = f"Learner {learner_id} died (exit code 1)"
-        assert f"{died}. Its last lines" in output
-        assert f"{died} and is given up; restarts without a merge: 1." in output
+        died = f"Learner {learner_id} failed (exit code 1)"
+        assert f"{died}. The last lines" in output
+        assert f"{died}. Not restarting: --max-restarts 1 is reached." in output
         assert (run.directory.logs / f"learner-{learner_id}.log").read_text().count("a mistake in the script") == 2
     assert "a mistake in the script" in output
 
@@ -250,7 +250,7 @@ def test_a_run_that_was_stopped_is_resumed(launch):
     began_again = [number for number, line in enumerate(tape) if line["kind"] == "start"][1]
     assert min(line["version"][1] for line in tape[began_again:] if line["kind"] == "round") >= step
     assert "The run has finished" in run.output.read_text()
-    assert "before its last step" not in run.output.read_text()
+    assert "before the last step" not in run.output.read_text()
     run = launch("--steps", 400, "--slow", options=("--resume",))
     assert run.wait() == 0, run.text()
     assert "has ended; its global model is in" in run.output.read_text()
@@ -277,7 +277,7 @@ def test_learners_of_one_and_of_two_processes(launch, tmp_path):
     outer_job = {"RANK": "3", "WORLD_SIZE": "4", "LOCAL_RANK": "3", "MASTER_ADDR": "nowhere", "SLURM_PROCID": "3"}
     run = launch("--steps", 100_000, "--slow", options=tuple(options), **outer_job)
     run.until_training()
-    assert "2 learners of 3 processes in all started" in run.output.read_text()
+    assert "Starting 2 learners: 3 processes on the CPU" in run.output.read_text()
     for learner_id, world in ((0, 1), (1, 2)):
         log = (run.directory.logs / f"learner-{learner_id}.log").read_text()
         assert log.count(f"of learner {learner_id} of 2, world size {world}\n") == world
@@ -293,7 +293,7 @@ def test_learners_of_one_and_of_two_processes(launch, tmp_path):
     last_words = {line["learner_id"]: line["reason"] for line in run.leaves()}  # learner 1 left twice
     for learner_id in (0, 1):
         assert "told to stop" in last_words[learner_id]
-        assert f"Learner {learner_id} has ended (exit code 0)." in run.output.read_text(), run.text()
+        assert f"Learner {learner_id} exited (exit code 0)." in run.output.read_text(), run.text()
         assert list((run.path / "out" / f"learner-{learner_id}").glob("checkpoint-*/optimizer.pt")), run.text()
 
 

@@ -32,14 +32,12 @@ def test_it_shows_what_launch_shows(hf_diloco, run):
 def test_it_prints_what_another_learner_is_started_by(hf_diloco, run):
     rows = [{"learner_id": 0, "state": "training", "tokens_per_second": 1500.0}, {"learner_id": 2, "state": "absent"}]
     network = {"model_bytes": 538_000_000, "bytes_received_per_second": 7e6, "bytes_sent_per_second": 6e6}
-    run.status.write_text(json.dumps({"address": "10.0.0.5:29600", "num_shards": 3, "learners": rows, **network}))
+    run.status.write_text(json.dumps({"address": "10.0.0.5:29600", "num_shards": 2, "learners": rows, **network}))
     run.tape.touch()
-    (run.logs / "learner-1.log").touch()  # started, and not linked yet
     code, out, error = hf_diloco("status", run.path, "--join")
     assert (code, error) == (0, "")
-    assert "HF_DILOCO_SYNCER=10.0.0.5:29600 HF_DILOCO_LEARNER_ID=3 " in out
-    assert " HF_DILOCO_NUM_SHARDS=3 " in out
-    assert "learner 3 reads that of learner 0 again" in out
+    assert "hf-diloco join 10.0.0.5:29600 --token-file hf-diloco-token train.py" in out
+    assert "All 2 data shards are taken" in out
     assert "1,500 tokens/s to the current 1,500. It would download 538.0 MB to join, then upload 7.0 MB/s" in out
     found = json.loads(run.status.read_text())
     run.status.write_text(json.dumps({**found, "sync_every": 24, "effective_sync_every": 6.0}))

@@ -7,6 +7,7 @@ from accelerate.commands.launch import _validate_launch_command, launch_command_
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.commands import clean_environment, plan_launchers
+from hf_diloco.processes.target import RUNNER
 
 pytestmark = pytest.mark.fast
 
@@ -51,14 +52,12 @@ def test_two_processes_without_a_file(gpus, environment):
     args = understood(launcher)
     assert launcher.environment == environment
     assert (args.num_processes, args.multi_gpu) == (2, True)
-    assert launcher.by_hand.startswith("accelerate launch --main_process_port 0 --num_processes 2")
 
 
 def test_one_process_without_a_file_needs_no_launcher():
     (launcher,) = plan_launchers(1, [], None, ["4"])
     assert launcher.environment == {"CUDA_VISIBLE_DEVICES": "4"}
-    assert launcher.command(["train.py", "--lr", "1"]) == ["train.py", "--lr", "1"]
-    assert launcher.by_hand == "python"
+    assert launcher.command(["train.py", "--lr", "1"]) == ["-m", RUNNER, "train.py", "--lr", "1"]
 
 
 def test_the_nth_file_is_for_learner_n_and_the_last_for_the_rest(config):
@@ -72,6 +71,11 @@ def test_the_nth_file_is_for_learner_n_and_the_last_for_the_rest(config):
     assert understood(launchers[1]).use_cpu
     with pytest.raises(ConfigError, match="3 times for 2 learners"):
         plan_launchers(2, [first] * 3, None, [])
+
+
+def test_numbers_may_be_quoted(config):
+    (launcher,) = plan_launchers(1, [config(num_machines="1", num_processes="2")], None, ["0", "1"])
+    assert (understood(launcher).num_machines, understood(launcher).num_processes) == (1, 2)
 
 
 def test_nproc_per_learner_is_above_the_file(config):
@@ -129,5 +133,5 @@ def test_what_cannot_be_started_here(config, values, nproc, said):
 @pytest.mark.parametrize("text", ["[", "- a", "num_processes: 2", "\x00"])
 def test_what_is_no_config(tmp_path, text):
     (tmp_path / "a.yaml").write_text(text)
-    with pytest.raises(ConfigError, match=r"a\.yaml (cannot be read|is no file)"):
+    with pytest.raises(ConfigError, match=r"a\.yaml (cannot be read|is not an Accelerate config file)"):
         plan_launchers(1, [tmp_path / "a.yaml"], None, [])

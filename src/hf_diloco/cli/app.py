@@ -6,13 +6,49 @@ import importlib
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 import hf_diloco
 
-# By the name of its module. One argument after the script's name belongs to the script, even if it is called --help.
+
+class _Command(TyperCommand):
+    """Prints plain help in sections. Rich's tables truncate long option names on an 80-column terminal."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": []}
+        for param in self.get_params(ctx):
+            if record := param.get_help_record(ctx):
+                title = getattr(param, "rich_help_panel", None) or f"{param.param_type_name.title()}s"
+                sections.setdefault(title, []).append(record)
+        for title, records in sections.items():
+            if records:
+                with formatter.section(title):
+                    formatter.write_dl(records, col_max=26)
+
+
+class _AddressCommand(_Command):
+    """Accepts options on both sides of the first argument, although they end at the second."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        valued = [param for param in self.get_params(ctx) if not getattr(param, "is_flag", True)]
+        takes_value = {name for param in valued for name in param.opts}
+
+        def next_argument(index: int) -> int:
+            while index < len(args) and args[index].startswith("-"):
+                index += 2 if args[index] in takes_value else 1
+            return index
+
+        first = next_argument(0)
+        second = next_argument(first + 1)
+        reordered = args[:first] + args[first + 1 : second] + args[first : first + 1] + args[second:]
+        return super().parse_args(ctx, reordered)
+
+
+# Each command lives in the module of its name. All arguments after a script belong to the script, even --help.
 _ENDS_WITH_SCRIPT = {"context_settings": {"allow_interspersed_args": False}}
 COMMANDS: dict[str, dict[str, Any]] = {
     "launch": {"no_args_is_help": True, **_ENDS_WITH_SCRIPT},
+    "join": {"no_args_is_help": True, "cls": _AddressCommand, **_ENDS_WITH_SCRIPT},
     "plan": {"no_args_is_help": True},
     "syncer": {"no_args_is_help": True},
     "status": {"no_args_is_help": True},
@@ -27,17 +63,20 @@ COMMANDS: dict[str, dict[str, Any]] = {
 
 
 def make_app(*names: str) -> typer.Typer:
-    """With these commands, or all: what the others need takes longer to import than most commands to do."""
+    """Build the app with the named commands, or with all. Leaving commands out avoids their imports."""
     app = typer.Typer(
         name="hf-diloco",
         no_args_is_help=True,
         add_completion=False,
         pretty_exceptions_enable=False,
-        context_settings={"help_option_names": ["-h", "--help"]},
+        rich_markup_mode=None,
+        context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 200},
     )
     app.callback()(_about)
     for name in names or COMMANDS:
-        app.command(**COMMANDS[name])(getattr(importlib.import_module(f"hf_diloco.cli.{name}"), name))
+        settings: dict[str, Any] = {"cls": _Command, **COMMANDS[name]}
+        command = getattr(importlib.import_module(f"hf_diloco.cli.{name}"), name)
+        app.command(short_help=(command.__doc__ or "").partition("\n")[0], **settings)(command)
     return app
 
 
@@ -52,8 +91,9 @@ def _about(
         bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """Training that survives its hardware: Decoupled DiLoCo for Transformers and Accelerate.
+    """Fault-tolerant, low-bandwidth training for Transformers and Accelerate with Decoupled DiLoCo.
 
-    Learners train without waiting for each other; a syncer on a CPU merges what they have learned, one fragment of
-    the model at a time. Exit codes: 0 done, 1 the run failed, 2 wrong use.
+    Learners train asynchronously. A syncer on a CPU merges their updates, one fragment of the model at a time.
+
+    Exit codes: 0 success, 1 failure, 2 usage error.
     """

@@ -6,17 +6,27 @@ import json
 from collections.abc import Sequence
 from typing import Annotated, Any
 
-import psutil
 import typer
 from rich.console import Console
 
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault, choose, storm
 from hf_diloco.chaos.storm import Storm
-from hf_diloco.cli.options import AccelerateConfig, RunDir, Script, ScriptArgs, as_flags, with_settings
+from hf_diloco.cli.options import (
+    AccelerateConfig,
+    Module,
+    RunDir,
+    Script,
+    ScriptArgs,
+    as_flags,
+    script_words,
+    with_settings,
+)
+from hf_diloco.cli.signals import on_stop_signal
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError
-from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers
-from hf_diloco.launcher.supervisor import LocalRun, new_run_dir
+from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers, training_command
+from hf_diloco.launcher.local import LocalRun
+from hf_diloco.launcher.supervisor import new_run_dir
 from hf_diloco.monitoring.display import Display
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -42,26 +52,22 @@ class StormyRun(LocalRun):
         self._has_networks = any(fault.kind in NETWORK_KINDS for fault in faults)
         self._networks = directory.path / "networks"
         self._networks.mkdir()
-        self.storm = Storm(faults, self._processes, self._networks, lambda text: self.display.message(text, "magenta"))
-
-    def _processes(self) -> dict[int | None, list[psutil.Process]]:
-        assert self.syncer is not None
-        return {None: self.syncer.processes(), **{who: one.processes() for who, one in enumerate(self.learners)}}
+        self.storm = Storm(faults, self.processes, self._networks, lambda text: self.reporter.message(text, "magenta"))
 
     def around(self, learner_id: int) -> list[str]:
         """Its network is one that can fail."""
         return ["-m", "hf_diloco.chaos.network", str(self._networks / f"learner-{learner_id}")] * self._has_networks
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Do what is due."""
-        super().look()
+        super().check()
         if self.notices.merged:
             self.storm.look()
 
-    def end_all(self) -> None:
+    def stop_all(self) -> None:
         """Without faults."""
         self.storm.end()
-        super().end_all()
+        super().stop_all()
 
 
 @with_settings
@@ -88,6 +94,7 @@ def chaos(
     ] = True,
     run_dir: RunDir = None,
     accelerate_config: AccelerateConfig = None,
+    module: Module = False,
 ) -> None:
     """Train on this machine while things fail: processes are killed and stopped, networks are cut.
 
@@ -108,7 +115,7 @@ def chaos(
     if path.exists() and any(path.iterdir()):
         raise ConfigError(f"{path} is not empty. Give another --run-dir.")
     launchers = plan_launchers(num_learners, accelerate_config or [], None, names_of_gpus())
-    words = [str(script), *(script_args or [])]
+    words = training_command(script_words(script, script_args, module))
     faults = storm(seed, seconds=seconds, every_seconds=every_seconds, num_learners=num_learners, kinds=kinds_of_faults)
     console = Console(highlight=False)
     tape, report = _train(StormyRun(RunDirectory(path / "storm"), launchers, words, faults), settings, console)
@@ -129,13 +136,13 @@ def _train(run: StormyRun, settings: dict[str, Any], console: Console) -> tuple[
     from hf_diloco.syncer.disk.saved_run import latest_run
     from hf_diloco.syncer.ledger import Account
 
-    with Display(console) as display:
-        good = run.run(display, as_flags(settings), settings["num_shards"])
+    with Display(console) as display, on_stop_signal(run.request_stop):
+        good = run.run(display, as_flags(settings), settings["num_shards"]).ok
     run.directory.faults.write_text("".join(f"{json.dumps(one.to_dict())}\n" for one in run.storm.happened))
     saved = latest_run(run.directory)
     if not good or saved is None:
         raise typer.Exit(1)
-    survivors = [learner_id for learner_id, learner in enumerate(run.learners) if not learner.called_off]
+    survivors = [learner_id for learner_id, learner in enumerate(run.learners) if not learner.cancelled]
     accounts = [Account(**values) for values in saved.facts.accounts]
     tape = list(read_events(run.directory.tape))
     return tape, judge(tape, run.storm.happened, accounts, survivors)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 from typing import Annotated, Any
@@ -9,146 +10,120 @@ from typing import Annotated, Any
 import typer
 from rich.console import Console
 
-from hf_diloco.cli.options import (
-    AccelerateConfig,
-    Advertise,
-    MetricsPort,
-    ReportTo,
-    RunDir,
-    Script,
-    ScriptArgs,
-    as_flags,
-    with_settings,
-)
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.cli import options
+from hf_diloco.cli.signals import on_stop_signal
 from hf_diloco.errors import ConfigError
-from hf_diloco.launcher.commands import names_of_gpus, plan_launchers
-from hf_diloco.launcher.supervisor import LocalRun, new_run_dir
+from hf_diloco.launcher.run import Run
+from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.formatting import shorter
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-
-_RESTARTS = 10  # what --restart means
 
 
-@with_settings
+@options.with_settings
 def launch(
-    script: Script,
+    script: options.Script,
     settings: dict[str, Any],
-    num_learners: Annotated[int | None, typer.Option(min=1, help="How many learners to start.")] = None,
-    script_args: ScriptArgs = None,
-    run_dir: RunDir = None,
+    script_args: options.ScriptArgs = None,
+    num_learners: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="Number of learners to start. Required.")
+    ] = None,
+    run_dir: options.RunDir = None,
     resume: Annotated[
-        bool,
-        typer.Option(
-            "--resume",
-            help="Go on with the run in DIR, with the settings it began with. Learners get its parameters; optimizer "
-            "and data position come from their own checkpoints if the script resumes from them.",
-        ),
+        bool, typer.Option("--resume", help="Resume the run in --run-dir with its stored settings.")
     ] = False,
-    accelerate_config: AccelerateConfig = None,
+    restart: Annotated[
+        bool, typer.Option("--restart", help=f"Restart failed learners. Same as --max-restarts {DEFAULT_MAX_RESTARTS}.")
+    ] = False,
+    gpus_per_learner: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=0,
+            show_default="1 per process, if available",
+            help="GPUs per learner, with one process on each. 0 selects the CPU.",
+        ),
+    ] = None,
+    accelerate_config: options.AccelerateConfig = None,
+    module: options.Module = False,
     nproc_per_learner: Annotated[
         int | None,
         typer.Option(
             metavar="N",
             min=1,
-            show_default=False,
-            help="Processes of each learner: one a GPU, or N on the CPU. Default: as many as FILE says, or 1. GPUs are "
-            "given to one learner after the other; if they do not last, learners share them.",
+            show_default="from --accelerate-config, or 1",
+            help="Processes per learner. Local learners share GPUs if there are too few.",
+            rich_help_panel=options.LEARNERS,
         ),
     ] = None,
-    restart: Annotated[
-        bool,
-        typer.Option("--restart", help=f"Start what dies again. Short for --max-restarts {_RESTARTS}."),
-    ] = False,
-    max_restarts: Annotated[
-        int | None,
+    max_restarts: Annotated[int | None, options.max_restarts_option("0")] = None,
+    shutdown_seconds: options.ShutdownSeconds = 30.0,
+    no_attach: options.NoAttach = False,
+    env: Annotated[
+        list[str] | None,
         typer.Option(
-            metavar="N",
-            min=0,
-            show_default="0",
-            help="How often in a row each learner is started again that ended with another exit code than 0, before it "
-            "is given up: at once; if it dies again before it was merged, after 1 s, 2 s, ... 1 min. A merge starts "
-            "the count anew. The syncer is started again in any case if it was killed.",
+            metavar="NAME=VALUE",
+            help="Set an environment variable for the learners. NAME alone forwards its current value. Repeatable.",
+            rich_help_panel=options.LEARNERS,
         ),
     ] = None,
-    grace_seconds: Annotated[
-        float,
-        typer.Option(
-            metavar="SECONDS",
-            min=0,
-            help="How long learners that are told to stop have for draining (a third of it) and saving, before they "
-            "are killed.",
-        ),
-    ] = 30.0,
     listen: Annotated[
-        str,
-        typer.Option(metavar="HOST:PORT", help="Where the syncer listens; 0.0.0.0:29600 lets other machines join."),
-    ] = "127.0.0.1:0",
-    advertise: Advertise = None,
-    report_to: ReportTo = None,
-    metrics_port: MetricsPort = None,
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            show_default="127.0.0.1:0",
+            help="Address that the syncer listens on. Use 0.0.0.0:29600 to let other machines join.",
+            rich_help_panel=options.NETWORK,
+        ),
+    ] = None,
+    advertise: options.Advertise = None,
+    report_to: options.ReportTo = None,
+    metrics_port: options.MetricsPort = None,
 ) -> None:
-    """Train on this machine: a syncer and its learners.
+    """Start a syncer and learners, and train.
 
-    Everything after SCRIPT belongs to the script. Exit code 0: the run came to its end and every learner ended with
-    0. Ctrl-C or SIGTERM: the learners ship what they have, take leave and save, then the syncer writes the model it
-    has; the exit code is 1, since the run is not done, and no process is left behind. Ctrl-C once more: at once.
-    """  # fmt: skip
+    Example: hf-diloco launch --num-learners 2 train.py --learning_rate 1e-4
+
+    A Trainer script needs no changes. Put options before SCRIPT: everything after it is passed to the script.
+
+    Ctrl-C or SIGTERM stops the run gracefully and saves the global model. A second Ctrl-C kills the learners. The exit
+    code is 0 if the run finished and no learner failed permanently, and 1 otherwise.
+    """
+    command = options.script_words(script, script_args, module)
     if num_learners is None:
         raise ConfigError(
-            "how many learners? Options of launch go before the script: hf-diloco launch --num-learners 2 "
-            f"{script} ..., those after it are the script's own."
+            "--num-learners is required. Put it before the script: hf-diloco launch --num-learners 2 "
+            f"{shlex.join(options.script_words(script, None, module))} ..."
         )
-    if resume and run_dir is None:
-        raise ConfigError("--resume goes on with an earlier run: give its --run-dir.")
-    if not resume:
-        settings = {"expected_learners": num_learners, "num_shards": num_learners, **settings}
-        _check(SyncerConfig(**settings), num_learners)
-    launchers = plan_launchers(num_learners, accelerate_config or [], nproc_per_learner, names_of_gpus())
-    directory = RunDirectory(run_dir or new_run_dir())
-    with directory:  # refuses one that is in use before anything in it is touched
-        if resume:
-            settings = _settings_to_resume(directory, settings)
-        elif directory.has_checkpoints:
-            raise ConfigError(
-                f"the run directory {directory.path} already holds an earlier run; choose another --run-dir, or go on "
-                "with it: --resume."
-            )
-        directory.address.unlink(missing_ok=True)  # learners are told the new one: no need for the port it had
-    config = SyncerConfig(**settings)
-    if max_restarts is None:
-        max_restarts = _RESTARTS if restart else 0
-    run = LocalRun(
-        directory,
-        launchers,
-        [str(script), *(script_args or [])],
-        grace_seconds=grace_seconds,
-        max_restarts=max_restarts,
+    run = Run(
+        command,
+        num_learners=num_learners,
+        run_dir=run_dir,
+        config=settings,
+        resume=resume,
+        accelerate_config=accelerate_config or (),
+        nproc_per_learner=nproc_per_learner,
+        gpus_per_learner=gpus_per_learner,
+        max_restarts=DEFAULT_MAX_RESTARTS if restart and max_restarts is None else max_restarts,
+        shutdown_seconds=shutdown_seconds,
+        attach=not no_attach,
+        env=dict(map(_parse_variable, env or ())),
         listen=listen,
+        advertise=advertise,
+        report_to=report_to,
+        metrics_port=metrics_port,
     )
-    options = {"advertise": advertise, "report_to": report_to, "metrics_port": metrics_port}
-    flags = as_flags(settings | {name: value for name, value in options.items() if value is not None})
-    with Display(Console(highlight=False), directory.path) as display:
-        good = run.run(display, flags, config.num_shards or num_learners)
-        if run.may_go_on:
-            added = [] if run_dir else ["--run-dir", str(shorter(directory.path))]
-            words = [*([] if resume else ["--resume"]), *added, *sys.argv[sys.argv.index("launch") + 1 :]]
-            display.message(f"To go on with the run: hf-diloco launch {shlex.join(words)}")
-    if not good:
+    with Display(Console(highlight=False), run.run_dir) as display, on_stop_signal(run.request_stop):
+        result = run.start(display).wait()
+        if result.resumable:
+            added = ([] if resume else ["--resume"]) + ([] if run_dir else ["--run-dir", str(shorter(run.run_dir))])
+            words = [*added, *sys.argv[sys.argv.index("launch") + 1 :]]
+            display.message(f"To resume the run: hf-diloco launch {shlex.join(words)}")
+    if not result.ok:
         raise typer.Exit(1)
 
 
-def _check(config: SyncerConfig, num_learners: int) -> None:
-    if config.expected_learners > num_learners:
-        raise ConfigError(
-            f"--expected-learners {config.expected_learners} is above --num-learners {num_learners}: nobody would "
-            "train before more are started by hand. Leave it away, or start the syncer alone: hf-diloco syncer."
-        )
-
-
-def _settings_to_resume(directory: RunDirectory, given: dict[str, Any]) -> dict[str, Any]:
-    if not directory.has_run:
-        raise ConfigError(f"--resume: {directory.path} holds no run to go on with. Leave --resume away to begin one.")
-    settings = directory.settings_of_run(given)
-    return {name: value for name, value in settings.items() if value is not None}
+def _parse_variable(assignment: str) -> tuple[str, str]:
+    name, equals, value = assignment.partition("=")
+    if not name or not (equals or name in os.environ):
+        raise ConfigError(f"--env {assignment!r} must be NAME=VALUE or the name of a variable that is set.")
+    return name, value if equals else os.environ[name]

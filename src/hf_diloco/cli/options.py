@@ -1,4 +1,4 @@
-"""Arguments that several commands have: one flag for each field of SyncerConfig, and what starts a run here."""
+"""Options that several commands share, including one for each field of `SyncerConfig`."""
 
 from __future__ import annotations
 
@@ -6,32 +6,71 @@ import dataclasses
 import functools
 import inspect
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.launcher.commands import as_flags as as_flags
 
 Command = Callable[..., None]
 
-_PANEL = "Settings of the run (told to each learner that joins)"
+# Sections of --help.
+LEARNERS = "Learner processes"
+NETWORK = "Network"
+MONITORING = "Monitoring"
+_SYNCHRONIZATION = "Synchronization"
+_PANELS = {
+    NETWORK: ("wire_format", "link_timeout_seconds"),
+    MONITORING: ("eval_every",),
+    "Start and end of training": (
+        "expected_learners",
+        "start_timeout_seconds",
+        "total_steps",
+        "num_shards",
+        "finish_wait_seconds",
+    ),
+    "Syncer checkpoints": ("checkpoint_every_seconds", "keep_checkpoints"),
+}
+_ALIASES = {"num_shards": "--data-shards", "link_timeout_seconds": "--heartbeat-timeout-seconds"}
+_DEFAULT_TO_NUM_LEARNERS = ("expected_learners", "num_shards")  # in commands that start the learners
 
-Script = Annotated[Path, typer.Argument(metavar="SCRIPT", exists=True, dir_okay=False, help="The training script.")]
-ScriptArgs = Annotated[
-    list[str] | None, typer.Argument(metavar="[SCRIPT ARGS]...", help="Given to the script untouched.")
+
+Script = Annotated[
+    str, typer.Argument(metavar="SCRIPT", help="Training script, module (with -m), or command such as `trl sft`.")
+]
+ScriptArgs = Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="Arguments passed to SCRIPT.")]
+Module = Annotated[bool, typer.Option("--module", "-m", help="Run SCRIPT as a module, like `python -m`.")]
+NoAttach = Annotated[
+    bool,
+    typer.Option("--no-attach", help="Do not add DiLoCoCallback to the script's Trainer.", rich_help_panel=LEARNERS),
+]
+ShutdownSeconds = Annotated[
+    float,
+    typer.Option(
+        "--shutdown-seconds",
+        "--grace-seconds",
+        metavar="SECONDS",
+        min=0,
+        help="Time that a stopping learner gets before it is killed: a third to send its updates, the rest to save.",
+        rich_help_panel=LEARNERS,
+    ),
 ]
 RunDir = Annotated[
     Path | None,
-    typer.Option(metavar="DIR", show_default="runs/<date-time>", help="Where the run's files and logs go."),
+    typer.Option(
+        metavar="DIR", show_default="runs/<date-time>", help="Directory for logs, checkpoints and the global model."
+    ),
 ]
 Advertise = Annotated[
     str | None,
     typer.Option(
         metavar="HOST[:PORT]",
-        show_default="found out",
-        help="Where learners on other machines reach the syncer: for the command that they are told to join by.",
+        show_default="detected",
+        help="Address to show in join commands, for a syncer behind NAT or with several interfaces.",
+        rich_help_panel=NETWORK,
     ),
 ]
 ReportTo = Annotated[
@@ -39,7 +78,8 @@ ReportTo = Annotated[
     typer.Option(
         metavar="NAME,...",
         show_default=False,
-        help="Log the run as a whole to trackers: tensorboard (in DIR), wandb, mlflow, ...: all that accelerate knows.",
+        help="Log run-level metrics to Accelerate trackers, such as tensorboard, wandb or mlflow.",
+        rich_help_panel=MONITORING,
     ),
 ]
 MetricsPort = Annotated[
@@ -49,7 +89,8 @@ MetricsPort = Annotated[
         min=1,
         max=65535,
         show_default=False,
-        help="Port for Prometheus, at the syncer's address (examples/grafana.json is a dashboard).",
+        help="Serve Prometheus metrics on this port of the syncer's host.",
+        rich_help_panel=MONITORING,
     ),
 ]
 AccelerateConfig = Annotated[
@@ -59,44 +100,54 @@ AccelerateConfig = Annotated[
         exists=True,
         dir_okay=False,
         show_default=False,
-        help="How each learner is started: a file of `accelerate config` (examples/configs/). Given several times, "
-        "the first is for learner 0, the second for learner 1, and so on; the last also for those after it. "
-        "Default: one process each, on a GPU or on the CPU.",
+        help="Accelerate config file for the learners. Repeat it to give each learner its own; the last file applies "
+        "to the remaining learners.",
     ),
 ]
 
 
+def max_restarts_option(show_default: str | bool) -> Any:
+    """Return the `--max-restarts` option, whose default depends on the command."""
+    return typer.Option(
+        metavar="N",
+        min=0,
+        show_default=show_default,
+        help="Maximum consecutive restarts of a failed learner, with exponential backoff. A merge resets the count. "
+        "Restarts end early if the script raises the same error three times in a row.",
+        rich_help_panel=LEARNERS,
+    )
+
+
+def script_words(script: str, script_args: list[str] | None, module: bool) -> list[str]:
+    """Return the training command as the user typed it."""
+    return [*(["-m"] if module else []), script, *(script_args or [])]
+
+
 def with_settings(command: Command) -> Command:
-    """``command`` with a flag for each setting; it gets those that were given as its argument ``settings``."""
-    return with_flags(SyncerConfig, "settings", _PANEL)(command)
+    """Add an option for each run setting. The command receives the given ones in its `settings` argument."""
+    return with_flags(SyncerConfig, "settings", _SYNCHRONIZATION)(command)
 
 
 def with_flags(config: type, argument: str, panel: str, kind: type | None = None) -> Callable[[Command], Command]:
-    """Give a command a flag for each field of a dataclass; it gets those that were given as a dict.
+    """Add an option for each field of a dataclass. The command receives the given ones as a dict.
 
     Args:
-        config: the dataclass; its fields have a ``help``.
-        argument: the command's, that the dict is for.
-        panel: where ``--help`` shows them.
-        kind: of all values, if it is not that of the field.
+        config: The dataclass. Each field has a `help` entry in its metadata.
+        argument: The command's argument that receives the dict.
+        panel: The section of `--help` for fields that belong to no other.
+        kind: The type of all options, if it differs from the fields' types.
     """
     hints = typing.get_type_hints(config)
 
     def add(command: Command) -> Command:
         own = [item for item in inspect.signature(command, eval_str=True).parameters.values() if item.name != argument]
+        starts_learners = {"num_learners", "script"} <= {item.name for item in own}
         flags = [
             inspect.Parameter(
                 field.name,
                 inspect.Parameter.KEYWORD_ONLY,
                 default=None,
-                annotation=Annotated[
-                    (kind or hints[field.name]) | None,
-                    typer.Option(
-                        help=field.metadata["help"],
-                        show_default=_shown(field.default),
-                        rich_help_panel=panel,
-                    ),
-                ],
+                annotation=Annotated[(kind or hints[field.name]) | None, _option(field, panel, starts_learners)],
             )
             for field in dataclasses.fields(config)
         ]
@@ -114,13 +165,17 @@ def with_flags(config: type, argument: str, panel: str, kind: type | None = None
     return add
 
 
+def _option(field: dataclasses.Field[Any], panel: str, starts_learners: bool) -> Any:
+    text, default = field.metadata["help"], _shown(field.default)
+    if starts_learners and field.name in _DEFAULT_TO_NUM_LEARNERS:
+        text, default = text.partition(" Default:")[0], "--num-learners"
+    names = [_ALIASES[field.name], f"--{field.name.replace('_', '-')}"] if field.name in _ALIASES else []
+    panel = next((title for title, fields in _PANELS.items() if field.name in fields), panel)
+    return typer.Option(*names, help=text, show_default=default, rich_help_panel=panel)
+
+
 def _shown(default: Any) -> str | bool:
-    """As one would write it on the command line; False: not at all."""
+    """Format a default as it is typed on the command line. False hides it."""
     return (
         False if default is None else ":".join(map(str, default if isinstance(default, tuple) else [default])).lower()
     )
-
-
-def as_flags(settings: Mapping[str, Any]) -> list[str]:
-    """The command line that gives these settings again."""
-    return [word for name, value in settings.items() for word in (f"--{name.replace('_', '-')}", str(value))]

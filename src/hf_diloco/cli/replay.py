@@ -13,10 +13,10 @@ import typer
 from rich.console import Console
 from rich.progress import Progress
 
-from hf_diloco.cli.options import AccelerateConfig, RunDir, Script, ScriptArgs
+from hf_diloco.cli.options import AccelerateConfig, Module, RunDir, Script, ScriptArgs, script_words
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.directories import REPLAY_OUTPUTS
-from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers, shared_environment
+from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers, shared_environment, training_command
 from hf_diloco.launcher.supervisor import new_run_dir
 from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.processes.child import Child, meaning
@@ -35,12 +35,14 @@ def replay(
     script_args: ScriptArgs = None,
     run_dir: RunDir = None,
     accelerate_config: AccelerateConfig = None,
+    module: Module = False,
 ) -> None:
     """Train again on this machine, exactly as the event tape of a run says: `hf-diloco replay RUN_DIR -- train.py ...`.
 
     Who was merged when, with which steps, who died and who came late is as it was, so the same model comes of it, to
     the same bits. The first merge that differs is named, and the exit code is 1.
     """
+    words = training_command(script_words(script, script_args, module))
     source = RunDirectory(recorded, create=False)
     if not source.has_run:
         raise ConfigError(f"{recorded} is no run directory: it has no event tape ({source.tape.name}).")
@@ -60,7 +62,7 @@ def replay(
         raise ConfigError(f"{directory.path} holds a run, whose model would be lost; choose another --run-dir.")
     directory.claim()
     links = RpcSyncerLinks("127.0.0.1", 0, directory.read_or_make_token(tls=False))
-    learners = _Learners(links, directory, launchers, [str(script), *(script_args or [])], recording.config.num_shards)
+    learners = _Learners(links, directory, launchers, words, recording.config.num_shards)
     with learners, Progress(console=console) as progress:
         task = progress.add_task("Merges", total=len(recording.merges))
         again = Replay(recording, links, learners, lambda: progress.advance(task))
@@ -121,7 +123,7 @@ class _Learners:
         """How it ended, with its last lines, if it did."""
         child = self._children[learner_id]
         code = child.poll()
-        return None if code is None else f"It ended with {meaning(code)}. {child.shown_tail()}"
+        return None if code is None else f"It ended with {meaning(code)}. {child.tail()}"
 
     def wait(self) -> None:
         """Until those that came to the end of the run have evaluated and saved what they want."""

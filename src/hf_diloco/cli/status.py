@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from typing import Annotated
 
 import typer
@@ -33,8 +32,8 @@ def status(
 
 
 def _how_to_join(run: str) -> str:
-    """With a number that is free: not that of a learner that was here, or that `hf-diloco launch` started."""
-    from hf_diloco.cli.syncer import join_line, join_lines  # half of the time that the command takes without
+    """Return the command that adds a learner, and what that learner would add and cost."""
+    from hf_diloco.launcher.instructions import TOKEN_COPY, join_command, join_instructions  # slow to import
 
     found = as_status(ask_status(run))
     if not found:
@@ -43,23 +42,16 @@ def _how_to_join(run: str) -> str:
         raise DiLoCoError(f"The run in {run} has {state}: there is no syncer to join.")
     if state == NO_SYNCER:
         raise DiLoCoError(f"The syncer of {run} is not running. Restart it before adding a learner.")
-    taken = {row.learner_id for row in found.learners}
-    num_shards = found.num_shards or 1
     if is_address(run):
-        number = min(set(range(len(taken) + 1)) - taken)
-        token_file = shlex.quote(os.environ.get("HF_DILOCO_TOKEN_FILE", "hf-diloco-token"))
-        lines = f"Run your script on this machine:\n{join_line(run, number, token_file, num_shards)}"
+        command = join_command(run, os.environ.get("HF_DILOCO_TOKEN_FILE", TOKEN_COPY))
+        lines = f"Start your training script on this machine:\n  {command}"
     else:
-        directory = RunDirectory(run, create=False)
-        taken |= {int(log.stem.partition("-")[2]) for log in directory.logs.glob("learner-*.log")}
-        number = min(set(range(len(taken) + 1)) - taken)
-        lines = join_lines(found.address, directory, [number], num_shards)
-    lines += f"\nTo take the place of a learner that is gone, give its number instead of {number}."
-    if number >= num_shards:
+        lines = join_instructions(found.address, RunDirectory(run, create=False))
+    lines += "\nTo replace a learner that is gone, add --learner-id with its id."
+    if found.num_shards and len(found.learners) >= found.num_shards:
         lines += (
-            f"\nThe data of this run is divided into {num_shards} shards: learner {number} reads that of learner "
-            f"{number % num_shards} again, and adds little while that one trains. Begin a run with --num-shards for as "
-            "many learners as may come."
+            f"\nAll {found.num_shards} data shards are taken. If the script calls shard_dataset, a new learner "
+            "repeats another learner's data. Set --data-shards at the start of a run to leave room for more learners."
         )
     return f"{lines}\n{_what_for(found)}".rstrip()
 

@@ -1,24 +1,25 @@
-"""How ``hf-diloco launch`` starts each learner: its processes, and the GPUs for them."""
+"""Builds the command line and the environment of each process of a run."""
 
 from __future__ import annotations
 
 import os
-import shlex
-import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import yaml
 
 from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.devices import names_of_gpus as names_of_gpus
+from hf_diloco.launcher.devices import visibility_variable
+from hf_diloco.processes.target import NO_ATTACH, RUNNER, Target
 
-_ONE_PROCESS = ("NO", "MULTI_CPU")  # kinds of which accelerate starts one process, whatever num_processes says
+_ONE_PROCESS = ("NO", "MULTI_CPU")  # for these, Accelerate starts one process regardless of num_processes
+_DRAIN_FRACTION = 1 / 3  # of the shutdown period; the rest is for finishing the step and saving
 
-# What the job that hf-diloco launch itself runs in may have set for its ranks; it would mislead a learner, a world of
-# its own.
+# Set by an enclosing torchrun, MPI or Slurm job. Each learner has its own process group and must not inherit them.
 _OUTER_JOB = (
     "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK",
     "ROLE_WORLD_SIZE", "ROLE_NAME", "NODE_RANK", "MASTER_ADDR", "MASTER_PORT", "MPI_LOCALNRANKS", "MPI_LOCALRANKID",
@@ -30,133 +31,179 @@ _OUTER_PREFIXES = (
 )  # fmt: skip
 
 
+class AccelerateConfig(msgspec.Struct, frozen=True):
+    """The fields of an Accelerate config file that affect how a learner is started."""
+
+    distributed_type: str
+    num_processes: int | None = None
+    num_machines: int | None = None
+    use_cpu: bool | None = None
+
+    @property
+    def starts_one_process(self) -> bool:
+        """Whether Accelerate ignores `num_processes` for this `distributed_type`."""
+        return self.distributed_type in _ONE_PROCESS
+
+
 @dataclass(frozen=True, kw_only=True)
 class Launcher:
-    """One learner's.
+    """The processes and devices of one learner.
 
     Args:
-        config_file: of ``accelerate config``; None: all is said on the command line.
-        num_processes: of the learner.
-        overrides: they are not the file's own number.
-        one_process_kind: the file's ``distributed_type`` is one of which accelerate starts one process only.
-        gpus: for these processes, as CUDA_VISIBLE_DEVICES names them; empty: they run on the CPU.
+        config_file: The learner's Accelerate config file, if it has one.
+        num_processes: Number of ranks.
+        one_process_kind: Whether Accelerate would start a single process for the file's `distributed_type`.
+        gpus: The learner's devices. Empty for the CPU.
     """
 
     config_file: Path | None
     num_processes: int
-    overrides: bool
     one_process_kind: bool
     gpus: tuple[str, ...]
 
-    def command(self, script: Sequence[str]) -> list[str]:
-        """What Python is to run for this script, given with its arguments.
-
-        Where ``accelerate launch`` would only start one process with its defaults, that is the script itself: a learner
-        that died is back some seconds sooner, which accelerate would need to import torch.
-        """
-        if self.is_plain:
-            return [*script]
-        return ["-m", "accelerate.commands.launch", "--quiet", *self.words, *script]
+    def command(self, script: Sequence[str], options: Sequence[str] = ()) -> list[str]:
+        """Return the Python arguments that run `script`. `options` override those of `accelerate launch`."""
+        runner = ["-m", RUNNER, *script]
+        return (
+            runner if self.is_plain else ["-m", "accelerate.commands.launch", "--quiet", *self.words, *options, *runner]
+        )
 
     @property
     def is_plain(self) -> bool:
-        """Whether it is one process, which needs nobody to start it."""
+        """Whether the learner runs without `accelerate launch`, which saves seconds at each restart."""
         return self.config_file is None and self.num_processes == 1
 
     @property
     def words(self) -> list[str]:
-        """Arguments of ``accelerate launch`` before the script."""
-        if self.config_file is not None:
-            return self._essential_words()
-        return [*self._essential_words(), "--num_machines", "1", "--mixed_precision", "no", "--dynamo_backend", "no"]
-
-    def _essential_words(self) -> list[str]:
-        words = ["--main_process_port", "0"]  # any free one: each learner is a world of its own
-        if self.config_file is not None:
-            words += ["--config_file", str(self.config_file)]
-        if self.config_file is None or self.overrides:
-            words += ["--num_processes", str(self.num_processes)]
+        """The options for `accelerate launch`."""
+        words = ["--main_process_port", "0", "--num_processes", str(self.num_processes), "--num_machines", "1"]
         if self.num_processes > 1 and self.one_process_kind:
-            words.append("--multi_gpu")  # several processes, also on the CPU
-        return words
+            words.append("--multi_gpu")  # also starts several processes on the CPU
+        if self.config_file is not None:
+            return [*words, "--config_file", str(self.config_file)]
+        return [*words, "--mixed_precision", "no", "--dynamo_backend", "no"]
 
     @property
     def environment(self) -> dict[str, str]:
-        """What its processes need beyond the words."""
+        """The environment variables that select the learner's devices."""
         if self.gpus:
-            return {"CUDA_VISIBLE_DEVICES": ",".join(self.gpus)}
-        return {"ACCELERATE_USE_CPU": "true"}  # --cpu would start one process only
+            return {visibility_variable(): ",".join(self.gpus)}
+        return {"ACCELERATE_USE_CPU": "true"}  # --cpu would start only one process
 
-    @property
-    def by_hand(self) -> str:
-        """The command line that people would give instead, without the script."""
-        return "python" if self.is_plain else f"accelerate launch {shlex.join(self._essential_words())}"
+
+def training_command(words: Sequence[str | os.PathLike[str]], *, attach: bool = True) -> list[str]:
+    """Check a script, `-m module` or program with its arguments, and return it as the runner takes it.
+
+    Raises:
+        ConfigError: The script, module or program does not exist.
+    """
+    command = [str(word) for word in words]
+    Target.parse(command)
+    return command if attach else [NO_ATTACH, *command]
 
 
 def plan_launchers(
     num_learners: int, config_files: Sequence[Path], nproc_per_learner: int | None, gpus: Sequence[str]
 ) -> list[Launcher]:
-    """How each learner is started. Each process gets a GPU: one learner after the other, then from the start again.
+    """Return a launcher for each learner on this machine. GPUs are assigned round-robin, one per process.
 
     Args:
-        num_learners: how many.
-        config_files: the n-th is learner n's, the last also that of those after it; empty: there are none.
-        nproc_per_learner: processes of each; None: as many as its file says, or 1.
-        gpus: names of this machine's.
+        num_learners: Number of learners.
+        config_files: Accelerate config files in learner order. The last also applies to the remaining learners.
+        nproc_per_learner: Processes per learner. None uses the config file's number, or 1.
+        gpus: This machine's devices.
 
     Raises:
-        ConfigError: a file cannot be read or used, or a learner has more processes than there are GPUs.
+        ConfigError: A file is invalid, or a learner needs more GPUs than the machine has.
     """
-    if len(config_files) > num_learners:
-        raise ConfigError(
-            f"--accelerate-config is given {len(config_files)} times for {num_learners} learners; give at most one "
-            "file for each."
-        )
     launchers: list[Launcher] = []
-    num_given = 0
-    for learner_id in range(num_learners):
-        config_file = config_files[min(learner_id, len(config_files) - 1)] if config_files else None
-        config = _read(config_file) if config_file is not None else {"distributed_type": "NO"}
-        one_process_kind = config["distributed_type"] in _ONE_PROCESS
-        num_processes = nproc_per_learner or config.get("num_processes", 1 if one_process_kind else None)
-        if not isinstance(num_processes, int) or num_processes < 1:
-            raise ConfigError(f"{config_file} has no usable num_processes ({num_processes}). Give --nproc-per-learner.")
-        on_cpu = not gpus or bool(config.get("use_cpu"))
-        if not on_cpu and num_processes > len(gpus):
+    num_assigned = 0
+    for config_file in config_file_of_each(num_learners, config_files):
+        config = read_accelerate_config(config_file)
+        if config.num_machines not in (1, None):
             raise ConfigError(
-                f"learner {learner_id} has {num_processes} processes and needs as many GPUs; this machine has "
-                f"{len(gpus)}. Give --nproc-per-learner {len(gpus)} or less."
+                f"--accelerate-config {config_file} has num_machines: {config.num_machines}, but this command starts "
+                "learners on one machine. Start a multi-node learner with `accelerate launch` on each of its nodes."
+            )
+        num_processes = nproc_per_learner or processes_of(config, config_file)
+        num_gpus = num_processes if gpus and not config.use_cpu else 0
+        if num_gpus > len(gpus):
+            raise ConfigError(
+                f"A learner with {num_processes} processes needs as many GPUs; this machine has {len(gpus)}. Use "
+                f"--nproc-per-learner {len(gpus)} or less."
             )
         launchers.append(
             Launcher(
                 config_file=config_file,
                 num_processes=num_processes,
-                overrides=nproc_per_learner is not None,
-                one_process_kind=one_process_kind,
-                gpus=() if on_cpu else tuple(gpus[(num_given + i) % len(gpus)] for i in range(num_processes)),
+                one_process_kind=config.starts_one_process,
+                gpus=tuple(gpus[(num_assigned + index) % len(gpus)] for index in range(num_gpus)),
             )
         )
-        num_given += 0 if on_cpu else num_processes
+        num_assigned += num_gpus
     return launchers
 
 
-def _read(config_file: Path) -> Mapping[str, Any]:
+def config_file_of_each(num_learners: int, config_files: Sequence[Path]) -> list[Path | None]:
+    """Return each learner's Accelerate config file, repeating the last one.
+
+    Raises:
+        ConfigError: There are more files than learners.
+    """
+    if len(config_files) > num_learners:
+        raise ConfigError(
+            f"--accelerate-config is given {len(config_files)} times for {num_learners} learners. Pass at most one "
+            "file per learner."
+        )
+    return [*config_files, *[config_files[-1] if config_files else None] * (num_learners - len(config_files))]
+
+
+def read_accelerate_config(config_file: Path | None) -> AccelerateConfig:
+    """Read an Accelerate config file in YAML or JSON. None gives the configuration of a single process.
+
+    Raises:
+        ConfigError: The file is unreadable or invalid.
+    """
+    if config_file is None:
+        return AccelerateConfig("NO")
     try:
-        config = yaml.safe_load(config_file.read_text(encoding="utf-8"))  # JSON is YAML too
+        return msgspec.convert(yaml.safe_load(config_file.read_text(encoding="utf-8")), AccelerateConfig, strict=False)
     except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
         raise ConfigError(f"--accelerate-config {config_file} cannot be read: {error}") from error
-    if not isinstance(config, dict) or "distributed_type" not in config:
-        raise ConfigError(f"--accelerate-config {config_file} is no file of `accelerate config`: no distributed_type.")
-    if config.get("num_machines", 1) not in (1, None):
+    except msgspec.ValidationError as error:
         raise ConfigError(
-            f"--accelerate-config {config_file} has num_machines: {config['num_machines']}; launch starts learners on "
-            "this machine alone. Start the syncer with `hf-diloco syncer`, and such a learner on its machines."
+            f"{config_file} is not an Accelerate config file: {error}. Create one with `accelerate config`."
+        ) from error
+
+
+def processes_of(config: AccelerateConfig, config_file: Path | None) -> int:
+    """Return the number of processes that a config file asks for.
+
+    Raises:
+        ConfigError: The file does not specify a positive number.
+    """
+    if config.num_processes is None and config.starts_one_process:
+        return 1
+    if config.num_processes is None or config.num_processes < 1:
+        raise ConfigError(
+            f"{config_file} has no usable num_processes ({config.num_processes}). Set --nproc-per-learner."
         )
-    return config
+    return config.num_processes
+
+
+def describe_devices(launchers: Sequence[Launcher]) -> str:
+    """Describe where the learners' processes run, as in "4 processes sharing GPU 0, 1"."""
+    gpus = [gpu for launcher in launchers for gpu in launcher.gpus]
+    distinct = list(dict.fromkeys(gpus))
+    places = {
+        f"{'sharing' if len(distinct) < len(gpus) else 'on'} GPU {', '.join(distinct)}": len(gpus),
+        "on the CPU": sum(launcher.num_processes for launcher in launchers) - len(gpus),
+    }
+    return " and ".join(f"{count} process{'es' * (count > 1)} {place}" for place, count in places.items() if count)
 
 
 def clean_environment() -> dict[str, str]:
-    """This process's environment without what an outer job has set for its own ranks."""
+    """Return this process's environment without the rank variables of an enclosing job."""
     return {
         name: value
         for name, value in os.environ.items()
@@ -165,19 +212,18 @@ def clean_environment() -> dict[str, str]:
 
 
 def shared_environment(launchers: Sequence[Launcher]) -> dict[str, str]:
-    """What all learners on this machine get: the processor is divided among their processes."""
+    """Return the environment of all learners on this machine, which divides the cores among their processes."""
     num_processes = sum(launcher.num_processes for launcher in launchers)
     shared = {**clean_environment(), "PYTHONUNBUFFERED": "1"}
     shared.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // num_processes)))
     return shared
 
 
-def names_of_gpus() -> list[str]:
-    """The GPUs that torch can use here, as CUDA_VISIBLE_DEVICES names them; asked in another process, to stay small."""
-    if not (Path("/dev/nvidia0").exists() or Path("/dev/nvidiactl").exists() or Path("/dev/kfd").exists()):
-        return []
-    question = [sys.executable, "-c", "import torch; print(torch.cuda.device_count())"]
-    answer = subprocess.run(question, capture_output=True, text=True, timeout=300, check=False)
-    num_gpus = int(answer.stdout) if answer.returncode == 0 else 0
-    visible = [name for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",") if name]
-    return visible[:num_gpus] or [str(index) for index in range(num_gpus)]
+def drain_environment(grace_seconds: float) -> dict[str, str]:
+    """Return the variable that limits how long a stopping learner waits for its last merges."""
+    return {"HF_DILOCO_DRAIN_SECONDS": f"{_DRAIN_FRACTION * grace_seconds:g}"}
+
+
+def as_flags(settings: Mapping[str, Any]) -> list[str]:
+    """Return the command-line options for these settings."""
+    return [word for name, value in settings.items() for word in (f"--{name.replace('_', '-')}", str(value))]

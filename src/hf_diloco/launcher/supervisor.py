@@ -1,345 +1,338 @@
-"""A syncer and its learners on one machine: started, watched, and all ended in the end."""
+"""The life cycle of a run: starts the syncer and the learners, watches them, and stops them in order."""
 
 from __future__ import annotations
 
+import abc
 import datetime
-import math
-import shlex
-import signal
+import itertools
 import sys
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from types import FrameType
+
+import msgspec
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.launcher.commands import Launcher, clean_environment, shared_environment
-from hf_diloco.monitoring.display import Display
-from hf_diloco.monitoring.formatting import count, learners, number, shorter, start_gate
+from hf_diloco.launcher.commands import clean_environment, drain_environment
+from hf_diloco.launcher.reporter import LogReporter, Reporter
+from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS, POLL_SECONDS, Process, Worker, stop_workers
+from hf_diloco.links.port.learner_ids import LearnerIds
+from hf_diloco.monitoring.formatting import count, shorter, start_gate
 from hf_diloco.monitoring.notices import Notices
-from hf_diloco.processes.child import TAIL_MARK, Child, meaning
-from hf_diloco.processes.guard import STANDBY, stop_signals
+from hf_diloco.processes.child import Child, meaning
+from hf_diloco.processes.guard import stop_signals
+from hf_diloco.processes.output import LogFollower
+from hf_diloco.processes.target import ATTACHED
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
-_POLL_SECONDS = 0.25
-_SYNCER_START_SECONDS = 180.0  # importing torch from a cold disk takes its time
-_SYNCER_GRACE_SECONDS = 300.0  # it writes a checkpoint and the model
-_SYNCER_RESTARTS = 10  # in a row, also where learners are not started again: the run would be lost with it
-_SYNCER_PATIENCE_SECONDS = 3.0  # until it knows that the last learner has gone
-_GUARD_SECONDS = 5.0
-_DRAIN_SHARE = 1 / 3  # of the learners' grace time; the rest is for the end of a step, and to save
-_SAME_REQUEST_SECONDS = 1.0  # terminals and service managers may send two kinds of signal at once
-_LINKED = ("joining", "training", "idle", "finished")
+SYNCER_GRACE_SECONDS = 300.0  # to write a checkpoint and the model
+_SYNCER_START_SECONDS = 180.0  # importing torch from a cold disk is slow
+_DISCONNECT_SECONDS = 3.0  # until the syncer's status shows that the last learner is gone
+_named_run_dirs: set[Path] = set()  # runs that are created together get their names before their directories
 
 
-class LocalRun:
-    """One run on this machine.
+@dataclass(frozen=True, kw_only=True)
+class RunResult:
+    """The outcome of a run.
+
+    Attributes:
+        finished: Whether training reached its end.
+        failed_learners: Exit codes of the learners that failed permanently, by learner id.
+        model_dir: Directory of the global model, or None if no model was written. A stopped run also writes one.
+        resumable: Whether the run is unfinished and has a checkpoint to resume from.
+    """
+
+    finished: bool
+    failed_learners: dict[int, int]
+    model_dir: Path | None
+    resumable: bool
+
+    @property
+    def ok(self) -> bool:
+        """Whether the run finished and no learner failed."""
+        return self.finished and not self.failed_learners
+
+
+class Supervisor(abc.ABC):
+    """Runs the syncer on this machine. A subclass decides where the learners run.
 
     Args:
-        directory: the run directory.
-        launchers: how each learner is started.
-        script: path of the training script, and its arguments.
-        grace_seconds: from SIGTERM to SIGKILL of the learners, when we are told to stop.
-        max_restarts: in a row without a merge, of each learner; and of the syncer, if it is more than a few.
-        listen: host and port of the syncer.
+        directory: The run directory.
+        num_learners: Number of learners to start.
+        grace_seconds: Time from SIGTERM to SIGKILL when learners are stopped.
+        max_restarts: Maximum number of consecutive restarts of each learner without a merge in between.
+        listen: Address of the syncer, as `host:port`.
     """
 
     def __init__(
-        self,
-        directory: RunDirectory,
-        launchers: Sequence[Launcher],
-        script: list[str],
-        *,
-        grace_seconds: float = 30.0,
-        max_restarts: int = 0,
-        listen: str = "127.0.0.1:0",
+        self, directory: RunDirectory, num_learners: int, *, grace_seconds: float, max_restarts: int, listen: str
     ) -> None:
         self.directory = directory
-        self._shown = shorter(directory.path)
         self.notices = Notices(directory.tape)
-        self._launchers, self._script = launchers, script
-        self._grace_seconds, self._max_restarts, self._listen = grace_seconds, max_restarts, listen
-        self.syncer: Child | None = None
-        self.learners: list[Child] = []
-        self._had_ended = False
-        self._num_signals = 0
-        self._signalled_at = -math.inf
-        self._join: list[dict[str, str]] = []  # environment of each learner
-        self._last_lines: set[str] = set()  # of logs, that were shown
+        self.reporter: Reporter = LogReporter()
+        self.syncer: Worker | None = None
+        self.learners: list[Worker] = []
+        self.num_startable_learners = num_learners  # those that need not wait for resources
+        self._num_learners = num_learners
+        self._grace_seconds = grace_seconds
+        self._max_restarts = max_restarts
+        self._listen = listen
+        self._num_stop_requests = 0
+        self._startup_logs: list[LogFollower] = []
 
-    def run(self, display: Display, syncer_flags: list[str], num_shards: int) -> bool:
-        """Start all, wait for the end, end all. Returns whether the run finished and every learner ended with 0.
+    @abc.abstractmethod
+    def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> Process:
+        """Start a learner. `environment` holds its `HF_DILOCO_` variables, except for the auth token."""
 
-        Raises:
-            DiLoCoError: the syncer or a learner could not be started.
-        """
-        self.display = display
-        before = {number: signal.signal(number, self._on_signal) for number in stop_signals()}
-        try:
-            try:
-                address = self._start_syncer(syncer_flags)
-                if address:
-                    self._start_learners(address, num_shards)
-                    self._watch()
-            finally:
-                self.end_all()
-            return self._had_ended or self._summary()
-        finally:
-            for signal_number, handler in before.items():
-                signal.signal(signal_number, handler)
+    @abc.abstractmethod
+    def describe_learners(self) -> str:
+        """Return a message on where the learners run."""
 
-    def _on_signal(self, signal_number: int, frame: FrameType | None) -> None:
-        now = time.monotonic()
-        if now - self._signalled_at > _SAME_REQUEST_SECONDS:
-            self._num_signals += 1
-            self._signalled_at = now
-
-    # -------------------------------------------------------------------------------------------------------- starting
-
-    def _start_syncer(self, flags: list[str]) -> str | None:
-        """Start the syncer; its address, or None if we were told to stop before it had one, or the run had ended."""
-        last_written = self.directory.read_status().get("time")  # by the syncer of an earlier launch
-        command = [sys.executable, "-m", "hf_diloco.cli.main", "syncer", "--listen", self._listen]
-        self.syncer = syncer = Child(
-            "The syncer",
-            [*command, "--run-dir", str(self.directory.path), *flags],  # started again, it has the port of before
-            self.directory.logs / "syncer.log",
-            # Threads that wait for each other leave the cores to the learners.
-            {"OMP_WAIT_POLICY": "PASSIVE", **clean_environment(), "PYTHONUNBUFFERED": "1"},
-            grace_seconds=_SYNCER_GRACE_SECONDS,
-            max_restarts=max(self._max_restarts, _SYNCER_RESTARTS),
-            last_merged=lambda: self.notices.merged.get(None),
-            only_after_signals=True,
-        )
-        self.display.message(f"Run directory {self._shown}; the syncer starts ...")
-        deadline = time.monotonic() + _SYNCER_START_SECONDS
-        while not self._num_signals:
-            status = self.directory.read_status()
-            if status.get("time") not in (None, last_written):
-                return str(status["address"])
-            if syncer.poll() == 0:  # the run had ended before
-                self._had_ended = True
-                self.display.message(syncer.shown_tail())
-                return None
-            if syncer.poll() is not None:
-                raise DiLoCoError(f"the syncer ended at once.\n{syncer.shown_tail()}")
-            if time.monotonic() > deadline:
-                raise DiLoCoError(
-                    f"the syncer has no address after {_SYNCER_START_SECONDS:.0f} s.\n{syncer.shown_tail()}"
-                )
-            time.sleep(_POLL_SECONDS)
+    def restart_command(self, learner_id: int) -> str | None:
+        """Return a shell command that restarts a learner manually, if there is one."""
         return None
 
-    def around(self, learner_id: int) -> list[str]:
-        """Words for Python before those of the learner; a subclass may put something around it."""
-        return []
+    def request_stop(self) -> None:
+        """Make `run` stop gracefully; a second request ends the grace period. Safe in signal handlers."""
+        self._num_stop_requests += 1
+
+    def run(self, reporter: Reporter, syncer_flags: list[str], num_shards: int) -> RunResult:
+        """Run until training ends or a stop is requested. No process is left when this returns.
+
+        Args:
+            reporter: Receives messages and status updates.
+            syncer_flags: Options for `hf-diloco syncer`.
+            num_shards: Number of data shards.
+
+        Raises:
+            DiLoCoError: The syncer or a learner could not be started.
+        """
+        self.reporter = reporter
+        LearnerIds(self.directory.path).reserve(range(self._num_learners))
+        try:
+            if address := self._start_syncer(syncer_flags):
+                self._start_learners(address, num_shards)
+                self._watch()
+        finally:
+            self.stop_all()
+        result = self._result()
+        if self.learners or not result.finished:
+            self._summarize(result)
+        return result
+
+    def _start_syncer(self, flags: list[str]) -> str | None:
+        """Return the syncer's address, or None if the run had already finished or a stop was requested."""
+        last_written = self.directory.load_status().time  # by the syncer of an earlier launch
+        command = [sys.executable, "-m", "hf_diloco.cli.main", "syncer", "--listen", self._listen]
+        child = Child(
+            "The syncer",
+            [*command, "--run-dir", str(self.directory.path), *flags],  # it keeps its port across restarts
+            self.directory.logs / "syncer.log",
+            # Idle threads must not spin on cores that the learners need.
+            {"OMP_WAIT_POLICY": "PASSIVE", **clean_environment(), "PYTHONUNBUFFERED": "1"},
+            grace_seconds=SYNCER_GRACE_SECONDS,
+        )
+        self.syncer = self._syncer_worker(child)
+        self.reporter.message(f"Run directory: {shorter(self.directory.path)}. Starting the syncer...")
+        deadline = time.monotonic() + _SYNCER_START_SECONDS
+        while not self._num_stop_requests:
+            status = self.directory.load_status()
+            if status.time not in (None, last_written):
+                return status.address
+            code = child.poll()
+            if code == 0:
+                self.reporter.message(child.tail().lines[-1])
+                return None
+            if code is not None:
+                raise DiLoCoError(f"The syncer failed to start. {child.tail()}")
+            if time.monotonic() > deadline:
+                raise DiLoCoError(f"The syncer did not start within {_SYNCER_START_SECONDS:.0f} s. {child.tail()}")
+            time.sleep(POLL_SECONDS)
+        return None
+
+    def _syncer_worker(self, process: Process) -> Worker:
+        """The run depends on the syncer, so it is restarted even if learners are not."""
+        return Worker(
+            process,
+            max_restarts=max(self._max_restarts, DEFAULT_MAX_RESTARTS),
+            last_merged=partial(self.notices.merged.get, None),
+            only_after_signals=True,
+        )
 
     def _start_learners(self, address: str, num_shards: int) -> None:
-        assert self.syncer is not None
-        num_processes = sum(launcher.num_processes for launcher in self._launchers)
-        shared = shared_environment(self._launchers)
-        gpus = [gpu for launcher in self._launchers for gpu in launcher.gpus]
-        if len(set(gpus)) < len(gpus):
-            self.display.message(f"The learners share {len(set(gpus))} GPU(s).", style="yellow")
-        here = address.replace("0.0.0.0", "127.0.0.1").replace("[::]", "[::1]")
-        for learner_id, launcher in enumerate(self._launchers):
-            join = {
-                "HF_DILOCO_SYNCER": here,
-                "HF_DILOCO_TOKEN_FILE": str(self.directory.token),
-                "HF_DILOCO_NUM_SHARDS": str(num_shards),
-                "HF_DILOCO_DRAIN_SECONDS": f"{_DRAIN_SHARE * self._grace_seconds:g}",
+        logs = shorter(self.directory.logs)
+        self.reporter.message(f"The syncer is listening on {address}. Logs: {logs}\n{self.describe_learners()}")
+        shown_errors: set[str] = set()
+        for learner_id in range(self._num_learners):
+            log = self.directory.logs / f"learner-{learner_id}.log"
+            self._startup_logs.append(LogFollower(log))
+            environment = {
+                "HF_DILOCO_SYNCER": address,
                 "HF_DILOCO_LEARNER_ID": str(learner_id),
-                **launcher.environment,
+                "HF_DILOCO_NUM_SHARDS": str(num_shards),
+                **drain_environment(self._grace_seconds),
             }
-            self._join.append(join)
-            python = [sys.executable, *self.around(learner_id)]
-            has_standby = self._max_restarts > 0 and launcher.is_plain
-            learner = Child(
-                f"Learner {learner_id}",
-                [*python, *launcher.command(self._script)],
-                self.directory.logs / f"learner-{learner_id}.log",
-                {**shared, **join},
-                grace_seconds=self._grace_seconds,
+            worker = Worker(
+                self.start_learner(learner_id, log, environment),
                 max_restarts=self._max_restarts,
                 last_merged=partial(self.notices.merged.get, learner_id),
-                keeps_alive=self.syncer,  # which, if we die, ends after the learners
-                standby=[*python, "-m", STANDBY, *self._script] if has_standby else None,
+                shown_errors=shown_errors,
             )
-            self.learners.append(learner)
-        who = f"{len(self.learners)} learners" if len(self.learners) > 1 else "1 learner"
-        several = f" of {num_processes} processes in all" if num_processes > len(self.learners) else ""
-        self.display.message(f"Syncer at {address}; {who}{several} started, logs in {self._shown / 'logs'}")
-
-    # -------------------------------------------------------------------------------------------------------- watching
+            self.learners.append(worker)
 
     def _watch(self) -> None:
-        """Return when the run is over, one way or another, or we were told to stop."""
+        """Return when the run has finished, cannot continue, or is asked to stop."""
         syncer = self.syncer
         assert syncer is not None
-        self._look_while(lambda: syncer.exit_code is None and not self._is_deserted())
-        if syncer.exit_code is None:  # a run that is finishing gets the time for it
-            patience = time.monotonic() + _SYNCER_PATIENCE_SECONDS
+        self._check_while(lambda: syncer.exit_code is None and self._has_learners())
+        if syncer.exit_code is None:
+            deadline = time.monotonic() + _DISCONNECT_SECONDS
 
             def may_finish() -> bool:
-                is_finishing = self.directory.read_status().get("state") in ("finishing", "finished")
-                return syncer.exit_code is None and (is_finishing or time.monotonic() < patience)
+                is_finishing = self.directory.load_status().state in ("finishing", "finished")
+                return syncer.exit_code is None and (is_finishing or time.monotonic() < deadline)
 
-            self._look_while(may_finish)
+            self._check_while(may_finish)
         elif syncer.exit_code == 0:
-            self._call_off_restarts()
-            self._look_while(lambda: not self._all_learners_ended())  # they evaluate, save, and end by themselves
+            self._cancel_late_learners()
+            self._check_while(lambda: not self._all_learners_exited())  # scripts may still evaluate and save
         else:
-            self.display.message("Without a syncer the learners are told to stop.", style="red")
+            self.reporter.message("The run cannot continue without its syncer.", "red")
 
-    def _look_while(self, goes_on: Callable[[], bool]) -> None:
-        while not self._num_signals and goes_on():
-            self.display.update(self.directory.read_status())
-            self.look()
-            time.sleep(_POLL_SECONDS)
+    def _check_while(self, condition: Callable[[], bool]) -> None:
+        while not self._num_stop_requests and condition():
+            self.reporter.update(self.directory.load_status())
+            self.check()
+            time.sleep(POLL_SECONDS)
 
-    def look(self) -> None:
-        """Say what the syncer warns of and how each process ended that did; start it again if it is to be."""
+    def check(self) -> None:
+        """Report warnings and exits, and restart the processes that are due."""
         assert self.syncer is not None
-        self._tell_notices()
-        if text := self.syncer.look():
-            self.display.message(text, style="yellow" if self.syncer.exit_code is None else "")
-        texts = [learner.look() for learner in self.learners]  # all of them, to know whether any is left
-        for learner_id, text in enumerate(texts):
-            if text is None:
+        self._report_attachment()
+        self._report_notices()
+        if text := self.syncer.check():
+            self.reporter.message(text, self.syncer.style)
+        texts = [learner.check() for learner in self.learners]  # all first, to know whether any is left
+        for learner_id, (learner, text) in enumerate(zip(self.learners, texts, strict=True)):
+            if text is None or learner.cancelled:
                 continue
-            lost = self.learners[learner_id].exit_code not in (None, 0) and not self._num_signals
-            what_now = f"\n{self._what_without(learner_id)}" if lost else ""
-            self.display.message(self._briefly(text) + what_now, style="red" if lost else "")
+            if learner.exit_code and self.syncer.exit_code is None:
+                text += f"\n{self._consequence_of_failure(learner_id)}"
+            self.reporter.message(text, learner.style)
 
-    def _briefly(self, text: str) -> str:
-        """All learners may stumble over one mistake: what led to a last line that was shown already is left out."""
-        lines = text.splitlines()
-        tail = [line for line in lines if line.startswith(TAIL_MARK)]
-        if tail and tail[-1] in self._last_lines:
-            lines = [line for line in lines if line not in tail[:-1]]
-        self._last_lines.update(tail[-1:])
-        return "\n".join(lines)
+    def _report_attachment(self) -> None:
+        output = b"\n".join(log.read() for log in self._startup_logs).decode(errors="replace")
+        _, found, rest = output.partition(ATTACHED)
+        if found:
+            self.reporter.message(found + rest.partition("\n")[0])
+        if found or self.notices.merged:
+            self._startup_logs.clear()
 
-    def _tell_notices(self) -> None:
+    def _report_notices(self) -> None:
         for notice in self.notices.new():
-            self.display.message(notice, style="yellow")
+            self.reporter.message(notice, "yellow")
 
-    def _what_without(self, learner_id: int) -> str:
-        """How it goes on without this learner."""
-        if self._all_learners_ended():
-            return "No learner of this launch is left; without others, started by hand, the run ends here."
-        others = "The others go on."
-        if gate := start_gate(self.directory.read_status()):
-            others = f"The run has not begun: it is waiting{gate}. Ctrl-C ends it."
-        if (self.learners[learner_id].exit_code or 0) <= 128:
-            return others  # it ended by itself, and would again
-        line = " ".join(f"{name}={shlex.quote(value)}" for name, value in self._join[learner_id].items())
-        return f"{others} To start it again: {line} {self._launchers[learner_id].by_hand} {shlex.join(self._script)}"
+    def _consequence_of_failure(self, learner_id: int) -> str:
+        if self._all_learners_exited():
+            return "No launched learner is left. The run stops unless other learners have joined."
+        text = "The other learners continue."
+        if gate := start_gate(self.directory.load_status()):
+            text = f"Training has not started: the run is waiting{gate}. Press Ctrl-C to stop."
+        was_killed = (self.learners[learner_id].exit_code or 0) > 128
+        if was_killed and (command := self.restart_command(learner_id)):
+            text += f" To restart this learner: {command}"
+        return text
 
-    def _all_learners_ended(self) -> bool:
+    def _all_learners_exited(self) -> bool:
         return all(learner.exit_code is not None for learner in self.learners)
 
-    def _is_deserted(self) -> bool:
-        """All learners have ended, and there is none that was started by hand."""
-        states = (learner.get("state") for learner in learners(self.directory.read_status()))
-        return self._all_learners_ended() and not any(state in _LINKED for state in states)
+    def _has_learners(self) -> bool:
+        """Whether a launched learner is running, or one that joined from elsewhere is connected."""
+        return not self._all_learners_exited() or any(row.is_connected for row in self.directory.load_status().learners)
 
-    def _call_off_restarts(self) -> None:
-        """Who was being started again when the run ended would look for its syncer in vain."""
-        states = {row.get("learner_id"): row.get("state") for row in learners(self.directory.read_status())}
+    def _cancel_late_learners(self) -> None:
+        """A learner that is still starting when the run finishes would wait for a syncer that is gone."""
+        status = self.directory.load_status()
+        states = {row.learner_id: row.state for row in status.learners}
         for learner_id, learner in enumerate(self.learners):
-            if learner.waits or (learner.num_restarts and states.get(learner_id) == "absent"):
-                learner.call_off()
-                self.display.message(f"{learner.name} was not back before the run had ended.")
+            is_restarting = learner.awaits_restart or (learner.num_restarts and states.get(learner_id) == "absent")
+            never_connected = status.state == "finished" and learner_id not in states
+            if learner.exit_code is None and (is_restarting or never_connected):
+                learner.cancel()
+                self.reporter.message(f"{learner.name} was cancelled: the run finished before it connected.")
             else:
-                learner.settle()
+                learner.disable_restarts()
 
-    # ---------------------------------------------------------------------------------------------------------- ending
-
-    def end_all(self) -> None:
-        """Learners first, then the syncer; nothing is left when this returns."""
-        if self.syncer is not None:
-            self.syncer.settle()
-        running = [learner for learner in self.learners if learner.poll() is None]
-        if running:
-            self.display.message(
-                f"Stopping the learners: they ship what they have and save, for at most {self._grace_seconds:.0f} s "
-                "(Ctrl-C ends them at once) ..."
+    def stop_all(self) -> None:
+        """Stop the learners, and then the syncer, which merges their last updates."""
+        if any(learner.process.poll() is None for learner in self.learners):
+            self.reporter.message(
+                f"Stopping the learners. They have {self._grace_seconds:.0f} s to send their updates and save. Press "
+                "Ctrl-C to kill them now."
             )
         self._stop(self.learners)
         if self.syncer is not None:
-            if self.syncer.poll() is None:
-                self.display.message("Stopping the syncer; it writes the values it has ...")
+            if self.syncer.process.poll() is None:
+                self.reporter.message("Stopping the syncer and saving the global model...")
             self._stop([self.syncer])
-        self._tell_notices()  # of its last moments
+        self._report_notices()
 
-    @property
-    def may_go_on(self) -> bool:
-        """The run was ended before its end, and there is something to go on from."""
-        has_finished = self.syncer is not None and self.syncer.exit_code == 0
-        return not has_finished and self.directory.has_checkpoints
+    def _stop(self, workers: Sequence[Worker]) -> None:
+        def show_status() -> None:
+            if status := self.directory.load_status():
+                self.reporter.update(msgspec.structs.replace(status, state="stopping"))
 
-    def _stop(self, children: list[Child]) -> None:
-        """Stop these and wait for their end; at once if we are told so again."""
-        for item in children:
-            item.stop()
-        num_signals = num_signals_before = self._num_signals
-        for item in children:
-            deadline = time.monotonic() + item.grace_seconds + _GUARD_SECONDS
-            while not item.wait(_POLL_SECONDS):
-                if status := self.directory.read_status():
-                    self.display.update({**status, "state": "stopping"})
-                if self._num_signals > num_signals:
-                    num_signals = self._num_signals
-                    for other in children:
-                        other.stop_at_once()
-                if time.monotonic() >= deadline:
-                    item.kill()
-            item.kill()  # if its guard was killed, others of its group may be there
-        for item in children:
-            if item.exit_code is None:
-                item.settle()
-                too_slow = item.exit_code == 128 + signal.SIGKILL and self._num_signals == num_signals_before
-                why = f", not done after {item.grace_seconds:.0f} s: see --grace-seconds" if too_slow else ""
-                self.display.message(f"{item.name} has ended ({meaning(item.exit_code or 0)}{why}).")
+        for message in stop_workers(workers, lambda: self._num_stop_requests, show_status):
+            self.reporter.message(message)
 
-    def _summary(self) -> bool:
-        """Say how it went; True if all is well."""
-        assert self.syncer is not None
-        status = self.directory.read_status()
-        finished = self.syncer.exit_code == 0
-        self.display.end(status if finished else {**status, "state": "stopped"})
-        good_ends = {0, *(128 + number for number in stop_signals() if self._num_signals)}  # some while they load
-        failed = [learner for learner in self.learners if learner.exit_code not in good_ends and not learner.called_off]
-        mean = number(status.get("mean_participants"))
-        outer_step, total_steps = number(status.get("outer_step")), number(status.get("total_steps"))
-        is_short = outer_step is not None and total_steps is not None and outer_step < total_steps
+    def _result(self) -> RunResult:
+        finished = self.syncer is not None and self.syncer.exit_code == 0
+        # A learner that is still loading has no signal handler yet, and dies of the stop signal.
+        expected = {0, *(128 + number for number in stop_signals() if self._num_stop_requests)}
+        return RunResult(
+            finished=finished,
+            failed_learners={
+                learner_id: learner.exit_code
+                for learner_id, learner in enumerate(self.learners)
+                if learner.exit_code and learner.exit_code not in expected and not learner.cancelled
+            },
+            model_dir=self.directory.model if self.directory.model.is_dir() else None,
+            resumable=not finished and self.directory.has_checkpoints,
+        )
+
+    def _summarize(self, result: RunResult) -> None:
+        status = self.directory.load_status()
+        self.reporter.end(status if result.finished else msgspec.structs.replace(status, state="stopped"))
+        mean = status.mean_participants
+        step, total_steps = status.outer_step, status.total_steps
         lines = [
-            f"The run {'has finished' if finished else 'was stopped before its end'}: outer step "
-            f"{count(status.get('outer_step'))} of {count(status.get('total_steps'))}, "
-            f"{count(status.get('merges'))} merges, mean participants {'-' if mean is None else f'{mean:.2f}'}",
+            f"The run {'has finished' if result.finished else 'stopped early'}: global step {count(step)} of "
+            f"{count(total_steps)}, {count(status.merges)} merges, mean participants "
+            f"{'-' if mean is None else f'{mean:.2f}'}"
         ]
-        if finished and is_short:
+        if result.finished and step < (total_steps or 0):
             lines.append(
-                "It ended before its last step, as the training of a learner did (epochs or data that ran out, early "
-                "stopping): see the warnings in the learners' logs."
+                "Training ended before the last step because the data ran out or a learner stopped early. See the "
+                "learners' logs."
             )
-        if self.learners and not learners(status) and not failed and not self._num_signals:
+        if self.learners and not status.learners and not result.failed_learners and not self._num_stop_requests:
             lines.append(
-                "No learner ever joined the run: the scripts ended without it. A script joins by DiLoCoCallback() in "
-                "the callbacks of its Trainer, whose train() it calls, or by `with DiLoCo(...) as diloco:` around its "
-                "loop."
+                "No learner ever joined the run. The script must call Trainer.train(), or wrap its training loop in "
+                "`with DiLoCo(...) as diloco:`."
             )
-        for item in failed:
-            lines.append(f"{item.name.lower()} did not end well: {meaning(item.exit_code or 0)}; see {item.log}")
-        lines.append(f"model: {self._shown / 'model'}" if self.directory.model.is_dir() else "model: none")
-        good = finished and not failed and len(self.learners) == len(self._launchers)
-        as_told = self._num_signals > 0 and not failed
-        self.display.message("\n".join(lines), style="green" if good else "yellow" if as_told else "red")
-        return good
+        for learner_id, code in result.failed_learners.items():
+            lines.append(f"Learner {learner_id} failed: {meaning(code)}. See {self.learners[learner_id].process.log}")
+        lines.append(f"model: {shorter(result.model_dir) if result.model_dir else 'none'}")
+        was_requested = self._num_stop_requests > 0 and not result.failed_learners
+        self.reporter.message("\n".join(lines), "green" if result.ok else "yellow" if was_requested else "red")
 
 
 def new_run_dir() -> Path:
-    """Of a run that was given none."""
-    return Path("runs") / datetime.datetime.now().strftime("%Y-%m-%d_%H-%M-%S")
+    """Return an unused run directory, named after the current time."""
+    name = datetime.datetime.now().strftime("%Y-%m-%d_%H-%M-%S")
+    paths = (Path("runs", f"{name}-{index}" if index else name) for index in itertools.count())
+    path = next(path for path in paths if path not in _named_run_dirs and not path.exists())
+    _named_run_dirs.add(path)
+    return path

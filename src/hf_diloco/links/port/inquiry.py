@@ -11,8 +11,9 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hf_diloco.errors import MessageError
+from hf_diloco.errors import DiLoCoError, JoinError, MessageError
 from hf_diloco.links.port.handshake import INQUIRY, connect
+from hf_diloco.links.port.learner_ids import LearnerIds
 from hf_diloco.links.port.token import Token
 
 _PIECE = bytes(1 << 20)
@@ -45,8 +46,36 @@ def ask(host: str, port: int, token: Token, timeout: float, *, megabytes: int = 
         return Answer(json.loads(line), sent - began, time.monotonic() - sent)
 
 
+def request_learner_id(host: str, port: int, token: Token, timeout: float, *, owner: str, wanted: int | None) -> int:
+    """Get a learner id from the syncer. See :meth:`LearnerIds.assign` for ``owner`` and ``wanted``.
+
+    Raises:
+        JoinError: The syncer cannot assign an id.
+        OSError, EOFError, ValueError: The connection failed. Repeating the request is safe.
+    """
+    request = {"owner": owner, "wanted": wanted}
+    with connect(host, port, token, INQUIRY, request, timeout) as sock, sock.makefile("rb") as file:
+        reply = json.loads(file.readline())
+    if "learner_id" not in reply:
+        reason = reply.get("error", "Install the same version of hf-diloco on both machines.")
+        raise JoinError(f"The syncer at {host}:{port} cannot assign a learner id. {reason}")
+    return int(reply["learner_id"])
+
+
+def _assign_learner_id(request: dict[str, Any], status: Path) -> dict[str, Any]:
+    seen = {row["learner_id"] for row in json.loads(status.read_bytes())["learners"]}
+    wanted = None if request.get("wanted") is None else int(request["wanted"])
+    try:
+        return {"learner_id": LearnerIds(status.parent).assign(str(request["owner"]), seen, wanted)}
+    except DiLoCoError as error:
+        return {"error": str(error)}
+
+
 def answer(sock: socket.socket, request: dict[str, Any], status: Path | None) -> None:
     """The door's side of :func:`ask`."""
+    if "owner" in request and status is not None:
+        sock.sendall(json.dumps(_assign_learner_id(request, status)).encode() + b"\n")
+        return
     megabytes = min(int(request.get("megabytes", 0)), _MOST_MEGABYTES)
     missing = megabytes * len(_PIECE)
     while missing > 0:

@@ -1,0 +1,113 @@
+"""``hf-diloco join``."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from rich.console import Console
+
+from hf_diloco.cli import options
+from hf_diloco.cli.signals import on_stop_signal
+from hf_diloco.config import DiLoCoPlugin, split_address
+from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.commands import plan_launchers, training_command
+from hf_diloco.launcher.devices import names_of_gpus
+from hf_diloco.launcher.join import JoinedLearner
+from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
+from hf_diloco.monitoring.display import Display
+
+
+def join(
+    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the syncer.")],
+    script: options.Script,
+    script_args: options.ScriptArgs = None,
+    token_file: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            show_default="HF_DILOCO_TOKEN_FILE",
+            help="The auth token: a copy of the file `token` in the syncer's run directory.",
+        ),
+    ] = None,
+    learner_id: Annotated[
+        int | None,
+        typer.Option(
+            metavar="ID",
+            min=0,
+            envvar="HF_DILOCO_LEARNER_ID",
+            show_default="assigned by the syncer",
+            help="Use this learner id, for example to replace a learner whose machine is gone.",
+        ),
+    ] = None,
+    accelerate_config: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Accelerate config file for this learner.")
+    ] = None,
+    nproc_per_learner: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            show_default="from --accelerate-config, or 1 per GPU",
+            help="Number of processes of this learner.",
+        ),
+    ] = None,
+    module: options.Module = False,
+    max_restarts: Annotated[int, options.max_restarts_option(True)] = DEFAULT_MAX_RESTARTS,
+    shutdown_seconds: options.ShutdownSeconds = 30.0,
+    no_attach: options.NoAttach = False,
+    state_dir: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            show_default="runs/joined-<run id>",
+            help="Directory for the learner's log and the file that keeps its assigned id stable.",
+            rich_help_panel=options.LEARNERS,
+        ),
+    ] = None,
+) -> None:
+    """Add a learner on this machine to a run, and restart it if it fails.
+
+    Example: hf-diloco join 10.0.0.5:29600 --token-file token train.py
+
+    The syncer assigns a learner id. The learner keeps it across restarts, and when you repeat the command on the same
+    machine in the same directory.
+
+    Ctrl-C or SIGTERM makes the learner send its updates, save and leave. The exit code is 0 if the script ran to its
+    end, and 1 otherwise.
+    """
+    split_address(address, name="HOST:PORT")
+    command = training_command(options.script_words(script, script_args, module), attach=not no_attach)
+    token: dict[str, Any] = {"token_file": str(token_file), "token": None} if token_file else {}
+    connection = DiLoCoPlugin(syncer=address, learner_id=learner_id or 0, **token)
+    if not (connection.token or connection.token_file):
+        raise ConfigError(
+            "The auth token is missing. Copy the file `token` from the syncer's run directory to this machine, and "
+            "pass --token-file before the script."
+        )
+    gpus = names_of_gpus()
+    if accelerate_config:
+        (launcher,) = plan_launchers(1, [accelerate_config], nproc_per_learner, gpus)
+    else:
+        (launcher,) = plan_launchers(1, [], nproc_per_learner or len(gpus), gpus)
+    learner = JoinedLearner(
+        connection,
+        launcher,
+        command,
+        learner_id=learner_id,
+        state_dir=state_dir,
+        max_restarts=max_restarts,
+        grace_seconds=shutdown_seconds,
+    )
+    with on_stop_signal(learner.request_stop):
+        if not learner.run(Display(Console(highlight=False)), _echo):
+            raise typer.Exit(1)
+
+
+def _echo(output: bytes) -> None:
+    with contextlib.suppress(OSError):  # a full disk or closed terminal must not end training
+        sys.stdout.buffer.write(output)
+        sys.stdout.flush()

@@ -1,0 +1,59 @@
+"""The interface between a `Run` and the backend that places its learners."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.supervisor import Supervisor
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+
+
+@dataclass(frozen=True, kw_only=True)
+class LaunchPlan:
+    """The arguments of a `Run` that concern its processes. None selects the backend's default.
+
+    Raises:
+        ConfigError: A value is out of range or contradicts another.
+    """
+
+    script: list[str]
+    num_learners: int
+    config_files: list[Path]
+    nproc_per_learner: int | None
+    gpus_per_learner: int | None
+    max_restarts: int | None
+    grace_seconds: float
+    listen: str | None
+    environment: dict[str, str]
+
+    def __post_init__(self) -> None:
+        require_count("num_learners", self.num_learners, 1)
+        for name, minimum in (("nproc_per_learner", 1), ("gpus_per_learner", 0), ("max_restarts", 0)):
+            if getattr(self, name) is not None:
+                require_count(name, getattr(self, name), minimum)
+        if self.gpus_per_learner and self.nproc_per_learner not in (None, self.gpus_per_learner):
+            raise ConfigError(
+                f"--nproc-per-learner {self.nproc_per_learner} differs from --gpus-per-learner "
+                f"{self.gpus_per_learner}. Each process uses one GPU, so pass only one of the two."
+            )
+
+    @property
+    def num_processes(self) -> int | None:
+        """Processes per learner, or None if the Accelerate config files decide."""
+        return self.gpus_per_learner or self.nproc_per_learner
+
+
+class Backend(Protocol):
+    """Places the learners of a run."""
+
+    def supervisor(self, directory: RunDirectory, plan: LaunchPlan) -> Supervisor:
+        """Check that the resources exist, and return a supervisor that has not started anything yet."""
+
+
+def require_count(name: str, value: object, minimum: int) -> None:
+    """Raise `ConfigError` unless `value` is an integer of at least `minimum`."""
+    if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
+        raise ConfigError(f"{name}={value!r} must be an integer of at least {minimum}.")

@@ -1,0 +1,68 @@
+"""Detects this machine's accelerators without importing torch into this process."""
+
+from __future__ import annotations
+
+import functools
+import importlib.metadata
+import os
+import subprocess
+import sys
+
+from hf_diloco.errors import DiLoCoError, UnsupportedError
+
+_VISIBILITY_VARIABLES = {
+    "cuda": "CUDA_VISIBLE_DEVICES",  # ROCm builds also report "cuda"
+    "xpu": "ZE_AFFINITY_MASK",
+    "hpu": "HABANA_VISIBLE_MODULES",
+    "npu": "ASCEND_RT_VISIBLE_DEVICES",
+    "mlu": "MLU_VISIBLE_DEVICES",
+    "musa": "MUSA_VISIBLE_DEVICES",
+}
+_PROBE = """
+from torch import accelerator
+count = accelerator.device_count() if accelerator.is_available() else 0
+print("\\ndevices", accelerator.current_accelerator().type if count else "cpu", count)
+"""
+_PROBE_SECONDS = 300
+_USE_CPU = "Set ACCELERATE_USE_CPU=true to train on the CPU."
+
+
+def names_of_gpus() -> list[str]:
+    """Return the accelerators that torch can use, as values of `visibility_variable()`.
+
+    Raises:
+        DiLoCoError: torch fails to list the devices, or their type is not supported.
+    """
+    _, count = _detect()
+    visible = [name.strip() for name in os.environ.get(visibility_variable(), "").split(",") if name.strip()]
+    return visible[:count] or [str(index) for index in range(count)]
+
+
+def visibility_variable() -> str:
+    """Return the environment variable that selects accelerators on this machine."""
+    return _VISIBILITY_VARIABLES.get(_detect()[0], "CUDA_VISIBLE_DEVICES")
+
+
+@functools.cache
+def _detect() -> tuple[str, int]:
+    if os.environ.get("ACCELERATE_USE_CPU", "").lower() in ("1", "true", "yes") or _is_cpu_build():
+        return "cpu", 0
+    try:
+        probe = subprocess.run([sys.executable, "-c", _PROBE], capture_output=True, text=True, timeout=_PROBE_SECONDS)
+    except subprocess.TimeoutExpired:
+        raise DiLoCoError(f"torch did not list this machine's GPUs within {_PROBE_SECONDS} s. {_USE_CPU}") from None
+    if probe.returncode:
+        raise DiLoCoError(f"torch failed to list this machine's GPUs. {_USE_CPU}\n{probe.stderr[-2000:]}")
+    kind, count = probe.stdout.rpartition("\ndevices ")[2].split()[:2]
+    if kind != "cpu" and kind not in _VISIBILITY_VARIABLES:
+        raise UnsupportedError(
+            f"Cannot assign {kind} devices to learners. Start `hf-diloco syncer`, and each learner with `accelerate "
+            f"launch`. {_USE_CPU}"
+        )
+    return kind, int(count)
+
+
+def _is_cpu_build() -> bool:
+    """Avoids the slow probe. Gaudi and Ascend extend a CPU build of torch through an entry point."""
+    has_plugins = bool(importlib.metadata.entry_points(group="torch.backends"))
+    return not has_plugins and importlib.metadata.version("torch").endswith("+cpu")

@@ -1,0 +1,81 @@
+"""The instructions that tell users how to add a learner to a run."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+
+import psutil
+
+from hf_diloco.config import split_address
+from hf_diloco.links.port.handshake import join_address
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+
+TOKEN_COPY = "hf-diloco-token"
+
+
+def join_command(address: str, token_file: str, arguments: Sequence[str] = ("train.py",)) -> str:
+    """Return a shell-quoted `hf-diloco join` command."""
+    return shlex.join(["hf-diloco", "join", address, "--token-file", token_file, *arguments])
+
+
+def join_instructions(address: str, directory: RunDirectory) -> str:
+    """Return the steps that add a learner to the syncer listening on `address`."""
+    host, port = split_address(address)
+    if is_loopback(host) and not directory.advertised.exists():
+        return (
+            f"The syncer at {address} accepts local connections only. Use --listen 0.0.0.0:29600 for other machines.\n"
+            f"Run this command once for each learner:\n  {join_command(address, str(directory.token))}"
+        )
+    others: list[str] = []
+    if directory.advertised.exists():
+        address = advertised_address(directory.advertised.read_text(encoding="utf-8"), port)
+    elif host in ("0.0.0.0", "::"):
+        host, *others = (_own_addresses() if host == "0.0.0.0" else []) or [socket.gethostname()]
+        address = join_address(host, port)
+    lines = [
+        "On each learner's machine, copy the auth token and start your training script:",
+        f"  {shlex.join(['scp', f'{socket.gethostname()}:{directory.token}', TOKEN_COPY])}",
+        f"  {join_command(address, TOKEN_COPY)}",
+    ]
+    if others:
+        lines.append(f"If {address} is unreachable, try this machine's other addresses: {', '.join(others)}.")
+    return "\n".join(lines)
+
+
+def advertised_address(advertise: str, port: int) -> str:
+    """Return the value of `--advertise` as `host:port`, using `port` if it has none.
+
+    Raises:
+        ConfigError: The value is not a host or an address.
+    """
+    has_port = "]:" in advertise or advertise.count(":") == 1
+    address = advertise if has_port else join_address(advertise.strip("[]"), port)
+    split_address(address, name="--advertise", any_port=not has_port)
+    return address
+
+
+def dial_address(address: str, own_host: str | None = None) -> str:
+    """Return a listening address with a wildcard host replaced by `own_host`, or by loopback."""
+    host, port = split_address(address)
+    loopback = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host)
+    return join_address(own_host or loopback, port) if loopback else address
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether `host` is reachable from this machine only."""
+    return host in ("localhost", "::1") or host.startswith("127.")
+
+
+def _own_addresses() -> list[str]:
+    """Return this machine's external IPv4 addresses, starting with that of the default route."""
+    default: set[str] = set()
+    with contextlib.suppress(OSError):
+        routes = map(str.split, Path("/proc/net/route").read_text(encoding="utf-8").splitlines())
+        default = {route[0] for route in routes if route[1:2] == ["00000000"]}
+    interfaces = sorted(psutil.net_if_addrs().items(), key=lambda item: item[0] not in default)
+    found = [one for _, addresses in interfaces for one in addresses]
+    return [one.address for one in found if one.family == socket.AF_INET and not is_loopback(one.address)]

@@ -1,0 +1,216 @@
+"""Runs one learner of a run whose syncer was started separately."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import itertools
+import os
+import secrets
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.errors import DiLoCoError, JoinError, SyncerUnreachableError
+from hf_diloco.launcher.commands import Launcher, describe_devices, drain_environment, shared_environment
+from hf_diloco.launcher.reporter import Reporter
+from hf_diloco.launcher.worker import POLL_SECONDS, Worker, stop_workers
+from hf_diloco.links.port.inquiry import ask, request_learner_id
+from hf_diloco.links.port.token import read_token
+from hf_diloco.processes.child import Child
+from hf_diloco.processes.guard import STANDBY
+from hf_diloco.processes.output import LogFollower
+from hf_diloco.syncer.disk.status_file import Status, as_status
+
+_REQUEST_SECONDS = 5.0
+_STATUS_EVERY_SECONDS = 2.0
+
+
+class JoinedLearner:
+    """Gets a learner id from the syncer, starts the learner and restarts it after failures.
+
+    Args:
+        connection: The syncer's address, the auth token and the join timeout.
+        launcher: The learner's processes and devices.
+        script: The training command and its arguments.
+        learner_id: An explicit id, or None to have one assigned.
+        state_dir: Directory for the log and the identity that keeps the assigned id stable. The default is specific
+            to the run.
+        max_restarts: Maximum number of consecutive restarts without a merge in between.
+        grace_seconds: Time from SIGTERM to SIGKILL when the learner is stopped.
+
+    Raises:
+        ConfigError: The auth token is missing or damaged.
+    """
+
+    def __init__(
+        self,
+        connection: DiLoCoPlugin,
+        launcher: Launcher,
+        script: list[str],
+        *,
+        learner_id: int | None,
+        state_dir: Path | None,
+        max_restarts: int,
+        grace_seconds: float,
+    ) -> None:
+        self._connection = connection
+        self._token = read_token(connection.read_token())
+        self._launcher = launcher
+        self._script = script
+        self._learner_id = learner_id
+        run_name = hashlib.sha256(self._token.secret.encode()).hexdigest()[:8]
+        self._state_dir = state_dir or Path("runs", f"joined-{run_name}")
+        self._max_restarts = max_restarts
+        self._grace_seconds = grace_seconds
+        self._num_stop_requests = 0
+        self._status = Status()
+
+    def request_stop(self) -> None:
+        """Make `run` stop gracefully; a second request ends the grace period. Safe in signal handlers."""
+        self._num_stop_requests += 1
+
+    def run(self, reporter: Reporter, echo: Callable[[bytes], object]) -> bool:
+        """Run the learner. Return whether it trained to the end, or the run had already finished.
+
+        Args:
+            reporter: Receives messages about the learner.
+            echo: Receives the learner's output.
+
+        Raises:
+            JoinError: The syncer is unreachable or rejects the auth token.
+            DiLoCoError: The state directory is not usable.
+        """
+        if not self._retry(self._refresh_status, reporter):
+            return False
+        if self._run_is_over():
+            reporter.message("The run has already finished training. There is nothing to join.")
+            return True
+        with contextlib.ExitStack() as stack:
+            try:
+                self._state_dir.mkdir(parents=True, exist_ok=True)
+                owner = stack.enter_context(hold_identity(self._state_dir)) if self._learner_id is None else "manual"
+            except OSError as error:
+                raise DiLoCoError(
+                    f"Cannot use {self._state_dir}: {error}. Set --state-dir to a writable directory on a file system "
+                    "that supports locks."
+                ) from error
+            return self._retry(lambda: self._request_id(owner), reporter) and self._supervise(reporter, echo)
+
+    def _retry(self, request: Callable[[], None], reporter: Reporter) -> bool:
+        """Repeat a request until the syncer answers it. Return False if a stop was requested first."""
+        address, timeout = self._connection.syncer, self._connection.join_timeout_seconds
+        deadline = time.monotonic() + timeout
+        has_reported = False
+        while not self._num_stop_requests:
+            try:
+                request()
+                return True
+            except JoinError:  # includes AuthenticationError, which is also an OSError
+                raise
+            except (OSError, EOFError, ValueError) as error:
+                if time.monotonic() >= deadline:
+                    raise SyncerUnreachableError(
+                        f"The syncer at {address} did not respond within {timeout:g} s ({error}). Check the address "
+                        "with `hf-diloco doctor`, or raise HF_DILOCO_JOIN_TIMEOUT_SECONDS."
+                    ) from error
+            if not has_reported:
+                reporter.message(f"Waiting up to {timeout:g} s for the syncer at {address}...")
+                has_reported = True
+            time.sleep(POLL_SECONDS)
+        return False
+
+    def _refresh_status(self) -> None:
+        status = ask(*self._connection.address, self._token, _REQUEST_SECONDS).status
+        if not status:
+            raise ConnectionError("it is still starting")
+        self._status = as_status(status)
+
+    def _request_id(self, owner: str) -> None:
+        self._learner_id = request_learner_id(
+            *self._connection.address, self._token, _REQUEST_SECONDS, owner=owner, wanted=self._learner_id
+        )
+
+    def _run_is_over(self) -> bool:
+        return self._status.state == "finished"
+
+    def _tokens_merged(self) -> float:
+        return sum(row.tokens_merged for row in self._status.learners if row.learner_id == self._learner_id)
+
+    def _follow_status(self, done: threading.Event) -> None:
+        while not done.wait(_STATUS_EVERY_SECONDS):
+            with contextlib.suppress(OSError, EOFError, ValueError, DiLoCoError):  # the learner reports outages
+                self._refresh_status()
+
+    def _supervise(self, reporter: Reporter, echo: Callable[[bytes], object]) -> bool:
+        log = self._state_dir / f"learner-{self._learner_id}.log"
+        reporter.message(f"Joining as learner {self._learner_id}: {describe_devices([self._launcher])}. Log: {log}")
+        output = LogFollower(log)
+        worker = Worker(self._start(log), max_restarts=self._max_restarts, last_merged=self._tokens_merged)
+        done = threading.Event()
+        threading.Thread(target=self._follow_status, args=(done,), daemon=True).start()
+        try:
+            while worker.exit_code is None and not self._num_stop_requests:
+                time.sleep(POLL_SECONDS)
+                if self._run_is_over():
+                    worker.disable_restarts()
+                text = worker.check()
+                echo(output.read())
+                if text:
+                    reporter.message(text, worker.style)
+        finally:
+            done.set()
+            for text in stop_workers([worker], lambda: self._num_stop_requests, lambda: echo(output.read())):
+                echo(output.read())
+                reporter.message(text)
+        return worker.exit_code == 0 and not self._num_stop_requests
+
+    def _start(self, log: Path) -> Child:
+        environment = {
+            **shared_environment([self._launcher]),
+            **drain_environment(self._grace_seconds),
+            "HF_DILOCO_NUM_SHARDS": str(self._status.num_shards or ""),
+            **{name: value for name, value in os.environ.items() if name.startswith("HF_DILOCO_")},
+            "HF_DILOCO_SYNCER": str(self._connection.syncer),
+            "HF_DILOCO_LEARNER_ID": str(self._learner_id),
+            "HF_DILOCO_TOKEN": self._connection.token or "",
+            **self._launcher.environment,
+        }
+        if self._connection.token_file:
+            environment["HF_DILOCO_TOKEN_FILE"] = os.path.abspath(self._connection.token_file)
+        return Child(
+            f"Learner {self._learner_id}",
+            [sys.executable, *self._launcher.command(self._script)],
+            log,
+            environment,
+            grace_seconds=self._grace_seconds,
+            standby=[sys.executable, "-m", STANDBY, *self._script] if self._launcher.is_plain else None,
+        )
+
+
+@contextlib.contextmanager
+def hold_identity(state_dir: Path) -> Iterator[str]:
+    """Lock this host's first free identity file and yield the random name in it.
+
+    Concurrent learners get different names. A learner that is started after another has exited gets its name, and so
+    its learner id and checkpoints.
+    """
+    host = socket.gethostname()  # on a shared file system, locks may be local to each host
+    for slot in itertools.count():
+        with (state_dir / f"identity-{host}-{slot}").open("a+", encoding="utf-8", errors="replace") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                continue
+            file.seek(0)
+            if not (name := file.read()):
+                name = f"{host}-{secrets.token_hex(8)}"
+                file.write(name)
+                file.flush()
+            yield name
+            return

@@ -1,0 +1,121 @@
+"""The local backend: all learners run on this machine."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import psutil
+
+from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.backend import LaunchPlan
+from hf_diloco.launcher.commands import Launcher, describe_devices, plan_launchers, shared_environment
+from hf_diloco.launcher.devices import names_of_gpus
+from hf_diloco.launcher.instructions import dial_address, join_command
+from hf_diloco.launcher.supervisor import Supervisor
+from hf_diloco.processes.child import Child
+from hf_diloco.processes.guard import STANDBY
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+
+_LOOPBACK = "127.0.0.1:0"
+
+
+class LocalBackend:
+    """Starts learners as child processes."""
+
+    def supervisor(self, directory: RunDirectory, plan: LaunchPlan) -> LocalRun:
+        """Assign this machine's devices to the learners."""
+        gpus = [] if plan.gpus_per_learner == 0 else names_of_gpus()
+        if (plan.gpus_per_learner or 0) > len(gpus):
+            raise ConfigError(
+                f"--gpus-per-learner is {plan.gpus_per_learner}, but torch finds {len(gpus)} on this machine. Lower "
+                "it, or check the driver and CUDA_VISIBLE_DEVICES."
+            )
+        return LocalRun(
+            directory,
+            plan_launchers(plan.num_learners, plan.config_files, plan.num_processes, gpus),
+            plan.script,
+            grace_seconds=plan.grace_seconds,
+            max_restarts=plan.max_restarts or 0,
+            listen=plan.listen or _LOOPBACK,
+            environment=plan.environment,
+        )
+
+
+class LocalRun(Supervisor):
+    """Supervises a run on this machine.
+
+    Args:
+        directory: The run directory.
+        launchers: One launcher for each learner.
+        script: The training command and its arguments.
+        grace_seconds: Time from SIGTERM to SIGKILL when learners are stopped.
+        max_restarts: Maximum number of consecutive restarts of each learner without a merge in between.
+        listen: Address of the syncer, as `host:port`.
+        environment: Additional environment variables for the learners.
+    """
+
+    def __init__(
+        self,
+        directory: RunDirectory,
+        launchers: Sequence[Launcher],
+        script: list[str],
+        *,
+        grace_seconds: float = 30.0,
+        max_restarts: int = 0,
+        listen: str = _LOOPBACK,
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        super().__init__(
+            directory, len(launchers), grace_seconds=grace_seconds, max_restarts=max_restarts, listen=listen
+        )
+        self._launchers = launchers
+        self._script = script
+        self._environment = {**shared_environment(launchers), **(environment or {})}
+        self._working_directory = Path.cwd()  # a caller of the Python API may change it while the run continues
+        self._address = ""
+
+    def around(self, learner_id: int) -> list[str]:
+        """Return Python arguments that wrap the learner's command. Chaos tests override this."""
+        return []
+
+    def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> Child:
+        """Start a learner as a child process."""
+        launcher = self._launchers[learner_id]
+        python = [sys.executable, *self.around(learner_id)]
+        self._address = dial_address(environment["HF_DILOCO_SYNCER"])
+        connection = {"HF_DILOCO_SYNCER": self._address, "HF_DILOCO_TOKEN_FILE": str(self.directory.token)}
+        return Child(
+            f"Learner {learner_id}",
+            [*python, *launcher.command(self._script)],
+            log,
+            self._environment | environment | connection | launcher.environment,
+            grace_seconds=self._grace_seconds,
+            keeps_alive=[self._children()[None]],
+            standby=[*python, "-m", STANDBY, *self._script] if launcher.is_plain else None,
+            working_directory=self._working_directory,
+        )
+
+    def describe_learners(self) -> str:
+        """Return a message on the learners' processes and devices."""
+        learners = f"{len(self._launchers)} learners" if len(self._launchers) > 1 else "1 learner"
+        return f"Starting {learners}: {describe_devices(self._launchers)}."
+
+    def restart_command(self, learner_id: int) -> str:
+        """Return the `hf-diloco join` command that restarts a learner on the same devices."""
+        launcher = self._launchers[learner_id]
+        devices = " ".join(f"{name}={shlex.quote(value)}" for name, value in launcher.environment.items())
+        options = ["--learner-id", str(learner_id), "--nproc-per-learner", str(launcher.num_processes)]
+        if launcher.config_file:
+            options += ["--accelerate-config", str(launcher.config_file)]
+        return f"{devices} {join_command(self._address, str(self.directory.token), [*options, *self._script])}"
+
+    def processes(self) -> dict[int | None, list[psutil.Process]]:
+        """Return the running processes by learner id, oldest first. The syncer's are under None."""
+        return {key: child.processes() for key, child in self._children().items()}
+
+    def _children(self) -> dict[int | None, Child]:
+        workers = [(None, self.syncer), *enumerate(self.learners)]
+        return {key: worker.process for key, worker in workers if worker and isinstance(worker.process, Child)}

@@ -1,0 +1,31 @@
+"""The interface through which a supervisor reports to the user."""
+
+from __future__ import annotations
+
+import logging
+from typing import Protocol
+
+from hf_diloco.syncer.disk.status_file import Status
+
+logger = logging.getLogger("hf_diloco.launcher")
+
+
+class Reporter(Protocol):
+    """Receives a run's messages and status updates. The command line passes its status display."""
+
+    def message(self, text: str, style: str = "") -> None:
+        """Report an event. `style` is "red" for errors and "yellow" for warnings."""
+
+    def update(self, status: Status) -> None:
+        """Report the current status."""
+
+    def end(self, status: Status) -> None:
+        """Report the final status."""
+
+
+class LogReporter(Reporter):
+    """Sends messages to the `hf_diloco.launcher` logger and ignores status updates."""
+
+    def message(self, text: str, style: str = "") -> None:
+        """Log an event."""
+        logger.log({"red": logging.ERROR, "yellow": logging.WARNING}.get(style, logging.INFO), "%s", text)

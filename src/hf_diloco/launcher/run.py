@@ -1,0 +1,270 @@
+"""The public Python API to start, watch and stop a run."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import math
+import os
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from hf_diloco.config import split_address
+from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
+from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.launcher.backend import Backend, LaunchPlan
+from hf_diloco.launcher.commands import as_flags, training_command
+from hf_diloco.launcher.instructions import advertised_address
+from hf_diloco.launcher.local import LocalBackend
+from hf_diloco.launcher.reporter import LogReporter, Reporter
+from hf_diloco.launcher.supervisor import RunResult, Supervisor, new_run_dir
+from hf_diloco.launcher.worker import POLL_SECONDS
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.status_file import Status
+
+StrPath = str | os.PathLike[str]
+
+
+class Run:
+    """A training run with one syncer and several learners. This is the Python equivalent of `hf-diloco launch`.
+
+    A background thread supervises the processes and logs to `hf_diloco.launcher`. The run stops gracefully when the
+    `with` block ends or the calling process exits.
+
+    Example:
+        ```python
+        from hf_diloco import Run
+
+        with Run(["train.py", "--max_steps", "1000"], num_learners=2, max_restarts=10) as run:
+            for status in run.watch():
+                print(status.state, status.outer_step)
+            print(run.wait().model_dir)
+        ```
+
+    Args:
+        command: The path of a script, or a list such as `["train.py", ...]`, `["-m", "module", ...]` or
+            `["trl", "sft", ...]`.
+        num_learners: Number of learners to start.
+        run_dir: Directory for logs, checkpoints and the global model. Defaults to `runs/<date-time>`.
+        config: A `SyncerConfig`, of which the non-default fields are used, or a dict of its fields.
+            `expected_learners` and `num_shards` default to `num_learners`.
+        resume: Resume the run in `run_dir` with its stored settings.
+        accelerate_config: An Accelerate config file, or one per learner. The last applies to the remaining learners.
+        nproc_per_learner: Processes per learner. Defaults to `gpus_per_learner`, the config file's number, or 1.
+        gpus_per_learner: GPUs per learner, with one process on each. 0 selects the CPU. By default, GPUs are used if
+            there are any.
+        max_restarts: Maximum number of consecutive restarts of each learner without a merge in between. Defaults to 0.
+        shutdown_seconds: Time that stopping learners get to send their updates and save before they are killed.
+        attach: Add `DiLoCoCallback` to the script's `Trainer` if it has none.
+        env: Additional environment variables for the learners.
+        listen: The syncer's address. Use `0.0.0.0:29600` to let other machines join.
+        advertise: The host or `host:port` to show in join commands.
+        report_to: Comma-separated experiment trackers for run-level metrics, such as `"tensorboard,wandb"`.
+        metrics_port: Port for Prometheus metrics.
+
+    Attributes:
+        run_dir: Absolute path of the run directory.
+
+    Raises:
+        ConfigError: An argument is invalid, or the training program does not exist.
+    """
+
+    def __init__(
+        self,
+        command: StrPath | Sequence[StrPath],
+        *,
+        num_learners: int,
+        run_dir: StrPath | None = None,
+        config: SyncerConfig | Mapping[str, Any] | None = None,
+        resume: bool = False,
+        accelerate_config: StrPath | Sequence[StrPath] = (),
+        nproc_per_learner: int | None = None,
+        gpus_per_learner: int | None = None,
+        max_restarts: int | None = None,
+        shutdown_seconds: float = 30.0,
+        attach: bool = True,
+        env: Mapping[str, str] | None = None,
+        listen: str | None = None,
+        advertise: str | None = None,
+        report_to: str | None = None,
+        metrics_port: int | None = None,
+    ) -> None:
+        if resume and run_dir is None:
+            raise ConfigError("--resume requires the --run-dir of the earlier run.")
+        if not isinstance(shutdown_seconds, int | float) or not 0 <= shutdown_seconds < math.inf:
+            raise ConfigError(f"shutdown_seconds={shutdown_seconds!r} must be a finite number of at least 0.")
+        if listen is not None:
+            split_address(listen, name="--listen", any_port=True)
+        if advertise is not None:
+            advertised_address(advertise, 0)
+        self._plan = LaunchPlan(
+            script=training_command(_as_list(command), attach=attach),
+            num_learners=num_learners,
+            config_files=[Path(path) for path in _as_list(accelerate_config)],
+            nproc_per_learner=nproc_per_learner,
+            gpus_per_learner=gpus_per_learner,
+            max_restarts=max_restarts,
+            grace_seconds=shutdown_seconds,
+            listen=listen,
+            environment={name: str(value) for name, value in (env or {}).items()},
+        )
+        self._backend: Backend = LocalBackend()
+        self._settings = _explicit_settings(config)
+        self._resume = resume
+        self._syncer_options = {"advertise": advertise, "report_to": report_to, "metrics_port": metrics_port}
+        if not resume:
+            self._new_settings(num_learners)
+        self.run_dir = Path(run_dir or new_run_dir()).absolute()
+        self._supervisor: Supervisor | None = None
+        self._result: concurrent.futures.Future[RunResult] = concurrent.futures.Future()
+        self._stop_requested = False
+        self._stale_status_time: float | None = None
+
+    def start(self, reporter: Reporter | None = None) -> Run:
+        """Start the run in the background. Entering a `with` block calls this method.
+
+        Args:
+            reporter: Receives messages and status updates instead of the logger.
+
+        Returns:
+            This run.
+
+        Raises:
+            ConfigError: The requested resources are missing, or the run directory is in use or does not fit `resume`.
+            DiLoCoError: The run was already started, or its directory is not writable.
+        """
+        if self._supervisor is not None:
+            raise DiLoCoError("This run was already started. Create a new Run with resume=True to continue it.")
+        with RunDirectory(self.run_dir) as directory:  # a new directory is removed again after an error
+            stored = self._stored_settings(directory)
+            supervisor = self._backend.supervisor(directory, self._plan)
+            settings = stored or self._new_settings(supervisor.num_startable_learners)
+            directory.address.unlink(missing_ok=True)  # the learners are given the new port
+        self._stale_status_time = directory.load_status().time
+        self._supervisor = supervisor
+        if self._stop_requested:
+            supervisor.request_stop()
+        flags = as_flags(_without_none(settings | self._syncer_options))
+        num_shards = settings.get("num_shards") or self._plan.num_learners
+
+        def supervise() -> None:
+            try:
+                self._result.set_result(supervisor.run(reporter or LogReporter(), flags, num_shards))
+            except BaseException as error:
+                self._result.set_exception(error)
+
+        threading.Thread(target=supervise, name="hf-diloco-supervisor", daemon=True).start()
+        return self
+
+    def status(self) -> Status | None:
+        """Return the current status with the fields of `hf-diloco status --json`, or None until the syncer is up."""
+        status = self._started().directory.load_status()
+        is_current = self._result.done() or status.time != self._stale_status_time
+        return status if status and is_current else None
+
+    def watch(self, interval_seconds: float = 1.0) -> Iterator[Status]:
+        """Yield the status whenever it changes, ending with the final status.
+
+        Args:
+            interval_seconds: Time between two checks.
+
+        Raises:
+            DiLoCoError: The syncer or a learner could not be started.
+        """
+        last, is_done = None, False
+        while not is_done:
+            is_done = self._result.done()
+            if (status := self.status()) and status != last:
+                last = status
+                yield status
+            concurrent.futures.wait([self._result], interval_seconds)
+        self._result.result()
+
+    def wait(self, timeout_seconds: float | None = None) -> RunResult:
+        """Wait until all processes of the run have exited.
+
+        Args:
+            timeout_seconds: Maximum time to wait. By default, there is no limit.
+
+        Returns:
+            The outcome. A failed learner raises no exception, so check `RunResult.ok`.
+
+        Raises:
+            TimeoutError: The timeout has passed. The run continues.
+            DiLoCoError: The syncer or a learner could not be started.
+        """
+        self._started()
+        # Short waits let Python handle a signal that the kernel delivered to another thread.
+        while timeout_seconds is None and not self._result.done():
+            concurrent.futures.wait([self._result], POLL_SECONDS)
+        if not concurrent.futures.wait([self._result], timeout_seconds).done:
+            raise TimeoutError(f"The run in {self.run_dir} is still running after {timeout_seconds:g} s.")
+        return self._result.result()
+
+    def stop(self) -> RunResult:
+        """Stop gracefully and wait: learners send their last updates and save, then the syncer writes the model.
+
+        Returns:
+            The outcome, which is unchanged if the run had already ended.
+        """
+        if not self._stop_requested:
+            self.request_stop()
+        return self.wait()
+
+    def request_stop(self) -> None:
+        """Begin to stop without waiting, like Ctrl-C. A further call kills the processes that are shutting down."""
+        self._stop_requested = True
+        if self._supervisor is not None:
+            self._supervisor.request_stop()
+
+    def __enter__(self) -> Run:
+        return self if self._supervisor else self.start()
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def _started(self) -> Supervisor:
+        if self._supervisor is None:
+            raise DiLoCoError("The run has not been started. Call start(), or use the run in a `with` block.")
+        return self._supervisor
+
+    def _new_settings(self, num_startable: int) -> dict[str, Any]:
+        num_learners = self._plan.num_learners
+        settings = {"expected_learners": num_learners, "num_shards": num_learners, **self._settings}
+        config = config_from_dict(settings)
+        if config.expected_learners > num_learners:
+            raise ConfigError(
+                f"--expected-learners {config.expected_learners} is above --num-learners {num_learners}. Lower it, or "
+                "use `hf-diloco syncer` and `hf-diloco join` to wait for learners on other machines."
+            )
+        return settings | {"expected_learners": max(num_startable, config.min_quorum)} | self._settings
+
+    def _stored_settings(self, directory: RunDirectory) -> dict[str, Any] | None:
+        """Return the settings to resume with, or None for a new run."""
+        if self._resume and not directory.has_run:
+            raise ConfigError(f"{directory.path} has no run to resume. Omit --resume to start a new run.")
+        if self._resume:
+            settings = directory.settings_of_run(self._settings)
+            config_from_dict(settings)
+            return settings
+        if directory.has_checkpoints:
+            raise ConfigError(
+                f"{directory.path} already holds a run. Pass --resume to continue it, or choose another --run-dir."
+            )
+        return None
+
+
+def _as_list(value: StrPath | Sequence[StrPath]) -> list[StrPath]:
+    return [value] if isinstance(value, str | os.PathLike) else list(value)
+
+
+def _without_none(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _explicit_settings(config: SyncerConfig | Mapping[str, Any] | None) -> dict[str, Any]:
+    if isinstance(config, SyncerConfig):
+        defaults = config_to_dict(SyncerConfig())
+        config = {name: value for name, value in config_to_dict(config).items() if value != defaults.get(name)}
+    return _without_none(config or {})

@@ -1,0 +1,245 @@
+"""Decides whether and when a failed learner or syncer is restarted."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import signal
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Protocol
+
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.processes.child import KILLED, meaning
+from hf_diloco.processes.output import LogTail
+from hf_diloco.processes.target import NOT_ATTACHABLE
+
+DEFAULT_MAX_RESTARTS = 10
+POLL_SECONDS = 0.25
+_MAX_DELAY_SECONDS = 60.0
+_MAX_SAME_ERRORS = 3
+_GUARD_SECONDS = 5.0
+
+
+class Process(Protocol):
+    """A command that runs on this machine or on a cluster."""
+
+    name: str
+    log: Path
+    grace_seconds: float
+
+    def poll(self) -> int | None:
+        """Return the exit code, or None while the command is running."""
+
+    def tail(self) -> LogTail:
+        """Return the end of the output since the last start."""
+
+    def prepare_restart(self) -> None:
+        """Do in advance whatever makes `restart` faster."""
+
+    def restart(self) -> None:
+        """Start the command again."""
+
+    def stop(self) -> None:
+        """Begin a graceful shutdown, and release the command's resources after it."""
+
+    def stop_immediately(self) -> None:
+        """End the grace period."""
+
+    def wait(self, timeout_seconds: float) -> bool:
+        """Wait for the exit. Return False on timeout."""
+
+    def kill(self) -> None:
+        """Remove what is left of an unresponsive command."""
+
+
+class RestartPolicy:
+    """Exponential backoff that gives up early on a deterministic error.
+
+    Args:
+        max_restarts: Maximum number of consecutive restarts without a merge in between.
+    """
+
+    def __init__(self, max_restarts: int) -> None:
+        self.max_restarts = max_restarts
+        self._errors: list[str | None] = []  # one for each failure since the last merge
+
+    @property
+    def num_failures(self) -> int:
+        """Number of failures since the last merge."""
+        return len(self._errors)
+
+    @property
+    def is_deterministic(self) -> bool:
+        """Whether the last failures all had the same error."""
+        last = self._errors[-_MAX_SAME_ERRORS:]
+        return None not in last and len(last) == _MAX_SAME_ERRORS and len(set(last)) == 1
+
+    def delay(self, *, was_merged: bool, error: str | None = None) -> float | None:
+        """Record a failure. Return the seconds until the restart, or None to stop retrying.
+
+        Args:
+            was_merged: Whether the process took part in a merge since its last start.
+            error: The script's error message, or None if the cause was external.
+        """
+        if was_merged:
+            self._errors.clear()
+        self._errors.append(error and re.sub(r"0x[0-9a-f]+|\d+", "0", error))  # pids and addresses vary
+        if self.num_failures > self.max_restarts or self.is_deterministic:
+            return None
+        return 0.0 if self.num_failures == 1 else min(2 ** (self.num_failures - 2), _MAX_DELAY_SECONDS)
+
+
+class Worker:
+    """A learner or syncer process together with its restart policy.
+
+    Args:
+        process: The started process.
+        max_restarts: Maximum number of consecutive restarts without a merge in between.
+        last_merged: Returns a value that changes when a new process of this worker has taken part in a merge.
+        only_after_signals: Restart the process only if it was killed.
+        shown_errors: Errors whose traceback has been reported. Workers that share this set report each one once.
+
+    Attributes:
+        exit_code: The final exit code, or None while the worker is running or waiting for a restart.
+        cancelled: Whether the worker was stopped because the run no longer needed it.
+    """
+
+    def __init__(
+        self,
+        process: Process,
+        *,
+        max_restarts: int = 0,
+        last_merged: Callable[[], object] = lambda: None,
+        only_after_signals: bool = False,
+        shown_errors: set[str] | None = None,
+    ) -> None:
+        self.process = process
+        self.name = process.name
+        self.exit_code: int | None = None
+        self.num_restarts = 0
+        self.cancelled = False
+        self._policy = RestartPolicy(max_restarts)
+        self._last_merged = last_merged
+        self._merged_before = last_merged()
+        self._only_after_signals = only_after_signals
+        self._shown_errors = set() if shown_errors is None else shown_errors
+        self._restart_at: float | None = None
+
+    @property
+    def awaits_restart(self) -> bool:
+        """Whether the process has failed and a restart is scheduled."""
+        return self._restart_at is not None
+
+    @property
+    def style(self) -> str:
+        """Style for the last message of `check`: a warning for a restart, an error for a permanent failure."""
+        return "yellow" if self.exit_code is None else "red" if self.exit_code else ""
+
+    def check(self) -> str | None:
+        """Handle an exit or a restart that is due. Return a message for the user if either happened."""
+        if self._restart_at is not None:
+            return self._restart() if time.monotonic() >= self._restart_at else None
+        if self.exit_code is not None:
+            return None
+        code = self.process.poll()
+        if code is None:
+            if self._policy.max_restarts and self._last_merged() != self._merged_before:
+                self.process.prepare_restart()
+            return None
+        if code == 0 or self.cancelled:
+            self._finish(code)
+            return f"{self.name} exited ({meaning(code)})."
+        return self._handle_failure(code)
+
+    def _handle_failure(self, code: int) -> str:
+        policy, tail = self._policy, self.process.tail()
+        was_killed = 128 < code <= 128 + signal.SIGRTMAX
+        delay = None
+        if was_killed or not (self._only_after_signals or code == NOT_ATTACHABLE):
+            before, self._merged_before = self._merged_before, self._last_merged()
+            delay = policy.delay(was_merged=self._merged_before != before, error=None if was_killed else tail.error)
+        failed = f"{self.name} failed ({meaning(code)}{', possibly out of memory' if code == KILLED else ''})."
+        details = f"See {tail.log}" if code == KILLED else self._describe(tail, is_final=delay is None)
+        if delay == 0:
+            return f"{failed} {details}\n{self._restart()}"
+        if delay is not None:
+            self._restart_at = time.monotonic() + delay
+            return f"{failed} Restart {policy.num_failures} of {policy.max_restarts} is in {delay:.0f} s. {details}"
+        self._finish(code)
+        if policy.is_deterministic:
+            return f"{failed} Not restarting: the same error occurred {_MAX_SAME_ERRORS} times in a row. {details}"
+        if policy.num_failures > policy.max_restarts > 0:
+            return f"{failed} Not restarting: --max-restarts {policy.max_restarts} is reached. {details}"
+        return f"{failed} {details}"
+
+    def _describe(self, tail: LogTail, *, is_final: bool) -> str:
+        """Show a traceback when it first occurs and when it first ends a worker, and otherwise only its error."""
+        key = f"{is_final} {tail.error}"
+        if tail.error is not None and key in self._shown_errors:
+            tail = dataclasses.replace(tail, lines=[tail.error])
+        self._shown_errors.add(key)
+        return str(tail)
+
+    def _restart(self) -> str:
+        self._restart_at = None
+        try:
+            self.process.restart()
+        except DiLoCoError as error:
+            self._finish(self.process.poll())
+            return str(error)
+        self.num_restarts += 1
+        return f"{self.name} is restarting."
+
+    def _finish(self, code: int | None) -> None:
+        self.exit_code = code
+        self.process.stop()
+
+    def disable_restarts(self) -> None:
+        """Make the current or next exit final."""
+        self._policy.max_restarts = 0
+        if self.awaits_restart:
+            self._restart_at = None
+            self._finish(self.process.poll())
+
+    def cancel(self) -> None:
+        """Stop the worker without counting that as a failure."""
+        self.cancelled = True
+        self.disable_restarts()
+        self.process.stop()
+
+
+def stop_workers(
+    workers: Sequence[Worker], num_requests: Callable[[], int], on_wait: Callable[[], object]
+) -> list[str]:
+    """Stop workers gracefully and wait for them. Return messages on how they exited.
+
+    Args:
+        workers: The workers to stop.
+        num_requests: Returns how often the user has asked to stop. One more request ends the grace period.
+        on_wait: Called regularly while waiting.
+    """
+    requests_before = num_requests()
+    for worker in workers:
+        worker.disable_restarts()
+        worker.process.stop()
+    messages = []
+    for worker in workers:
+        process = worker.process
+        deadline = time.monotonic() + process.grace_seconds + _GUARD_SECONDS
+        while not process.wait(POLL_SECONDS):
+            on_wait()
+            if num_requests() > requests_before:
+                for other in workers:
+                    other.process.stop_immediately()
+            if time.monotonic() >= deadline:
+                process.kill()
+        process.kill()  # a guard that was killed may have left processes in its group
+        if worker.exit_code is None:
+            worker.exit_code = process.poll() or 0
+            message = f"{worker.name} exited ({meaning(worker.exit_code)})."
+            if worker.exit_code == KILLED and num_requests() == requests_before:
+                message += f" It did not stop within {process.grace_seconds:.0f} s; see --shutdown-seconds."
+            messages.append(message)
+    return messages

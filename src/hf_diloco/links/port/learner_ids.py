@@ -1,0 +1,73 @@
+"""Assigns learner ids to `hf-diloco join`. Assignments are stored in the run directory and survive syncer restarts."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import threading
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+import msgspec
+
+from hf_diloco.errors import DiLoCoError
+
+_LAUNCH = "launch"
+_lock = threading.Lock()  # the listener is one process that serves each request in a thread
+
+
+class LearnerIds:
+    """The owners of a run's learner ids.
+
+    Args:
+        run_dir: The run directory.
+    """
+
+    def __init__(self, run_dir: Path) -> None:
+        self._path = run_dir / "learner_ids.json"
+
+    def reserve(self, learner_ids: Iterable[int]) -> None:
+        """Keep ids for the learners of `hf-diloco launch`. Call this before the syncer starts."""
+        with _lock:
+            joined = {learner_id: owner for learner_id, owner in self._read().items() if owner != _LAUNCH}
+            self._write(joined | dict.fromkeys(learner_ids, _LAUNCH))
+
+    def assign(self, owner: str, seen: Collection[int], wanted: int | None = None) -> int:
+        """Return the id of `owner`. A new owner gets the lowest unused id.
+
+        Args:
+            owner: A name that is unique to the learner and stable across its restarts.
+            seen: Ids that have connected to the syncer, including manually numbered learners.
+            wanted: An id that the user chose. It is taken over from its previous owner.
+
+        Raises:
+            DiLoCoError: The assignments cannot be read or written.
+        """
+        with _lock:
+            owners = self._read()
+            if wanted is None:
+                own = (learner_id for learner_id, name in owners.items() if name == owner)
+                unused = (number for number in itertools.count() if number not in owners and number not in seen)
+                wanted = next(itertools.chain(own, unused))
+            if owners.get(wanted) != owner:
+                self._write(owners | {wanted: owner})
+            return wanted
+
+    def _read(self) -> dict[int, str]:
+        try:
+            return msgspec.json.decode(self._path.read_bytes(), type=dict[int, str])
+        except FileNotFoundError:
+            return {}
+        except (OSError, msgspec.DecodeError) as error:
+            raise DiLoCoError(f"Cannot read {self._path}: {error}. Delete it to assign new learner ids.") from error
+
+    def _write(self, owners: dict[int, str]) -> None:
+        temporary = self._path.with_suffix(".tmp")
+        try:
+            with temporary.open("wb") as file:
+                file.write(msgspec.json.encode(owners))
+                file.flush()
+                os.fsync(file.fileno())
+            temporary.replace(self._path)
+        except OSError as error:
+            raise DiLoCoError(f"Cannot write {self._path}: {error}") from error

@@ -1,0 +1,100 @@
+"""`hf-diloco join` against a real syncer."""
+
+import re
+import shlex
+import signal
+import socket
+import sys
+
+import pytest
+from children import Process, wait_until
+from launches import TRAIN
+
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+
+CLI = [sys.executable, "-m", "hf_diloco.cli.main"]
+# Is killed on its first start, and then waits for the file `exit`.
+STAND_IN = """
+import os, pathlib, sys, time
+learner_id = os.environ["HF_DILOCO_LEARNER_ID"]
+if not os.path.exists(f"started-{learner_id}"):
+    pathlib.Path(f"started-{learner_id}").touch()
+    os.kill(os.getpid(), 9)
+print(f"running as {learner_id} with {sys.argv[1:]}")
+while not os.path.exists("exit"):
+    time.sleep(0.05)
+"""
+
+
+@pytest.fixture
+def start(tmp_path):
+    started = []
+
+    def start(*words):
+        started.append(Process([*CLI, *words], tmp_path / f"{len(started)}.log", directory=tmp_path))
+        return started[-1]
+
+    yield start
+    for process in started:
+        process.kill()
+
+
+def printed(process, pattern):
+    wait_until(lambda: re.search(pattern, process.log.read_text()) or not process.running(), pattern)
+    match = re.search(pattern, process.log.read_text())
+    assert match, process.tail()
+    return match[1]
+
+
+def start_syncer(start):
+    """Return the syncer and the join command that it prints, without the script."""
+    syncer = start("syncer", "--listen", "127.0.0.1:0", "--run-dir", "my run", "--num-fragments", 4)
+    return syncer, shlex.split(printed(syncer, r"hf-diloco (join .*) train\.py"))
+
+
+@pytest.mark.distributed
+def test_ids_are_distinct_and_survive_restarts(start, tmp_path):
+    (tmp_path / "stand_in.py").write_text(STAND_IN)
+    _, join = start_syncer(start)
+    command = [*join, "--no-attach", "-m", "stand_in", "--learner-id", "a b"]
+    running = r"running as (\d) with \['--learner-id', 'a b'\]"
+    learners = {printed(learner, running): learner for learner in [start(*command) for _ in range(3)]}
+    assert sorted(learners) == ["0", "1", "2"]
+    assert all(f"Learner {number} is restarting." in learner.tail() for number, learner in learners.items())
+    learners["1"].signal(signal.SIGTERM)
+    assert learners["1"].wait() == 1
+    learners["1"] = start(*command)
+    assert printed(learners["1"], running) == "1"
+    (tmp_path / "exit").touch()
+    assert [learner.wait() for learner in learners.values()] == [0, 0, 0]
+
+    (tmp_path / "wrong").touch(mode=0o600)
+    (tmp_path / "wrong").write_text("0" * 64)
+    rejected = start("join", "--token-file", "wrong", join[1], "stand_in.py")
+    assert rejected.wait() == 1
+    assert "token" in rejected.tail()
+    assert "Joining" not in rejected.tail()
+
+
+@pytest.mark.distributed
+@pytest.mark.long
+def test_the_printed_command_trains_an_unedited_script(start, tmp_path):
+    syncer, join = start_syncer(start)
+    learner = start(*join, TRAIN, "--steps", 12, "--unedited")
+    assert learner.wait() == 0, learner.tail()
+    assert syncer.wait() == 0, syncer.tail()
+    assert "attached DiLoCoCallback" in learner.log.read_text()
+    assert (RunDirectory(tmp_path / "my run").model / "model.safetensors").exists()
+
+
+@pytest.mark.distributed
+def test_an_unreachable_syncer_is_reported(hf_diloco, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HF_DILOCO_TOKEN", "secret")
+    monkeypatch.setenv("HF_DILOCO_JOIN_TIMEOUT_SECONDS", "0")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        code, _, error = hf_diloco("join", f"127.0.0.1:{closed.getsockname()[1]}", TRAIN)
+    assert code == 1
+    assert "did not respond within 0 s" in error
+    assert not list(tmp_path.iterdir())

@@ -1,0 +1,49 @@
+"""Device detection, against a stand-in for torch."""
+
+import pytest
+
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.launcher import devices
+from hf_diloco.launcher.commands import describe_devices, plan_launchers
+
+pytestmark = pytest.mark.fast
+
+TORCH = """
+from types import SimpleNamespace as Namespace
+print("a banner of the driver")
+accelerator = Namespace(
+    is_available=lambda: {count} > 0, device_count=lambda: {count}, current_accelerator=lambda: Namespace(type="{kind}")
+)
+"""
+
+
+@pytest.fixture
+def fake_torch(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.delenv("ACCELERATE_USE_CPU", raising=False)
+    monkeypatch.setattr(devices, "_is_cpu_build", lambda: False)
+    devices._detect.cache_clear()
+    yield (tmp_path / "torch.py").write_text
+    devices._detect.cache_clear()
+
+
+@pytest.mark.parametrize(("kind", "variable"), [("cuda", "CUDA_VISIBLE_DEVICES"), ("xpu", "ZE_AFFINITY_MASK")])
+def test_devices_are_found_without_device_files(fake_torch, monkeypatch, kind, variable):
+    fake_torch(TORCH.format(kind=kind, count=2))
+    monkeypatch.setenv(variable, "3,5")
+    launchers = plan_launchers(3, [], None, devices.names_of_gpus())
+    assert [launcher.environment for launcher in launchers] == [{variable: name} for name in "353"]
+    assert describe_devices(launchers) == "3 processes sharing GPU 3, 5"
+
+
+def test_the_cpu_is_named(fake_torch):
+    fake_torch(TORCH.format(kind="cuda", count=0))
+    assert describe_devices(plan_launchers(1, [], None, devices.names_of_gpus())) == "1 process on the CPU"
+
+
+def test_a_broken_driver_does_not_silently_select_the_cpu(fake_torch, monkeypatch):
+    fake_torch("raise OSError('driver too old')")
+    with pytest.raises(DiLoCoError, match="driver too old"):
+        devices.names_of_gpus()
+    monkeypatch.setenv("ACCELERATE_USE_CPU", "true")
+    assert devices.names_of_gpus() == []

@@ -1,0 +1,43 @@
+"""Assigned learner ids are unique and stable."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.launcher.join import hold_identity
+from hf_diloco.links.port.learner_ids import LearnerIds
+
+pytestmark = pytest.mark.fast
+
+
+def test_concurrent_requests_get_distinct_ids_and_keep_them(tmp_path):
+    def assign(owner):
+        return LearnerIds(tmp_path).assign(owner, seen={3})
+
+    LearnerIds(tmp_path).reserve(range(2))
+    with ThreadPoolExecutor(8) as pool:
+        ids = list(pool.map(assign, "abcdefgh"))
+    assert sorted(ids) == [2, *range(4, 11)]
+    assert list(map(assign, "hgfedcba")) == ids[::-1]
+
+
+def test_a_replaced_learner_gets_a_new_id(tmp_path):
+    ids = LearnerIds(tmp_path)
+    assert [ids.assign("old", ()), ids.assign("new", (), wanted=0), ids.assign("old", ())] == [0, 0, 1]
+    ids.reserve(range(2))  # the run is resumed with more local learners
+    assert ids.assign("old", ()) == 2
+
+
+def test_a_damaged_file_is_named(tmp_path):
+    (tmp_path / "learner_ids.json").write_text("[")
+    with pytest.raises(DiLoCoError, match=r"learner_ids\.json.*Delete it"):
+        LearnerIds(tmp_path).assign("a", ())
+
+
+def test_an_identity_is_reused_only_after_its_release(tmp_path):
+    with hold_identity(tmp_path) as first:
+        with hold_identity(tmp_path) as second:
+            assert first != second
+        with hold_identity(tmp_path) as third:
+            assert third == second

@@ -1,0 +1,71 @@
+"""Restart decisions and their messages."""
+
+import os
+import sys
+
+import pytest
+from children import wait_until
+
+from hf_diloco.launcher.worker import RestartPolicy, Worker
+from hf_diloco.processes.child import Child
+from hf_diloco.processes.target import NOT_ATTACHABLE
+
+
+@pytest.mark.fast
+def test_delays_grow_until_the_limit():
+    policy = RestartPolicy(9)
+    assert [policy.delay(was_merged=False) for _ in range(11)] == [0, 1, 2, 4, 8, 16, 32, 60, 60, None, None]
+    assert RestartPolicy(0).delay(was_merged=True) is None
+
+
+@pytest.mark.fast
+def test_a_merge_resets_the_count():
+    policy = RestartPolicy(2)
+    merged = (True, True, False, True, False, False)
+    assert [policy.delay(was_merged=was_merged, error="same") for was_merged in merged] == [0, 0, 1, 0, 1, None]
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(
+    ("errors", "gives_up"),
+    [
+        (["pid 1 at 0xab", "pid 22 at 0xcd", "pid 3 at 0xef"], True),
+        (["a", "b", "a"], False),
+        (["a", "a", None, "a"], False),
+    ],
+)
+def test_only_a_repeated_error_ends_restarts_early(errors, gives_up):
+    policy = RestartPolicy(10)
+    delays = [policy.delay(was_merged=False, error=error) for error in errors]
+    assert [delay is None for delay in delays] == [False] * (len(errors) - 1) + [gives_up]
+
+
+def supervise(code, log, max_restarts):
+    child = Child("It", [sys.executable, "-c", code], log, os.environ, grace_seconds=1)
+    worker, messages = Worker(child, max_restarts=max_restarts), []
+
+    def has_ended():
+        messages.append(worker.check())
+        return worker.exit_code is not None
+
+    wait_until(has_ended, "the last failure")
+    return [message for message in messages if message]
+
+
+@pytest.mark.distributed
+def test_a_deterministic_error_ends_with_its_traceback(tmp_path):
+    log = tmp_path / "log"
+    first, second, restart, last = supervise("raise ValueError('oh')", log, 10)
+    assert log.read_text().count("ValueError: oh") == 3
+    assert "Traceback" in first
+    assert second == f"It failed (exit code 1). Restart 2 of 10 is in 1 s. The last lines of {log}:\n  | ValueError: oh"
+    assert restart == "It is restarting."
+    assert "Not restarting: the same error occurred 3 times in a row." in last
+    assert last.count("Traceback") == 1
+    assert last.endswith("  | ValueError: oh")
+
+
+@pytest.mark.distributed
+def test_a_script_that_cannot_be_attached_is_not_restarted(tmp_path):
+    (message,) = supervise(f"print('no Trainer'); exit({NOT_ATTACHABLE})", tmp_path / "log", 10)
+    assert message.endswith("  | no Trainer")
