@@ -181,6 +181,9 @@ class InProcessLearnerLink:
                 self._knows_up = not self._arrivals.has_down(self.learner_id)
             return event
 
+    def queued_bytes(self) -> int:
+        return 0
+
     def last_error(self) -> str | None:
         return self._error
 

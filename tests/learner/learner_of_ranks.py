@@ -25,6 +25,7 @@ from transformers.modeling_outputs import CausalLMOutput
 from transformers.models.llama.modeling_llama import LlamaDecoderLayer
 
 from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.learner.agreement import OneRank, SeveralRanks
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.stored import checksum
 
@@ -105,6 +106,9 @@ class Trained:
             warnings.simplefilter("ignore")
             self.parameters = ModelParameters(model, group, self.optimizer)
         self.layout = FragmentLayout.build(self.parameters.shapes, NUM_FRAGMENTS)
+        self.ranks = OneRank() if group is None else SeveralRanks(group, group)
+        sizes = [fragment.num_parameters for fragment in self.layout.fragments]
+        self.ranks.expect(sizes, [self.parameters.held_spans(fragment) for fragment in self.layout.fragments])
         self.num_steps = 0
 
     def set_mode(self, mode: str) -> None:
@@ -149,10 +153,11 @@ def stages(trained: Trained) -> Iterator[str]:
     generator = torch.Generator().manual_seed(1)
     for index, fragment in enumerate(trained.layout.fragments):
         value = 0.05 * torch.randn(fragment.num_parameters, generator=generator)
+        part = trained.ranks.share_fragment(index, torch.zeros_like(value) if trained.ranks.rank else value)
         if index % 3 == 0:
-            trained.parameters.add_(fragment, value)
+            trained.parameters.add_(fragment, part)
         else:
-            trained.parameters.write_(fragment, value)
+            trained.parameters.write_(fragment, part)
             assert trained.parameters.holds(fragment, value)
     zeros = [torch.zeros(fragment.num_parameters) for fragment in trained.layout.fragments]
     assert not all(map(trained.parameters.holds, trained.layout.fragments, zeros))  # a rank may hold nothing of some

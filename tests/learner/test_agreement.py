@@ -20,7 +20,7 @@ pytestmark = pytest.mark.fast
 SIZES = [5, 7, 300_000]
 
 
-def on_all_ranks(run: Callable[[SeveralRanks], Any], num_ranks: int = 3) -> list[Any]:
+def on_all_ranks(run: Callable[[SeveralRanks], Any], num_ranks: int = 3, held: Any = None) -> list[Any]:
     """What ``run`` returns on each rank; raises what it raised."""
     store = dist.HashStore()
     results: list[Any] = [None] * num_ranks
@@ -33,7 +33,7 @@ def on_all_ranks(run: Callable[[SeveralRanks], Any], num_ranks: int = 3) -> list
     def one(rank: int) -> None:
         try:
             ranks = SeveralRanks(group("control", rank), group("bulk", rank))
-            ranks.expect(SIZES)
+            ranks.expect(SIZES, held[rank] if held else None)
             results[rank] = run(ranks)
         except BaseException as error:
             failures.append(error)
@@ -156,3 +156,18 @@ def test_one_rank_agrees_at_once() -> None:
 def test_what_is_true_on_any_rank(who: set[int]) -> None:
     assert on_all_ranks(lambda ranks: ranks.any(ranks.rank in who)) == [bool(who)] * 3
     assert OneRank().any(bool(who)) == bool(who)
+
+
+def test_each_rank_receives_only_the_rows_that_it_holds() -> None:
+    spans = [[(0, 2)], [(2, 4), (6, 7)], []]
+
+    def run(ranks: SeveralRanks) -> Any:
+        planned = [Operation(Kind.ADD, 1, step, torch.arange(7.0) + step) for step in (0, 10)]
+        done = ranks.agree(Plan(operations=[] if ranks.rank else planned)).operations
+        while len(done) < 2:
+            done += ranks.agree(Plan()).operations
+        return [operation.payload.tolist() for operation in done]
+
+    _, second, third = on_all_ranks(run, held=[[[], own, []] for own in spans])
+    assert second == [[2, 3, 6], [12, 13, 16]]
+    assert third == [[], []]

@@ -377,9 +377,9 @@ def test_what_a_learner_waits_for(monkeypatch: pytest.MonkeyPatch, caplog: pytes
         change()
         patience.check()
         said.append(caplog.messages[-1])
-    assert "no syncer yet at host:1: " in said[0]
-    assert "linked, waiting for the syncer's answer at host:1" in said[1]
-    assert "the link is down, looking for the syncer at host:1: " in said[2]
+    assert "waiting for a connection to the syncer at host:1: " in said[0]
+    assert "waiting for the syncer at host:1 to respond" in said[1]
+    assert "waiting for a new connection to the syncer at host:1: " in said[2]
 
 
 def test_who_joins_when_the_run_is_at_its_end_does_not_go_beyond(tmp_path: Path) -> None:

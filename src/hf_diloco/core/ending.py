@@ -94,8 +94,9 @@ class Ending:
         )
 
     def _waits_until(self, member: Member) -> float:
-        """How long a learner has to take the final values if its training hangs."""
-        return max(self._saved_at, member.linked_at) + max(self._config.finish_wait_seconds, _LONG_PAUSE_SECONDS)
+        """Return when to stop waiting for a connected learner that neither trains nor applies the final fragments."""
+        active_at = max(self._saved_at, member.linked_at, member.applied_at)
+        return active_at + max(self._config.finish_wait_seconds, _LONG_PAUSE_SECONDS)
 
     def deadlines(self) -> list[float]:
         """When those who still train are told to stop; when nobody is expected any more."""

@@ -21,12 +21,26 @@ class HeldFragment:
 
     version: Version | None = None  # the last one it applied; changed by Member.hold
     in_flight: Version | None = None  # sent to it and not yet acknowledged
+    is_full_in_flight: bool = False  # that transfer is the full fragment, not a difference
     was_offered: bool = False  # the initial value, without payload
     full_needed: bool = False  # the next publication to it must be the full value
     asked_round: RoundId | None = None  # the round it was last asked for, if its answer has not come ...
     asked_at: float = 0.0  # ... and when
     merged_update: str | None = None  # id of its last update that was merged ...
     merged_version: Version | None = None  # ... and the version that this made
+
+    @property
+    def awaits_merge(self) -> bool:
+        """Whether the learner has yet to apply a version that includes its last merged update."""
+        return self.merged_version is not None and (self.version is None or self.version < self.merged_version)
+
+    def needs(self, current: Version) -> bool:
+        """Return whether the learner lacks the current version and no transfer is in flight."""
+        return self.in_flight is None and (self.version != current or self.full_needed)
+
+    def accepts_difference(self, base: Version | None) -> bool:
+        """Return whether the learner can apply a difference from ``base``."""
+        return base is not None and self.version == base and not self.full_needed
 
 
 @dataclass
@@ -53,6 +67,8 @@ class Member:
     to_merge: set[int] = field(default_factory=set)  # it is leaving: fragments of which it may hold unmerged steps
     leaving_at: float = math.inf  # when it said so
     return_trip_seconds: Average = field(default_factory=Average)
+    applied_at: float = 0.0  # when it last acknowledged a global update
+    apply_lag_steps: int = 0  # see Hello
     num_held: int = 0  # fragments of which it holds some value
 
     def hold(self, fragment_index: int, version: Version | None) -> None:
@@ -79,14 +95,14 @@ class Member:
         return self.finished or bool(self.to_merge) or (idle_at is not None and now < idle_at)
 
     def hangs(self, now: float) -> bool:
-        """Its link is up and it holds a model, but it neither makes steps nor waits at its end or to leave."""
+        """Return whether the learner is connected but is not training, finishing or leaving."""
         waits = self.finished or self.to_merge or self.released
-        return self.linked and self.healed and not waits and not self.present(now)
+        return self.linked and not waits and not self.present(now)
 
     def may_be_asked(self, fragment_index: int) -> bool:
         """It has applied every version of this fragment that merged it."""
         held = self.fragments[fragment_index]
-        return held.merged_version is None or (held.version is not None and held.version >= held.merged_version)
+        return not held.awaits_merge
 
     def state(self, now: float) -> str:
         """One word for people: joining, training, idle, finished, absent or left."""
@@ -111,6 +127,9 @@ class Member:
             seconds = now - self.progressed_at
             is_long = seconds > max(_SILENT_SECONDS, _SILENT_STEPS * self.step_seconds)
             return f"no step for {seconds:.0f} s: it evaluates, saves, compiles or hangs" if is_long else ""
+        if state == "finished" and now - self.applied_at > IDLE_SECONDS:
+            num_pending = sum(held.in_flight is not None or held.asked_round is not None for held in self.fragments)
+            return f"waiting for its response on {num_pending} fragments" if num_pending else ""
         return self.absent_because if state in ("absent", "left") else ""
 
 

@@ -45,6 +45,7 @@ class Hello:
     global_step: int  # g of this learner in this run; 0 for a new process
     held: tuple[Version, ...]  # version of each fragment it holds; empty for a new process
     applied_at: tuple[int, ...] = ()  # inner steps that it had done when each of them came into the model
+    apply_lag_steps: int = 0  # extra inner steps that its ranks need to share a global update before applying it
 
     @property
     def arrivals(self) -> list[list[int]]:

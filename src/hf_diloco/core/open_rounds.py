@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+from hf_diloco.core.flow import Flow
 from hf_diloco.core.members import Member, Members
 from hf_diloco.core.messages import Ask, RoundClosed, RoundId, Send, Version
 from hf_diloco.core.pace import Pace
@@ -79,12 +80,14 @@ class OpenRounds(dict[int, OpenRound]):
         incarnation: int,
         members: Members,
         pace: Pace,
+        flow: Flow,
         last_closed: Sequence[RoundId | None],
     ) -> None:
         super().__init__()
         self.last_closed = list(last_closed)
         self._config, self._incarnation = config, incarnation
         self._members, self._pace = members, pace
+        self._flow = flow
         self._num_rounds = 0
 
     def open_due(self, due: DueFragments, current: Sequence[Version], now: float, *, final: bool) -> None:
@@ -92,7 +95,9 @@ class OpenRounds(dict[int, OpenRound]):
 
         ``due`` loses those whose rounds are opened. ``final`` ones are the last: they wait for everybody.
         """
-        limit = self._pace.most_open_rounds(self._members.pace_seconds, due.interval)
+        if not due:
+            return
+        limit = self._pace.most_open_rounds(self._members.pace_seconds, due.interval, self._flow.max_open_rounds())
         present, quorum = self._members.present, self._members.quorum()
         for fragment_index, outer_step in list(due.items()):
             if len(self) >= limit:
@@ -111,7 +116,7 @@ class OpenRounds(dict[int, OpenRound]):
     def ask(self, now: float) -> list[Send]:
         actions: list[Send] = []
         present = self._members.present
-        for round in self.values():
+        for num_older_rounds, round in enumerate(self.values()):
             if not round.collecting:
                 continue
             learner_ids = tuple(
@@ -120,6 +125,7 @@ class OpenRounds(dict[int, OpenRound]):
                 if member.learner_id not in round.asked_at
                 and member.learner_id not in round.answered
                 and member.may_be_asked(round.fragment_index)
+                and self._flow.may_ask(member, num_older_rounds)
             )
             if learner_ids:
                 round.asked_at.update(dict.fromkeys(learner_ids, now))

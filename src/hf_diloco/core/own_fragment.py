@@ -157,6 +157,7 @@ class OwnFragment:
         assert cut is not None
         assert cut.update is not None
         self.forget_ask(cut.ask.round)  # asked again, on a new link, on which the answer now goes
+        cut.anchor = cut.live = None  # the caller may keep the cut, but its tensors are no longer needed
         shipped = Shipped(cut.update, payload)
         if cut.is_void or not cut.update.steps:
             return shipped.without_steps()

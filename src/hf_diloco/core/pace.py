@@ -79,18 +79,19 @@ class Pace:
         )
         return min(max(by_eq_3, slowest_seconds), self._config.max_grace_seconds)
 
-    def most_open_rounds(self, step_seconds: float, interval: float) -> int:
+    def most_open_rounds(self, step_seconds: float, interval: float, limit: int = MOST_OPEN_ROUNDS) -> int:
         """As many as fragments fall due while one round lasts, at least tau; fewer would stretch H.
 
         Args:
             step_seconds: inner step of the learner that sets the pace.
             interval: steps between two merges of one fragment, as they are due now.
+            limit: upper bound from flow control.
         """
         due_every_seconds = step_seconds * interval / self._config.num_fragments
-        if self.round_seconds.get() >= MOST_OPEN_ROUNDS * due_every_seconds:
-            return MOST_OPEN_ROUNDS
+        if self.round_seconds.get() >= limit * due_every_seconds:
+            return limit
         rounds = math.ceil(self.round_seconds.get() / due_every_seconds)
-        return min(max(rounds, self._config.overlap_steps), MOST_OPEN_ROUNDS)
+        return min(max(rounds, self._config.overlap_steps), limit)
 
 
 @dataclass

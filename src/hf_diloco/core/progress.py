@@ -84,6 +84,7 @@ class Progress:
         self.fragments: list[OwnFragment] = []
         self.welcome: ms.Welcome | None = None
         self.linked = self.ever_linked = False
+        self.num_connections = 0
         self.down_since = 0.0
         self.started_at: int | None = None  # outer step when the start gate opened, or at the last new link
         self.stopped = self.released = self.uploads = False
@@ -172,6 +173,7 @@ class Progress:
     def link_up(self) -> ms.Hello:
         """Record a new connection and return its first message, which lists the versions held."""
         self.linked = self.ever_linked = True
+        self.num_connections += 1
         self._said = None
         for own in self.fragments:
             own.ask = own.arrival = own.asked_at = None

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.ending import Ending, SaveFinal
+from hf_diloco.core.flow import Flow
 from hf_diloco.core.members import HeldFragment, Member, Members
 from hf_diloco.core.messages import RoundId, Send, Version
 from hf_diloco.core.open_rounds import (
@@ -28,8 +29,6 @@ from hf_diloco.core.open_rounds import (
 )
 from hf_diloco.core.pace import Pace
 from hf_diloco.core.settings import SyncerConfig
-
-_MOST_IN_FLIGHT_WHILE_JOINING = 4  # full fragments on their way to one newcomer
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,7 +72,8 @@ class Rounds:
         # Of the rounds before the restart, those that are not in these values never will be.
         closed = [RoundId(incarnation, 0) if recovered else None] * config.num_fragments
         self._pace = Pace(config)
-        self.open_rounds = OpenRounds(config, incarnation, self.members, self._pace, closed)
+        self._flow = Flow(config, self.members)
+        self.open_rounds = OpenRounds(config, incarnation, self.members, self._pace, self._flow, closed)
         self._closed_at = [0.0] * config.num_fragments  # when the round that made the current version closed
         self._to_publish = set(range(config.num_fragments))  # fragments that somebody may have to be sent
         self._due = DueFragments(config)
@@ -193,6 +193,8 @@ class Rounds:
         member.stop_sent = False
         member.released = False
         member.linked_at = now
+        member.apply_lag_steps = hello.apply_lag_steps
+        self._flow.set_model(shape for _, shape in hello.shapes)
         member.to_merge.clear()  # a leaving learner says so again on its new link
         member.global_step = max(member.global_step, hello.global_step)
         self.started = self.started or hello.global_step > 0  # before the syncer died
@@ -282,6 +284,7 @@ class Rounds:
         if held.in_flight == message.version:
             held.in_flight = None
             member.hold(message.fragment_index, message.version)
+            member.applied_at = now
             if message.version == self.current[message.fragment_index] and member.progressed_at is not None:
                 self._pace.sync_seconds.add(now - self._closed_at[message.fragment_index])
 
@@ -382,33 +385,25 @@ class Rounds:
         fragments = sorted(self._to_publish - self.open_rounds.merging())
         if not self.has_values or not fragments:
             return
-        room = {
-            who: _MOST_IN_FLIGHT_WHILE_JOINING - sum(held.in_flight is not None for held in member.fragments)
-            for who, member in self.members.items()
-            if not member.healed
-        }
-        for fragment_index in fragments:
-            self._to_publish.discard(fragment_index)
-            current = self.current[fragment_index]
-            by_base: dict[tuple[Version | None, bool], list[int]] = {}
-            for member in self.members.values():
-                held = member.fragments[fragment_index]
-                up_to_date = held.version == current and not held.full_needed
-                if not member.linked or held.in_flight is not None or up_to_date:
-                    continue
-                if member.learner_id in room:
-                    if room[member.learner_id] <= 0:
-                        self._to_publish.add(fragment_index)
-                        continue
-                    room[member.learner_id] -= 1
-                fits = held.version is not None and held.version == self._previous[fragment_index]
-                fits, held.full_needed = fits and not held.full_needed, False
-                is_offer = self._previous[fragment_index] is None and not held.was_offered
-                by_base.setdefault((held.version if fits else None, is_offer), []).append(member.learner_id)
-                held.in_flight = current
+        self._to_publish.difference_update(fragments)
+        recipients: dict[tuple[int, Version | None, bool], list[int]] = {}
+        for member in self.members.values():
+            outdated = [index for index in fragments if member.fragments[index].needs(self.current[index])]
+            if not member.linked or not outdated:
+                continue
+            selected = self._flow.select(member, outdated, self._previous)
+            self._to_publish.update(set(outdated).difference(selected))
+            for index in selected:
+                held, previous = member.fragments[index], self._previous[index]
+                base = previous if held.accepts_difference(previous) else None
+                is_offer = previous is None and not held.was_offered
+                recipients.setdefault((index, base, is_offer), []).append(member.learner_id)
+                held.in_flight = self.current[index]
+                held.is_full_in_flight = base is None
                 held.was_offered = True
-            for (base, is_offer), learner_ids in by_base.items():
-                self._publish_to(tuple(learner_ids), fragment_index, base, is_offer=is_offer)
+                held.full_needed = False
+        for (index, base, is_offer), learner_ids in sorted(recipients.items(), key=lambda item: item[0][0]):
+            self._publish_to(tuple(learner_ids), index, base, is_offer=is_offer)
 
     def _publish_to(
         self, learner_ids: tuple[int, ...], fragment_index: int, base: Version | None, *, is_offer: bool

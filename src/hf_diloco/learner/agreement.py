@@ -2,7 +2,7 @@
 
 Rank 0 holds the link to the syncer and plans. At each boundary all ranks start one small ``all_reduce``, the header:
 rank 0 puts into it what it plans, every rank what it has to tell. They wait for it at the *next* boundary, when it has
-long arrived, and do what it says. A payload is broadcast when its operation has been announced; the operation is
+long arrived, and do what it says. A payload is sent when its operation has been announced; the operation is
 executed at the first boundary whose header says that all ranks hold it. So all ranks do the same at the same step,
 and none waits for the network. All collectives are started by the thread that trains, in the same order on all ranks,
 in two gloo groups that nobody else uses.
@@ -11,6 +11,7 @@ in two gloo groups that nobody else uses.
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -22,8 +23,11 @@ from torch import Tensor
 
 from hf_diloco.core.progress import Kind, Operation
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.learner.groups import new_gloo_group
+from hf_diloco.learner.scatter import Scatter, Spans, Transfer
 
-_WINDOW = 8  # operations that are planned and not yet executed, at most
+_MIN_WINDOW = 8  # operations that may be planned and not yet executed; more with many fragments
+_WINDOW = 128  # the most that a header holds
 _FIELDS = 3  # of an operation in the header: kind (0: none), fragment index, outer step
 _SCALARS = 4  # before them: word, steps, tokens, told to stop
 _HELD = slice(_SCALARS, _SCALARS + _WINDOW)  # how many ranks hold the payload of the first pending operation, ...
@@ -35,6 +39,7 @@ class Ranks(Protocol):
 
     rank: int
     size: int
+    lag_steps: int  # boundaries between planning an operation with a payload and executing it
     bulk: dist.ProcessGroup | None  # for payloads, and for the rows of sharded models; None with one rank
 
     @property
@@ -45,8 +50,8 @@ class Ranks(Protocol):
     def is_idle(self) -> bool:
         """Nothing is planned that has not been executed."""
 
-    def expect(self, fragment_sizes: Sequence[int]) -> None:
-        """From now on operations may be about fragments of these sizes."""
+    def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
+        """Register the fragment sizes and the parts that this rank holds (default: everything); waits."""
 
     def agree(self, plan: Plan) -> Plan:
         """What to do at this boundary; ``plan`` is for this one or a later one. All ranks call it at all boundaries."""
@@ -54,8 +59,11 @@ class Ranks(Protocol):
     def share(self, content: bytes | None) -> bytes:
         """Rank 0's content, on all ranks; waits."""
 
-    def share_tensor(self, tensor: Tensor) -> None:
-        """Rank 0's values, on all ranks; waits."""
+    def share_fragment(self, fragment_index: int, values: Tensor) -> Tensor:
+        """Return this rank's part of rank 0's fragment; waits. Other ranks use ``values`` as their buffer."""
+
+    def barrier(self) -> None:
+        """Wait for all ranks."""
 
     def any(self, is_true: bool) -> bool:
         """Whether it is true on some rank; waits."""
@@ -69,11 +77,12 @@ class OneRank:
 
     rank = 0
     size = 1
+    lag_steps = 0
     bulk: dist.ProcessGroup | None = None
     room = 1 << 30
     is_idle = True
 
-    def expect(self, fragment_sizes: Sequence[int]) -> None:
+    def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
         """Nothing to prepare."""
 
     def agree(self, plan: Plan) -> Plan:
@@ -83,8 +92,11 @@ class OneRank:
         assert content is not None
         return content
 
-    def share_tensor(self, tensor: Tensor) -> None:
-        """It is where it is."""
+    def share_fragment(self, fragment_index: int, values: Tensor) -> Tensor:
+        return values
+
+    def barrier(self) -> None:
+        """There is no other rank to wait for."""
 
     def any(self, is_true: bool) -> bool:
         return is_true
@@ -98,7 +110,7 @@ class _Pending:
     """An operation that all ranks know of and have not executed."""
 
     operation: Operation
-    arriving: dist.Work | None = None
+    arriving: Transfer | None = None
 
     @property
     def is_held(self) -> bool:
@@ -117,7 +129,10 @@ class SeveralRanks:
         self.rank, self.size = control.rank(), control.size()
         self.bulk: dist.ProcessGroup | None = bulk
         self._control, self._payloads = control, bulk
+        self.lag_steps = 3
         self._fragment_sizes: Sequence[int] = ()
+        self._scatter = Scatter(bulk, (), None)
+        self._window = _MIN_WINDOW
         self._header = torch.zeros(_SIZE, dtype=torch.int64)  # the last one
         self._arriving: dist.Work | None = None
         self._announced: list[Operation] = []  # in the last header; known on rank 0 only
@@ -125,14 +140,22 @@ class SeveralRanks:
 
     @property
     def room(self) -> int:
-        return _WINDOW - len(self._pending) - len(self._announced)
+        return self._window - len(self._pending) - len(self._announced)
 
     @property
     def is_idle(self) -> bool:
         return not self._pending and not self._announced
 
-    def expect(self, fragment_sizes: Sequence[int]) -> None:
+    def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
+        if self._fragment_sizes:  # the layout of a run never changes, and transfers may be in flight
+            return
         self._fragment_sizes = fragment_sizes
+        spans = None
+        if held is not None:
+            content = json.dumps(held).encode()
+            spans = [json.loads(self._broadcast(content, rank)) for rank in range(self.size)]
+        self._scatter = Scatter(self._payloads, fragment_sizes, spans)
+        self._window = min(max(len(fragment_sizes) // 3, _MIN_WINDOW), _WINDOW)
 
     def agree(self, plan: Plan) -> Plan:
         """What the last header says; ``plan`` goes into the next one.
@@ -152,21 +175,33 @@ class SeveralRanks:
             rows = [(int(one.kind), one.fragment_index, one.outer_step) for one in plan.operations]
             header[_HELD.stop : _HELD.stop + _FIELDS * len(rows)] = torch.tensor(rows).view(-1)
         self._header, self._announced = header, plan.operations
-        self._arriving = self._started(self._control.allreduce([header]))
+        self._arriving = self._control.allreduce([header])
         return agreed
 
     def share(self, content: bytes | None) -> bytes:
+        for pending in self._pending:  # this is a learner's last call: no transfer may outlive it
+            if pending.arriving is not None:
+                self._wait(pending.arriving)
+        return self._broadcast(content, 0)
+
+    def _broadcast(self, content: bytes | None, source: int) -> bytes:
         size = torch.tensor([len(content or b"")])
-        self.share_tensor(size)
+        self._wait(self._payloads.broadcast(size, source))
         values = torch.empty(int(size), dtype=torch.uint8)
-        if self.rank == 0 and content:
+        if self.rank == source and content:
             values.copy_(torch.frombuffer(bytearray(content), dtype=torch.uint8))
-        self.share_tensor(values)
+        if values.numel():
+            self._wait(self._payloads.broadcast(values, source))
         return bytes(values.numpy())
 
-    def share_tensor(self, tensor: Tensor) -> None:
-        if tensor.numel():
-            self._wait(self._payloads.broadcast(tensor, 0))
+    def share_fragment(self, fragment_index: int, values: Tensor) -> Tensor:
+        if self.rank:
+            values = values[: self._scatter.num_values(fragment_index, self.rank)]
+        self._wait(self._scatter.start(fragment_index, values))
+        return values
+
+    def barrier(self) -> None:
+        self.any(False)
 
     def any(self, is_true: bool) -> bool:
         num_true = torch.tensor([int(is_true)])
@@ -199,11 +234,11 @@ class SeveralRanks:
         if not operation.kind.has_payload:
             return _Pending(operation)
         if self.rank:
-            size = self._fragment_sizes[operation.fragment_index]
+            size = self._scatter.num_values(operation.fragment_index, self.rank)
             on_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
             operation.payload = torch.empty(size, dtype=torch.float32, pin_memory=on_gpu)
         assert operation.payload is not None
-        return _Pending(operation, self._started(self._payloads.broadcast(operation.payload, 0)))
+        return _Pending(operation, self._scatter.start(operation.fragment_index, operation.payload))
 
     def _executable(self) -> list[Operation]:
         """Take those out of the queue whose payload is everywhere; operations on one fragment keep their order."""
@@ -225,13 +260,9 @@ class SeveralRanks:
         self._pending = later
         return now
 
-    def _started(self, work: dist.Work | None) -> dist.Work:
-        assert work is not None
-        return work
-
-    def _wait(self, work: dist.Work | None) -> None:
+    def _wait(self, work: Transfer) -> None:
         try:
-            self._started(work).wait()
+            work.wait()
         except RuntimeError as error:
             raise DiLoCoError(
                 f"a process of this learner is gone or does not answer ({error}), so rank {self.rank} of {self.size} "
@@ -243,7 +274,7 @@ def ranks_of_this_learner() -> Ranks:
     """The processes of the default group; all of them call this at the same time."""
     if not dist.is_available() or not dist.is_initialized() or dist.get_world_size() == 1:
         return OneRank()
-    return SeveralRanks(dist.new_group(backend="gloo"), dist.new_group(backend="gloo"))
+    return SeveralRanks(new_gloo_group(), new_gloo_group())
 
 
 class Word(IntEnum):

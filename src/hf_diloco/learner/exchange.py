@@ -107,6 +107,9 @@ class Exchange:
                 raise self.fatal
             raise DiLoCoError(f"the exchange with the syncer failed: {self.fatal!r}") from self.fatal
 
+    def queued_bytes(self) -> int:
+        return self._link.queued_bytes()
+
     def last_error(self) -> str | None:
         return self._link.last_error()
 

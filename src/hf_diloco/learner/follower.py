@@ -91,6 +91,7 @@ class Follower(Rank):
     def _supply(self) -> None:
         for fragment in self._fragments:
             self._parameters.read(fragment)
+            self._ranks.barrier()
         for _ in self._parameters.constants():
             pass
 

@@ -1,4 +1,4 @@
-"""What a learner does once, on its way into a run or out of it: the wait at the gate, the values it sends."""
+"""Joining and leaving a run: deadlines, progress messages and the upload of the initial parameters."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from torch import Tensor
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import encode
 from hf_diloco.errors import DiLoCoError, SyncerUnreachableError
+from hf_diloco.learner.agreement import Ranks
 from hf_diloco.learner.exchange import Exchange
+from hf_diloco.learner.rank import never
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parameters import ModelParameters
 
@@ -22,6 +23,9 @@ logger = logging.getLogger(__name__)
 
 _SAY_EVERY_SECONDS = 10.0
 _AFTER_THE_END_SECONDS = 10.0  # for another run, where this process has seen one end
+_SAY_FINISHING_EVERY_SECONDS = 60.0
+_MAX_QUEUED_BYTES = 32 << 20
+_POLL_SECONDS = 0.01
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 
 
@@ -33,71 +37,156 @@ def has_ended(address: str | None) -> None:
     _ended_at.add(address)
 
 
-class Patience:
-    """How long to look for the syncer, and what to say meanwhile."""
+class WaitLog:
+    """Logs what a learner is waiting for, at most once per interval."""
 
-    def __init__(self, learner_id: int, exchange: Exchange, address: str | None, timeout_seconds: float) -> None:
-        self._learner_id, self._exchange, self._address = learner_id, exchange, address
-        self._after_the_end = address in _ended_at  # a second train() or `with`
-        self._timeout_seconds = min(timeout_seconds, _AFTER_THE_END_SECONDS) if self._after_the_end else timeout_seconds
-        self._opened_at = self._said_at = time.monotonic()
+    def __init__(self, learner_id: int, interval_seconds: float = _SAY_FINISHING_EVERY_SECONDS) -> None:
+        self._learner_id = learner_id
+        self._interval_seconds = interval_seconds
+        self._started_at: float | None = None
+        self._logged_at = 0.0
+
+    def waiting_for(self, what: str) -> None:
+        """Call this repeatedly. The wait starts with the first call."""
+        now = time.monotonic()
+        if self._started_at is None:
+            self._started_at = self._logged_at = now
+        if now - self._logged_at >= self._interval_seconds:
+            self._logged_at = now
+            logger.warning(
+                "[learner %d] waiting for %s (%.0f s so far)", self._learner_id, what, now - self._started_at
+            )
+
+
+class Patience:
+    """Limits how long a joining learner may be without a connection, and logs what it is waiting for.
+
+    Args:
+        learner_id: Id of the learner.
+        exchange: Its connection to the syncer.
+        address: Address of the syncer.
+        timeout_seconds: The limit until the syncer admits the learner.
+        lost_timeout_seconds: The limit after that, which leaves time for the syncer to restart.
+    """
+
+    def __init__(
+        self,
+        learner_id: int,
+        exchange: Exchange,
+        address: str | None,
+        timeout_seconds: float,
+        lost_timeout_seconds: float = 0.0,
+    ) -> None:
+        self._exchange = exchange
+        self._address = address
+        self._timeout_seconds = timeout_seconds
+        self._lost_timeout_seconds = max(lost_timeout_seconds, timeout_seconds)
+        self._opened_at = time.monotonic()
+        self._log = WaitLog(learner_id, _SAY_EVERY_SECONDS)
 
     def check(self) -> None:
-        """To be called again and again.
+        """Call this repeatedly while joining.
 
         Raises:
-            SyncerUnreachableError: nobody answered in time.
+            SyncerUnreachableError: The learner was without a connection for too long.
         """
-        exchange, now = self._exchange, time.monotonic()
-        waited_seconds, error = now - self._opened_at, exchange.last_error() or "the first attempt to link is under way"
-        if exchange.progress.ever_linked:
+        progress = self._exchange.progress
+        if progress.welcome is not None:  # a connection proves nothing: a syncer accepts them while it exports
             _ended_at.discard(self._address)
-        elif waited_seconds > self._timeout_seconds:
-            if self._after_the_end:
-                raise SyncerUnreachableError(
-                    f"the run at {self._address} has ended, as this process has seen, and no other one was there for "
-                    f"{self._timeout_seconds:.0f} s (last: {error}). The model of the run is in its run directory "
-                    "(`model`). To train on without a run, unset HF_DILOCO_SYNCER and make the callback or DiLoCo(...) "
-                    "anew; to train in a new run, start a syncer first."
-                )
+        error = self._exchange.last_error() or "still connecting"
+        if not progress.linked:
+            self._check_deadline(time.monotonic() - max(self._opened_at, progress.down_since), error)
+        self._log.waiting_for(self._waits_for(error))
+
+    def _check_deadline(self, seconds: float, error: str) -> None:
+        progress = self._exchange.progress
+        if self._address in _ended_at and seconds > min(self._timeout_seconds, _AFTER_THE_END_SECONDS):
             raise SyncerUnreachableError(
-                f"no syncer answered at {self._address} for {self._timeout_seconds:.0f} s (last: {error}). Check that "
-                "`hf-diloco syncer` is running, that the address is right and that a firewall lets its port through."
+                f"the run at {self._address} has ended, and no new run started there within {seconds:.0f} s (last "
+                f"error: {error}). The final model is in the run directory, under `model`. To continue without a "
+                "syncer, unset HF_DILOCO_SYNCER and create a new callback or DiLoCo(...). To join a new run, start "
+                "its syncer first."
             )
-        if now - self._said_at > _SAY_EVERY_SECONDS:
-            self._said_at = now
-            logger.warning("[learner %d] %s (%.0f s so far)", self._learner_id, self._waits_for(error), waited_seconds)
+        limit = self._timeout_seconds if progress.welcome is None else self._lost_timeout_seconds
+        if seconds <= limit:
+            return
+        if progress.ever_linked:
+            raise SyncerUnreachableError(
+                f"the syncer at {self._address} disconnected while this learner was joining and did not return within "
+                f"{limit:.0f} s (last error: {error}). The run may have finished: check `hf-diloco status` on the "
+                "syncer's machine. If it has not, restart the syncer and this learner."
+            )
+        raise SyncerUnreachableError(
+            f"no syncer answered at {self._address} for {limit:.0f} s (last error: {error}). Check that `hf-diloco "
+            "syncer` is running, that the address is correct and that no firewall blocks its port."
+        )
 
     def _waits_for(self, error: str) -> str:
         progress = self._exchange.progress
         if not progress.linked:
-            before = "the link is down, looking for the syncer" if progress.ever_linked else "no syncer yet"
-            return f"{before} at {self._address}: {error}"
+            connection = "a new connection" if progress.ever_linked else "a connection"
+            return f"{connection} to the syncer at {self._address}: {error}"
         if progress.welcome is None:
-            return f"linked, waiting for the syncer's answer at {self._address}"
-        if progress.started_at is None:
-            welcome = progress.welcome
-            return (
-                f"waiting for the start: for the initial parameters, and until {welcome.expected_learners} learners "
-                f"hold them; without the others {welcome.start_timeout_seconds:.0f} s after the first does"
-            )
-        return "waiting for the global parameters"
+            return f"the syncer at {self._address} to respond; it may be loading or saving the model"
+        num_held = sum(own.version is not None for own in progress.fragments)
+        if num_held < len(progress.fragments):
+            return f"the global parameters: received {num_held} of {len(progress.fragments)} fragments"
+        return (
+            f"the start: training begins when {progress.welcome.expected_learners} learners are ready, or "
+            f"{progress.welcome.start_timeout_seconds:.0f} s after the first one"
+        )
+
+
+class Upload:
+    """Sends messages over one connection, no faster than the network takes them.
+
+    After a lost connection or an interruption, the remaining messages are dropped. The syncer discards an incomplete
+    upload and requests a new one.
+    """
+
+    def __init__(self, learner_id: int, exchange: Exchange, interrupted: Callable[[], bool]) -> None:
+        self._exchange = exchange
+        self._interrupted = interrupted
+        self._connection = exchange.progress.num_connections
+        self._log = WaitLog(learner_id, _SAY_EVERY_SECONDS)
+
+    def send(self, message: ms.Message, payload: Tensor) -> None:
+        """Wait for room in the send queue, then queue the message."""
+        exchange, progress = self._exchange, self._exchange.progress
+        while progress.linked and progress.num_connections == self._connection:
+            if exchange.queued_bytes() <= _MAX_QUEUED_BYTES:
+                exchange.send(message, payload)
+                return
+            if self._interrupted() or exchange.fatal is not None:
+                break
+            self._log.waiting_for("the upload of the initial parameters")
+            time.sleep(_POLL_SECONDS)
+        self._connection = -1
 
 
 def supply(
-    learner_id: int, exchange: Exchange, parameters: ModelParameters, files: Mapping[str, bytes], global_step: int
+    learner_id: int,
+    exchange: Exchange,
+    parameters: ModelParameters,
+    files: Mapping[str, bytes],
+    global_step: int,
+    ranks: Ranks | None = None,
+    interrupted: Callable[[], bool] = never,
 ) -> None:
-    """Send the syncer all there is in the model, as the run's initial values."""
+    """Upload the model's parameters, constants and files as the initial state of the run."""
     logger.info("[learner %d] sending the initial parameters", learner_id)
+    upload = Upload(learner_id, exchange, interrupted)
     for index, fragment in enumerate(exchange.fragments):
-        exchange.send(ms.SupplyFragment(fragment_index=index), encode(parameters.read(fragment).result(), "fp32"))
+        upload.send(ms.SupplyFragment(fragment_index=index), parameters.read(fragment).result().view(torch.uint8))
+        if ranks is not None:
+            ranks.barrier()  # otherwise the other ranks would copy all their rows, and could time out
     running = parameters.running()
     for name, tensor in parameters.constants():
-        _send_tensor(exchange, partial(ms.SupplyConstant, is_running=name in running), name, tensor)
+        _send_tensor(upload, partial(ms.SupplyConstant, is_running=name in running), name, tensor)
     for name, content in files.items():
         payload = torch.frombuffer(bytearray(content), dtype=torch.uint8) if content else _EMPTY
-        exchange.send(ms.SupplyFile(name=name), payload)
-    exchange.send(ms.Supplied(global_step=global_step), _EMPTY)
+        upload.send(ms.SupplyFile(name=name), payload)
+    upload.send(ms.Supplied(global_step=global_step), _EMPTY)
 
 
 def send_statistics(exchange: Exchange, parameters: ModelParameters) -> None:
@@ -106,7 +195,7 @@ def send_statistics(exchange: Exchange, parameters: ModelParameters) -> None:
         _send_tensor(exchange, ms.Statistic, name, tensor)
 
 
-def _send_tensor(exchange: Exchange, kind: Callable[..., ms.Message], name: str, tensor: Tensor) -> None:
+def _send_tensor(exchange: Exchange | Upload, kind: Callable[..., ms.Message], name: str, tensor: Tensor) -> None:
     message = kind(name=name, dtype=str(tensor.dtype).removeprefix("torch."), shape=tuple(tensor.shape))
     exchange.send(message, tensor.contiguous().view(-1).view(torch.uint8))
 

@@ -25,7 +25,7 @@ from hf_diloco.core.progress import Operation
 from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.learner.agreement import OneRank, Plan, Ranks, Word
 from hf_diloco.learner.exchange import Exchange
-from hf_diloco.learner.joining import Patience, check_healed, rpc_link, send_statistics, supply
+from hf_diloco.learner.joining import Patience, WaitLog, check_healed, rpc_link, send_statistics, supply
 from hf_diloco.learner.rank import Rank, never
 from hf_diloco.learner.undone import LEAST_SYNC_EVERY, Undone
 from hf_diloco.links.base import LearnerLink
@@ -90,11 +90,13 @@ class Leader(Rank):
             library_version=hf_diloco.__version__,
             global_step=0,
             held=(),
+            apply_lag_steps=self._ranks.lag_steps,
         )
         link = link or rpc_link(plugin, self._incarnation)
         self._exchange = Exchange(self.learner_id, link, hello, self.clock)
         self._undone = Undone(parameters.trainable)
         self._patience: Patience
+        self._final_wait = WaitLog(self.learner_id)
 
     # ------------------------------------------------------------------------------------------------------ joining
 
@@ -115,7 +117,13 @@ class Leader(Rank):
         logger.info("[learner %d] looking for the syncer at %s", self.learner_id, self._plugin.syncer)
         self._interrupted = interrupted
         exchange = self._exchange
-        self._patience = Patience(self.learner_id, exchange, self._plugin.syncer, self._plugin.join_timeout_seconds)
+        self._patience = Patience(
+            self.learner_id,
+            exchange,
+            self._plugin.syncer,
+            self._plugin.join_timeout_seconds,
+            self._plugin.lost_timeout_seconds,
+        )
         exchange.open()
         if self._until(self._joining) is Word.GIVE_UP:
             return False
@@ -150,7 +158,9 @@ class Leader(Rank):
 
     def _supply(self) -> None:
         first_step = min(self._resumed_at, self.total_steps)
-        supply(self.learner_id, self._exchange, self._parameters, self._files, first_step)
+        supply(
+            self.learner_id, self._exchange, self._parameters, self._files, first_step, self._ranks, self._interrupted
+        )
 
     # ----------------------------------------------------------------------------------------------------- training
 
@@ -292,6 +302,7 @@ class Leader(Rank):
         for report in exchange.last_words():
             send_statistics(exchange, self._parameters)
             exchange.send(report, _EMPTY)  # keeps its place behind the statistics
+        self._final_wait.waiting_for("the final merges" if progress.linked else "a new connection to the syncer")
         away_seconds = 0.0 if progress.linked else time.monotonic() - progress.down_since
         if away_seconds > self._plugin.lost_timeout_seconds:
             warnings.warn(

@@ -6,6 +6,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -19,6 +20,7 @@ from hf_diloco.learner.agreement import Plan, Ranks
 from hf_diloco.learner.warm_up import has_learned, warm_up
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
+from hf_diloco.model.stash import Stash
 from hf_diloco.model.stored import checksum
 from hf_diloco.model.zero import check_masters
 
@@ -80,24 +82,29 @@ class Rank(ABC):
         """A context in which the model holds the global values, as this learner last received them; then its own."""
         toggle = {name: getattr(self._optimizer, name, lambda: None) for name in ("eval", "train")}
         toggle["eval"]()  # schedule-free optimizers train other values than those that they show
-        own = [self._parameters.read(fragment) for fragment in self._fragments]
-        copies = self._parameters.copies()
-        self._write(self._value, self._parameters.write_)
-        try:
-            yield
-        finally:
-            mine = self._value if self._ranks.rank else lambda index: own[index].result()
-            self._write(mine, self._parameters.write_)
-            for copy, value in copies:
-                copy.copy_(value)
-            toggle["train"]()
+        with Stash() as stash:
+            copies = [(copy, stash.put(copy)) for copy in self._parameters.copies()]
+            local = [self._set_aside(fragment, stash) for fragment in self._fragments]
+            self._write(self._value, self._parameters.write_)
+            try:
+                yield
+            finally:
+                self._write(lambda index: local[index](), self._parameters.write_)
+                for copy, load in copies:
+                    copy.copy_(load())
+                toggle["train"]()
+
+    def _set_aside(self, fragment: Fragment, stash: Stash) -> Callable[[], Tensor]:
+        """Store a fragment on rank 0. The result loads it there, and returns a receive buffer on other ranks."""
+        snapshot = self._parameters.read(fragment)
+        load = partial(self._value, fragment.index) if self._ranks.rank else stash.put(snapshot.result())
+        self._ranks.barrier()  # one fragment at a time on every rank
+        return load
 
     def _write(self, values: Callable[[int], Tensor], write: Callable[[Fragment, Tensor], None]) -> None:
-        """Into the model: of each fragment what rank 0 has there."""
+        """Write rank 0's values into the model on all ranks, one fragment at a time."""
         for index, fragment in enumerate(self._fragments):
-            value = values(index)
-            self._ranks.share_tensor(value)
-            write(fragment, value)
+            write(fragment, self._ranks.share_fragment(index, values(index)))
 
     def restore(self) -> None:
         """Write the global values, as this learner last received them, into the model."""
@@ -126,8 +133,9 @@ class Rank(ABC):
             num_steps = warm_up(self._optimizer)
             logger.info(
                 "[learner %d] its optimizer has no state: the learning rate is warmed up over %d steps",
-                self.learner_id, num_steps,
-            )  # fmt: skip
+                self.learner_id,
+                num_steps,
+            )
 
     # ------------------------------------------------------------------------------------------------ step boundaries
 
@@ -145,7 +153,10 @@ class Rank(ABC):
         if operation.kind is Kind.WELCOME:
             self._welcome, self._fragments = self._on_welcome()
             self.clock.total_steps = self._welcome.total_steps
-            self._ranks.expect([fragment.num_parameters for fragment in self._fragments])
+            self._ranks.expect(
+                [fragment.num_parameters for fragment in self._fragments],
+                [self._parameters.held_spans(fragment) for fragment in self._fragments],
+            )
         elif operation.kind is Kind.SUPPLY:
             self._supply()
         elif operation.kind is Kind.START_OVER:
@@ -171,11 +182,16 @@ class Rank(ABC):
             self._parameters.add_(fragment, operation.payload)
         else:
             self._parameters.write_(fragment, operation.payload)
+        operation.payload = None  # free it before the next operation of this boundary allocates
         self.clock.keep_up(operation.outer_step)
         logger.debug(
             "[learner %d · step %d] rank %d applied fragment %d of outer step %d",
-            self.learner_id, self.global_step, self._ranks.rank, operation.fragment_index, operation.outer_step,
-        )  # fmt: skip
+            self.learner_id,
+            self.global_step,
+            self._ranks.rank,
+            operation.fragment_index,
+            operation.outer_step,
+        )
         exact = welcome.on_arrival == "overwrite" and welcome.wire_format == "fp32"
         return self._parameters.read(fragment) if exact else None
 

@@ -68,6 +68,9 @@ class LearnerLink(Protocol):
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
         """The next event, or None after ``timeout_seconds``."""
 
+    def queued_bytes(self) -> int:
+        """Return the size of the payloads that ``send`` accepted and has not delivered yet."""
+
     def last_error(self) -> str | None:
         """Why the last attempt to link failed, for messages to people; None if none failed since it was last up."""
 

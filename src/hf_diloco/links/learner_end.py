@@ -109,6 +109,9 @@ class RpcLearnerLink:
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
         return self._inbox.get(timeout_seconds)
 
+    def queued_bytes(self) -> int:
+        return self._pool.held_bytes if self._loop is not None else 0
+
     def last_error(self) -> str | None:
         return self._error
 

@@ -159,10 +159,23 @@ class ModelParameters:
             for stored, rows, part in self._held(fragment, value):
                 stored.reset(rows, _beside(stored.tensor, part))
 
-    def copies(self) -> list[tuple[Tensor, Tensor]]:
-        """All copies of the weights that the optimizer keeps, each with its value as it is now."""
-        of = [copy for stored in self._trainable.values() for copy in stored.copies]
-        return [(copy, copy.clone()) for copy in of]
+    def copies(self) -> list[Tensor]:
+        """Return this rank's part of every copy of the weights that the optimizer keeps."""
+        copies = [copy.detach() for stored in self._trainable.values() for copy in stored.copies]
+        return [copy.to_local() if isinstance(copy, DTensor) else copy for copy in copies]
+
+    def held_spans(self, fragment: Fragment) -> list[tuple[int, int]]:
+        """Return the start and end offsets of this rank's rows in the fragment's flat vector.
+
+        Methods that take a flat vector accept either the whole vector or the concatenation of these spans.
+        """
+        return [_places(piece, rows) for piece, rows in self._held_rows(fragment)]
+
+    def _held_rows(self, fragment: Fragment) -> Iterator[tuple[FragmentSlice, Rows]]:
+        for piece in fragment.slices:
+            rows = self._trainable[piece.name].held.overlap(piece.first_row, piece.last_row)
+            if rows.num_rows:
+                yield piece, rows
 
     def holds(self, fragment: Fragment, value: Tensor) -> bool:
         """Whether what this rank holds of the fragment is ``value``, rounded to its dtype; without communication."""
@@ -179,18 +192,13 @@ class ModelParameters:
 
     def _held(self, fragment: Fragment, flat: Tensor) -> Iterator[tuple[Stored, Rows, Tensor]]:
         """All that this rank holds of the fragment: tensor, rows, and the part of ``flat`` that belongs to them."""
-        assert flat.numel() == fragment.num_parameters, (flat.shape, fragment.num_parameters)
-        flat = flat.detach().to(torch.float32)
-        for piece in fragment.slices:
-            stored = self._trainable[piece.name]
-            rows = stored.held.overlap(piece.first_row, piece.last_row)
-            if rows.num_rows:
-                first, last = _places(piece, rows)
-                yield (
-                    stored,
-                    rows,
-                    flat[first:last].view(rows.num_rows, *piece.shape[1:]) if piece.shape else flat[first],
-                )
+        flat, spans = flat.detach().to(torch.float32), self.held_spans(fragment)
+        if flat.numel() == fragment.num_parameters:
+            parts = [flat[first:last] for first, last in spans]
+        else:
+            parts = list(torch.split(flat, [last - first for first, last in spans]))
+        for (piece, rows), part in zip(self._held_rows(fragment), parts, strict=True):
+            yield self._trainable[piece.name], rows, part.view((rows.num_rows, *piece.shape[1:]) if piece.shape else ())
 
     def _changing(self, fragment: Fragment, flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """The same to be changed in place: rows, and the part of ``flat`` that belongs to them, on the same device."""

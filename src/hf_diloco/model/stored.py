@@ -17,6 +17,7 @@ from hf_diloco.model.gathering import Gathering
 
 LOW_PRECISION = (torch.bfloat16, torch.float16)
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
+_SUMMED_AT_ONCE = 1 << 20  # values; summing makes an int64 copy
 _SUPPORTED = (
     "A learner may hold its model whole in each process (one process, DDP), or in rows (FSDP2, DeepSpeed ZeRO); "
     "docs/support.md lists what is supported."
@@ -172,7 +173,8 @@ def checksum(tensor: Any) -> int:
     """Sum of the bits that this process holds of a tensor of the model: another one if a value has changed."""
     held = getattr(tensor, "ds_tensor", tensor)  # DeepSpeed's part of it, with ZeRO-3
     held = held.to_local() if isinstance(held, DTensor) else held
-    return int(held.detach().view(_INTEGERS[held.element_size()]).sum())
+    bits = held.detach().view(_INTEGERS[held.element_size()]).reshape(-1)
+    return int(sum(part.sum() for part in torch.split(bits, _SUMMED_AT_ONCE)))
 
 
 def rows_of(tensor: Tensor, rows: Rows) -> Tensor:

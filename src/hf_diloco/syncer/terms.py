@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import hf_diloco
+from hf_diloco.core.flow import min_num_fragments
 from hf_diloco.core.fragments import FragmentLayout, first_difference, most_fragments
 from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.messages import Hello, Welcome
@@ -128,14 +129,14 @@ class Terms:
 
 
 def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> FragmentLayout:
-    """How the run splits this model; the default number of fragments is lowered to what the model allows.
+    """How the run splits this model; the default number of fragments adapts to very small and very large models.
 
     Raises:
         ConfigError: ``num_fragments`` was given, and is too large.
     """
     num_fragments = config.num_fragments
     if isinstance(num_fragments, DefaultNumber):
-        num_fragments = min(int(num_fragments), most_fragments(shapes))
+        num_fragments = min(max(int(num_fragments), min_num_fragments(shapes.values())), most_fragments(shapes))
     return FragmentLayout.build(shapes, num_fragments)
 
 

@@ -1,0 +1,99 @@
+"""Flow control: limits on the fragments in transit, which bound the memory of learners and syncer.
+
+A learner holds about 10 bytes per parameter of each fragment in transit. Without a limit, a burst (the first steps, the
+final rounds, a pause for evaluation) would put the whole model in transit. Small fragments are not limited.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Sequence
+
+from hf_diloco.core.members import Member, Members
+from hf_diloco.core.messages import Version
+from hf_diloco.core.pace import MOST_OPEN_ROUNDS
+from hf_diloco.core.settings import SyncerConfig
+
+MAX_FRAGMENT_BYTES = 1 << 30  # in fp32, with the default number of fragments
+_MIN_WINDOW_BYTES = 192 << 20  # in fp32
+_MAX_JOIN_TRANSFERS = 4
+
+
+def min_num_fragments(shapes: Iterable[Sequence[int]]) -> int:
+    """Return the number of fragments that keeps each within ``MAX_FRAGMENT_BYTES``, at 1.1 times the mean size."""
+    return math.ceil(1.1 * _model_bytes(shapes) / MAX_FRAGMENT_BYTES)
+
+
+def _model_bytes(shapes: Iterable[Sequence[int]]) -> int:
+    return 4 * sum(math.prod(shape) for shape in shapes)
+
+
+class Flow:
+    """Decides which fragments a learner is sent next, and how many rounds may be open."""
+
+    def __init__(self, config: SyncerConfig, members: Members) -> None:
+        self._config = config
+        self._members = members
+        self._min_window = _MIN_WINDOW_BYTES
+
+    def set_model(self, shapes: Iterable[Sequence[int]]) -> None:
+        """Size the limits for a model with these trainable tensors."""
+        self._min_window = _MIN_WINDOW_BYTES * self._config.num_fragments // max(_model_bytes(shapes), 1)
+
+    @property
+    def _is_unlimited(self) -> bool:
+        return self._min_window >= 2 * self._config.num_fragments
+
+    def window(self, member: Member) -> int:
+        """Return how many global updates may await this learner's acknowledgement.
+
+        This is the number of fragments that fall due while the learner applies one, so the limit does not stretch H.
+        """
+        config = self._config
+        slowdown = min(max(member.step_seconds / self._members.pace_seconds, 1.0), config.sync_every)
+        num_steps = (config.overlap_steps + member.apply_lag_steps) * slowdown
+        return max(round(num_steps * config.num_fragments / config.sync_every), self._min_window, 2)
+
+    def _update_room(self, member: Member) -> int:
+        """A learner keeps each update that it sent until it applies the merge."""
+        return 2 * self.window(member) - sum(held.awaits_merge for held in member.fragments)
+
+    def may_ask(self, member: Member, num_older_rounds: int) -> bool:
+        """Return whether a learner has room for another update, after those of the older open rounds."""
+        return self._is_unlimited or self._update_room(member) > num_older_rounds
+
+    def max_open_rounds(self) -> int:
+        """Return how many rounds may be open."""
+        if self._is_unlimited or not self._members.present:
+            return MOST_OPEN_ROUNDS
+        room = [self._update_room(member) for member in self._members.present]
+        # Only a quorum needs room, so that a paused learner does not stop the merges of the others.
+        quorum_room = sorted(room, reverse=True)[: self._members.quorum()][-1]
+        return quorum_room if self._min_window < MOST_OPEN_ROUNDS else min(quorum_room, MOST_OPEN_ROUNDS)
+
+    def select(self, member: Member, outdated: Collection[int], previous: Sequence[Version | None]) -> Collection[int]:
+        """Choose the fragments to send to a learner now.
+
+        Args:
+            member: The learner.
+            outdated: Fragments that it needs and that are not in transit to it.
+            previous: The version before the current one, by fragment. Its holders need only a difference.
+        """
+        if self._is_unlimited and member.healed:
+            return outdated
+        fragments, window = member.fragments, self.window(member)
+        in_flight = [held for held in fragments if held.in_flight is not None]
+        if not member.healed:
+            # Refreshing what a joiner already holds would starve it whenever merges are faster than its round trip.
+            room = min(window // 2, _MAX_JOIN_TRANSFERS) - len(in_flight)
+            return [index for index in outdated if fragments[index].version is None][: max(room, 0)]
+        # Full fragments get half of the window. Otherwise the differences behind them would expire in turn.
+        full_room = window // 2 - sum(held.is_full_in_flight for held in in_flight)
+        selected = []
+        for index in sorted(outdated, key=lambda index: (not fragments[index].awaits_merge, fragments[index].version)):
+            if fragments[index].accepts_difference(previous[index]):
+                selected.append(index)
+            elif full_room > 0:
+                selected.append(index)
+                full_room -= 1
+        return selected[: max(window - len(in_flight), 0)]

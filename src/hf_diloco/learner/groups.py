@@ -1,0 +1,101 @@
+"""Create the gloo groups over which the ranks of a learner exchange fragments."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+from collections.abc import Mapping
+from datetime import timedelta
+
+import psutil
+import torch.distributed as dist
+from torch.distributed.constants import default_pg_timeout
+
+from hf_diloco.errors import DiLoCoError
+
+logger = logging.getLogger(__name__)
+
+_INTERFACE = "GLOO_SOCKET_IFNAME"
+
+
+def new_gloo_group() -> dist.ProcessGroup:
+    """Create a gloo group of all ranks that follows the timeout and network of the default group.
+
+    Raises:
+        DiLoCoError: The ranks could not connect to each other.
+    """
+    interface = None if "gloo" in dist.get_backend() else choose_interface(os.environ, _interfaces())
+    if interface:
+        logger.info("The ranks of this learner connect over %s. Set %s to change this.", interface, _INTERFACE)
+        os.environ[_INTERFACE] = interface
+    try:
+        group: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=group_timeout())
+    except RuntimeError as error:
+        raise DiLoCoError(
+            f"The ranks of this learner could not connect over gloo: {error}. Set {_INTERFACE} to a network interface "
+            f"that all its nodes can reach. This node has: {', '.join(_interfaces())}."
+        ) from error
+    finally:
+        if interface:
+            del os.environ[_INTERFACE]
+    return group
+
+
+def group_timeout() -> timedelta:
+    """Return the default group's timeout (``ddp_timeout``), but at least 30 minutes because ranks wait for uploads."""
+    world = dist.group.WORLD
+    assert world is not None
+    timeouts = [default_pg_timeout]
+    for device in world._device_types:  # torch has no public getter, and not every backend has options
+        options = getattr(world._get_backend(device), "options", None)
+        timeouts.append(getattr(options, "_timeout", default_pg_timeout))
+    return max(timeouts)
+
+
+def choose_interface(environment: Mapping[str, str], interfaces: Mapping[str, list[str]]) -> str | None:
+    """Choose gloo's interface for a multi-node learner.
+
+    By default gloo binds to the address of the host name, which is a loopback address on many machines.
+
+    Args:
+        environment: The environment variables of this rank.
+        interfaces: IPv4 addresses by interface name.
+
+    Returns:
+        An interface that ``NCCL_SOCKET_IFNAME`` allows, preferably the one that routes to ``MASTER_ADDR``. ``None``
+        leaves the choice to gloo.
+    """
+    world_size = environment.get("WORLD_SIZE")
+    if _INTERFACE in environment or environment.get("LOCAL_WORLD_SIZE", world_size) == world_size:
+        return None
+    pattern = environment.get("NCCL_SOCKET_IFNAME", "")
+    allowed = [name for name in interfaces if name != "lo" and _matches(name, pattern or "^docker")]
+    address = _source_address(environment["MASTER_ADDR"]) if "MASTER_ADDR" in environment else None
+    routed = [name for name in allowed if address in interfaces[name]]
+    candidates = routed or (allowed if pattern or len(allowed) == 1 else [])
+    return candidates[0] if candidates else None
+
+
+def _matches(name: str, pattern: str) -> bool:
+    """Apply NCCL's syntax: a list of prefixes, where ``^`` negates the list and ``=`` requires exact names."""
+    names = pattern.removeprefix("^")
+    is_listed = name in names[1:].split(",") if names.startswith("=") else name.startswith(tuple(names.split(",")))
+    return is_listed != pattern.startswith("^")
+
+
+def _source_address(host: str) -> str | None:
+    try:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect((host, 9))  # looks up the route and sends nothing
+            return str(probe.getsockname()[0])
+    except OSError:
+        return None
+
+
+def _interfaces() -> dict[str, list[str]]:
+    return {
+        name: addresses
+        for name, entries in psutil.net_if_addrs().items()
+        if (addresses := [entry.address for entry in entries if entry.family == socket.AF_INET])
+    }

@@ -1,0 +1,72 @@
+"""Set tensors aside without keeping a second copy of a large model in memory."""
+
+from __future__ import annotations
+
+import logging
+import tempfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from io import FileIO
+
+import torch
+from torch import Tensor
+
+from hf_diloco.errors import DiLoCoError
+
+logger = logging.getLogger(__name__)
+
+_MAX_MEMORY_BYTES = 32 << 20
+
+
+class Stash(ExitStack):
+    """A context that stores tensors: the first 32 MiB in memory, the rest in an unnamed file under ``TMPDIR``.
+
+    If the file cannot be written, the tensors stay in memory and a warning is logged.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._num_bytes = 0
+        self._file: FileIO | None = None
+        self._has_failed = False
+
+    def put(self, tensor: Tensor) -> Callable[[], Tensor]:
+        """Store a copy of a tensor, and return a function that loads it on the CPU while the context is open."""
+        self._num_bytes += tensor.nbytes
+        if self._num_bytes > _MAX_MEMORY_BYTES and tensor.numel() and not self._has_failed:
+            try:
+                return self._write(tensor.detach().cpu().contiguous())
+            except OSError as error:
+                self._has_failed = True
+                logger.warning(
+                    "Could not write the local parameters to a temporary file (%s), so they stay in memory during "
+                    "evaluation. Set TMPDIR to a disk with room for the model in fp32.",
+                    error,
+                )
+        copy = tensor.detach().to("cpu", copy=True)
+        return lambda: copy
+
+    def _write(self, tensor: Tensor) -> Callable[[], Tensor]:
+        if self._file is None:
+            self._file = self.enter_context(tempfile.TemporaryFile(buffering=0))  # noqa: SIM115
+        file, shape, dtype = self._file, tensor.shape, tensor.dtype
+        offset = file.seek(0, 2)
+        _transfer(file.write, tensor)
+
+        def load() -> Tensor:
+            loaded = torch.empty(shape, dtype=dtype)
+            file.seek(offset)
+            _transfer(file.readinto, loaded)
+            return loaded
+
+        return load
+
+
+def _transfer(move: Callable[[memoryview], int | None], tensor: Tensor) -> None:
+    """Read or write all bytes of a tensor; one system call moves at most 2 GiB."""
+    remaining = tensor.view(-1).view(torch.uint8).numpy().data
+    while remaining:
+        num_bytes = move(remaining)
+        if not num_bytes:
+            raise DiLoCoError("The temporary file with the local parameters is truncated. Restart this learner.")
+        remaining = remaining[num_bytes:]

@@ -1,0 +1,78 @@
+"""Flow control bounds the fragments in transit without stalling a run or stretching H."""
+
+from contextlib import contextmanager
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+import rounds_learner
+from hypothesis import given, settings
+from rounds_learner import Speed, make_hello
+from rounds_world import World
+from test_rounds_properties import check_world, faults, relaxed, worlds
+
+from hf_diloco.core import flow
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.syncer.terms import Terms, layout_of
+
+pytestmark = pytest.mark.fast
+
+SHAPES = (("weight", (10**6, 7000)),)
+
+
+@contextmanager
+def large_model(lag=0):
+    def hello(incarnation):
+        return replace(make_hello(incarnation), shapes=SHAPES, apply_lag_steps=lag)
+
+    with patch.object(rounds_learner, "make_hello", hello):
+        yield
+
+
+def test_a_pause_does_not_put_the_whole_model_in_transit():
+    with large_model():
+        world = World(SyncerConfig(expected_learners=2), [Speed(), Speed()], total_steps=150)
+    world.at(30, lambda: world.hang(1, 50))
+    num_arrivals, num_sent = set(), set()
+    for tick in range(2000):
+        world.run_until(tick / 10)
+        for learner in world.processes:
+            num_arrivals.add(sum(own.arrival is not None for own in learner.progress.fragments))
+            num_sent.add(sum(own.shipped is not None for own in learner.progress.fragments))
+    assert world.done
+    assert max(num_arrivals) == 2
+    assert max(num_sent) <= 6
+    world.check_everything_merged()
+
+
+@pytest.mark.parametrize(("num_fragments", "lag"), [(24, 0), (24, 3), (96, 0)])
+def test_the_sync_interval_is_kept(num_fragments, lag):
+    speed = Speed(lag=lag, up_seconds=0.4, down_seconds=0.4, jitter=1.1)
+    config = SyncerConfig(num_fragments=num_fragments, sync_every=24, expected_learners=2)
+    with large_model(lag):
+        world = World(config, [speed, speed], total_steps=1000)
+    world.run_until(150)
+    assert world.rounds.outer_step > 72
+    assert world.rounds.effective_sync_every == pytest.approx(24, abs=2)
+
+
+@settings(relaxed, max_examples=25)
+@given(worlds(), faults)
+def test_no_fault_stalls_a_run_with_the_smallest_windows(world, faults):
+    with patch.object(flow, "_MIN_WINDOW_BYTES", 0):
+        world.rounds._flow.set_model(())
+        check_world(world, faults)
+
+
+@pytest.mark.parametrize(("billions", "num_fragments"), [(1, 24), (7, 29), (70, 287)])
+def test_the_default_layout_caps_the_size_of_a_fragment(billions, num_fragments):
+    layout = layout_of(SyncerConfig(), {f"layer.{index}": (10**4, 1000 * billions) for index in range(100)})
+    assert layout.num_fragments == num_fragments
+    assert max(4 * fragment.num_parameters for fragment in layout.fragments) <= 1 << 30
+
+
+def test_a_run_stored_without_the_cap_keeps_its_layout():
+    with patch.object(flow, "MAX_FRAGMENT_BYTES", 1 << 60):
+        stored = Terms.from_first(SyncerConfig(total_steps=1), 0, replace(make_hello("a"), shapes=SHAPES)).to_dict()
+    del stored["hello"]["apply_lag_steps"]
+    assert Terms.from_dict(stored).layout.num_fragments == 24

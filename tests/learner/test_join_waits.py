@@ -1,0 +1,72 @@
+"""Deadlines and back-pressure of a joining learner, on a fake clock."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from hf_diloco.core import messages as ms
+from hf_diloco.errors import SyncerUnreachableError
+from hf_diloco.learner import joining
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Mock(monotonic=Mock(return_value=0.0))
+    monkeypatch.setattr(joining, "time", clock)
+    monkeypatch.setattr(joining, "_ended_at", set())
+    return clock
+
+
+@pytest.fixture
+def exchange():
+    progress = SimpleNamespace(linked=True, ever_linked=True, welcome=None, num_connections=1, fragments=[])
+    return Mock(progress=progress, fatal=None)
+
+
+@pytest.mark.parametrize(
+    ("saw_the_end", "was_admitted", "limit", "message"),
+    [(True, False, 10, "has ended"), (False, False, 60, "may have finished"), (True, True, 600, "within 600 s")],
+)
+def test_the_syncer_exits_while_a_learner_joins(clock, exchange, saw_the_end, was_admitted, limit, message):
+    if saw_the_end:
+        joining.has_ended("localhost:1")
+    if was_admitted:
+        exchange.progress.welcome = Mock(start_timeout_seconds=300)
+    patience = joining.Patience(0, exchange, "localhost:1", 60, 600)
+    clock.monotonic.return_value = 1000
+    patience.check()
+    exchange.progress.linked, exchange.progress.down_since = False, 1000
+    clock.monotonic.return_value += limit
+    patience.check()
+    clock.monotonic.return_value += 1
+    with pytest.raises(SyncerUnreachableError, match=message):
+        patience.check()
+
+
+def test_an_upload_waits_for_the_network(clock, exchange):
+    exchange.queued_bytes.side_effect = [1 << 30, 1 << 30, 0]
+    clock.sleep.side_effect = lambda _: exchange.send.assert_not_called()
+    joining.Upload(0, exchange, lambda: False).send(ms.Supplied(), torch.empty(0))
+    assert (clock.sleep.call_count, exchange.send.call_count) == (2, 1)
+
+
+@pytest.mark.parametrize("change", [{"linked": False}, {"num_connections": 2}, {"interrupted": True}])
+def test_a_broken_upload_is_never_reported_complete(clock, exchange, change):
+    exchange.queued_bytes.return_value = 1 << 30
+    clock.sleep.side_effect = lambda _: vars(exchange.progress).update(change)
+    upload = joining.Upload(0, exchange, lambda: hasattr(exchange.progress, "interrupted"))
+    upload.send(ms.SupplyFragment(fragment_index=0), torch.empty(0))
+    exchange.queued_bytes.return_value, exchange.progress.linked = 0, True
+    upload.send(ms.Supplied(), torch.empty(0))
+    exchange.send.assert_not_called()
+
+
+def test_a_long_wait_is_logged_once_per_interval(clock, caplog):
+    log = joining.WaitLog(2, 60)
+    for clock.monotonic.return_value in range(500, 630):
+        log.waiting_for("merges")
+    assert caplog.messages == [f"[learner 2] waiting for merges ({seconds} s so far)" for seconds in (60, 120)]
