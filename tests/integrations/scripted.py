@@ -64,6 +64,9 @@ class ScriptedLearner:
             self._fill()
         return changed
 
+    def take_save_wanted(self):
+        return False
+
     def starts_over(self):
         return False
 

@@ -104,7 +104,7 @@ def _serve(
         host, port, token, certificate=certificate, status=directory.status, link_timeout_seconds=timeout
     )
     service = Syncer(config, links, directory, go_back_to=go_back_to)
-    if service.has_ended:
+    if service.has_ended and not config.linger_seconds:
         display.message(f"The run in {directory.path} has ended; its global model is in {directory.model}")
         return True
     for number in (signal.SIGTERM, signal.SIGINT):

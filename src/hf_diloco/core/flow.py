@@ -11,8 +11,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from hf_diloco.core.members import Member, Members
 from hf_diloco.core.messages import Version
-from hf_diloco.core.pace import MOST_OPEN_ROUNDS
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.settings import DefaultNumber, SyncerConfig
 
 MAX_FRAGMENT_BYTES = 1 << 30  # in fp32, with the default number of fragments
 _MIN_WINDOW_BYTES = 192 << 20  # in fp32
@@ -64,12 +63,14 @@ class Flow:
 
     def max_open_rounds(self) -> int:
         """Return how many rounds may be open."""
+        limit = self._config.max_open_rounds
         if self._is_unlimited or not self._members.present:
-            return MOST_OPEN_ROUNDS
+            return limit
         room = [self._update_room(member) for member in self._members.present]
         # Only a quorum needs room, so that a paused learner does not stop the merges of the others.
         quorum_room = sorted(room, reverse=True)[: self._members.quorum()][-1]
-        return quorum_room if self._min_window < MOST_OPEN_ROUNDS else min(quorum_room, MOST_OPEN_ROUNDS)
+        adapts = isinstance(limit, DefaultNumber) and self._min_window < limit
+        return quorum_room if adapts else min(quorum_room, limit)
 
     def select(self, member: Member, outdated: Collection[int], previous: Sequence[Version | None]) -> Collection[int]:
         """Choose the fragments to send to a learner now.

@@ -179,6 +179,8 @@ class Welcome:
     wire_format: str
     expected_learners: int  # the run starts when so many hold the initial parameters ...
     start_timeout_seconds: float  # ... or so long after the first does
+    local_mix: float = 0.0
+    save_every: int | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from hf_diloco.core.settings import SyncerConfig
 
-MOST_OPEN_ROUNDS = 8  # on different fragments
+MOST_OPEN_ROUNDS = int(SyncerConfig.max_open_rounds)  # the default
 _WEIGHT_OF_NEWEST = 0.2
 
 

@@ -40,10 +40,11 @@ class Kind(IntEnum):
     START_OVER = 6  # write the published values of all fragments
     KEEP_UP = 7  # the syncer's clock, as it is said on a new link
     EVALUATE = 8  # the published values of all fragments, when this boundary is over
+    MIX = 9  # payload: the published value, which is interpolated with the live one (local_mix)
 
     @property
     def has_payload(self) -> bool:
-        return self in (Kind.ADD, Kind.WRITE)
+        return self in (Kind.ADD, Kind.WRITE, Kind.MIX)
 
     @property
     def concerns_all(self) -> bool:
@@ -346,6 +347,8 @@ class Progress:
         keeps = carries and self.has_trained and not own.carries_too_much(self.steps, self.welcome.sync_every)
         settled = own.take(gives_up=not keeps)
         kind, payload = (Kind.ADD, arrival.correction) if keeps else (Kind.WRITE, arrival.value)
+        if self.welcome.local_mix and self.has_trained:
+            kind = Kind.MIX
         return Operation(kind, own.index, settled.version.outer_step, payload, [settled])
 
     def _start_over(self) -> Operation:

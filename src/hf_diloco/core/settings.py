@@ -21,7 +21,7 @@ WIRE_FORMATS = {"fp32": (1, 4), "bf16": (1, 2), "int8": (128, 130), "int4": (128
 # They say when things happen, not what comes of them: a run may go on with others.
 MAY_CHANGE = (
     "min_quorum", "grace_fraction", "max_grace_seconds", "eval_every", "finish_wait_seconds", "link_timeout_seconds",
-    "checkpoint_every_seconds", "keep_checkpoints",
+    "checkpoint_every_seconds", "keep_checkpoints", "save_every", "linger_seconds", "max_open_rounds",
 )  # fmt: skip
 
 
@@ -102,6 +102,20 @@ class SyncerConfig:
     )
     checkpoint_every_seconds: float = _setting(60.0, "Interval between the syncer's background checkpoints.")
     keep_checkpoints: int = _setting(3, "Number of syncer checkpoints to keep.")
+    save_every: int | None = _setting(
+        None,
+        "Have the syncer and every learner save a checkpoint every this many steps, as a point to roll back to. The "
+        "syncer keeps the last keep_checkpoints of these in addition to its regular ones. Default: never.",
+    )
+    linger_seconds: float = _setting(
+        0.0, "How long the syncer stays up after the run has finished, to send the final model to late learners."
+    )
+    max_open_rounds: int = _setting(
+        DefaultNumber(8), "Maximum number of concurrent merges. The default adapts to the number and size of fragments."
+    )
+    local_mix: float = _setting(
+        0.0, "With on_arrival=overwrite, the fraction (alpha) of the local parameters that a learner keeps."
+    )
 
     def __post_init__(self) -> None:
         require_types(self)
@@ -109,7 +123,7 @@ class SyncerConfig:
             if kind.startswith("int"):  # all of them are counts
                 require(self, name, getattr(self, name) is None or getattr(self, name) >= 1, "at least 1")
         require(self, "start_timeout_seconds", 0 <= self.start_timeout_seconds < math.inf, "at least 0, and finite")
-        for name in ("max_grace_seconds", "finish_wait_seconds"):
+        for name in ("max_grace_seconds", "finish_wait_seconds", "linger_seconds"):
             require(self, name, getattr(self, name) >= 0, "at least 0")
         for name in ("link_timeout_seconds", "checkpoint_every_seconds"):
             require(self, name, getattr(self, name) > 0, "above 0")
@@ -119,6 +133,8 @@ class SyncerConfig:
         require(self, "merge", self.merge in ("rda", "average"), "rda or average")
         require(self, "on_arrival", self.on_arrival in ("carry", "overwrite"), "carry or overwrite")
         require(self, "wire_format", self.wire_format in WIRE_FORMATS, "one of " + ", ".join(WIRE_FORMATS))
+        require(self, "local_mix", 0 <= self.local_mix < 1, "at least 0 and below 1")
+        require(self, "local_mix", not self.local_mix or self.on_arrival == "overwrite", "0 with on_arrival='carry'")
         if self.min_quorum > self.expected_learners:
             raise ConfigError(
                 f"min_quorum={self.min_quorum} is above expected_learners={self.expected_learners}: no round could "

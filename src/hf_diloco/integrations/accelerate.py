@@ -180,6 +180,8 @@ class DiLoCo:
         member.evaluate(self._evaluate and (lambda: (loss := self._evaluate(), loss)))
         if member.told_to_stop and self._accelerator.sync_gradients:  # what is accumulated goes into an update first
             self._end_preempted(member)
+        if goes_on and self._save_checkpoint is not None and member.learner.take_save_wanted():
+            self._save_checkpoint()
         return goes_on
 
     def leave(self, reason: str = "training ended early at this learner") -> None:

@@ -165,6 +165,8 @@ class DiLoCoCallback(TrainerCallback):
         if not goes_on and not is_last:
             _stop(args, state, control)
         member.evaluate(self._evaluate)
+        if member.learner.take_save_wanted():
+            control.should_save = True
         if member.told_to_stop:
             member.drain()
             control.should_training_stop = control.should_save = True

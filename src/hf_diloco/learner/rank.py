@@ -47,6 +47,7 @@ class Rank(ABC):
         self._optimizer = optimizer
         self._fragments: Sequence[Fragment] = ()
         self._welcome: ms.Welcome | None = None
+        self._save_checked_at = 0  # global step
         self._interrupted: Callable[[], bool] = never
         self._was_interrupted = False
         self._starts_over = self._evaluates = False
@@ -148,6 +149,13 @@ class Rank(ABC):
         self._settle(agreed, [(operation, self._execute(operation)) for operation in agreed.operations])
         return agreed
 
+    def take_save_wanted(self) -> bool:
+        """Return True once after each multiple of the run's ``save_every``, at the same step on all ranks."""
+        every = self._welcome.save_every if self._welcome else None
+        before = self._save_checked_at or max(self.global_step - 1, 0)
+        self._save_checked_at = self.global_step
+        return every is not None and self.global_step // every > before // every
+
     def _execute(self, operation: Operation) -> Snapshot | None:
         """Do it to the model; what was read is complete on rank 0."""
         if operation.kind is Kind.WELCOME:
@@ -180,6 +188,8 @@ class Rank(ABC):
         assert welcome is not None
         if operation.kind is Kind.ADD:
             self._parameters.add_(fragment, operation.payload)
+        elif operation.kind is Kind.MIX:
+            self._parameters.write_(fragment, operation.payload, welcome.local_mix)
         else:
             self._parameters.write_(fragment, operation.payload)
         operation.payload = None  # free it before the next operation of this boundary allocates
@@ -192,7 +202,7 @@ class Rank(ABC):
             operation.fragment_index,
             operation.outer_step,
         )
-        exact = welcome.on_arrival == "overwrite" and welcome.wire_format == "fp32"
+        exact = welcome.on_arrival == "overwrite" and welcome.wire_format == "fp32" and not welcome.local_mix
         return self._parameters.read(fragment) if exact else None
 
     # -------------------------------------------------------------------------------- what differs from rank to rank

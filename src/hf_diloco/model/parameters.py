@@ -146,11 +146,11 @@ class ModelParameters:
             for live, part in self._changing(fragment, correction):
                 live.add_(part)  # computed in the wider dtype of the two, then cast
 
-    def write_(self, fragment: Fragment, value: Tensor) -> None:
-        """theta = value (flat, on any device), rounded to the dtype of the weights."""
+    def write_(self, fragment: Fragment, value: Tensor, local_mix: float = 0.0) -> None:
+        """theta = local_mix * theta + (1 - local_mix) * value (flat, on any device), rounded to the weights' dtype."""
         with torch.no_grad():
             for live, part in self._changing(fragment, value):
-                live.copy_(part)
+                live.copy_(part.lerp(live.to(part.dtype), local_mix) if local_mix else part)
 
     def reset_(self, fragment: Fragment, value: Tensor) -> None:
         """theta = value, and so are all copies that the optimizer keeps of it."""

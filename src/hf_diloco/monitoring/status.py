@@ -14,6 +14,7 @@ from typing import Any
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.monitoring.formatting import plain_lines
 from hf_diloco.syncer.disk import status_file
+from hf_diloco.syncer.disk.run_format import check_format
 from hf_diloco.syncer.disk.status_file import Status, as_status
 
 _ANSWER_SECONDS = 5.0
@@ -116,6 +117,7 @@ def _ask(address: str) -> dict[str, Any]:
 
 
 def _read(run_dir: Path) -> dict[str, Any]:
+    check_format(run_dir)
     try:
         return status_file.load_status(run_dir / status_file.NAME)
     except FileNotFoundError:

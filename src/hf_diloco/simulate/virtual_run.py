@@ -419,6 +419,9 @@ class VirtualLearner:
             return self.model.read(fragment)
         elif operation.kind is Kind.ADD:
             self.model.add_(fragment, operation.payload)
+        elif operation.kind is Kind.MIX:
+            assert progress.welcome is not None
+            self.model.write_(fragment, operation.payload.lerp(self.model.read(fragment), progress.welcome.local_mix))
         elif operation.kind is Kind.WRITE:
             self.model.write_(fragment, operation.payload)
         progress.clock.keep_up(operation.outer_step)

@@ -7,6 +7,7 @@ import logging
 import math
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor
@@ -91,13 +92,17 @@ class Syncer:
         self._tape: Tape  # from `run` on
         self._run: Run | None = None  # once the first learner has said hello
 
-    def run(self) -> None:
+    def run(self, leave_model: Callable[[], None] | None = None) -> None:
         """Serve learners until the run is over; then every learner has the final values, and the model is written.
+
+        Args:
+            leave_model: Called after the export, before the syncer waits ``linger_seconds`` for late learners.
 
         Raises:
             ConfigError: the settings do not fit the model that the first learner has.
             DiLoCoError: the address cannot be listened on, or the run directory cannot be written.
         """
+        backup = self._directory.upgrade()
         least_bytes = self._saved.facts.tape_bytes if self._saved is not None else 0
         self._tape = Tape(self._directory.tape, self._stopping, least_bytes=least_bytes)
         try:
@@ -113,6 +118,8 @@ class Syncer:
                 ),
                 durable=True,
             )
+            if backup is not None:
+                self._tape.warn(f"Upgraded the run directory. The original is in {backup}; delete it to free space.")
             if self._missing:
                 self._tape.warn(self._missing)
             if self._saved is not None and self._history is not None:
@@ -124,6 +131,12 @@ class Syncer:
             self._write_status()
             if self.has_model:
                 self._export()
+            if leave_model is not None:
+                leave_model()
+            if has_ended and self.config.linger_seconds:
+                logger.info("[syncer] Waiting %g s for late learners (linger_seconds).", self.config.linger_seconds)
+                self._serve(at_least_until=time.monotonic() + self.config.linger_seconds)
+                self._write_status()
             num_merges = self._run.ledger.num_merges if self._run is not None else 0
             self._tape.record(events.Finish(merges=num_merges, stopped=not has_ended), durable=True)
         finally:
@@ -157,9 +170,9 @@ class Syncer:
     def _is_over(self) -> bool:
         return self._run is not None and self._run.rounds.done(time.monotonic())
 
-    def _serve(self) -> None:
+    def _serve(self, at_least_until: float = 0.0) -> None:
         next_status = 0.0
-        while not self._stopping.is_set() and not self._is_over():
+        while not self._stopping.is_set() and (not self._is_over() or time.monotonic() < at_least_until):
             now = time.monotonic()
             if now >= next_status:
                 self._write_status()

@@ -81,6 +81,8 @@ class Terms:
             wire_format=config.wire_format,
             expected_learners=config.expected_learners,
             start_timeout_seconds=config.start_timeout_seconds,
+            local_mix=config.local_mix,
+            save_every=config.save_every,
         )
 
     def lengthen(self, learner_id: int, hello: Hello) -> bool:

@@ -1,3 +1,5 @@
+import errno
+import fcntl
 import hashlib
 import json
 import os
@@ -5,6 +7,8 @@ import ssl
 import stat
 import subprocess
 import sys
+import time
+from pathlib import Path
 
 import pytest
 
@@ -59,7 +63,7 @@ def test_without_tls_the_token_is_the_secret_alone(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["token", "certificate.pem"])
-@pytest.mark.parametrize("mode", [0o640, 0o604, 0o644, 0o620])
+@pytest.mark.parametrize("mode", [0o604, 0o644])
 def test_a_secret_that_others_can_read_is_refused(tmp_path, name, mode):
     RunDirectory(tmp_path).read_or_make_token()
     (tmp_path / name).chmod(mode)
@@ -154,3 +158,48 @@ def test_a_broken_status_reads_as_empty(tmp_path, content):
     assert directory.read_status() == {}
     directory.status.write_text(content)
     assert directory.read_status() == {}
+
+
+def not_implemented(*args):
+    raise OSError(errno.ENOSYS, "Function not implemented")
+
+
+@pytest.mark.parametrize("has_locks", [True, False])
+def test_the_heartbeat_decides_where_locks_do_not_reach(tmp_path, monkeypatch, caplog, has_locks):
+    directory = RunDirectory(tmp_path)
+
+    def write_status(now):
+        directory.status.write_text(json.dumps({"state": "training", "host": "another-node", "time": now}))
+
+    if not has_locks:
+        monkeypatch.setattr(fcntl, "flock", not_implemented)
+    write_status(1.0)
+    monkeypatch.setattr(time, "sleep", lambda _: write_status(2.0))
+    with pytest.raises(ConfigError, match="is in use"):
+        directory.claim()
+    with directory:  # the time stays at 2.0: the other syncer has died
+        assert ("cannot be locked" in caplog.text) != has_locks
+
+
+def test_a_file_system_without_rename_is_rejected_at_the_start(tmp_path, monkeypatch):
+    monkeypatch.setattr(Path, "rename", not_implemented)
+    with pytest.raises(DiLoCoError, match="must support appending and renaming"):
+        RunDirectory(tmp_path / "run")
+    assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("content", ["", "[]", "null", '{"sync_every": "8"}', '{"model_type": "llama"}'])
+def test_a_damaged_config_is_named(tmp_path, content):
+    directory = RunDirectory(tmp_path)
+    directory.config.write_text(content)
+    with pytest.raises(ConfigError, match=r"config\.json cannot be read: .* Restore it"):
+        directory.settings_of_run({})
+
+
+@pytest.mark.parametrize("name", ["token", "certificate.pem"])
+@pytest.mark.parametrize("mode", [0o640, 0o620])
+def test_group_permissions_are_removed_from_a_secret(tmp_path, name, mode):
+    token = RunDirectory(tmp_path).read_or_make_token()
+    (tmp_path / name).chmod(mode)
+    assert RunDirectory(tmp_path).read_or_make_token() == token
+    assert (tmp_path / name).stat().st_mode & 0o777 == 0o600

@@ -3,45 +3,57 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import json
+import logging
 import os
 import secrets
 import shutil
 import socket
-from collections.abc import Mapping
+import tempfile
+import time
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+import msgspec
+
 from hf_diloco.config import read_secret_file
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_from_dict, config_to_dict
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
-from hf_diloco.syncer.disk import events, status_file
+from hf_diloco.syncer.disk import events, run_format, status_file
 from hf_diloco.syncer.disk.tape import read_events
+
+logger = logging.getLogger(__name__)
+
+_HEARTBEAT_WAIT_SECONDS = 3.0  # a live syncer writes its status every second
 
 
 class RunDirectory:
     """The files of one run.
 
-    ``with RunDirectory(path)`` (or :meth:`claim`) takes the directory, so that no two syncers ever share it; merely
-    making the object does not.
+    Use it as a context manager, or call :meth:`claim`, to lock the directory against other syncers.
 
     Args:
-        path: of the directory.
-        create: make it, and what belongs in it, if it is not there.
+        path: The directory. Its file system must support appending to files and renaming directories.
+        create: Create the directory if it does not exist.
 
     Raises:
-        ConfigError: it is not there, and ``create`` is False.
-        DiLoCoError: it cannot be written.
+        ConfigError: The directory does not exist and ``create`` is False.
+        UnsupportedError: A newer release of hf-diloco wrote the directory.
+        DiLoCoError: The directory cannot be written.
     """
 
     def __init__(self, path: str | Path, *, create: bool = True) -> None:
         self.path = Path(path).absolute()
         self.tape = self.path / "tape.jsonl"
         self.checkpoints = self.path / "checkpoints"
+        self.joint = self.path / "joint"  # the checkpoints of save_every
+        self.format = self.path / run_format.NAME
         self.journal = self.path / "journal"
         self.token = self.path / "token"
         self.certificate = self.path / "certificate.pem"  # with its private key
@@ -55,6 +67,7 @@ class RunDirectory:
         self._lock = self.path / "lock"
         self._lock_descriptor: int | None = None
         self._made: list[Path] = []  # that were not there before this object was
+        run_format.check_format(self.path)
         if create:
             self._create()
         elif not self.path.is_dir():
@@ -68,6 +81,7 @@ class RunDirectory:
             self.token,
             self.certificate,
             self.tape,
+            self.format,
             self.status,
             self.address,
             self.advertised,
@@ -76,35 +90,71 @@ class RunDirectory:
         try:
             for directory in (self.checkpoints, self.logs):
                 directory.mkdir(parents=True, exist_ok=True)
-            probe = self.path / f".probe-{os.getpid()}"  # a full or read-only file system shows only when written to
-            probe.write_bytes(b"x")
-            probe.unlink()
+            self._probe()
         except (FileExistsError, NotADirectoryError) as error:
             raise ConfigError(f"--run-dir {self.path} is no directory: {error}. Choose another.") from error
         except OSError as error:
             self.withdraw()
             raise DiLoCoError(
-                f"the run directory {self.path} cannot be written: {error}. Choose another --run-dir, or make room."
+                f"The run directory {self.path} cannot be written: {error}. Choose another --run-dir or free disk "
+                "space. The file system must support appending and renaming, which object store mounts often do not."
             ) from error
 
-    # ------------------------------------------------------------------------------------------------ one run, alone
+    def _probe(self) -> None:
+        """Try the operations that the tape and the checkpoints need, so that a run fails before it trains."""
+        with tempfile.TemporaryDirectory(prefix=".probe-", dir=self.path) as probe:
+            directory = Path(probe, "old")
+            directory.mkdir()
+            for mode in ("wb", "ab"):
+                with (directory / "file").open(mode) as file:
+                    file.write(b"x")
+            directory.rename(directory.with_name("new"))
 
-    def claim(self) -> None:
-        """Take the directory, until :meth:`release` or the end of this process.
+    def upgrade(self) -> Path | None:
+        """Mark the directory with the current format. A run of an older format is backed up first.
+
+        Returns:
+            The backup, which the older release can open as a run directory, or None if none was needed.
 
         Raises:
-            ConfigError: another syncer holds it.
+            DiLoCoError: The backup cannot be written. The run is unchanged.
+        """
+        found = run_format.check_format(self.path)
+        if found == run_format.RUN_FORMAT:
+            return None
+        backup = self.path / f"backup-format-{found}" if self.has_run else None
+        try:
+            if backup is not None and not backup.exists():
+                self._back_up(backup)
+            _write_whole(self.format, run_format.current_format())
+        except OSError as error:
+            raise DiLoCoError(f"{self.path} cannot be upgraded: {error}. Free disk space and try again.") from error
+        return backup
+
+    def _back_up(self, backup: Path) -> None:
+        with _building(backup) as temporary:
+            for path in (self.checkpoints, self.joint, self.model):  # their files are never modified in place
+                if path.is_dir():
+                    link_tree(path, temporary / path.name)
+            if self.journal.is_dir():
+                shutil.copytree(self.journal, temporary / self.journal.name)
+            for path in (self.tape, self.config, self.status, self.faults, self.format):
+                if path.exists():
+                    shutil.copy2(path, temporary)
+
+    def claim(self) -> None:
+        """Lock the directory until :meth:`release` or the end of this process.
+
+        Raises:
+            ConfigError: Another syncer is using the directory.
         """
         descriptor = os.open(self._lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            holder = os.pread(descriptor, 200, 0).decode(errors="replace").strip() or "another process"
-            os.close(descriptor)
-            raise ConfigError(
-                f"the run directory {self.path} is in use by {holder}. Stop that run, or choose another --run-dir."
-            ) from None
-        try:
+            if not self._acquire(descriptor):
+                holder = os.pread(descriptor, 200, 0).decode(errors="replace").strip() or "another process"
+                raise ConfigError(
+                    f"The run directory {self.path} is in use by {holder}. Stop that run, or choose another --run-dir."
+                )
             os.ftruncate(descriptor, 0)
             os.pwrite(descriptor, f"the syncer with pid {os.getpid()} on {socket.gethostname()}\n".encode(), 0)
         except BaseException:
@@ -112,10 +162,30 @@ class RunDirectory:
             raise
         self._lock_descriptor = descriptor
 
+    def _acquire(self, descriptor: int) -> bool:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
+                return False
+            logger.warning("%s cannot be locked (%s). Do not start two syncers in it at once.", self.path, error)
+            return not self._has_heartbeat()
+        # Some shared file systems enforce a lock only within one node.
+        return self.load_status().host in (None, socket.gethostname()) or not self._has_heartbeat()
+
+    def _has_heartbeat(self) -> bool:
+        """Whether a syncer is updating the status. The file's age cannot tell, because clocks differ between hosts."""
+        before = self.load_status()
+        if not before or before.state in (*status_file.OVER, status_file.NO_SYNCER):
+            return False
+        time.sleep(_HEARTBEAT_WAIT_SECONDS)
+        return self.load_status().time != before.time
+
     def release(self) -> None:
         """Give the directory back. Idempotent."""
         if self._lock_descriptor is not None:
-            fcntl.flock(self._lock_descriptor, fcntl.LOCK_UN)  # also for children that inherited the descriptor
+            with contextlib.suppress(OSError):  # the file system may not support locks
+                fcntl.flock(self._lock_descriptor, fcntl.LOCK_UN)  # also for children that inherited the descriptor
             os.close(self._lock_descriptor)
             self._lock_descriptor = None
 
@@ -168,10 +238,13 @@ class RunDirectory:
             ConfigError: one differs, or they were written by another release.
         """
         try:
-            kept = json.loads(self.config.read_text(encoding="utf-8"))
-        except (OSError, ValueError) as error:
-            raise ConfigError(f"{self.config} cannot be read: {error}; choose another --run-dir.") from error
-        settings = config_to_dict(config_from_dict(kept))
+            kept = msgspec.convert(json.loads(self.config.read_text(encoding="utf-8-sig")), dict[str, Any])
+            settings = config_to_dict(config_from_dict(kept))
+        except (OSError, ValueError, msgspec.ValidationError) as error:
+            raise ConfigError(
+                f"{self.config} cannot be read: {str(error).rstrip('.')}. Restore it from the `config` of the last "
+                f"`start` event in {self.tape.name}, or choose another --run-dir."
+            ) from error
         told = self._told_by_first_learner()
         if told is None:
             return {**settings, **given}
@@ -263,6 +336,32 @@ class RunDirectory:
             return status_file.load_status(self.status)
         except (OSError, TypeError, ValueError):
             return {}
+
+
+def link_tree(source: Path, target: Path) -> None:
+    """Copy a directory atomically, with hard links where the file system supports them."""
+    with _building(target) as temporary:
+        shutil.copytree(source, temporary, copy_function=_link_or_copy, dirs_exist_ok=True)
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copy2(source, target)
+
+
+@contextlib.contextmanager
+def _building(target: Path) -> Iterator[Path]:
+    """Yield an empty directory that becomes ``target`` if the block succeeds."""
+    temporary = target.with_name(f".{target.name}.tmp")
+    shutil.rmtree(temporary, ignore_errors=True)  # left by a crash
+    try:
+        temporary.mkdir(parents=True)
+        yield temporary
+        temporary.rename(target)
+    finally:
+        shutil.rmtree(temporary, ignore_errors=True)
 
 
 def _write_whole(path: Path, text: str, *, mode: int = 0o666) -> None:

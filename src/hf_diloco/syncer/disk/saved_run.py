@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,8 +12,10 @@ import msgspec
 from torch import Tensor
 
 import hf_diloco
+from hf_diloco.core.codec import digest
 from hf_diloco.core.coverage import Coverage
 from hf_diloco.core.messages import Version
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import (
@@ -21,10 +23,13 @@ from hf_diloco.syncer.disk.checkpoint import (
     checkpoints_by_step,
     latest_checkpoint,
     load_checkpoint,
+    prune_checkpoints,
     save_checkpoint,
+    step_name,
 )
 from hf_diloco.syncer.disk.journal import read_difference
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.run_directory import RunDirectory, link_tree
+from hf_diloco.syncer.disk.run_format import upgrade_metadata
 from hf_diloco.syncer.disk.tape import read_events
 from hf_diloco.syncer.state import GlobalState, SavedFragment, published_tensors
 from hf_diloco.syncer.supply import Supply
@@ -111,8 +116,9 @@ class SavedRun:
             DiLoCoError: The metadata is invalid.
         """
         try:
+            checkpoint = replace(checkpoint, meta=upgrade_metadata(checkpoint.meta))
             facts = msgspec.convert(checkpoint.meta.get("facts"), Facts)
-        except msgspec.ValidationError as error:
+        except (msgspec.ValidationError, KeyError, TypeError) as error:
             raise DiLoCoError(f"The checkpoint {checkpoint.path} has invalid metadata: {error}.") from None
         return cls(checkpoint, Terms.from_dict(checkpoint.meta["terms"]), facts)
 
@@ -126,7 +132,8 @@ class SavedRun:
         merged = {int(learner_id): update_id for learner_id, update_id in described["merged"].items()}
         tensors = self.checkpoint.load(_group(fragment_index))
         tensors.setdefault("value", tensors["published"])
-        return SavedFragment(Version(*described["version"]), described["digest"], merged, tensors)
+        value_digest = digest(tensors["published"]) if described["digest"] is None else described["digest"]
+        return SavedFragment(Version(*described["version"]), value_digest, merged, tensors)
 
     @property
     def constants(self) -> dict[str, Tensor]:
@@ -179,6 +186,14 @@ class SavedRun:
         return merged, lost
 
 
+def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerConfig) -> None:
+    """Protect a checkpoint from regular pruning if it is the first one after a multiple of ``save_every``."""
+    every, name = config.save_every, step_name(outer_step)
+    if every and outer_step // every > max(checkpoints_by_step(directory.joint), default=0) // every:
+        link_tree(directory.checkpoints / name, directory.joint / name)
+        prune_checkpoints(directory.joint, config.keep_checkpoints)
+
+
 def run_of_step(directory: RunDirectory, outer_step: int) -> SavedRun:
     """The checkpoint of this outer step.
 
@@ -186,16 +201,19 @@ def run_of_step(directory: RunDirectory, outer_step: int) -> SavedRun:
         ConfigError: there is none.
         DiLoCoError: it is broken.
     """
-    paths = checkpoints_by_step(directory.checkpoints)
+    paths = checkpoints_by_step(directory.joint) | checkpoints_by_step(directory.checkpoints)
     if outer_step not in paths:
-        there = f"there are: {', '.join(map(str, paths))}" if paths else "there is none"
+        there = f"there are: {', '.join(map(str, sorted(paths)))}" if paths else "there is none"
         raise ConfigError(f"{directory.checkpoints} holds no checkpoint of step {outer_step}; {there}.")
     return SavedRun.from_checkpoint(load_checkpoint(paths[outer_step]))
 
 
 def put_newer_aside(directory: RunDirectory, outer_step: int) -> None:
     """Newer checkpoints than the one that the run goes back to are void now, and would win at the next restart."""
-    for kind in (directory.checkpoints, directory.journal):
+    name = step_name(outer_step)
+    if not (directory.checkpoints / name).exists():  # a restart looks only there
+        link_tree(directory.joint / name, directory.checkpoints / name)
+    for kind in (directory.checkpoints, directory.joint, directory.journal):
         for step, path in checkpoints_by_step(kind).items():
             if step > outer_step:
                 aside = directory.path / "gone-back" / kind.name / f"{path.name}-{time.time_ns()}"

@@ -12,7 +12,7 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.syncer.disk.checkpoint import prune_checkpoints
 from hf_diloco.syncer.disk.journal import Journal, prune_journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import Facts, save_run
+from hf_diloco.syncer.disk.saved_run import Facts, keep_for_rollback, save_run
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.state import GlobalState
 from hf_diloco.syncer.supply import Supply
@@ -38,6 +38,7 @@ class Saver:
         self._directory, self._terms, self._state, self._supply = run_directory, terms, state, supply
         self._journal, self._earlier = journal, earlier
         self._results: queue.SimpleQueue[Path | Exception] = queue.SimpleQueue()
+        self._last_step = 0  # of the last checkpoint that was started
         self._thread: threading.Thread | None = None
         self.due_at = time.monotonic() + terms.config.checkpoint_every_seconds
 
@@ -50,12 +51,21 @@ class Saver:
         """It is time; or the journal has grown to the size of a checkpoint."""
         return (
             now >= self.due_at
+            or self._has_passed_save_every()
             or self._journal.size_bytes > JOURNAL_BYTES_A_PARAMETER * self._terms.layout.num_parameters
         )
+
+    def _has_passed_save_every(self) -> bool:
+        every, total_steps = self._terms.config.save_every, self._terms.config.total_steps
+        if every is None or total_steps is None:
+            return False
+        step = min(max(version.outer_step for version in self._state.versions), total_steps)
+        return step // every > self._last_step // every
 
     def begin(self, facts: Facts) -> None:
         """Start to write one; not while another is being written."""
         assert self._thread is None
+        self._last_step = facts.outer_step
         self._journal.begin(facts.outer_step)
         self._thread = threading.Thread(target=self._work, args=(facts,), name="hf-diloco checkpoint", daemon=True)
         self._thread.start()
@@ -114,6 +124,7 @@ class Saver:
         directory = self._directory.checkpoints
         try:
             path = save_run(directory, self._terms, self._state, self._supply, facts, earlier=self._earlier)
+            keep_for_rollback(self._directory, facts.outer_step, self._terms.config)
             prune_checkpoints(directory, self._terms.config.keep_checkpoints)
             prune_journal(self._directory.journal, directory)
         except DiLoCoError:

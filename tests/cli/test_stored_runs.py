@@ -1,0 +1,117 @@
+"""Runs written by earlier releases open and resume. Runs of a newer format are rejected."""
+
+import errno
+import json
+import shutil
+import sys
+
+import pytest
+import torch
+from children import Process
+from safetensors.torch import load_file
+from stored_runs import FIXTURES, RELEASES, contents, unpack
+
+from hf_diloco.core.codec import digest
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.run_format import RUN_FORMAT, check_format, upgrade_metadata
+from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.syncer.disk.tape import read_events
+from hf_diloco.syncer.ledger import Account
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize("kind", ["finished", "interrupted"])
+@pytest.mark.parametrize("release", RELEASES)
+def test_status_report_and_export(hf_diloco, tmp_path, release, kind):
+    run = unpack(release, kind, tmp_path)
+    original, status = contents(run), json.loads((run / "status.json").read_text())
+
+    code, out, _ = hf_diloco("status", run)
+    assert code == 0
+    assert f"step {status['outer_step']} of 120 · {status['merges']} merges" in out
+    assert f"learner 1: {'finished' if kind == 'finished' else 'disconnected'}," in out
+
+    assert hf_diloco("report", run, "--out", tmp_path / "report.html")[0] == 0
+    assert "2 learners" in (tmp_path / "report.html").read_text()
+
+    assert hf_diloco("export", run, tmp_path / "exported")[0] == 0
+    exported, stored = (load_file(path / "model.safetensors") for path in (tmp_path / "exported", run / "model"))
+    torch.testing.assert_close(exported, stored, rtol=0, atol=0)
+
+    saved = latest_run(RunDirectory(run, create=False))
+    assert saved.fragment(0).digest == digest(saved.fragment(0).tensors["published"])
+    merged = {values["learner_id"]: Account(**values).tokens_merged for values in saved.facts.accounts}
+    assert merged == {row["learner_id"]: row["tokens_merged"] for row in status["learners"]}
+    assert contents(run) == original
+
+
+@pytest.mark.distributed
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES)
+def test_an_interrupted_run_resumes(tmp_path, release):
+    run = RunDirectory(unpack(release, "interrupted", tmp_path), create=False)
+    original, before, saved = contents(run.path), run.load_status(), latest_run(run)
+    digests = [digest(saved.fragment(index).tensors["published"]) for index in range(4)]
+
+    command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--resume", "--num-learners", 2]
+    process = Process([*command, "--run-dir", "run", FIXTURES / "train.py"], tmp_path / "log", directory=tmp_path)
+    assert process.wait(800) == 0, process.tail()
+
+    (recovered,) = (event for event in read_events(run.tape) if isinstance(event, events.Recovered))
+    assert (recovered.outer_step, recovered.merges_lost) == (before.outer_step, 0)
+    assert [fragment.digest for fragment in recovered.fragments] == digests
+    after = run.load_status()
+    assert (after.state, after.outer_step) == ("finished", 120)
+    assert after.merges > before.merges
+    assert min(row.loss for row in after.learners if row.loss) < min(row.loss for row in before.learners)
+    assert contents(run.path / "backup-format-1") == original
+
+
+@pytest.mark.fast
+def test_a_failed_upgrade_changes_nothing_and_can_be_repeated(tmp_path, monkeypatch):
+    run = RunDirectory(unpack("2546aff", "interrupted", tmp_path))
+    original = contents(run.path)
+
+    def no_space(*args):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "copy2", no_space)
+        with pytest.raises(DiLoCoError, match=r"cannot be upgraded.*No space"):
+            run.upgrade()
+    assert contents(run.path) == original
+    assert contents(run.upgrade()) == original
+    assert check_format(run.path) == RUN_FORMAT
+    assert run.upgrade() is None
+
+
+@pytest.mark.fast
+def test_token_totals_of_a_restarted_learner_are_preserved(tmp_path):
+    index = unpack("b697e99", "interrupted", tmp_path) / "checkpoints" / "step-00000043" / "checkpoint.json"
+    meta = json.loads(index.read_text())["meta"]
+    meta["facts"]["accounts"][0] |= {"tokens_before": 500, "tokens": 300, "tokens_merged": 700.0}
+    account = Account(**upgrade_metadata(meta)["facts"]["accounts"][0], has_ended=True)
+    assert (account.tokens_trained, account.tokens_merged, account.tokens_lost) == (800, 700, 100)
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [('{"format": 99, "written_by": "9.0.0"}', "has format 99, written by hf-diloco 9.0.0"), ("[", "cannot be read")],
+)
+def test_an_unknown_format_is_rejected_by_every_command(hf_diloco, tmp_path, content, message):
+    run = unpack("2546aff", "interrupted", tmp_path)
+    (run / "format.json").write_text(content)
+    original = contents(run)
+    for command in (
+        ("status", run),
+        ("report", run),
+        ("export", run, tmp_path / "exported"),
+        ("syncer", "--listen", "127.0.0.1:0", "--run-dir", run),
+        ("launch", "--resume", "--num-learners", 2, "--run-dir", run, FIXTURES / "train.py"),
+    ):
+        code, _, error = hf_diloco(*command)
+        assert (code, message in error) == (1, True), error
+    assert contents(run) == original

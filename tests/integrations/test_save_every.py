@@ -1,0 +1,15 @@
+"""The learners' checkpoints for save_every."""
+
+import pytest
+from trainers import Run
+
+pytestmark = pytest.mark.fast
+
+
+def test_trainer_saves_at_the_interval_of_the_run(tmp_path):
+    run = Run(tmp_path, save_every=4)
+    try:
+        run.train(run.trainer(0, max_steps=10))
+    finally:
+        run.end()
+    assert sorted(path.name for path in tmp_path.glob("out/learner-0/checkpoint-*")) == ["checkpoint-4", "checkpoint-8"]

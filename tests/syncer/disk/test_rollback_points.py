@@ -1,0 +1,25 @@
+"""The syncer's checkpoints for save_every."""
+
+import pytest
+from made_up_run import MadeUpRun
+
+from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step
+from hf_diloco.syncer.disk.saved_run import latest_run, put_newer_aside, run_of_step
+
+pytestmark = pytest.mark.fast
+
+
+def test_they_outlive_regular_checkpoints_and_can_be_rolled_back_to(tmp_path):
+    run = MadeUpRun(tmp_path, save_every=3, keep_checkpoints=2)
+    run.save()
+    for step in range(1, 12):
+        run.merge(1)
+        assert run.saver.is_due(now=0.0) == (step % 3 == 0)
+        run.save()
+    run.tape.close()
+    assert list(checkpoints_by_step(run.directory.checkpoints)) == [10, 11]
+    assert list(checkpoints_by_step(run.directory.joint)) == [6, 9]
+    assert run_of_step(run.directory, 6).facts.outer_step == 6
+    put_newer_aside(run.directory, 6)
+    assert latest_run(run.directory).facts.outer_step == 6
+    assert list(checkpoints_by_step(run.directory.joint)) == [6]
