@@ -17,7 +17,6 @@ from hf_diloco.cli.options import (
     RunDir,
     Script,
     ScriptArgs,
-    as_flags,
     script_words,
     with_settings,
 )
@@ -137,7 +136,7 @@ def _train(run: StormyRun, settings: dict[str, Any], console: Console) -> tuple[
     from hf_diloco.syncer.ledger import Account
 
     with Display(console) as display, on_stop_signal(run.request_stop):
-        good = run.run(display, as_flags(settings), settings["num_shards"]).ok
+        good = run.run(display, settings).ok
     run.directory.faults.write_text("".join(f"{json.dumps(one.to_dict())}\n" for one in run.storm.happened))
     saved = latest_run(run.directory)
     if not good or saved is None:

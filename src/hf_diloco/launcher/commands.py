@@ -14,8 +14,10 @@ import yaml
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.devices import names_of_gpus as names_of_gpus
 from hf_diloco.launcher.devices import visibility_variable
+from hf_diloco.links.port.handshake import join_address
 from hf_diloco.processes.target import NO_ATTACH, RUNNER, Target
 
+CLI = ("-m", "hf_diloco.cli.main")
 _ONE_PROCESS = ("NO", "MULTI_CPU")  # for these, Accelerate starts one process regardless of num_processes
 _DRAIN_FRACTION = 1 / 3  # of the shutdown period; the rest is for finishing the step and saving
 
@@ -217,6 +219,17 @@ def shared_environment(launchers: Sequence[Launcher]) -> dict[str, str]:
     shared = {**clean_environment(), "PYTHONUNBUFFERED": "1"}
     shared.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // num_processes)))
     return shared
+
+
+def syncer_environment() -> dict[str, str]:
+    """Return the environment of a syncer process, whose idle threads must not spin on the learners' cores."""
+    return {"OMP_WAIT_POLICY": "PASSIVE", **clean_environment(), "PYTHONUNBUFFERED": "1"}
+
+
+def shard_arguments(address: str, index: int, run_dir: Path, host: str) -> list[str]:
+    """Return the `hf-diloco` arguments for a shard of the syncer at `address`. The shard listens on `host`."""
+    options = {"index": index, "shard_dir": run_dir / "shards" / str(index), "listen": join_address(host, 0)}
+    return ["shard", address, *as_flags(options)]
 
 
 def drain_environment(grace_seconds: float) -> dict[str, str]:

@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 
 from hf_diloco.config import split_address
+from hf_diloco.launcher.commands import shard_arguments
 from hf_diloco.links.port.handshake import join_address
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
@@ -22,14 +23,14 @@ def join_command(address: str, token_file: str, arguments: Sequence[str] = ("tra
     return shlex.join(["hf-diloco", "join", address, "--token-file", token_file, *arguments])
 
 
-def join_instructions(address: str, directory: RunDirectory) -> str:
-    """Return the steps that add a learner to the syncer listening on `address`."""
+def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: int = 1) -> str:
+    """Return the steps that add learners, and any further shards, to the syncer listening on `address`."""
     host, port = split_address(address)
     if is_loopback(host) and not directory.advertised.exists():
         return (
             f"The syncer at {address} accepts local connections only. Use --listen 0.0.0.0:29600 for other machines.\n"
             f"Run this command once for each learner:\n  {join_command(address, str(directory.token))}"
-        )
+        ) + _shard_instructions(address, directory, num_syncer_shards, host, str(directory.token))
     others: list[str] = []
     if directory.advertised.exists():
         address = advertised_address(directory.advertised.read_text(encoding="utf-8"), port)
@@ -43,7 +44,16 @@ def join_instructions(address: str, directory: RunDirectory) -> str:
     ]
     if others:
         lines.append(f"If {address} is unreachable, try this machine's other addresses: {', '.join(others)}.")
-    return "\n".join(lines)
+    wildcard = "::" if address.startswith("[") else "0.0.0.0"
+    return "\n".join(lines) + _shard_instructions(address, directory, num_syncer_shards, wildcard, TOKEN_COPY)
+
+
+def _shard_instructions(address: str, directory: RunDirectory, num_shards: int, host: str, token_file: str) -> str:
+    commands = [
+        shlex.join(["hf-diloco", *shard_arguments(address, index, directory.path, host), "--token-file", token_file])
+        for index in range(1, num_shards)
+    ]
+    return "\n  ".join(["\nThis process is syncer shard 0. Start the others:", *commands]) if commands else ""
 
 
 def advertised_address(advertise: str, port: int) -> str:

@@ -9,12 +9,21 @@ from pathlib import Path
 
 import psutil
 
+from hf_diloco.config import split_address
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.backend import LaunchPlan
-from hf_diloco.launcher.commands import Launcher, describe_devices, plan_launchers, shared_environment
+from hf_diloco.launcher.commands import (
+    CLI,
+    Launcher,
+    describe_devices,
+    plan_launchers,
+    shard_arguments,
+    shared_environment,
+    syncer_environment,
+)
 from hf_diloco.launcher.devices import names_of_gpus
 from hf_diloco.launcher.instructions import dial_address, join_command
-from hf_diloco.launcher.supervisor import Supervisor
+from hf_diloco.launcher.supervisor import SYNCER_GRACE_SECONDS, Supervisor
 from hf_diloco.processes.child import Child
 from hf_diloco.processes.guard import STANDBY
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -93,9 +102,21 @@ class LocalRun(Supervisor):
             log,
             self._environment | environment | connection | launcher.environment,
             grace_seconds=self._grace_seconds,
-            keeps_alive=[self._children()[None]],
+            keeps_alive=self._leashes[:1],
             standby=[*python, "-m", STANDBY, *self._script] if launcher.is_plain else None,
             working_directory=self._working_directory,
+        )
+
+    def start_shard(self, index: int, log: Path, address: str) -> Child:
+        """Start a syncer shard as a child process."""
+        arguments = shard_arguments(dial_address(address), index, self.directory.path, split_address(address)[0])
+        return Child(
+            f"Syncer shard {index}",
+            [sys.executable, *CLI, *arguments, "--token-file", str(self.directory.token)],
+            log,
+            syncer_environment(),
+            grace_seconds=SYNCER_GRACE_SECONDS,
+            leash=self._leashes[index],
         )
 
     def describe_learners(self) -> str:
@@ -113,9 +134,9 @@ class LocalRun(Supervisor):
         return f"{devices} {join_command(self._address, str(self.directory.token), [*options, *self._script])}"
 
     def processes(self) -> dict[int | None, list[psutil.Process]]:
-        """Return the running processes by learner id, oldest first. The syncer's are under None."""
-        return {key: child.processes() for key, child in self._children().items()}
-
-    def _children(self) -> dict[int | None, Child]:
-        workers = [(None, self.syncer), *enumerate(self.learners)]
-        return {key: worker.process for key, worker in workers if worker and isinstance(worker.process, Child)}
+        """Return the running processes by learner id, oldest first. None has the syncer's, and then its shards'."""
+        found: dict[int | None, list[psutil.Process]] = {}
+        for key, worker in [*((None, one) for one in (self.syncer, *self.shards)), *enumerate(self.learners)]:
+            if worker and isinstance(worker.process, Child):
+                found.setdefault(key, []).extend(worker.process.processes())
+        return found

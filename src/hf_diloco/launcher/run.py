@@ -14,7 +14,7 @@ from hf_diloco.config import split_address
 from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.launcher.backend import Backend, LaunchPlan
-from hf_diloco.launcher.commands import as_flags, training_command
+from hf_diloco.launcher.commands import training_command
 from hf_diloco.launcher.instructions import advertised_address
 from hf_diloco.launcher.local import LocalBackend
 from hf_diloco.launcher.reporter import LogReporter, Reporter
@@ -145,12 +145,11 @@ class Run:
         self._supervisor = supervisor
         if self._stop_requested:
             supervisor.request_stop()
-        flags = as_flags(_without_none(settings | self._syncer_options))
-        num_shards = settings.get("num_shards") or self._plan.num_learners
+        options = _without_none(settings | self._syncer_options)
 
         def supervise() -> None:
             try:
-                self._result.set_result(supervisor.run(reporter or LogReporter(), flags, num_shards))
+                self._result.set_result(supervisor.run(reporter or LogReporter(), options))
             except BaseException as error:
                 self._result.set_exception(error)
 

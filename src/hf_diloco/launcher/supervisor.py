@@ -7,21 +7,22 @@ import datetime
 import itertools
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.launcher.commands import clean_environment, drain_environment
+from hf_diloco.launcher.commands import CLI, as_flags, drain_environment, syncer_environment
 from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS, POLL_SECONDS, Process, Worker, stop_workers
 from hf_diloco.links.port.learner_ids import LearnerIds
 from hf_diloco.monitoring.formatting import count, shorter, start_gate
 from hf_diloco.monitoring.notices import Notices
-from hf_diloco.processes.child import Child, meaning
+from hf_diloco.processes.child import Child, Leash, meaning
 from hf_diloco.processes.guard import stop_signals
 from hf_diloco.processes.output import LogFollower
 from hf_diloco.processes.target import ATTACHED
@@ -30,6 +31,7 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 SYNCER_GRACE_SECONDS = 300.0  # to write a checkpoint and the model
 _SYNCER_START_SECONDS = 180.0  # importing torch from a cold disk is slow
 _DISCONNECT_SECONDS = 3.0  # until the syncer's status shows that the last learner is gone
+_SHARD_EXIT_SECONDS = 30.0
 _named_run_dirs: set[Path] = set()  # runs that are created together get their names before their directories
 
 
@@ -73,6 +75,8 @@ class Supervisor(abc.ABC):
         self.notices = Notices(directory.tape)
         self.reporter: Reporter = LogReporter()
         self.syncer: Worker | None = None
+        self.shards: list[Worker] = []  # from shard 1; the syncer itself is shard 0
+        self._leashes: list[Leash] = []  # by shard index
         self.learners: list[Worker] = []
         self.num_startable_learners = num_learners  # those that need not wait for resources
         self._num_learners = num_learners
@@ -87,6 +91,10 @@ class Supervisor(abc.ABC):
         """Start a learner. `environment` holds its `HF_DILOCO_` variables, except for the auth token."""
 
     @abc.abstractmethod
+    def start_shard(self, index: int, log: Path, address: str) -> Process:
+        """Start a shard of the syncer that listens on `address`."""
+
+    @abc.abstractmethod
     def describe_learners(self) -> str:
         """Return a message on where the learners run."""
 
@@ -98,22 +106,29 @@ class Supervisor(abc.ABC):
         """Make `run` stop gracefully; a second request ends the grace period. Safe in signal handlers."""
         self._num_stop_requests += 1
 
-    def run(self, reporter: Reporter, syncer_flags: list[str], num_shards: int) -> RunResult:
+    def run(self, reporter: Reporter, options: Mapping[str, Any]) -> RunResult:
         """Run until training ends or a stop is requested. No process is left when this returns.
 
         Args:
             reporter: Receives messages and status updates.
-            syncer_flags: Options for `hf-diloco syncer`.
-            num_shards: Number of data shards.
+            options: Run settings and other options of `hf-diloco syncer`, by name.
 
         Raises:
             DiLoCoError: The syncer or a learner could not be started.
         """
         self.reporter = reporter
-        LearnerIds(self.directory.path).reserve(range(self._num_learners))
+        self._leashes = [Leash() for _ in range(options.get("syncer_shards", 1))]
         try:
-            if address := self._start_syncer(syncer_flags):
-                self._start_learners(address, num_shards)
+            LearnerIds(self.directory.path).reserve(range(self._num_learners))
+            if address := self._start_syncer(as_flags(options)):
+                for index in range(1, len(self._leashes)):
+                    log = self.directory.logs / f"shard-{index}.log"
+                    self.shards.append(
+                        self._syncer_worker(
+                            self.start_shard(index, log, address), lambda: self.directory.load_status().merges
+                        )
+                    )
+                self._start_learners(address, options.get("num_shards", self._num_learners))
                 self._watch()
         finally:
             self.stop_all()
@@ -125,16 +140,17 @@ class Supervisor(abc.ABC):
     def _start_syncer(self, flags: list[str]) -> str | None:
         """Return the syncer's address, or None if the run had already finished or a stop was requested."""
         last_written = self.directory.load_status().time  # by the syncer of an earlier launch
-        command = [sys.executable, "-m", "hf_diloco.cli.main", "syncer", "--listen", self._listen]
+        command = [sys.executable, *CLI, "syncer", "--listen", self._listen]
         child = Child(
             "The syncer",
             [*command, "--run-dir", str(self.directory.path), *flags],  # it keeps its port across restarts
             self.directory.logs / "syncer.log",
-            # Idle threads must not spin on cores that the learners need.
-            {"OMP_WAIT_POLICY": "PASSIVE", **clean_environment(), "PYTHONUNBUFFERED": "1"},
+            syncer_environment(),
+            leash=self._leashes[0],
+            keeps_alive=self._leashes[1:],
             grace_seconds=SYNCER_GRACE_SECONDS,
         )
-        self.syncer = self._syncer_worker(child)
+        self.syncer = self._syncer_worker(child, partial(self.notices.merged.get, None))
         self.reporter.message(f"Run directory: {shorter(self.directory.path)}. Starting the syncer...")
         deadline = time.monotonic() + _SYNCER_START_SECONDS
         while not self._num_stop_requests:
@@ -152,12 +168,12 @@ class Supervisor(abc.ABC):
             time.sleep(POLL_SECONDS)
         return None
 
-    def _syncer_worker(self, process: Process) -> Worker:
+    def _syncer_worker(self, process: Process, last_merged: Callable[[], object]) -> Worker:
         """The run depends on the syncer, so it is restarted even if learners are not."""
         return Worker(
             process,
             max_restarts=max(self._max_restarts, DEFAULT_MAX_RESTARTS),
-            last_merged=partial(self.notices.merged.get, None),
+            last_merged=last_merged,
             only_after_signals=True,
         )
 
@@ -186,20 +202,23 @@ class Supervisor(abc.ABC):
         """Return when the run has finished, cannot continue, or is asked to stop."""
         syncer = self.syncer
         assert syncer is not None
-        self._check_while(lambda: syncer.exit_code is None and self._has_learners())
-        if syncer.exit_code is None:
-            deadline = time.monotonic() + _DISCONNECT_SECONDS
+        self._check_while(lambda: syncer.exit_code is None and self._has_learners() and self._has_all_shards())
+        # Learners and shards also exit when the run finishes, which the status may not show yet.
+        deadline = time.monotonic() + (_DISCONNECT_SECONDS if self._has_all_shards() else _SHARD_EXIT_SECONDS)
 
-            def may_finish() -> bool:
-                is_finishing = self.directory.load_status().state in ("finishing", "finished")
-                return syncer.exit_code is None and (is_finishing or time.monotonic() < deadline)
+        def may_finish() -> bool:
+            if syncer.exit_code is not None or any(shard.exit_code for shard in self.shards):
+                return False
+            return self.directory.load_status().state in ("finishing", "finished") or time.monotonic() < deadline
 
-            self._check_while(may_finish)
-        elif syncer.exit_code == 0:
+        self._check_while(may_finish)
+        if syncer.exit_code == 0:
+            for shard in self.shards:
+                shard.cancel()
             self._cancel_late_learners()
             self._check_while(lambda: not self._all_learners_exited())  # scripts may still evaluate and save
-        else:
-            self.reporter.message("The run cannot continue without its syncer.", "red")
+        elif syncer.exit_code or not self._has_all_shards():
+            self.reporter.message("The run cannot continue because a syncer process has exited.", "red")
 
     def _check_while(self, condition: Callable[[], bool]) -> None:
         while not self._num_stop_requests and condition():
@@ -212,8 +231,9 @@ class Supervisor(abc.ABC):
         assert self.syncer is not None
         self._report_attachment()
         self._report_notices()
-        if text := self.syncer.check():
-            self.reporter.message(text, self.syncer.style)
+        for worker in (self.syncer, *self.shards):
+            if (text := worker.check()) and not worker.cancelled:
+                self.reporter.message(text, worker.style)
         texts = [learner.check() for learner in self.learners]  # all first, to know whether any is left
         for learner_id, (learner, text) in enumerate(zip(self.learners, texts, strict=True)):
             if text is None or learner.cancelled:
@@ -248,6 +268,9 @@ class Supervisor(abc.ABC):
     def _all_learners_exited(self) -> bool:
         return all(learner.exit_code is not None for learner in self.learners)
 
+    def _has_all_shards(self) -> bool:
+        return all(shard.exit_code is None for shard in self.shards)
+
     def _has_learners(self) -> bool:
         """Whether a launched learner is running, or one that joined from elsewhere is connected."""
         return not self._all_learners_exited() or any(row.is_connected for row in self.directory.load_status().learners)
@@ -266,7 +289,7 @@ class Supervisor(abc.ABC):
                 learner.disable_restarts()
 
     def stop_all(self) -> None:
-        """Stop the learners, and then the syncer, which merges their last updates."""
+        """Stop the learners, then the syncer, which merges their last updates, and then its shards."""
         if any(learner.process.poll() is None for learner in self.learners):
             self.reporter.message(
                 f"Stopping the learners. They have {self._grace_seconds:.0f} s to send their updates and save. Press "
@@ -277,6 +300,9 @@ class Supervisor(abc.ABC):
             if self.syncer.process.poll() is None:
                 self.reporter.message("Stopping the syncer and saving the global model...")
             self._stop([self.syncer])
+        self._stop(self.shards)
+        for leash in self._leashes:
+            leash.cut()
         self._report_notices()
 
     def _stop(self, workers: Sequence[Worker]) -> None:

@@ -19,6 +19,20 @@ from hf_diloco.processes.output import LogTail, size_of
 KILLED = 128 + signal.SIGKILL
 
 
+class Leash:
+    """A guard's standard input. The guard stops its command when the leash is cut, or all its holders have died."""
+
+    def __init__(self) -> None:
+        self.holder_end, self.guard_end = socket.socketpair()
+
+    def cut(self) -> None:
+        """End the guard's input. May be called repeatedly."""
+        if self.holder_end.fileno() >= 0:
+            self.holder_end.shutdown(socket.SHUT_WR)  # unlike close, this also works while a fork holds a copy
+            self.holder_end.close()
+            self.guard_end.close()
+
+
 class Child:
     """Starts a command under a guard process (`hf_diloco.processes.guard`).
 
@@ -31,7 +45,8 @@ class Child:
         log: File for standard output and standard error. The command keeps running if the disk is full.
         environment: Environment of the command.
         grace_seconds: Time from `stop` to SIGKILL.
-        keeps_alive: Children that keep running until this one has exited, if this process dies.
+        leash: The leash to use, if an earlier child had to hold it.
+        keeps_alive: Leashes of children that must outlast this one if this process dies.
         standby: A variant of the command that imports its libraries and then waits for the end of its standard input.
         working_directory: Working directory of the command. Defaults to that of this process.
 
@@ -47,7 +62,8 @@ class Child:
         environment: Mapping[str, str],
         *,
         grace_seconds: float,
-        keeps_alive: Sequence[Child] = (),
+        leash: Leash | None = None,
+        keeps_alive: Sequence[Leash] = (),
         standby: list[str] | None = None,
         working_directory: Path | None = None,
     ) -> None:
@@ -60,9 +76,7 @@ class Child:
         self._keeps_alive = keeps_alive
         self._standby_command = standby
         self._standby: subprocess.Popen[bytes] | None = None  # a second guard on the same leash
-        # Unlike a pipe, a socket can be shut down while a fork of this process still holds a copy of it.
-        self._leash: socket.socket
-        self._leash, self._guard_end = socket.socketpair()
+        self._leash = leash or Leash()
         self._log_offset = size_of(log)
         try:
             self._guard = self._start(command)
@@ -72,12 +86,12 @@ class Child:
 
     def _start(self, command: list[str]) -> subprocess.Popen[bytes]:
         guard = [sys.executable, "-m", "hf_diloco.processes.guard", str(self.grace_seconds), *command]
-        leashes = [other._leash.fileno() for other in self._keeps_alive]
+        leashes = [leash.holder_end.fileno() for leash in self._keeps_alive]
         try:
             with self.log.open("ab") as log:
                 return subprocess.Popen(
                     guard,
-                    stdin=self._guard_end.fileno(),
+                    stdin=self._leash.guard_end.fileno(),
                     stdout=log,
                     stderr=subprocess.STDOUT,
                     env=self._environment,
@@ -119,17 +133,14 @@ class Child:
         self._log_offset = size_of(self.log)
         standby, self._standby = self._standby, None
         if standby and standby.poll() is None:
-            self._leash.sendall(b"\n")  # only the standby's guard is left to read this
+            self._leash.holder_end.sendall(b"\n")  # only the standby's guard is left to read this
             self._guard = standby
         else:
             self._guard = self._start(self._command)
 
     def stop(self) -> None:
         """Send SIGTERM, and SIGKILL after the grace period. Does not block, and may be called repeatedly."""
-        if self._leash.fileno() >= 0:
-            self._leash.shutdown(socket.SHUT_WR)
-            self._leash.close()
-            self._guard_end.close()
+        self._leash.cut()
 
     def stop_immediately(self) -> None:
         """End the grace period that `stop` began."""
