@@ -1,310 +1,215 @@
-"""What does it cost in quality? The product's own protocol in virtual time, against what one would do otherwise.
+"""Compare the held-out loss of hf-diloco and data-parallel training on the same tokens.
 
-Each run trains a tiny language model (`tiny_learners.py`): from random weights ("cold"), on from a model that knows the
-text ("warm"), or on a text that it does not know ("tuning"). Merges, wire formats and both halves of the protocol are
-the product's (`hf_diloco.simulate`); there are no processes and no clock: the same command prints the same numbers.
+    python benchmarks/quality.py --report                  # print the tables of the recorded results
+    python benchmarks/quality.py --seeds 0 1 2 --docs      # run what is missing, then update docs/quality.md
+    python benchmarks/quality.py --only "^lora" --lr 4e-3 --results new.jsonl    # measure some cells again
 
-    python benchmarks/quality.py                              # all methods, four learners, three seeds
-    python benchmarks/quality.py --methods ours --settings "" sync_every=6 wire_format=int4
-    python benchmarks/quality.py --methods ours --speeds 1,1,2,4 --settings "" max_grace_seconds=0 min_quorum=4
-
-What is given more than one value is crossed with the rest. The table shows, for each line, the learning rate that is
-best for it among those tried. Results are kept, a small file for each run: what was stopped goes on where it was.
+Transformers models train through the real protocol, merge and wire formats in virtual time, on one thread. Each result
+is appended to a file, so an interrupted command resumes. Without --lr, the learning rate of each setup is halved and
+doubled on seed 0 until both neighbors of the best rate are worse. The Llama runs need a C++ compiler (torch.compile),
+and --docs needs matplotlib.
 """
 
 from __future__ import annotations
 
 import argparse
+import gc
 import json
+import math
+import re
 import statistics
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from dataclasses import asdict, dataclass, field, replace
-from itertools import chain, product
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any, Protocol
 
 import torch
-from tiny_learners import CONTEXT, SHAPES, WINDOWS, Beginning, TinyLearner, TinyLearners, evaluate, random_weights
-from torch import Tensor
-from tqdm import tqdm
+from quality_runs import Result, Setup, train
+from quality_tasks import TASKS
 
-from hf_diloco import SyncerConfig
-from hf_diloco.core.merge import weighted_average
-from hf_diloco.core.outer import OuterOptimizer
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+PAGE = Path(__file__).parents[1] / "docs" / "quality.md"
+RDA = {"merge": "rda"}
+SMALL = Setup("llama-0.1m")
 
-TEXTS = {"cold": "python", "warm": "python", "tuning": "c++"}
-LEARNING_RATES = {"cold": (8e-3, 16e-3), "warm": (1e-3, 4e-3, 8e-3, 16e-3), "tuning": (8e-3, 16e-3)}
-FACTS = ("participants", "seconds")  # of a run of ours, for the table
-_MOST_ROWS = 48  # learners that are trained in one pass
-
-
-@dataclass(frozen=True, kw_only=True)
-class Cell:
-    """One run."""
-
-    method: str = "ours"  # or "data-parallel", "synchronous", "alone"
-    task: str = "cold"
-    lr: float = 4e-3
-    seed: int = 0
-    learners: int = 4
-    steps: int = 480
-    settings: dict[str, Any] = field(default_factory=dict)  # of the syncer, where they are not the defaults
-    step_seconds: tuple[float, ...] = ()  # of each learner, where they are not all alike
-    storm: bool = False  # one learner is always missing: when it comes back, the next one is killed
-
-    @property
-    def label(self) -> str:
-        """What the table calls it."""
-        words = [f"{self.method}, M={self.learners}, {self.steps} steps"]
-        words += [f"{name}={value}" for name, value in self.settings.items()]
-        words += [" ".join(f"{one:g}" for one in self.step_seconds) + " s a step"] if self.step_seconds else []
-        return ", ".join([*words, *(["storm"] if self.storm else [])])
-
-    def file(self, folder: Path) -> Path:
-        """Where its result is kept."""
-        name = f"{self.label}, {self.task}, lr {self.lr:g}, seed {self.seed}.json"
-        return folder / name.replace(", ", "_").replace(" ", "-")
+# Each row is run with these settings and with --merge rda, and compared with data-parallel training.
+TABLES = {
+    "tasks": {
+        "Llama 0.9 M, 2 learners": Setup("llama-1m", 2),
+        "Llama 0.9 M, 4 learners": Setup("llama-1m", 4),
+        "Llama 0.9 M, 8 learners": Setup("llama-1m", 8),
+        "Llama 5.4 M, 4 learners": Setup("llama-5m", 4),
+        "Llama 0.1 M, 4 learners": SMALL,
+        "Llama 0.1 M, 4 learners, all with Muon": replace(SMALL, muon=True),
+        "distilgpt2, full, 2 learners": Setup("fine-tuning", 2),
+        "distilgpt2, LoRA, 2 learners": Setup("lora", 2),
+        "MiniLM classifier, 2 learners": Setup("classifier", 2),
+    },
+    "faults": {
+        "Step times 1:1:2:4": replace(SMALL, step_seconds=(1, 1, 2, 4)),
+        "`--wire-format int4`": replace(SMALL, settings={"wire_format": "int4"}),
+        "3 learners, no faults": replace(SMALL, num_learners=3),
+        "1 of 4 always down": replace(SMALL, churn="lost"),
+        "1 of 4 always down, optimizer state kept": replace(SMALL, churn="kept"),
+    },
+}
+TRAFFIC = [
+    Setup("llama-1m", 4, settings)
+    for settings in (
+        RDA,
+        {},
+        {"sync_every": 24},
+        {"preset": "low-bandwidth"},
+        {"sync_every": 200, "wire_format": "int8"},
+        {"preset": "paper"},
+    )
+]
 
 
-# ----------------------------------------------------------------------------------------------------------- the runs
+class Results:
+    """The recorded runs: a file with one JSON object per line."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._all = [Result(**json.loads(line)) for line in path.read_text().splitlines()] if path.exists() else []
+
+    def measure(self, setup: Setup, lr: float, seed: int) -> None:
+        """Train and record a run, unless it is recorded already."""
+        if any((run.setup, run.lr, run.seed) == (setup.name, lr, seed) for run in self._all):
+            return
+        self._all.append(train(setup, lr, seed))
+        print(self._all[-1], flush=True)
+        with self._path.open("a") as file:
+            print(json.dumps(asdict(self._all[-1])), file=file)
+        gc.collect()
+
+    def best(self, setup: Setup) -> list[Result]:
+        """Return the runs of all seeds at the learning rate that is best on seed 0."""
+        runs = [run for run in self._all if run.setup == setup.name]
+        tried = [(run.loss, run.lr) for run in runs if run.seed == 0 and math.isfinite(run.loss)]
+        return [run for run in runs if tried and run.lr == min(tried)[1]]
+
+    def untried_rates(self, setup: Setup) -> list[float]:
+        """Return the learning rates that are missing to bracket the best one."""
+        best = self.best(setup)
+        wanted = [best[0].lr * 2, best[0].lr / 2] if best else [TASKS[setup.task].first_lr]
+        tried = {run.lr for run in self._all if (run.setup, run.seed) == (setup.name, 0)}
+        return [lr for lr in wanted if lr not in tried]
 
 
-class Run(Protocol):
-    """Several of them go on side by side."""
-
-    def advance(self, time: int) -> bool:
-        """To this second: one inner step ends, the next one begins. Returns whether the run goes on."""
-
-    def result(self) -> tuple[Tensor, dict[str, Any]]:
-        """Final weights, and what else there is to say."""
+def columns(table: str, setup: Setup) -> dict[str, Setup]:
+    """Return the setups of a table row by heading. The first is the baseline."""
+    baseline = {"Data-parallel": replace(setup, data_parallel=True)} if table == "tasks" else {}
+    return baseline | {"`--merge rda`": replace(setup, settings=setup.settings | RDA), "Default": setup}
 
 
-class Ours:
-    """Decoupled DiLoCo."""
-
-    def __init__(self, cell: Cell, learners: Sequence[TinyLearner]) -> None:
-        config = SyncerConfig(total_steps=cell.steps, expected_learners=cell.learners, **cell.settings)
-        seconds = cell.step_seconds or (1.0,) * cell.learners
-        self._run = VirtualRun(config, learners, [Speed(step_seconds=one) for one in seconds])
-        self._away_seconds = cell.steps // (2 * cell.learners) if cell.storm else 0
-        self._cell = cell
-
-    def advance(self, time: int) -> bool:
-        self._run.run(until=time)
-        if self._away_seconds and time % self._away_seconds == 0 and time < self._cell.steps:
-            self._run.crash(time // self._away_seconds % self._cell.learners, self._away_seconds)
-        return not self._run.is_over
-
-    def result(self) -> tuple[Tensor, dict[str, Any]]:
-        tensors, counts = self._run.state.tensors(), self._run.participants
-        merged = sum(number * count for number, count in counts.items()) / counts.total()
-        facts = {"seconds": round(self._run.now), "merges": counts.total(), "participants": round(merged, 2)}
-        return torch.cat([tensors[name].flatten() for name in SHAPES]), facts
+def loss_cell(results: Results, setup: Setup) -> str:
+    """Format the mean loss, its standard error, the learning rate (* if not bracketed) and the number of seeds."""
+    if not (runs := results.best(setup)):
+        return "not measured"
+    losses = [run.loss for run in runs]
+    text, notes = f"{statistics.mean(losses):.3f}", f"{runs[0].lr:g}" + ("\\*" if results.untried_rates(setup) else "")
+    if len(runs) > 1:
+        text += f" ± {statistics.stdev(losses) / math.sqrt(len(runs)):.3f}"
+        notes += f", {len(runs)} seeds"
+    if setup.task == "classifier":
+        text += f", accuracy {100 * statistics.mean(run.accuracy for run in runs):.1f} %"
+    return f"{text} ({notes})"
 
 
-class Synchronous:
-    """DiLoCo (arXiv 2311.08105): all stop every H steps, average, and take a step of 0.7 with Nesterov momentum 0.9.
-
-    With one learner there is nothing to average: that is plain training, alone or data-parallel.
-    """
-
-    def __init__(self, cell: Cell, learners: Sequence[TinyLearner]) -> None:
-        self._learners, self._steps, self._step = learners, cell.steps, 0
-        self._value = learners[0].weights.clone()
-        self._outer = OuterOptimizer({"": self._value}, lr=0.7, momentum=0.9) if len(learners) > 1 else None
-
-    def advance(self, time: int) -> bool:
-        if self._step:
-            for learner in self._learners:
-                learner.end_step()
-        is_over = self._step == self._steps
-        if self._outer is not None and self._step and (is_over or self._step % 24 == 0):
-            updates = [self._value - learner.weights for learner in self._learners]
-            self._outer.step({"": weighted_average(updates, [1.0] * len(updates))})
-            for learner in self._learners:
-                learner.weights.copy_(self._value)
-        if not is_over:
-            for learner in self._learners:
-                learner.begin_step(self._step)
-            self._step += 1
-        return not is_over
-
-    def result(self) -> tuple[Tensor, dict[str, Any]]:
-        return self._learners[0].weights, {}
+def change_cell(results: Results, setup: Setup, baseline: Setup) -> str:
+    """Format the relative change in loss, over the seeds that both setups have."""
+    ours, theirs = ({run.seed: run.loss for run in results.best(one)} for one in (setup, baseline))
+    changes = [ours[seed] / theirs[seed] - 1 for seed in ours if seed in theirs]
+    return f"{100 * statistics.mean(changes):+.1f} %" if changes else ""
 
 
-def beginnings(cell: Cell, start: Tensor) -> list[Beginning]:
-    """Of all learners; the data-parallel one reads what all of ours do."""
-    streams = range(1000 * cell.seed, 1000 * cell.seed + cell.learners)
-    per_learner = [streams] if cell.method == "data-parallel" else [[stream] for stream in streams]
-    settings = {"weights": start, "text": TEXTS[cell.task], "lr": cell.lr, "total_steps": cell.steps}
-    return [Beginning(**settings, streams=streams) for streams in per_learner]
+def flags(setup: Setup) -> str:
+    return " ".join(f"--{name.replace('_', '-')} {value}" for name, value in setup.settings.items())
 
 
-def train(cells: Sequence[Cell], pretrained: Tensor | None, bar: tqdm) -> Iterable[tuple[Cell, Tensor, dict[str, Any]]]:
-    """Runs whose learners read as many batches a step, side by side."""
-    starts = [random_weights(cell.seed) if cell.task == "cold" else pretrained for cell in cells]
-    per_cell = [beginnings(cell, start) for cell, start in zip(cells, starts, strict=True)]
-    learners = iter(TinyLearners(list(chain(*per_cell))).learners)
-    going: list[tuple[Cell, Run]] = []
-    for cell, of_cell in zip(cells, per_cell, strict=True):
-        kind = Ours if cell.method == "ours" else Synchronous
-        going.append((cell, kind(cell, [next(learners) for _ in of_cell])))
-    time = 0
-    while going:
-        time += 1
-        still_going = []
-        for cell, run in going:
-            if run.advance(time):
-                still_going.append((cell, run))
-                bar.update(cell.learners if time <= cell.steps else 0)
-            else:
-                yield cell, *run.result()
-        going = still_going
+def megabytes(run: Result) -> float:
+    return (run.payload_bytes + run.message_bytes) / 1e6
 
 
-def pretrain(folder: Path) -> Tensor:
-    """A model that knows the text, made once."""
-    path = folder / "pretrained.pt"
-    if not path.exists():
-        cell = Cell(method="data-parallel", lr=8e-3, seed=100, steps=1200)
-        with tqdm(total=cell.learners * cell.steps, unit=" steps", mininterval=2, desc="a model to go on from") as bar:
-            for _, weights, _ in train([cell], None, bar):
-                torch.save(weights.clone(), path)
-    return torch.load(path)
+def markdown(rows: list[dict[str, str]]) -> str:
+    lines = [list(rows[0]), ["---"] + ["--:"] * (len(rows[0]) - 1), *(row.values() for row in rows)]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def groups(cells: Iterable[Cell]) -> Iterable[list[Cell]]:
-    """What can be trained in one pass, the short runs first."""
-    by_size: dict[bool, list[Cell]] = defaultdict(list)
-    for cell in sorted(cells, key=lambda cell: cell.steps):
-        by_size[cell.method == "data-parallel" and cell.learners].append(cell)
-    for alike in by_size.values():
-        group: list[Cell] = []
-        for cell in alike:
-            if group and len(group) * cell.learners >= _MOST_ROWS:
-                yield group
-                group = []
-            group.append(cell)
-        yield group
+def tables(results: Results) -> dict[str, str]:
+    """Return each table as Markdown."""
+    rows: dict[str, list[dict[str, str]]] = {name: [] for name in (*TABLES, "traffic")}
+    for table, setups in TABLES.items():
+        for label, setup in setups.items():
+            compared = columns(table, setup)
+            cells = {heading: loss_cell(results, one) for heading, one in compared.items()}
+            heading, baseline = next(iter(compared.items()))
+            change = {f"Default vs. {heading.lower()}": change_cell(results, setup, baseline)}
+            rows[table].append({"Run": label} | cells | change)
+    for setup in TRAFFIC:
+        runs = results.best(setup)
+        rows["traffic"].append(
+            {
+                "Settings": f"`{flags(setup)}`" if setup.settings else "Default",
+                "Loss": loss_cell(results, setup),
+                "Traffic": f"{megabytes(runs[0]):,.1f} MB" if runs else "",
+            }
+        )
+    return {table: markdown(of_table) for table, of_table in rows.items()}
 
 
-# --------------------------------------------------------------------------------------------------------- the results
-
-
-def wanted(options: argparse.Namespace) -> list[Cell]:
-    """All that was asked for, each run once."""
-    cells: dict[str, Cell] = {}
-    axes = (options.tasks, options.seeds, options.learners, options.steps, options.methods)
-    for task, seed, learners, steps, method in product(*axes):
-        for lr in options.lr or LEARNING_RATES[task]:
-            cell = Cell(method=method, task=task, lr=lr, seed=seed, learners=learners, steps=steps)
-            if method == "alone":
-                found = [replace(cell, learners=1), replace(cell, learners=1, steps=steps * learners)]
-            elif method == "ours":
-                varied = product(options.settings, options.speeds, options.storm)
-                found = [replace(cell, settings=one, step_seconds=speeds, storm=storm) for one, speeds, storm in varied]
-            else:
-                found = [cell]
-            cells |= {str(one): one for one in found}
-    return list(cells.values())
-
-
-def results_of(cells: Sequence[Cell], folder: Path) -> dict[str, dict[str, Any]]:
-    """Of each cell, by its text; what is not there yet is trained."""
-    missing = [cell for cell in cells if not cell.file(folder).exists()]
-    warm = pretrain(folder) if any(cell.task != "cold" for cell in missing) else None
-    with tqdm(total=sum(cell.learners * cell.steps for cell in missing), unit=" steps", mininterval=2) as bar:
-        for group in groups(missing):
-            for cell, weights, facts in train(group, warm, bar):
-                result = {"loss": evaluate(weights, TEXTS[cell.task]), **facts, **asdict(cell)}
-                cell.file(folder).write_text(json.dumps(result) + "\n")
-    return {str(cell): json.loads(cell.file(folder).read_text()) for cell in cells}
-
-
-def best(cells: Iterable[Cell], results: dict[str, dict[str, Any]]) -> tuple[float, float, float]:
-    """Mean loss over the seeds at the best learning rate, its standard error, and that rate."""
-    by_lr: dict[float, list[float]] = defaultdict(list)
-    for cell in cells:
-        by_lr[cell.lr].append(results[str(cell)]["loss"])
-    loss, lr = min((statistics.mean(of_lr), lr) for lr, of_lr in by_lr.items())
-    return loss, statistics.stdev(by_lr[lr]) / len(by_lr[lr]) ** 0.5 if len(by_lr[lr]) > 1 else 0.0, lr
-
-
-def show(cells: Sequence[Cell], results: dict[str, dict[str, Any]], tasks: Sequence[str]) -> None:
-    """A line for each method and its settings; for each task the loss, its standard error and the learning rate."""
-    by_label: dict[str, list[Cell]] = defaultdict(list)
-    for cell in sorted(cells, key=lambda cell: (cell.method, cell.learners)):
-        by_label[cell.label].append(cell)
-    width = max(map(len, by_label))
-    print(f"{'':{width}}", *(f"{task:>23}" for task in tasks), "  learners in a merge, seconds of the run")
-    for label, alike in by_label.items():
-        found = [best([cell for cell in alike if cell.task == task], results) for task in tasks]
-        facts = [results[str(cell)] for cell in alike]
-        means = [statistics.mean(fact[name] for fact in facts) for name in FACTS if name in facts[0]]
-        words = [f"{loss:8.4f} ±{error:.4f} {lr:6g}" for loss, error, lr in found] + [f"{mean:9.1f}" for mean in means]
-        print(f"{label:{width}}", *words)
-
-
-def plot(cells: Sequence[Cell], results: dict[str, dict[str, Any]], tasks: Sequence[str], path: str) -> None:
-    """Final loss against the tokens that all learners have read together: a line for each method."""
+def plot(results: Results, path: Path) -> None:
+    """Draw held-out loss against traffic."""
     import matplotlib.pyplot as plt
 
-    plt.rcParams["svg.fonttype"] = "none"
-    figure, axes = plt.subplots(1, len(tasks), figsize=(4 * len(tasks), 3.5), squeeze=False, layout="constrained")
-    names = {"alone": "one learner alone, for longer", "ours": "more learners (hf-diloco), as long as the first"}
-    for task, axis in zip(tasks, axes[0], strict=True):
-        lines: dict[str, dict[int, list[Cell]]] = defaultdict(lambda: defaultdict(list))
-        for cell in cells:
-            if cell.task == task:
-                lines[names.get(cell.method, cell.method)][cell.learners * cell.steps].append(cell)
-        for name, points in lines.items():
-            tokens = sorted(points)
-            losses = [best(points[one], results)[0] for one in tokens]
-            axis.plot([one * WINDOWS * CONTEXT / 1000 for one in tokens], losses, "o-", label=name)
-        axis.set(
-            title=task, xlabel="tokens of all learners, in thousands", ylabel="loss on held-out text", xscale="log"
-        )
-        ticks = sorted({cell.learners * cell.steps * WINDOWS * CONTEXT / 1000 for cell in cells})
-        axis.set_xticks(ticks, [f"{tick:.0f}" for tick in ticks])
-        axis.minorticks_off()
-    figure.legend(*axes[0][0].get_legend_handles_labels(), loc="outside upper center", ncols=3)
-    figure.savefig(path)
+    plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "quality"})
+    figure, axis = plt.subplots(figsize=(8, 3.4), layout="constrained")
+    for setup, marker in zip(TRAFFIC, "so^Dvx", strict=True):
+        if runs := results.best(setup):
+            loss = statistics.mean(run.loss for run in runs)
+            axis.plot(megabytes(runs[0]), loss, marker, label=flags(setup) or "default")
+    if runs := results.best(replace(TRAFFIC[0], settings={}, data_parallel=True)):
+        axis.axhline(statistics.mean(run.loss for run in runs), color="gray", ls="--", label="data-parallel AdamW")
+    axis.set(xscale="log", xlabel="Total traffic (MB)", ylabel="Held-out loss", title="Llama 0.9 M, 4 learners")
+    figure.legend(loc="outside right center", frameon=False)
+    figure.savefig(path, metadata={"Date": None})
 
 
-def settings_of(text: str) -> dict[str, Any]:
-    """Of the syncer, as in sync_every=6,wire_format=int4."""
-    pairs = [item.split("=", 1) for item in text.split(",") if item]
-    return {name: json.loads(value) if value[0].isdigit() else value for name, value in pairs}
+def run_missing(results: Results, pattern: str, rates: list[float] | None, seeds: list[int]) -> None:
+    """Measure the matching setups breadth first, so that an interrupted command leaves comparable results."""
+    setups = [one for table, rows in TABLES.items() for row in rows.values() for one in columns(table, row).values()]
+    setups = [setup for setup in setups + TRAFFIC if re.search(pattern, setup.name)]
+    if not setups:
+        raise SystemExit(f"No setup matches --only {pattern!r}. Names look like {TRAFFIC[0].name!r}.")
+    while not rates and any(map(results.untried_rates, setups)):
+        for setup in setups:
+            for lr in results.untried_rates(setup)[:1]:
+                results.measure(setup, lr, 0)
+    for seed in seeds:
+        for setup in setups:
+            for lr in rates or {run.lr for run in results.best(setup)}:
+                results.measure(setup, lr, seed)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    methods = ["ours", "data-parallel", "synchronous", "alone"]
-    parser.add_argument(
-        "--methods", nargs="+", choices=methods, default=methods, help="alone: as many steps; as many tokens"
-    )
-    parser.add_argument("--tasks", nargs="+", choices=list(TEXTS), default=list(TEXTS))
-    parser.add_argument("--learners", nargs="+", type=int, default=[4])
-    parser.add_argument("--steps", nargs="+", type=int, default=[480])
-    parser.add_argument("--lr", nargs="+", type=float, help="learning rates to try; default: two or three, by task")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
-    parser.add_argument(
-        "--settings", nargs="+", type=settings_of, default=[{}], help='of the syncer; "" for the defaults'
-    )
-    parser.add_argument("--speeds", nargs="+", type=lambda text: tuple(map(float, text.split(","))), default=[()])
-    parser.add_argument("--storm", nargs="+", type=int, default=[0], help="1: one learner is always missing")
-    parser.add_argument("--out", type=Path, default=Path("runs/quality"), help="where results are kept")
-    parser.add_argument("--plot", help="draw loss against tokens into this file; needs matplotlib")
+    parser.add_argument("--only", default="", metavar="REGEX", help="run only the setups whose name matches")
+    parser.add_argument("--lr", nargs="+", type=float, help="use these learning rates instead of searching")
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0])
+    parser.add_argument("--results", type=Path, default=Path(__file__).with_name("quality_results.jsonl"))
+    parser.add_argument("--report", action="store_true", help="do not train")
+    parser.add_argument("--docs", action="store_true", help="update the tables and the plot of docs/quality.md")
     options = parser.parse_args()
-    options.out.mkdir(parents=True, exist_ok=True)
-    cells = wanted(options)
-    results = results_of(cells, options.out)
-    show(cells, results, options.tasks)
-    if options.plot:
-        plot(cells, results, options.tasks, options.plot)
+    results = Results(options.results)
+    if not options.report:
+        torch.set_num_threads(1)
+        torch.set_flush_denormal(True)
+        run_missing(results, options.only, options.lr, options.seeds)
+    rendered = tables(results)
+    print(*rendered.values(), sep="\n\n")
+    if options.docs:
+        marked = re.compile(r"<!-- table: (\w+) -->\n(\|.*\n)*")
+        page = marked.sub(lambda at: f"<!-- table: {at[1]} -->\n{rendered[at[1]]}\n", PAGE.read_text("utf-8"))
+        PAGE.write_text(page, "utf-8")
+        plot(results, PAGE.with_suffix(".svg"))
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ import hashlib
 import heapq
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -18,6 +19,9 @@ from functools import cached_property
 from hf_diloco.errors import ConfigError, NoTrainableParametersError
 
 Shape = tuple[int, ...]
+
+# The syncer knows only names and shapes. These are the module names that Transformers and PEFT use.
+_EMBEDDING = re.compile(r"(^|\.)(\w*(embed\w*|_emb)|emb|wte|wpe|shared|lm_head)(\.modules_to_save\.\w+)?(\.weight)?$")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,6 +37,11 @@ class FragmentSlice:
     @property
     def num_parameters(self) -> int:
         return math.prod(self.shape)
+
+    @property
+    def is_embedding(self) -> bool:
+        """Whether the tensor's name is that of an input or output embedding."""
+        return _EMBEDDING.search(self.name) is not None
 
 
 @dataclass(frozen=True, kw_only=True)

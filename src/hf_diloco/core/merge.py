@@ -16,11 +16,17 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from hf_diloco.core.codec import Slabs, slabs
 from hf_diloco.core.fragments import Fragment, FragmentLayout
+from hf_diloco.core.settings import MERGE_RULES
+
+# One number per row. NumPy rounds them as torch does, with a fraction of the overhead per operation.
+_PerRow = NDArray[np.float64]
 
 # Directions whose mean is shorter than this have cancelled: what is left of unit vectors is rounding (fp32: 6e-8 each).
 _CANCELLED = 1e-5
@@ -96,7 +102,7 @@ class MergeAccumulator:
 
     Args:
         fragment: Whose updates these are.
-        merge: "rda" or "average".
+        merge: The merge rule. "orthogonal" accumulates like "rda" and differs in the outer step.
         room: fp32, at least as long as the fragment, to sum up in; default: new memory.
 
     Raises:
@@ -104,13 +110,14 @@ class MergeAccumulator:
     """
 
     def __init__(self, fragment: Fragment, merge: str, room: Tensor | None = None) -> None:
-        if merge not in ("rda", "average"):
-            raise ValueError(f"merge must be 'rda' or 'average', got {merge!r}")
+        if merge not in MERGE_RULES:
+            raise ValueError(f"merge must be one of {', '.join(MERGE_RULES)}, got {merge!r}")
         self.num_updates = 0  # with weight; others are not counted
         self.total_weight = 0.0
         self.room = torch.empty(fragment.num_parameters) if room is None else room
         self._fragment = fragment
-        self._mean = _Mean(directional=merge == "rda")
+        self._mean = _Mean(self.room.dtype, directional=merge != "average")
+        self._is_per_tensor = merge == "rda-per-tensor"
 
     def add(self, update: Slabs, weight: float, norms: Tensor | None = None) -> float:
         """Take one learner's update in; with weight 0 it is checked and has no effect. Returns its norm.
@@ -133,7 +140,7 @@ class MergeAccumulator:
         if weight > 0.0:
             self.num_updates += 1
             self.total_weight += weight
-            add = self._mean.add(norms, weight, self.total_weight)
+            add = self._mean.add(self._pooled(norms, 1.0), weight, self.total_weight)
             for rows, first, values in _parts(self._fragment, update()):
                 add(self.room[first : first + values.numel()].view_as(values), values, rows)
         return norm
@@ -147,10 +154,23 @@ class MergeAccumulator:
         _check_total(self.total_weight)
         merged = self.room[: self._fragment.num_parameters]
         if self._mean.is_of_directions:
-            factors = self._mean.factors(row_norms(self._fragment, partial(slabs, merged)), self.total_weight)
+            norms = row_norms(self._fragment, partial(slabs, merged))
+            lengths = self._pooled(norms, self.total_weight / self._mean.first_weight)
+            factors = _as_column(self._mean.factors(lengths, self.total_weight), merged.dtype)
             for rows, _, values in _parts(self._fragment, slabs(merged)):
-                values.copy_(_scaled(values, factors[rows]))
+                values.mul_(factors(rows))
         return merged
+
+    def _pooled(self, norms: Tensor, of_embeddings: float) -> _PerRow:
+        """Return the norm by which each row is scaled: its own, or under the paper's rule that of its whole slice.
+
+        The paper averages embeddings, which equals RDA if all updates count as parallel unit vectors.
+        """
+        if self._is_per_tensor:
+            norms, pieces = norms.clone(), self._fragment.slices
+            for piece, rows in zip(pieces, norms.split([_num_rows(piece.shape) for piece in pieces]), strict=True):
+                rows.fill_(of_embeddings if piece.is_embedding else math.hypot(*rows.tolist()))
+        return norms.numpy()
 
 
 def row_norms(fragment: Fragment, flat: Slabs) -> Tensor:
@@ -160,7 +180,7 @@ def row_norms(fragment: Fragment, flat: Slabs) -> Tensor:
         ValueError: it has not as many values as the fragment.
     """
     num_rows, num_values = sum(_num_rows(piece.shape) for piece in fragment.slices), 0
-    squares = torch.zeros(num_rows, dtype=torch.float64)
+    squares = np.zeros(num_rows)
     for rows, _, values in _parts(fragment, flat()):
         squares[rows] += _squares(values)
         num_values += values.numel()
@@ -168,28 +188,31 @@ def row_norms(fragment: Fragment, flat: Slabs) -> Tensor:
         raise ValueError(
             f"update of fragment {fragment.index} must be {fragment.num_parameters} values, got {num_values}"
         )
-    return squares.sqrt_()
+    return torch.from_numpy(squares).sqrt_()
 
 
 def squared_norm(values: Tensor) -> float:
     """Of a flat slab, the same for any number of threads."""
-    return float(_squares(values.view(1, -1)))
+    return float(_squares(values.view(1, -1))[0])
 
 
-def _squares(values: Tensor) -> Tensor:
+def _squares(values: Tensor) -> _PerRow:
     """Of the rows' norms. Summing up few values in fp32 loses nothing that matters, and is faster than fp64."""
     num_rows, width = values.shape
     if width <= _FEW or width % _FEW == 0:
         norms = torch.linalg.vector_norm(values.view(-1, min(width, _FEW)), dim=1)
-        squares: Tensor = norms.to(torch.float64).square_().view(num_rows, -1).sum(1)
-        low, high = torch.aminmax(squares)
-        if low > 1e-25 and high < 1e35:  # else squares of single values may be out of the range of fp32
+        squares: _PerRow = np.square(norms.numpy(force=True), dtype=np.float64)
+        if width > _FEW:  # summed by torch, whose order of addition stored runs replay with
+            squares = torch.from_numpy(squares.reshape(num_rows, -1)).sum(1).numpy()
+        if (
+            squares.min() > 1e-25 and squares.max() < 1e35
+        ):  # else squares of single values may be out of the range of fp32
             return squares
     wide = values.to(torch.float64)
     if num_rows == 1:
-        return torch.dot(wide[0], wide[0])[None]
+        return torch.dot(wide[0], wide[0])[None].numpy(force=True)
     exact: Tensor = torch.linalg.vector_norm(wide, dim=1)
-    return exact.square_()
+    return exact.square_().numpy(force=True)
 
 
 def _num_rows(shape: Sequence[int]) -> int:
@@ -227,35 +250,40 @@ class _Mean:
     Directions are summed up in units of the first, which so is kept as it is: one update merges to itself.
     """
 
-    def __init__(self, *, directional: bool) -> None:
+    def __init__(self, dtype: torch.dtype, *, directional: bool) -> None:
+        self._dtype = dtype
         self._is_directional = directional
         self._num_updates = 0
-        self._norms = self._units = torch.empty(0)  # units: weight / norm of the first update that has a direction
+        self._norms = self._units = np.empty(0)  # units: weight / norm of the first update that has a direction
+        self.first_weight = 0.0
 
     @property
     def is_of_directions(self) -> bool:
         return self._is_directional and self._num_updates > 1
 
-    def add(self, norms: Tensor, weight: float, total_weight: float) -> Callable[[Tensor, Tensor, slice], object]:
+    @np.errstate(all="ignore")
+    def add(self, norms: _PerRow, weight: float, total_weight: float) -> Callable[[Tensor, Tensor, slice], object]:
         """One more update; what is to be done with rows of the sum so far and of the update."""
         self._num_updates += 1
         share = weight / total_weight
-        units = (weight / norms).masked_fill_(norms == 0, 0.0)
+        units = np.where(norms == 0, 0.0, np.reciprocal(norms) * weight)
         if self._num_updates == 1:
-            self._norms, self._units = norms.clone(), units
+            self._norms, self._units = norms.copy(), units
+            self.first_weight = weight
             return lambda total, values, rows: total.copy_(values)
         if not self._is_directional:
             return lambda total, values, rows: total.lerp_(values, share)  # exact for equal values
-        self._norms.lerp_(norms, share)
+        torch.from_numpy(self._norms).lerp_(torch.from_numpy(norms), share)
         is_first = self._units == 0
-        factors = torch.where(is_first, 1.0, units / self._units)
-        self._units = torch.where(is_first, units, self._units)
-        return lambda total, values, rows: total.add_(_scaled(values, factors[rows]))
+        factors = _as_column(np.where(is_first, 1.0, units / self._units), self._dtype)
+        self._units = np.where(is_first, units, self._units)
+        return lambda total, values, rows: total.add_((values * factors(rows)).to(total.dtype))
 
-    def factors(self, lengths: Tensor, total_weight: float) -> Tensor:
+    @np.errstate(all="ignore")
+    def factors(self, lengths: _PerRow, total_weight: float) -> _PerRow:
         """What the rows of the sum, which are so long, are to be multiplied by."""
         has_cancelled = lengths * self._units <= _CANCELLED * total_weight
-        return torch.where(has_cancelled, 0.0, self._norms / lengths)
+        return np.where(has_cancelled, 0.0, self._norms / lengths)
 
 
 def _merge(tensors: Sequence[Tensor], weights: Sequence[float], *, directional: bool) -> Tensor:
@@ -283,9 +311,9 @@ def _check_total(total_weight: float) -> None:
         raise ValueError("nothing to merge: the weights sum to zero")
 
 
-def _scaled(rows: Tensor, factors: Tensor) -> Tensor:
-    """Each row times its factor; in fp64 where fp32 may not hold the factor (norms of huge or denormal values)."""
-    low, high = torch.aminmax(torch.where(factors == 0, 1.0, factors))
-    if low > 1e-30 and high < 1e30:
-        return rows * factors.to(rows.dtype)[:, None]
-    return (rows.to(torch.float64) * factors[:, None]).to(rows.dtype)
+def _as_column(factors: _PerRow, dtype: torch.dtype) -> Callable[[slice], Tensor]:
+    """Return a lookup of rows' factors in ``dtype``, or in fp64 where fp32 may not hold them (extreme norms)."""
+    exact = torch.from_numpy(factors[:, None])
+    rounded = exact.to(dtype)
+    fits = (factors == 0) | ((factors > 1e-30) & (factors < 1e30))
+    return rounded.__getitem__ if fits.all() else lambda rows: (rounded if fits[rows].all() else exact)[rows]

@@ -7,23 +7,29 @@ merged Δ in place of a gradient:
     u = Δ + μ b          with Nesterov momentum, u = b without
     Θ ← Θ - lr u
 
-Such a momentum also lengthens the step, by up to 1 + μ / (1 - μ), so that lr and μ have to be tuned together, for each
-number of learners and length of run. Ours needs no tuning: it turns the step and keeps its length, and is the stronger
-the less noise the mean of M learners has; one learner alone has none.
+This momentum also lengthens the step, by up to 1 + μ / (1 - μ), so lr and μ must be tuned together for each number of
+learners and length of run. The default momentum changes only the direction of the step. It grows with the number of
+merged learners M, and is zero for a single learner:
 
-    μ = 1 - 1 / √M       Θ ← Θ - lr ‖Δ‖ φ(Δ + μ b)       φ(x) = x / ‖x‖
+    μ = 1 - 1 / √M       Θ ← Θ - lr ‖Δ‖ φ(u)       φ(x) = x / ‖x‖
+
+With the `orthogonal` merge rule and M > 1, Δ is orthogonalized first (see orthogonalize.py), which keeps its norm.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 
 import torch
 from torch import Tensor
 
 from hf_diloco.core.codec import slabs
+from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.merge import squared_norm
+from hf_diloco.core.orthogonalize import orthogonalize_
+from hf_diloco.core.settings import SyncerConfig
 
 
 class OuterOptimizer:
@@ -32,7 +38,7 @@ class OuterOptimizer:
     Args:
         values: The global values by name, fp32. They may lie in shared memory; they are never replaced.
         lr: Outer learning rate. 1 without momentum sets the global value to the merged local one.
-        momentum: μ of SGD; 0 turns momentum off, and ``nesterov`` with it. None: ours, the last equation above.
+        momentum: μ of SGD; 0 turns momentum off, and ``nesterov`` with it. None selects the default momentum.
         nesterov: Look ahead by one step of the momentum.
 
     Raises:
@@ -50,13 +56,25 @@ class OuterOptimizer:
         self._values = dict(values)
         self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
         self._buffers: dict[str, Tensor] = {}  # b above
+        self._orthogonalize: Callable[[Tensor], None] | None = None
+
+    @classmethod
+    def for_fragment(cls, value: Tensor, fragment: Fragment, config: SyncerConfig) -> OuterOptimizer:
+        """Return a run's optimizer for a fragment's flat parameters, which it names "value".
+
+        With the `orthogonal` merge rule, a step overwrites the pseudogradient instead of allocating memory.
+        """
+        optimizer = cls({"value": value}, lr=config.outer_lr, momentum=config.outer_momentum)
+        if config.merge == "orthogonal":
+            optimizer._orthogonalize = partial(orthogonalize_, fragment=fragment, wire_format=config.wire_format)
+        return optimizer
 
     def step(self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1) -> None:
         """Move every value by one outer step.
 
         Args:
-            pseudogradients: The merged Δ of each value, same names, shapes and dtype. Not changed.
-            num_learners: That were merged.
+            pseudogradients: The merged Δ of each value, same names, shapes and dtype.
+            num_learners: The number of learners whose updates were merged.
 
         Raises:
             ValueError: a name is missing or unknown, or a shape or dtype differs; no value has moved then.
@@ -73,6 +91,8 @@ class OuterOptimizer:
             self._buffers.clear()
         for name, value in self._values.items():
             step, lr = pseudogradients[name], self._lr
+            if self._orthogonalize and num_learners > 1:
+                self._orthogonalize(step)
             if not momentum:
                 for moving, delta in _slabs(value, step):
                     yield moving.sub_(delta, alpha=lr)

@@ -29,6 +29,26 @@ class DefaultNumber(int):
     """A default that is told from the same number given by the user: it gives way where it does not fit."""
 
 
+class _DefaultText(str):
+    """Marks a setting that was not given, so that a preset may replace it."""
+
+
+class _DefaultRate(float):
+    """Marks a setting that was not given, so that a preset may replace it."""
+
+
+MERGE_RULES = ("orthogonal", "rda", "rda-per-tensor", "average")
+PRESETS: dict[str, dict[str, Any]] = {
+    "low-bandwidth": {"sync_every": 100, "wire_format": "int4"},
+    # The paper does not publish its outer learning rate and momentum; these are DiLoCo's.
+    "paper": {
+        "merge": "rda-per-tensor",
+        "on_arrival": "overwrite",
+        "sync_every": 24,
+        "outer_lr": 0.7,
+        "outer_momentum": 0.9,
+    },
+}
 DEFAULT_NUM_FRAGMENTS = DefaultNumber(24)
 DEFAULT_SYNC_EVERY = DefaultNumber(24)
 
@@ -45,6 +65,11 @@ class SyncerConfig:
         ConfigError: A value has the wrong type or is out of range.
     """
 
+    preset: str | None = _setting(
+        None,
+        "A named group of settings: low-bandwidth (int4, a merge every 100 steps) or paper (the algorithm of the "
+        "Decoupled DiLoCo paper). Explicit settings override it.",
+    )
     num_fragments: int = _setting(
         DEFAULT_NUM_FRAGMENTS,
         "Number of fragments (P) that the parameters are split into. The default adapts to the model's size. An "
@@ -71,19 +96,26 @@ class SyncerConfig:
         "Maximum length of the grace window, in which a merge waits for slower learners. A learner whose step takes "
         "longer often misses merges.",
     )
-    merge: str = _setting("rda", "How updates are merged: rda (radial-directional average, row by row) or average.")
+    merge: str = _setting(
+        _DefaultText("orthogonal"),
+        "Merge rule: rda (radial-directional average of each row), orthogonal (rda, then an orthogonalized outer "
+        "step), rda-per-tensor (as in the paper) or average. If an outer optimizer setting is given, the default is "
+        "rda.",
+    )
     on_arrival: str = _setting(
-        "carry",
+        _DefaultText("carry"),
         "How a learner applies a merged fragment: carry (keep local progress that is not merged yet) or overwrite "
         "(replace the fragment, as in the paper).",
     )
-    outer_lr: float = _setting(1.0, "Learning rate of the outer optimizer (SGD).")
+    outer_lr: float = _setting(_DefaultRate(1.0), "Learning rate of the outer optimizer (SGD).")
     outer_momentum: float | None = _setting(
         None,
         "Nesterov momentum of the outer optimizer; 0 for none. Default: 1 - 1/sqrt(M) for a merge of M learners, which "
         "turns its step but does not lengthen it.",
     )
-    wire_format: str = _setting("bf16", "Format of updates and publications on the wire: fp32, bf16, int8 or int4.")
+    wire_format: str = _setting(
+        _DefaultText("bf16"), "Format of updates and publications on the wire: fp32, bf16, int8 or int4."
+    )
     total_steps: int | None = _setting(
         None, "Global step at which the run ends. Default: taken from the first learner's script."
     )
@@ -118,6 +150,7 @@ class SyncerConfig:
     )
 
     def __post_init__(self) -> None:
+        self._resolve_defaults()
         require_types(self)
         for name, kind in annotations_of(self).items():
             if kind.startswith("int"):  # all of them are counts
@@ -130,7 +163,7 @@ class SyncerConfig:
         require(self, "grace_fraction", 0 <= self.grace_fraction <= 1, "between 0 and 1")
         require(self, "outer_lr", 0 < self.outer_lr < math.inf, "above 0, and finite")
         require(self, "outer_momentum", 0 <= (self.outer_momentum or 0) < 1, "at least 0 and below 1")
-        require(self, "merge", self.merge in ("rda", "average"), "rda or average")
+        require(self, "merge", self.merge in MERGE_RULES, "one of " + ", ".join(MERGE_RULES))
         require(self, "on_arrival", self.on_arrival in ("carry", "overwrite"), "carry or overwrite")
         require(self, "wire_format", self.wire_format in WIRE_FORMATS, "one of " + ", ".join(WIRE_FORMATS))
         require(self, "local_mix", 0 <= self.local_mix < 1, "at least 0 and below 1")
@@ -141,12 +174,33 @@ class SyncerConfig:
                 "close. Lower min_quorum, or raise expected_learners to the number of learners you start."
             )
 
+    def _resolve_defaults(self) -> None:
+        given = {}
+        for name, value in list(vars(self).items()):
+            if isinstance(value, _DefaultText | _DefaultRate):
+                object.__setattr__(self, name, str(value) if isinstance(value, str) else float(value))
+            elif value is not None and not isinstance(value, DefaultNumber):
+                given[name] = value
+        for name, value in with_implied_settings(given).items():
+            object.__setattr__(self, name, value)
+
     @classmethod
     def paper(cls, **settings: Any) -> SyncerConfig:
-        """The settings of the Decoupled DiLoCo paper, as far as it publishes them; momentum 0.9 is DiLoCo's."""
-        published = {"min_quorum": 1, "on_arrival": "overwrite", "num_fragments": DEFAULT_NUM_FRAGMENTS,
-                     "sync_every": 24, "overlap_steps": 2, "outer_lr": 0.7, "outer_momentum": 0.9}  # fmt: skip
-        return cls(**{**published, **settings})
+        """Return the paper's settings with row-wise RDA. ``preset="paper"`` also uses the paper's merge rule."""
+        return cls(**{**PRESETS["paper"], "merge": "rda", **settings})
+
+
+def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Add the settings that explicit ones imply: those of the preset, and plain RDA for a tuned outer optimizer.
+
+    Raises:
+        ConfigError: The preset is unknown.
+    """
+    preset = given.get("preset")
+    if preset not in (None, *PRESETS):
+        raise ConfigError(f"preset={preset!r} is unknown; it must be one of {', '.join(PRESETS)}.")
+    rule = {"merge": "rda"} if given.keys() & {"outer_lr", "outer_momentum"} else {}
+    return {**rule, **(PRESETS[preset] if preset else {}), **given}
 
 
 def require_types(config: Any) -> None:

@@ -214,7 +214,7 @@ def run_facts(
         "merges": f"{num_merges:,}{mean}",
         "fragments": f"{config.num_fragments}, each due every {config.sync_every} outer steps",
         "outer optimizer": f"SGD, learning rate {config.outer_lr}, Nesterov momentum {momentum}",
-        "merge rule": {"rda": "radial-directional average"}.get(config.merge, "average"),
+        "merge rule": {"rda": "radial-directional average"}.get(config.merge, config.merge),
         "on arrival": config.on_arrival,
         "wire format": config.wire_format,
     }

@@ -71,8 +71,8 @@ class GlobalState:
         self._previous: list[Tensor | None] = [None] * len(sizes)  # published before; only for `overwrite`
         self._differences: list[Tensor | None] = [None] * len(sizes)  # encoded: from the previous to the published
         self._outer = [
-            OuterOptimizer({"value": value}, lr=config.outer_lr, momentum=config.outer_momentum)
-            for value in self.values
+            OuterOptimizer.for_fragment(value, fragment, config)
+            for value, fragment in zip(self.values, layout.fragments, strict=True)
         ]
 
     def set_initial(self, fragment_index: int, value: Tensor) -> None:

@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from hf_diloco.config import read_secret_file
-from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_from_dict, config_to_dict
+from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_from_dict, config_to_dict, with_implied_settings
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.syncer.disk import events, run_format, status_file
@@ -247,7 +247,7 @@ class RunDirectory:
             ) from error
         told = self._told_by_first_learner()
         if told is None:
-            return {**settings, **given}
+            return {**settings, **with_implied_settings(given)}
         for name, value in told.items():
             if settings[name] is None:
                 settings[name] = value

@@ -1,0 +1,104 @@
+"""Orthogonalization of a merged update: equalizes the singular values of each matrix's update and keeps its norm.
+
+A few directions dominate an AdamW update, and averaging over learners makes its weak directions reliable enough to
+follow further. Each matrix is split along its shorter side into blocks Y = U S Vᵀ of at most 32 rows, and
+
+    Y ← U S' Vᵀ = U (S' / S) Uᵀ Y
+
+where U and S come from the eigendecomposition of the small matrix Y Yᵀ. In S', the singular values above the noise
+floor are equal and those below it are unchanged, so an update keeps its rank and rounding noise is never amplified. The
+cost per parameter does not depend on the width of the layer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from hf_diloco.core.fragments import Fragment
+
+_BLOCK_ROWS = 32
+_BATCH_VALUES = 1 << 18  # processed at a time, or one block if that is larger; bounds the scratch memory
+_MIN_STACKED_SIDE = 16  # a 3-D tensor with a shorter side is a convolution kernel, not a stack of matrices
+# Upper estimates of each wire format's rounding error, relative to the norm of a row.
+_ROUNDING_ERRORS = {"fp32": 0.0, "bf16": 0.003, "int8": 0.015, "int4": 0.25}
+_MIN_FLOOR = 0.01  # relative to a block's root mean square singular value; covers the fp32 rounding of Y Yᵀ
+
+
+def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str) -> None:
+    """Orthogonalize the matrices of a fragment's merged pseudogradient in place.
+
+    Embeddings, vectors and scalars are unchanged. A convolution kernel is a matrix with one row per output channel, and
+    each expert of a stacked tensor is a matrix of its own. The result does not depend on the number of threads.
+
+    Args:
+        step: The fragment's flat fp32 vector.
+        fragment: The fragment, which gives the shapes.
+        wire_format: The format in which the updates were sent, which determines the noise floor.
+    """
+    with _single_thread():
+        for part in fragment.slices:
+            if part.is_embedding:
+                continue
+            for matrix in _matrices(step[part.offset : part.offset + part.num_parameters].view(part.shape)):
+                for blocks in _batches(matrix):
+                    _equalize_(blocks, _ROUNDING_ERRORS[wire_format])
+
+
+@contextmanager
+def _single_thread() -> Iterator[None]:
+    """BLAS splits sums between threads, so a replay with another thread count would round differently."""
+    num_threads = torch.get_num_threads()
+    if num_threads == 1:
+        yield
+        return
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(num_threads)
+
+
+def _matrices(tensor: Tensor) -> tuple[Tensor, ...]:
+    if tensor.dim() < 2:
+        return ()
+    if tensor.dim() == 3 and min(tensor.shape[1:]) >= _MIN_STACKED_SIDE:
+        return tensor.unbind()
+    return (tensor.flatten(1),)
+
+
+def _batches(matrix: Tensor) -> Iterator[Tensor]:
+    """Yield views of shape (blocks, rows, columns) that cover the matrix, except for a block of a single row."""
+    wide = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
+    num_blocks, num_left = divmod(wide.shape[0], _BLOCK_ROWS)
+    if num_blocks:
+        blocks = wide[: num_blocks * _BLOCK_ROWS].unflatten(0, (num_blocks, _BLOCK_ROWS))
+        yield from blocks.split(max(1, _BATCH_VALUES // (_BLOCK_ROWS * wide.shape[1])))
+    if num_left > 1:
+        yield wide[None, -num_left:]
+
+
+def _equalize_(blocks: Tensor, rounding_error: float) -> None:
+    source = blocks.clone()  # compact, and aligned alike in every run: BLAS rounding depends on the alignment
+    gram = torch.bmm(source, source.mT)
+    mean_square = gram.diagonal(dim1=1, dim2=2).mean(1)[:, None, None]
+    # A block that is zero, or whose squares leave the range of fp32, is multiplied by the identity.
+    is_usable = (mean_square > 1e-28) & mean_square.isfinite()
+    gram = torch.where(is_usable, gram / mean_square, torch.eye(gram.shape[1], dtype=gram.dtype))
+    squares, directions = torch.linalg.eigh(gram)
+    squares.clamp_(min=1e-12)
+    # Rounding errors of rows are independent, so a direction's noise is that of the rows that it combines.
+    row_squares = gram.diagonal(dim1=1, dim2=2)[:, :, None]
+    floors = (rounding_error * (directions.square() * row_squares).sum(1).sqrt_()).clamp_(min=_MIN_FLOOR)
+    # A direction takes part gradually between one and two times the floor, which keeps the map continuous.
+    weights = (squares.sqrt() / floors - 1).clamp_(0, 1)
+    level = (weights * squares).sum(1, keepdim=True) / weights.sum(1, keepdim=True)
+    gains = (squares.lerp(level, weights) / squares).sqrt_()
+    mixing = torch.bmm(directions * gains[:, None], directions.mT)
+    if blocks.stride(2) == 1:
+        blocks.copy_(torch.bmm(mixing, source))
+    else:  # avoids a transposing copy
+        blocks.mT.copy_(torch.bmm(source.mT, mixing.mT))
