@@ -90,8 +90,8 @@ def test_the_syncer_is_started_again_and_what_it_warns_of_is_shown(launch):
     output = run.output.read_text()
     assert "The syncer failed (killed by SIGKILL, possibly out of memory)." in output
     assert "The syncer is restarting." in output
-    assert "Warning: no learner has said what its running statistics are" in output, run.text()
-    assert "Warning: the architecture (Normalized) is not a model class of tr" in output, run.text()
+    assert "Warning: No learner sent its running statistics" in output, run.text()
+    assert "Warning: The architecture (Normalized) is not a Transformers" in output, run.text()
 
 
 @pytest.mark.long

@@ -67,6 +67,9 @@ class ScriptedLearner:
     def take_save_wanted(self):
         return False
 
+    def update_files(self, files):
+        self.files.update(files)
+
     def starts_over(self):
         return False
 

@@ -1,4 +1,6 @@
 import json
+import weakref
+from collections import UserDict
 
 import pytest
 import torch
@@ -6,9 +8,12 @@ import transformers
 from huggingface_hub import ModelCard
 from torch import nn
 
-from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes
+from hf_diloco.core.coverage import Coverage
+from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.syncer.export import export_model
+from hf_diloco.syncer import weight_files
+from hf_diloco.syncer.export import export_model, run_facts
 
 pytestmark = pytest.mark.fast
 
@@ -67,6 +72,52 @@ def test_from_pretrained_loads_exactly_the_values(tmp_path, kind):
     assert [item.name for item in tmp_path.iterdir()] == ["model"]
 
 
+class Lazy(UserDict):
+    """Creates a tensor on each access, and records the largest number of elements that were alive together."""
+
+    def __init__(self, tensors):
+        super().__init__(tensors)
+        self.arrays, self.peak = [], 0
+
+    def __getitem__(self, name):
+        array = self.data[name].numpy().copy()
+        self.arrays.append(weakref.ref(array))
+        self.peak = max(self.peak, sum(alive().size for alive in self.arrays if alive() is not None))
+        return torch.from_numpy(array)
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+@pytest.mark.parametrize("kind", ["llama tied", "mixtral", "bert"])
+def test_the_export_holds_one_batch_of_layers_at_a_time(tmp_path, monkeypatch, kind, is_sharded):
+    monkeypatch.setattr(weight_files, "_BATCH_BYTES", 1)
+    monkeypatch.setattr(weight_files, "_COPY_BYTES", 100)
+    if is_sharded:
+        monkeypatch.setattr(weight_files, "_SHARD_BYTES", 15_000)
+    model, auto_class = tiny(kind)
+    values, constants, files = parts(model, tmp_path)
+    lazy, out = Lazy(values), tmp_path / "model"
+    assert export_model(lazy, constants, files, out) is None
+    assert lazy.peak < model.num_parameters() / 2
+    assert (out / "model.safetensors.index.json").exists() == is_sharded
+    assert len({path.stat().st_mode for path in out.iterdir()}) == 1
+    assert_equal(auto_class.from_pretrained(out), model)
+
+
+def test_the_card_reports_data_coverage(tmp_path):
+    coverage = Coverage(dataset="a", learner_ids=(0, 1), num_examples=100, num_trained=90, num_unread=10)
+    facts = run_facts(SyncerConfig(), [], outer_step=1, num_merges=0, num_participants=0, coverage=[coverage])
+    export_model({"weight": torch.ones(1)}, {}, {}, tmp_path / "model", facts)
+    assert f"- data: {coverage}\n" in (tmp_path / "model" / "README.md").read_text()
+
+
+@pytest.mark.parametrize("path", ["../file", "a/../../file", "{tmp_path}/file"])
+def test_notes_cannot_place_files_outside_the_model(tmp_path, path):
+    path = path.format(tmp_path=tmp_path)
+    for notes in (ModelNotes(paths={"file": path}), ModelNotes(parts=(ModelPart(directory=path),))):
+        with pytest.raises(DiLoCoError, match="not inside"):
+            export_model({}, {}, {"file": b"", NOTES_FILE: notes.to_bytes()}, tmp_path / "model")
+
+
 def test_the_card_names_the_base_model_and_the_notes_are_not_written(tmp_path):
     values, constants, files = parts(tiny("gpt2")[0], tmp_path)
     files[NOTES_FILE] = ModelNotes(base_model="some/model").to_bytes()
@@ -104,8 +155,8 @@ def test_a_bf16_run_is_written_in_fp32(tmp_path):
         ({"architectures": ["AutoConfig"]}, "AutoConfig"),
         ({}, "none named"),
         (None, None),
-        ({"architectures": ["LlamaForCausalLM"], **SMALL, "intermediate_size": 32}, "not there here"),
-        ({"architectures": ["LlamaForCausalLM"], "hidden_size": -1}, "cannot be made"),
+        ({"architectures": ["LlamaForCausalLM"], **SMALL, "intermediate_size": 32}, "is missing in the run"),
+        ({"architectures": ["LlamaForCausalLM"], "hidden_size": -1}, "cannot be built"),
     ],
 )
 def test_a_foreign_model_keeps_its_names_and_says_so(tmp_path, config, why):
@@ -124,7 +175,7 @@ def test_another_shape_is_named(tmp_path):
     values, constants, files = parts(tiny("llama tied")[0], tmp_path)
     values["model.norm.weight"] = torch.ones(17)
     notice = export_model(values, constants, files, tmp_path / "model")
-    assert "model.norm.weight is of shape [17] here and of shape [16]" in notice
+    assert "model.norm.weight has shape [17] in the run, but has shape [16]" in notice
 
 
 def test_an_existing_model_is_replaced_whole(tmp_path):

@@ -69,6 +69,17 @@ def test_when_all_learners_leave_the_model_has_the_average_of_their_buffers(tmp_
     assert not world.tape("warning")
 
 
+def test_learners_finish_with_the_buffers_of_the_exported_model(tmp_path: Path) -> None:
+    world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
+    for learner_id in (0, 1):
+        world.start(train_some, world, learner_id, 20, steps=20, ends="finishes")
+    world.join()
+    _, constants, _ = world.syncer.model()
+    assert constants["norm.running_mean"].all()
+    for learner_id in (0, 1):
+        torch.testing.assert_close(dict(world.models[learner_id].named_buffers()), dict(constants), rtol=0, atol=0)
+
+
 def test_buffers_of_those_who_come_to_the_end_win(tmp_path: Path) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     world.start(train_some, world, 0, 10, steps=60)

@@ -270,7 +270,7 @@ class TrainUntil:
 
 @dataclass(frozen=True, kw_only=True)
 class Released:
-    """The final values are on disk and you hold them: done."""
+    """The final values are on disk and you hold them: done. Payload, if any: the final buffers (safetensors)."""
 
     uploads: bool = False  # this learner is the one that pushes the model to the Hub
 

@@ -1,51 +1,63 @@
-"""What the export must know of a model and sees neither in its values nor in its configuration.
+"""What the export needs to know about a model besides its tensors and its configuration.
 
-A learner that supplies the initial values sends it along as one of the files; it is kept in checkpoints, but never
-written beside an exported model.
+The learner that supplies the initial parameters sends these notes as one of the model's files. They are stored in
+checkpoints, but are not part of an exported model.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import json
+import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+import msgspec
 
 from hf_diloco.errors import MessageError
 
 NOTES_FILE = "hf-diloco.json"
+_RELATIVE_PATH = re.compile(r"\w[^/\\\0]*(/\w[^/\\\0]*)*")
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelPart:
+    """A submodule whose weights are saved in a directory of their own."""
+
+    directory: str = ""  # relative to the model's directory
+    prefix: str = ""  # of the submodule's tensor names, including the final dot
+    is_pretrained: bool = True  # a config.json in the directory is a Transformers configuration
+    adapter_names: Mapping[str, str] | None = None  # name in the adapter's file -> name in the submodule
 
 
 @dataclass(frozen=True, kw_only=True)
 class ModelNotes:
-    """Notes of the learner that supplied the initial values."""
+    """Notes from the learner that supplied the initial parameters."""
 
-    base_model: str | None = None  # the model on the hub that training began from
+    base_model: str | None = None  # the Hub model that training started from
     adapter_names: Mapping[str, str] | None = None  # of a PEFT model: name in the adapter's file -> name in memory
+    parts: tuple[ModelPart, ...] = ()  # of a Sentence Transformers model
+    paths: Mapping[str, str] = field(default_factory=dict)  # of files in subdirectories: name in the run -> path
 
     def to_bytes(self) -> bytes:
-        """The content of :data:`NOTES_FILE`."""
-        return json.dumps(dataclasses.asdict(self)).encode()
+        """Return the content of :data:`NOTES_FILE`."""
+        return msgspec.json.encode(self)
 
     @classmethod
     def of(cls, files: Mapping[str, bytes]) -> ModelNotes:
-        """The notes among these files; empty ones if there are none.
+        """Return the notes among these files, or empty notes if there are none.
 
         Raises:
-            MessageError: they are not what :meth:`to_bytes` writes.
+            MessageError: The notes are malformed, or name a path outside the model's directory.
         """
         if NOTES_FILE not in files:
             return cls()
         try:
-            values = json.loads(files[NOTES_FILE])
-        except ValueError as error:
-            raise MessageError(f"{NOTES_FILE} is not JSON: {error}") from error
-        expected = {item.name for item in dataclasses.fields(cls)}
-        if not isinstance(values, dict) or values.keys() != expected:
-            raise MessageError(f"{NOTES_FILE} holds {str(values)[:80]!r}, not an object of {sorted(expected)}")
-        names, base = values["adapter_names"], values["base_model"]
-        if not (base is None or isinstance(base, str)):
-            raise MessageError(f"base_model in {NOTES_FILE} must be a text, got {str(base)[:80]!r}")
-        if names is not None and not (isinstance(names, dict) and all(isinstance(to, str) for to in names.values())):
-            raise MessageError(f"adapter_names in {NOTES_FILE} must be an object of names, got {str(names)[:80]!r}")
-        return cls(base_model=base, adapter_names=names)
+            values = msgspec.json.decode(files[NOTES_FILE])
+            notes = msgspec.convert(values, cls)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise MessageError(f"{NOTES_FILE} is invalid: {error}") from error
+        if missing := {"base_model", "adapter_names"} - values.keys():
+            raise MessageError(f"{NOTES_FILE} has no field {min(missing)!r}")
+        for path in (*notes.paths.values(), *(part.directory for part in notes.parts if part.directory)):
+            if not _RELATIVE_PATH.fullmatch(path):
+                raise MessageError(f"{NOTES_FILE} names {path[:80]!r}, which is not inside the model's directory")
+        return notes

@@ -66,6 +66,10 @@ class TokenCounter:
         inputs: Mapping[str, Any] = kwargs
         if args and isinstance(args[0], Tensor) and self._main_input not in kwargs:
             inputs = {self._main_input: args[0], **kwargs}
+        elif not any(isinstance(value, Tensor) for value in kwargs.values()):  # the batch is a single argument
+            inputs = next((value for value in (*args, *kwargs.values()) if isinstance(value, Mapping)), kwargs)
+        elif args and isinstance(args[0], Mapping):
+            inputs = {**args[0], **kwargs}
         mask, ids, embeddings = (inputs.get(name) for name in ("attention_mask", "input_ids", "inputs_embeds"))
         if isinstance(mask, Tensor) and mask.dim() == 2:
             self._add(mask.sum(dtype=torch.int64))

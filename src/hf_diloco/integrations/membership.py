@@ -22,7 +22,7 @@ from hf_diloco.data.tokens import TokenCounter
 from hf_diloco.errors import ConfigError, DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.arguments import check_optimizer
 from hf_diloco.integrations.autoattach.hooks import mark_joined
-from hf_diloco.integrations.model_files import model_files
+from hf_diloco.integrations.model_files import changed_files, model_files
 from hf_diloco.integrations.schedules import LENGTH_TOLERANCE, follow
 from hf_diloco.learner.agreement import ranks_of_this_learner
 from hf_diloco.learner.follower import Follower
@@ -102,6 +102,7 @@ class Membership:
         self._parameters = parameters
         check_optimizer(self._optimizer, parameters.trainable)
         files = model_files(parameters, processing_class)
+        self._files, self._has_stepped = dict(files), False
         self.learner: Leader | Follower
         if self._ranks.rank == 0:
             self.learner = Leader(
@@ -156,6 +157,9 @@ class Membership:
         tokens, goes_on = self._counter.take(wait=is_last), True
         self._parameters.check_frozen()
         self._check_tokens(tokens, is_last)
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._update_files()
         if not was_skipped:
             goes_on = self.learner.step(tokens, loss=loss)
             follow(self._scheduler, self.learner.global_step)
@@ -182,6 +186,12 @@ class Membership:
                 found = evaluate()
         if not self.told_to_stop:  # which may have cut it short
             self.learner.tell_evaluation(*(found or (None, None)))
+
+    def _update_files(self) -> None:
+        """Send the syncer the configuration files that training has changed."""
+        if isinstance(self.learner, Leader) and (changed := changed_files(self._parameters, self._files)):
+            self._files.update(changed)
+            self.learner.update_files(changed)
 
     def _check_tokens(self, tokens: int, is_last: bool) -> None:
         """Updates without tokens have no weight, and would never be merged."""
@@ -215,6 +225,7 @@ class Membership:
 
     def finish(self) -> None:
         """Wait for the final global values, unless told to stop meanwhile."""
+        self._update_files()
         self.holds_global = self.learner.finish(interrupted=self.preemption.requested)
         self.has_ended = self.holds_global or not self.told_to_stop
         if self.holds_global:
@@ -244,6 +255,7 @@ class Membership:
         """Have merged what is not, and take leave; the others go on. The model keeps the local values."""
         self.has_ended = True
         logger.info("%s leaves the run (%s); its model keeps the local parameters", self, reason)
+        self._update_files()
         self.learner.leave(reason, drain_seconds=self._plugin.drain_seconds, for_good=for_good)
 
     def drain(self) -> None:

@@ -1,47 +1,95 @@
-"""What belongs beside the weights of a saved model."""
+"""The files that ``save_model()`` writes next to a model's weights."""
 
 from __future__ import annotations
 
 import copy
+import logging
 import re
 import tempfile
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 from transformers import PreTrainedModel
+from transformers.dynamic_module_utils import custom_object_save
 
-from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes
-from hf_diloco.model.adapters import adapter_name
+from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
+from hf_diloco.integrations.preprocessors import find_preprocessors
+from hf_diloco.integrations.sentence_model import is_sentence_model, save_without_weights
+from hf_diloco.model.adapters import adapter_name, injected_adapter
 from hf_diloco.model.parameters import ModelParameters
+
+logger = logging.getLogger(__name__)
 
 _HUB_NAME = re.compile(r"[\w.-]+(/[\w.-]+)?")
 
 
 def model_files(parameters: ModelParameters, processing_class: Any = None) -> dict[str, bytes]:
-    """Configuration, generation configuration, tokenizer or processor files by name, and the :class:`ModelNotes`.
+    """Collect the model's configuration, code and tokenizer or processor files, and its :class:`ModelNotes`.
 
     Args:
-        parameters: of the model.
-        processing_class: tokenizer or processor, if there is one.
+        parameters: The model's parameters.
+        processing_class: The tokenizer or processor. By default, the one that the calling script uses.
+
+    Returns:
+        The content of each file by name.
     """
+    if is_sentence_model(parameters.model):  # saves its own tokenizers
+        return _collect(parameters, [])
+    given = [processing_class] if hasattr(processing_class, "save_pretrained") else []
+    return _collect(parameters, find_preprocessors(parameters.model) if processing_class is None else given)
+
+
+def changed_files(parameters: ModelParameters, known: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the model's files that differ from ``known``. For example, the first forward sets ``problem_type``."""
+    try:
+        files = _collect(parameters, [])
+    except (OSError, TypeError, ValueError) as error:
+        logger.warning("The export keeps the model's earlier configuration. The current one cannot be saved: %s", error)
+        return {}
+    return {name: content for name, content in files.items() if name != NOTES_FILE and known.get(name) != content}
+
+
+def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[str, bytes]:
     model = parameters.model
+    parts: tuple[ModelPart, ...] = ()
+    files, paths = {}, {}
     with tempfile.TemporaryDirectory(prefix="hf-diloco-") as directory:
-        if parameters.adapter_names is not None:
-            _save_adapter_config(model, directory)
-        elif isinstance(model, PreTrainedModel):
-            config = copy.deepcopy(model.config)  # as model.save_pretrained does, without its side effects
-            config.architectures = [_class(model).__name__]
-            config.dtype = str(model.dtype).removeprefix("torch.")
-            config.save_pretrained(directory)
-            if model.can_generate() and model.generation_config is not None:
-                model.generation_config.save_pretrained(directory)
-        if hasattr(processing_class, "save_pretrained"):
-            processing_class.save_pretrained(directory)
-        files = {path.name: path.read_bytes() for path in sorted(Path(directory).iterdir()) if path.is_file()}
-    notes = ModelNotes(base_model=_base_model(model), adapter_names=parameters.adapter_names)
+        root = Path(directory)
+        if is_sentence_model(model):
+            parts = save_without_weights(model, root, _save_config)
+            model = next((module for module in model.modules() if isinstance(module, PreTrainedModel)), model)
+        else:
+            _save_config(model, root)
+        for preprocessor in preprocessors:
+            preprocessor.save_pretrained(directory)
+        for file in sorted(filter(Path.is_file, root.rglob("*"))):
+            path = file.relative_to(root).as_posix()
+            name = re.sub(r"[^A-Za-z0-9_.-]", lambda match: f"+{ord(match[0]):x}+", path)  # a run stores plain names
+            files[name] = file.read_bytes()
+            if name != path:
+                paths[name] = path
+    notes = ModelNotes(base_model=_base_model(model), adapter_names=parameters.adapter_names, parts=parts, paths=paths)
     return {**files, NOTES_FILE: notes.to_bytes()}
+
+
+def _save_config(model: Any, directory: Path) -> None:
+    """Write what ``model.save_pretrained`` writes besides the weights, without changing the model."""
+    if adapter := injected_adapter(model):
+        model.peft_config[adapter].save_pretrained(str(directory))
+    elif adapter_name(model) is not None:
+        _save_adapter_config(model, str(directory))
+    elif isinstance(model, PreTrainedModel):
+        config = copy.deepcopy(model.config)
+        config.architectures = [_class(model).__name__]
+        config.dtype = str(model.dtype).removeprefix("torch.")
+        if getattr(model, "_auto_class", None) is not None:  # the model's code is saved with it (trust_remote_code)
+            custom_object_save(object.__new__(_class(model)), directory, config=config)  # type: ignore[arg-type]
+        config.save_pretrained(directory)
+        if model.can_generate() and model.generation_config is not None:
+            model.generation_config.save_pretrained(directory)
 
 
 def _save_adapter_config(model: Any, directory: str) -> None:

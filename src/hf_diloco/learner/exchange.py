@@ -69,6 +69,7 @@ class Exchange:
     def __init__(self, learner_id: int, link: LearnerLink, hello: ms.Hello, clock: Clock) -> None:
         self.progress = Progress(learner_id, hello, clock)  # to be asked, not to be changed
         self.fragments: Sequence[Fragment] = ()  # known when the syncer has let this learner in
+        self.final_buffers = b""
         self.fatal: Exception | None = None
         self._learner_id, self._link = learner_id, link
         self._shapes = dict(hello.shapes)
@@ -237,6 +238,8 @@ class Exchange:
     def _on_message(self, message: ms.Message, payload: Tensor | None) -> None:
         if isinstance(message, ms.Notice):
             self._notices.put(message.text)
+        elif isinstance(message, ms.Released) and payload is not None:
+            self.final_buffers = payload.numpy().tobytes()
         elif isinstance(message, ms.Refused):
             self._fail(LearnerRefusedError(f"the syncer refused learner {self._learner_id}: {message.reason}"))
         elif isinstance(message, ms.UpdateRefused):

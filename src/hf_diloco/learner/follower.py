@@ -57,6 +57,7 @@ class Follower(Rank):
         if self._follow() is Word.GIVE_UP:
             return False
         self.restore()
+        self._parameters.load_buffers(self._ranks.share(None))
         self._ranks.share(None)
         return True
 

@@ -183,10 +183,15 @@ def supply(
     running = parameters.running()
     for name, tensor in parameters.constants():
         _send_tensor(upload, partial(ms.SupplyConstant, is_running=name in running), name, tensor)
+    send_files(upload, files)
+    upload.send(ms.Supplied(global_step=global_step), _EMPTY)
+
+
+def send_files(exchange: Exchange | Upload, files: Mapping[str, bytes]) -> None:
+    """Send files that belong next to the exported weights."""
     for name, content in files.items():
         payload = torch.frombuffer(bytearray(content), dtype=torch.uint8) if content else _EMPTY
-        upload.send(ms.SupplyFile(name=name), payload)
-    upload.send(ms.Supplied(global_step=global_step), _EMPTY)
+        exchange.send(ms.SupplyFile(name=name), payload)
 
 
 def send_statistics(exchange: Exchange, parameters: ModelParameters) -> None:

@@ -25,7 +25,7 @@ from hf_diloco.core.progress import Operation
 from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.learner.agreement import OneRank, Plan, Ranks, Word
 from hf_diloco.learner.exchange import Exchange
-from hf_diloco.learner.joining import Patience, WaitLog, check_healed, rpc_link, send_statistics, supply
+from hf_diloco.learner.joining import Patience, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
 from hf_diloco.learner.rank import Rank, never
 from hf_diloco.learner.undone import LEAST_SYNC_EVERY, Undone
 from hf_diloco.links.base import LearnerLink
@@ -78,6 +78,7 @@ class Leader(Rank):
         assert self._ranks.rank == 0
         self.clock.total_steps = total_steps or 0
         self._files, self._resumed_at = dict(files or {}), resumed_at
+        self._changed_files: dict[str, bytes] = {}
         self._incarnation = uuid.uuid4().hex[:12]
         hello = ms.Hello(
             incarnation=self._incarnation,
@@ -203,6 +204,11 @@ class Leader(Rank):
         """Whether the syncer chose this learner to push the final model to the Hub."""
         return self._exchange.progress.uploads
 
+    def update_files(self, files: Mapping[str, bytes]) -> None:
+        """Replace files of the exported model. They are sent again at the end, in case the syncer has restarted."""
+        self._changed_files.update(files)
+        send_files(self._exchange, files)
+
     def is_best(self, score: float) -> bool:
         best = self._exchange.progress.best_score
         return self._ranks.any(best is None or score < best)
@@ -287,6 +293,7 @@ class Leader(Rank):
         if self._until(self._waits_for_release) is Word.GIVE_UP:
             return False
         self.restore()
+        self._parameters.load_buffers(self._ranks.share(self._exchange.final_buffers))
         check_healed(self._exchange, self._parameters)
         logger.info("[learner %d · step %d] the model holds the global values", self.learner_id, self.global_step)
         self._say_goodbye(ms.Goodbye(reason="the run is over"))
@@ -300,6 +307,7 @@ class Leader(Rank):
             return Word.GIVE_UP
         exchange.check()
         for report in exchange.last_words():
+            send_files(exchange, self._changed_files)
             send_statistics(exchange, self._parameters)
             exchange.send(report, _EMPTY)  # keeps its place behind the statistics
         self._final_wait.waiting_for("the final merges" if progress.linked else "a new connection to the syncer")
@@ -326,6 +334,7 @@ class Leader(Rank):
         if drain_seconds > 0 or self._ranks.size > 1:
             self._drain(reason, time.monotonic() + drain_seconds)
         if self._exchange.progress.has_trained:
+            send_files(self._exchange, self._changed_files)
             send_statistics(self._exchange, self._parameters)
         self._say_goodbye(ms.Goodbye(reason=reason, for_good=for_good))
 

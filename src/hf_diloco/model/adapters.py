@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 from torch import nn
 
@@ -19,20 +20,20 @@ def adapter_name(model: nn.Module) -> str | None:
     if peft is None or not isinstance(model, peft.PeftModel):
         if getattr(model, "_hf_peft_config_loaded", False):
             raise UnsupportedError(
-                "the adapter was put into the model by transformers (model.add_adapter), which is not supported. Put "
-                "it around the model: peft.get_peft_model(model, config)."
+                "Adapters added with model.add_adapter() are not supported. Wrap the model with "
+                "peft.get_peft_model(model, config) instead."
             )
         return None
     active = model.active_adapters
     if len(active) != 1:
         raise UnsupportedError(
-            f"{len(active)} adapters of this model are active ({', '.join(active) or 'none'}); one can be trained in a "
-            "run. Choose it with model.set_adapter(...)."
+            f"{len(active)} adapters of this model are active ({', '.join(active) or 'none'}), but a run trains "
+            "exactly one. Choose it with model.set_adapter(...)."
         )
     config = model.peft_config[active[0]]
     if config.is_prompt_learning:
         raise UnsupportedError(
-            f"{config.peft_type.value} trains a prompt and not the model; that is not supported. Use LoRA or another "
+            f"{config.peft_type.value} is a prompt learning method, which is not supported. Use LoRA or another "
             "method that adds weights to layers."
         )
     return str(active[0])
@@ -47,8 +48,22 @@ def adapter_file_names(model: nn.Module) -> dict[str, str] | None:
         UnsupportedError: the adapter is not made up of tensors of the model.
     """
     adapter = adapter_name(model)
-    if adapter is None:
-        return None
+    return None if adapter is None else _file_names(model, adapter)
+
+
+def injected_adapter(model: Any) -> str | None:
+    """Return the active adapter of a Transformers model that received it through ``add_adapter``, or None."""
+    return str(model.active_adapters()[0]) if vars(model).get("_hf_peft_config_loaded") else None
+
+
+def submodule_adapter_names(model: nn.Module) -> dict[str, str] | None:
+    """Like :func:`adapter_file_names`, and also for ``add_adapter``, which Sentence Transformers uses."""
+    if adapter := injected_adapter(model):
+        return {f"base_model.model.{in_file}": name for in_file, name in _file_names(model, adapter).items()}
+    return adapter_file_names(model)
+
+
+def _file_names(model: nn.Module, adapter: str) -> dict[str, str]:
     from peft import get_peft_model_state_dict
 
     own = {id(tensor): name for name, tensor in [*model.named_buffers(), *model.named_parameters()]}
@@ -57,7 +72,7 @@ def adapter_file_names(model: nn.Module) -> dict[str, str] | None:
     computed = [name for name, tensor in chosen.items() if id(tensor) not in own]
     if computed:
         raise UnsupportedError(
-            f"{computed[0]!r} of the adapter is computed when it is saved and is no tensor of the model; "
+            f"{computed[0]!r} is computed when the adapter is saved and cannot be synchronized, so "
             f"{model.peft_config[adapter].peft_type.value} is not supported. Use LoRA."  # type: ignore[union-attr,index]
         )
     return {name: own[id(tensor)] for name, tensor in chosen.items()}

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import torch
 import torch.distributed as dist
+from safetensors.torch import load
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.distributed.tensor import DTensor
@@ -223,6 +224,14 @@ class ModelParameters:
     def running(self) -> frozenset[str]:
         """Names of those of the constants that are running statistics (batch norm)."""
         return frozenset(name for name, _, is_running in self._saved_constants() if is_running)
+
+    def load_buffers(self, content: bytes) -> None:
+        """Overwrite buffers with those in a safetensors file's content, so the model equals the exported one."""
+        values = load(content) if content else {}
+        for name, buffer in self._model.named_buffers():
+            value = values.get(_canonical(name))
+            if value is not None and value.shape == buffer.shape:
+                buffer.data.copy_(value)
 
     def statistics(self) -> Iterator[tuple[str, Tensor]]:
         """Running statistics (batch norm), and the other persistent buffers that changed since ``constants_digest``.

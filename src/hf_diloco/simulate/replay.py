@@ -155,7 +155,7 @@ class Replay:
             self.supply.take_statistic(actor.life.learner_id, message, payload)
         elif isinstance(message, ms.Goodbye):
             actor.is_over = True
-        elif not self.supply.complete and self.supply.take(actor.life.learner_id, message, payload, self.state):
+        elif self.supply.take(actor.life.learner_id, message, payload, self.state):
             self._check_initial()
         self._serve_all()
 

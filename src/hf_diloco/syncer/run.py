@@ -280,6 +280,8 @@ class Run:
 
     def _send(self, action: ms.Send) -> None:
         message, payload = action.message, None
+        if isinstance(message, ms.Released):
+            payload = self.supply.final_buffers
         if isinstance(message, ms.Start):
             self._tape.record(events.Begin(learner_ids=list(action.learner_ids), outer_step=message.outer_step))
         if isinstance(message, ms.Publication):

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 import torch
+from safetensors.torch import save
 from torch import Tensor
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.codec import decode
-from hf_diloco.errors import MessageError
+from hf_diloco.errors import DiLoCoError, MessageError
+from hf_diloco.syncer.disk.checkpoint import check_plain_name
 from hf_diloco.syncer.state import GlobalState
 
 _NAMED = 3  # buffers, in a warning
@@ -26,6 +28,7 @@ class Supply:
         self.running: set[str] = set()  # the running statistics among them that are as the run began
         self._statistics: dict[int, dict[str, Tensor]] = {}  # of each learner that has come to its end
         self._of_leavers: dict[int, dict[str, Tensor]] = {}  # of each that took leave before
+        self.final_buffers: Tensor | None = None  # the averaged buffers in safetensors format, for the learners
         self._supplier: int | None = None
         self._fragments: set[int] = set()
 
@@ -41,6 +44,8 @@ class Supply:
             MessageError: the payload is missing, of the wrong size, or not finite; or something was left out.
         """
         if self.complete:
+            if isinstance(message, ms.SupplyFile) and payload is not None:  # training has changed the configuration
+                self._take_file(message.name, payload)
             return False
         if learner_id != self._supplier:
             self._supplier, self._fragments = learner_id, set()
@@ -54,9 +59,7 @@ class Supply:
             if message.is_running:
                 self.running.add(message.name)
         elif isinstance(message, ms.SupplyFile):
-            if message.name != message.name.strip("./\\") or "/" in message.name or "\\" in message.name:
-                raise MessageError(f"a file must have a plain name, not {message.name[:80]!r}")
-            self.files[message.name] = payload.numpy().tobytes()
+            self._take_file(message.name, payload)
         elif isinstance(message, ms.Supplied):
             missing = set(range(state.layout.num_fragments)) - self._fragments
             if missing:
@@ -101,16 +104,26 @@ class Supply:
                 held = {who: values[name] for who, values in sorted(learners.items()) if name in values}
                 self.constants[name], self.settled = _average(held, tokens), True
                 sent.add(name)
+        if sent:
+            content = save({name: self.constants[name] for name in sent})
+            self.final_buffers = torch.frombuffer(bytearray(content), dtype=torch.uint8)
         self.running -= sent  # a syncer that goes on from here has nothing to warn of
         if not self.running or not any(tokens.values()):
             return None
         names = sorted(self.running)
         named = ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
         return (
-            f"no learner has said what its running statistics are ({named}): the saved model has those that the run "
-            "began with, which are of no use in eval mode. Learners say it at their end and when they leave on "
-            "SIGTERM, not when they are killed. Forward passes in train mode make new ones."
+            f"No learner sent its running statistics ({named}), so the saved model has their initial values and is "
+            "inaccurate in eval mode. Learners send them when they finish or receive SIGTERM, but not when they are "
+            "killed. Run forward passes in train mode to recompute them."
         )
+
+    def _take_file(self, name: str, payload: Tensor) -> None:
+        try:
+            check_plain_name(name)
+        except DiLoCoError as error:
+            raise MessageError(f"a file must have a plain name, not {name[:80]!r}") from error
+        self.files = {**self.files, name: payload.numpy().tobytes()}  # a checkpoint may be reading the old dict
 
     def _take_fragment(self, message: ms.SupplyFragment, payload: Tensor, state: GlobalState) -> None:
         index = message.fragment_index

@@ -1,0 +1,58 @@
+"""Finds the tokenizer or processor of a script that did not pass ``processing_class``."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+import traceback
+from types import FrameType
+from typing import Any
+
+from torch import nn
+from torch.utils.data import DataLoader
+from transformers import FeatureExtractionMixin, PreTrainedTokenizerBase, ProcessorMixin, Trainer
+from transformers.image_processing_base import ImageProcessingMixin
+
+logger = logging.getLogger(__name__)
+
+_KINDS = (PreTrainedTokenizerBase, ImageProcessingMixin, FeatureExtractionMixin, ProcessorMixin)
+
+
+def find_preprocessors(model: nn.Module) -> list[Any]:
+    """Return at most one tokenizer, image processor, feature extractor and processor from the callers' variables.
+
+    A data collator's tokenizer takes precedence, as in ``Trainer.save_model``. Among several candidates, the one that
+    was loaded from the same place as the model is used. If that does not decide, none is.
+    """
+    variables = [value for frame, _ in traceback.walk_stack(sys._getframe(1)) for value in _variables(frame)]
+    collators = [trainer.data_collator for trainer in _instances(variables, Trainer)[:1]]
+    collators = collators or [loader.collate_fn for loader in _instances(variables, DataLoader)]
+    in_collators = [getattr(collator, name, None) for collator in collators for name in ("tokenizer", "processor")]
+    origin, found = getattr(model, "name_or_path", None), []
+    for kind in _KINDS:
+        candidates = _instances(in_collators, kind) or _instances(variables, kind)
+        matching = [one for one in candidates if origin and getattr(one, "name_or_path", None) == origin] or candidates
+        if len(matching) == 1:
+            found += matching
+        elif matching:
+            logger.warning(
+                "The script has %d tokenizers or processors. Pass processing_class to export one with the model.",
+                len(matching),
+            )
+    return found
+
+
+def _variables(frame: FrameType) -> list[Any]:
+    scope = frame.f_locals
+    values = [*scope.values(), *frame.f_globals.values()]
+    # Before Python 3.13, a function's frame caches this copy, which would keep a model alive after `del model`. The
+    # frame, `scope` and the argument are three references. A fourth means that the script has kept `locals()`.
+    if frame.f_code.co_flags & inspect.CO_OPTIMIZED and type(scope) is dict and sys.getrefcount(scope) <= 3:
+        scope.clear()
+    return values
+
+
+def _instances(values: list[Any], kind: type) -> list[Any]:
+    """Distinct instances of a class. ``isinstance`` would evaluate lazy proxies among the variables."""
+    return list({id(value): value for value in values if kind in type(value).__mro__}.values())

@@ -1,0 +1,68 @@
+"""Saves a Sentence Transformers model without its weights, and records where the weights belong."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from torch import nn
+
+from hf_diloco.core.model_notes import ModelPart
+from hf_diloco.model.adapters import submodule_adapter_names
+
+
+def is_sentence_model(model: nn.Module) -> bool:
+    """Whether it is a ``SentenceTransformer``, a ``CrossEncoder`` or a ``SparseEncoder``."""
+    from_library = any(kind.__module__.startswith("sentence_transformers.") for kind in type(model).__mro__)
+    return from_library and hasattr(model, "save_pretrained")
+
+
+def save_without_weights(model: Any, root: Path, save_config: Callable[[Any, Path], None]) -> tuple[ModelPart, ...]:
+    """Run the model's own ``save_pretrained`` with the methods that write weights intercepted.
+
+    The library decides the layout (pooling, dense layers, routers, prompts). Weights are skipped because they can be
+    large or sharded over ranks.
+
+    Args:
+        model: The Sentence Transformers model.
+        root: An empty directory.
+        save_config: Saves the configuration of a Transformers or PEFT model in a directory.
+
+    Returns:
+        The submodules that have weights.
+    """
+    parts: list[ModelPart] = []
+
+    def record(name: str, path: str, **fields: Any) -> None:
+        directory = "/".join(Path(path).relative_to(root).parts)
+        parts.append(ModelPart(directory=directory, prefix=f"{name}.".replace("_orig_mod.", ""), **fields))
+
+    def save_pretrained(name: str, module: nn.Module, path: str, **_: Any) -> None:
+        save_config(module, Path(path))
+        record(name, path, adapter_names=submodule_adapter_names(module))
+
+    def save_torch_weights(name: str, path: str, *_: Any, **__: Any) -> None:
+        record(name, path, is_pretrained=False)
+
+    def save(name: str, original: Callable[..., None], path: str, *args: Any, **kwargs: Any) -> None:
+        original(path, *args, **kwargs)
+        if (weights := Path(path, "model.safetensors")).exists():  # some modules write their state dict directly
+            weights.unlink()
+            save_torch_weights(name, path)
+
+    with ExitStack() as stack:
+        for name, module in list(model.named_modules())[1:]:
+            methods = {}
+            if hasattr(type(module), "save_pretrained"):
+                methods["save_pretrained"] = partial(save_pretrained, name, module)
+            elif hasattr(type(module), "save"):
+                methods["save"] = partial(save, name, module.save)
+                methods["save_torch_weights"] = partial(save_torch_weights, name)
+            if methods:
+                stack.enter_context(patch.multiple(module, create=True, **methods))
+        model.save_pretrained(str(root), create_model_card=False)
+    return tuple(parts)

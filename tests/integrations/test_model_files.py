@@ -1,0 +1,112 @@
+"""The exported model behaves like the one that save_model() writes, through the loader that a user would call."""
+
+import pytest
+import torch
+import transformers
+from torch.utils.data import DataLoader
+from trainers import make_model
+from transformers import AutoTokenizer, BertConfig, BertTokenizer, DataCollatorWithPadding, TrainerCallback
+
+from hf_diloco.data.tokens import TokenCounter
+from hf_diloco.integrations.model_files import model_files
+from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.syncer.export import export_model
+
+SMALL = {"vocab_size": 8, "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 16}
+
+
+def make_tokenizer(words="abc"):
+    return BertTokenizer(vocab={w: i for i, w in enumerate(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *words])})
+
+
+def export(model, out):
+    parameters = ModelParameters(model)
+    export_model(parameters.trainable, dict(parameters.constants()), model_files(parameters), out)
+    return str(out)
+
+
+class RenamesLabels(TrainerCallback):
+    def on_step_begin(self, args, state, control, model=None, **kwargs):
+        model.config.id2label = {0: "red", 1: f"step {state.global_step}"}
+
+
+@pytest.mark.fast
+def test_configuration_changes_during_training_are_exported(run):
+    run = run(expected_learners=1)
+    trainer = run.trainer(0, RenamesLabels(), model=transformers.BertForSequenceClassification(BertConfig(**SMALL)))
+    trainer.train_dataset = [{"input_ids": [2, 5, 3], "labels": [1.0, 1.0]}] * 32
+    trainer.data_collator = DataCollatorWithPadding(make_tokenizer())
+    run.train(trainer)
+    trainer.save_model()
+    saved, exported = (
+        transformers.pipeline("text-classification", str(path)) for path in (run.path / "out", run.directory.model)
+    )
+    assert exported.model.config.problem_type == "multi_label_classification"
+    scores = [{row["label"]: row["score"] for row in classify("a", top_k=None)} for classify in (saved, exported)]
+    assert scores[1] == pytest.approx(scores[0], abs=1e-6)
+
+
+@pytest.mark.fast
+def test_the_tokenizer_of_a_loop_is_found_unless_it_is_ambiguous(tmp_path, caplog):
+    tokenizer = make_tokenizer()
+    tokenizer.chat_template = {"default": "one", "tool use": "two"}  # the second is saved in a subdirectory
+    loaded = AutoTokenizer.from_pretrained(export(make_model(), tmp_path / "model"))
+    assert (loaded.get_vocab(), loaded.chat_template) == (tokenizer.get_vocab(), tokenizer.chat_template)
+
+    other = make_tokenizer("xyz")
+    assert "tokenizer.json" not in model_files(ModelParameters(make_model()))
+    assert "Pass processing_class" in caplog.text
+
+    _loader = DataLoader([], collate_fn=DataCollatorWithPadding(other))
+    assert AutoTokenizer.from_pretrained(export(make_model(), tmp_path / "model")).get_vocab() == other.get_vocab()
+
+
+class CustomModel(transformers.BertModel):
+    _auto_class = "AutoModel"
+
+
+@pytest.mark.fast
+def test_custom_model_code_is_exported(tmp_path):
+    model = CustomModel(BertConfig(**SMALL))
+    files = model_files(ModelParameters(model))
+    model.save_pretrained(tmp_path)
+    for name in ("config.json", "test_model_files.py"):
+        assert files[name] == (tmp_path / name).read_bytes()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["dense", "router", "static", "lora"])
+def test_a_sentence_transformer_is_counted_and_encodes_the_same_after_export(tmp_path, monkeypatch, kind):
+    from peft import LoraConfig
+    from sentence_transformers import SentenceTransformer
+    from sentence_transformers.sentence_transformer import modules
+
+    def encoder():
+        return [modules.Transformer(base), modules.Pooling(16, "cls"), modules.Dense(16, 4), modules.Normalize()]
+
+    base = str(tmp_path / "base")
+    make_tokenizer().save_pretrained(base)
+    transformers.BertModel(BertConfig(**SMALL)).save_pretrained(base)
+    layers = encoder()
+    if kind == "router":
+        layers = [modules.Router.for_query_document(layers, encoder())]
+    elif kind == "static":
+        layers = [modules.StaticEmbedding(make_tokenizer(), embedding_dim=4)]
+    model = SentenceTransformer(modules=layers, prompts={"query": "c "}, device="cpu")
+    if kind == "lora":
+        monkeypatch.setattr("transformers.integrations.peft.MIN_PEFT_VERSION", "0.18")  # accept the pinned release
+        model.add_adapter(LoraConfig())
+    for parameter in model.parameters():
+        if parameter.requires_grad:
+            torch.nn.init.normal_(parameter, std=0.3)
+
+    counter = TokenCounter(model)
+    counter.attach()
+    model(model.preprocess(["a b", "c"]))
+    assert counter.take() == (3 if kind == "static" else 7)
+
+    exported = SentenceTransformer(export(model, tmp_path / "exported"), device="cpu")
+    model.save_pretrained(str(tmp_path / "saved"), create_model_card=False)
+    saved = SentenceTransformer(str(tmp_path / "saved"), device="cpu")
+    torch.testing.assert_close(exported.encode_query("a b"), saved.encode_query("a b"))
+    torch.testing.assert_close(exported.encode_document("a b"), saved.encode_document("a b"))
