@@ -1,0 +1,110 @@
+"""Install the committed code as users do, outside the checkout, and train with it: `make test-installs`.
+
+Each environment gets the package from a git URL and from the wheel. Both must install the same files, so one training
+run covers both. Environments are kept between runs and take about 15 GB. Requires uv and micromamba.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+PRINT_VERSIONS = """
+import importlib.metadata, platform
+names = "hf-diloco torch transformers accelerate datasets huggingface_hub typer".split()
+print("Python", platform.python_version(), *(f"{name} {importlib.metadata.version(name)}" for name in names))
+"""
+
+
+@dataclass(frozen=True)
+class Environment:
+    conda_packages: tuple[str, ...]  # empty: a virtual environment of the running Python
+    uv_options: tuple[str, ...]
+
+
+ENVIRONMENTS = {
+    "conda": Environment(("python=3.13", "pytorch-cpu"), ()),
+    "lowest": Environment(("python=3.10",), ("--upgrade", "--resolution=lowest-direct")),
+    "newest": Environment((), ("--upgrade",)),
+}
+
+
+def run(*command: object, cwd: Path | None = None, env: dict[str, str] | None = None) -> None:
+    subprocess.run(list(map(str, command)), cwd=cwd, env=env, check=True, timeout=3600)
+
+
+def uv(*arguments: object) -> None:
+    run(sys.executable, "-m", "uv", "--quiet", *arguments)
+
+
+def installed_files(prefix: Path) -> dict[Path, bytes]:
+    package = next(prefix.glob("lib/python3*/site-packages/hf_diloco"))
+    return {path: path.read_bytes() for path in package.rglob("*") if path.is_file() and path.suffix != ".pyc"}
+
+
+def install(environment: Environment, prefix: Path, clone: Path) -> None:
+    python = prefix / "bin" / "python"
+    if not python.exists() and environment.conda_packages:
+        run("micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", *environment.conda_packages)
+    elif not python.exists():
+        uv("venv", "--python", sys.executable, prefix)
+    pip_install = ("pip", "install", "--python", python)
+    uv(*pip_install, *environment.uv_options, "-r", clone / "pyproject.toml")
+    uv(*pip_install, "pytest", "pytest-timeout", "hypothesis")
+    uv(*pip_install, "--reinstall-package=hf-diloco", f"git+{clone.as_uri()}")
+    from_git = installed_files(prefix)
+    uv(*pip_install, "--reinstall-package=hf-diloco", *clone.glob("dist/*.whl"))
+    assert installed_files(prefix) == from_git, "the wheel and the git URL install different files"
+    run(python, "-c", PRINT_VERSIONS)
+
+
+def check(prefix: Path, clone: Path, work: Path) -> None:
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "HF_DILOCO_"))}
+    env |= {"PATH": f"{prefix / 'bin'}{os.pathsep}{env['PATH']}", "OMP_NUM_THREADS": "1"}
+    work.mkdir()
+    shutil.copy(clone / "tests/platforms/train_counting.py", work / "train.py")
+    subprocess.run(["hf-diloco", "launch", "--help"], env=env, check=True, stdout=subprocess.DEVNULL)
+    run("hf-diloco", "launch", "--num-learners=2", "--run-dir=run", "train.py", cwd=work, env=env)
+    run("hf-diloco", "status", "run", cwd=work, env=env)
+    run("python", "train.py", "--verify", "run/model", cwd=work, env=env)
+    # Stream sharding depends on the internals of datasets.
+    run("pytest", "-q", "-Wignore", "tests/data/test_sharding.py", cwd=clone, env=env)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=list(ENVIRONMENTS), default=list(ENVIRONMENTS))
+    parser.add_argument("--directory", type=Path, default=Path.home() / ".cache" / "hf-diloco-installs")
+    parser.add_argument("--install-only", action="store_true", help="Prepare the environments without training.")
+    options = parser.parse_args()
+    if not shutil.which("micromamba") and any(ENVIRONMENTS[name].conda_packages for name in options.only):
+        parser.error("micromamba is not installed. Install it, or pass --only newest.")
+    scratch = Path(tempfile.mkdtemp(prefix="hf-diloco-installs-"))
+    clone = scratch / "clone"
+    run("git", "clone", "--quiet", ROOT, clone)
+    uv("build", "--wheel", "--python", sys.executable, clone)
+    failures = {}
+    for name in options.only:
+        prefix = options.directory.resolve() / name
+        try:
+            install(ENVIRONMENTS[name], prefix, clone)
+            if not options.install_only:
+                check(prefix, clone, scratch / name)
+        except subprocess.SubprocessError as error:
+            failures[name] = f"FAILED: {error} See {scratch / name}."
+    for name in options.only:
+        print(f"{name}: {failures.get(name, 'installed' if options.install_only else 'passed')}")
+    if not failures:
+        shutil.rmtree(scratch)
+    return int(bool(failures))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
