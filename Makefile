@@ -4,7 +4,7 @@ BIN := .venv/bin
 STAMP := .venv/.up-to-date
 RUN := $(BIN)/python -m
 
-.PHONY: venv demo test test-all test-gpu wheel lint clean
+.PHONY: venv demo test test-all test-gpu test-installs test-slurm wheel lint clean
 
 venv: $(STAMP)
 
@@ -32,6 +32,13 @@ test-gpu: $(STAMP)  ## on a machine with a GPU; under 10 minutes
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
 	$(RUN) pytest tests/integrations/test_gpu.py
 	$(BIN)/python benchmarks/callback_overhead.py
+
+test-installs: $(STAMP)  ## train with the committed code on conda-forge's Python, the lower bounds and the newest releases
+	$(RUN) pip install --quiet uv
+	$(BIN)/python tests/platforms/check_installs.py
+
+test-slurm: $(STAMP)  ## run examples/cluster/slurm on a private three-node Slurm; requires root
+	PATH="$(abspath $(BIN)):$$PATH" bash tests/platforms/check_slurm.sh
 
 wheel: $(STAMP)  ## dist/*.whl, for pip install
 	$(BIN)/hatchling build -t wheel

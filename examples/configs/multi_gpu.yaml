@@ -1,4 +1,4 @@
-# One learner that is a whole node: one process a GPU, DDP among them.
+# A learner that uses DDP across a node's GPUs.
 #   HF_DILOCO_LEARNER_ID=0 accelerate launch --config_file examples/configs/multi_gpu.yaml examples/pretrain_clm.py
 compute_environment: LOCAL_MACHINE
 distributed_type: MULTI_GPU
@@ -7,6 +7,6 @@ num_machines: 1
 num_processes: 8
 machine_rank: 0
 gpu_ids: all
-main_process_port: 0 # any free one, so that two learners fit on a node
+main_process_port: 0 # any free port; a multi-node learner must pass a fixed --main_process_port
 mixed_precision: bf16
 enable_cpu_affinity: false

@@ -1,4 +1,4 @@
-# One learner that is one process on the CPU.
+# A learner with one process on the CPU.
 #   HF_DILOCO_LEARNER_ID=0 accelerate launch --config_file examples/configs/single_cpu.yaml examples/pretrain_clm.py
 compute_environment: LOCAL_MACHINE
 distributed_type: "NO"

@@ -1,4 +1,4 @@
-# One learner that is one process on one GPU; mixed precision like that of the other learners of the run.
+# A learner with one process on one GPU. Use the same mixed precision on all learners.
 #   hf-diloco launch --num-learners 8 --accelerate-config examples/configs/single_gpu.yaml examples/pretrain_clm.py
 compute_environment: LOCAL_MACHINE
 distributed_type: "NO"

@@ -78,7 +78,8 @@ def commands_in(path: Path) -> list[list[str]]:
     elif path.suffix == ".md":
         found = list(words_of_lines("\n".join(re.findall(r"^```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL))))
     else:
-        found = list(words_of_lines(text))
+        text = text.replace('"$@"', "train.py" if "accelerate launch" in text else "")
+        found = list(words_of_lines(re.sub(r'"\$\w+"', "2", text)))  # a value that any option accepts
     calls = []
     for words in found:
         for index, word in enumerate(words):
@@ -166,6 +167,8 @@ def test_kubernetes_learners_by_number():
     assert [str(value) for rule in rules for value in rule.get("onExitCodes", {}).get("values", [])] == code
     service, _, syncer = yaml.safe_load_all((EXAMPLES / "cluster" / "kubernetes" / "syncer.yaml").read_text())
     assert values["HF_DILOCO_SYNCER"] == f"{service['metadata']['name']}:{service['spec']['ports'][0]['port']}"
+    (listener,) = syncer["spec"]["template"]["spec"]["containers"]
+    assert listener["readinessProbe"]["tcpSocket"]["port"] == service["spec"]["ports"][0]["targetPort"]
     assert service["spec"]["selector"].items() <= syncer["spec"]["template"]["metadata"]["labels"].items()
 
 

@@ -1,11 +1,11 @@
-# One learner: a Job on a node with 8 GPUs, which may be preempted. NUMBER stands for its own:
+# One learner: a preemptible Job on a node with 8 GPUs. Replace NUMBER with the learner id:
 #   for number in 0 1 2 3; do sed "s/NUMBER/$number/" learner.yaml | kubectl apply -f -; done
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: diloco-learner-NUMBER
 spec:
-  backoffLimit: 20 # deaths by itself; being preempted, or told to stop, is none
+  backoffLimit: 20 # counts failures, but not preemptions
   podFailurePolicy:
     rules:
       - action: Ignore
@@ -21,14 +21,14 @@ spec:
       labels: {app: diloco-learner}
     spec:
       restartPolicy: Never
-      terminationGracePeriodSeconds: 70 # longer than the guard's
-      # Spot nodes, as your cloud names them:
+      terminationGracePeriodSeconds: 70 # longer than --grace-seconds
+      # To use spot nodes, select them by your cloud's label:
       #   nodeSelector: {cloud.google.com/gke-spot: "true"}
       containers:
         - name: learner
           image: registry.example/hf-diloco:latest
           workingDir: /app # the code of this repository
-          # The guard is the first process: it passes SIGTERM on, and says with 75 that it was told to stop.
+          # The guard forwards SIGTERM to the ranks and then exits with code 75.
           command:
             - hf-diloco
             - guard
@@ -42,13 +42,13 @@ spec:
           env:
             - {name: HF_DILOCO_SYNCER, value: "diloco-syncer:29600"}
             - {name: HF_DILOCO_LEARNER_ID, value: "NUMBER"}
-            - {name: HF_DILOCO_NUM_SHARDS, value: "4"}
             - {name: HF_DILOCO_JOIN_TIMEOUT_SECONDS, value: "600"} # the syncer may still be starting
             - {name: HF_DILOCO_DRAIN_SECONDS, value: "20"}
             - name: HF_DILOCO_TOKEN
               valueFrom:
                 secretKeyRef: {name: diloco-token, key: token}
           resources:
+            requests: {cpu: "64", memory: 256Gi}
             limits: {nvidia.com/gpu: 8}
           volumeMounts:
             - {name: shm, mountPath: /dev/shm} # DataLoader workers and NCCL
@@ -57,4 +57,4 @@ spec:
         - name: shm
           emptyDir: {medium: Memory}
         - name: out
-          emptyDir: {} # gone with the pod: the next one gets the optimizer's state from another learner
+          emptyDir: {} # use a persistent volume to keep the inner optimizer state across pods

@@ -21,26 +21,31 @@ kind: Job
 metadata:
   name: diloco-syncer
 spec:
-  backoffLimit: 100 # it goes on from its run directory
+  backoffLimit: 100 # the syncer resumes from its run directory
   template:
     metadata:
       labels: {app: diloco-syncer}
     spec:
       restartPolicy: OnFailure
-      terminationGracePeriodSeconds: 300 # it writes a checkpoint and the model
+      terminationGracePeriodSeconds: 300 # time to write a checkpoint and the model
+      securityContext: # makes the volume writable for a non-root image
+        fsGroup: 1000
+        fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: syncer
           image: registry.example/hf-diloco:latest
-          # Without a shell around it, so that SIGTERM reaches it. (In a script: exec hf-diloco syncer ...)
+          # No shell wrapper, so that SIGTERM reaches the syncer.
           command:
             - hf-diloco
             - syncer
             - --listen=0.0.0.0:29600
             - --run-dir=/runs/a
             - --expected-learners=4
-            - --num-shards=4
           ports:
             - {name: links, containerPort: 29600}
+          readinessProbe: # the auth token exists once the port is open
+            tcpSocket: {port: links}
+            periodSeconds: 5
           resources:
             requests: {cpu: "8", memory: 64Gi}
           volumeMounts:

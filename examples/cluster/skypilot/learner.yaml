@@ -1,19 +1,18 @@
-# One learner on a spot machine with 8 GPUs; SkyPilot finds another machine, anywhere, when it is taken away.
+# One learner on a spot instance with 8 GPUs. SkyPilot restarts it elsewhere after a preemption.
 #   sky jobs launch -n learner-0 --env HF_DILOCO_LEARNER_ID=0 --env HF_DILOCO_SYNCER=... --secret HF_DILOCO_TOKEN learner.yaml
 name: diloco-learner
 
 workdir: . # the code of this repository
 
 resources:
-  accelerators: {H100:8, H200:8, A100-80GB:8} # learners of one run may differ
+  accelerators: {H100:8, H200:8, A100-80GB:8} # learners can use different GPUs
   use_spot: true
   job_recovery:
     max_restarts_on_errors: 20
 
 envs:
   HF_DILOCO_SYNCER: null # host:port
-  HF_DILOCO_LEARNER_ID: null # a number of its own
-  HF_DILOCO_NUM_SHARDS: 4
+  HF_DILOCO_LEARNER_ID: null # unique in the run
 
 secrets:
   HF_DILOCO_TOKEN: null

@@ -1,5 +1,5 @@
-# The syncer: a machine without GPUs that nobody takes away, with one open port.
-#   sky launch -c diloco-syncer examples/cluster/skypilot/syncer.yaml
+# The syncer: an on-demand CPU instance with one open port.
+#   sky launch -d -c diloco-syncer examples/cluster/skypilot/syncer.yaml
 name: diloco-syncer
 
 workdir: . # the code of this repository
@@ -7,6 +7,7 @@ workdir: . # the code of this repository
 resources:
   cpus: 8+
   memory: 64+
+  disk_size: 256 # GB, for checkpoints and the journal
   use_spot: false
   ports: 29600
 
@@ -14,4 +15,4 @@ setup: |
   pip install .
 
 run: |
-  exec hf-diloco syncer --listen 0.0.0.0:29600 --run-dir ~/runs/a --expected-learners 4 --num-shards 4
+  exec hf-diloco syncer --listen 0.0.0.0:29600 --run-dir ~/runs/a --expected-learners 4

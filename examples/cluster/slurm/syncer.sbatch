@@ -1,6 +1,6 @@
 #!/bin/bash
-# The syncer: a job on CPUs, on nodes that are not preempted. Submitted from the directory that holds the code:
-#   RUN_DIR=$HOME/runs/a sbatch examples/cluster/slurm/syncer.sbatch
+# Runs the syncer on a CPU node. Use a partition without preemption. Arguments are passed on to the syncer:
+#   RUN_DIR=$HOME/runs/a sbatch examples/cluster/slurm/syncer.sbatch --expected-learners 8
 #SBATCH --job-name=diloco-syncer
 #SBATCH --nodes=1
 #SBATCH --ntasks=1
@@ -10,20 +10,21 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --output=%x.log
-# SIGTERM to the syncer (not to this script) 5 minutes before the time is up: it writes the values it has.
+# Send SIGTERM to the syncer, but not to this script, 5 minutes before the time limit, so that it saves a checkpoint.
 #SBATCH --signal=TERM@300
 set -euo pipefail
 
-: "${RUN_DIR:?a directory that all nodes see}"
+: "${RUN_DIR:?set it to the run directory, on a file system that all nodes share}"
 port=29600
 mkdir -p "$RUN_DIR"
+rm -f "$RUN_DIR.ended"
 echo "$(hostname -f):$port" > "$RUN_DIR.address" # for the learners
 
 code=0
-srun --ntasks=1 hf-diloco syncer --listen "0.0.0.0:$port" --run-dir "$RUN_DIR" \
-    --expected-learners 4 --num-shards 4 || code=$?
-[ "$code" -ne 0 ] || touch "$RUN_DIR.ended" # for learners that get a node only now
-# It has ended before the run (and was not called wrongly, 2): again, from RUN_DIR.
+srun --cpus-per-task="$SLURM_CPUS_PER_TASK" hf-diloco syncer --listen "0.0.0.0:$port" --run-dir "$RUN_DIR" \
+    --expected-learners 4 "$@" || code=$?
+[ "$code" -ne 0 ] || touch "$RUN_DIR.ended" # for learners that are still queued
+# If the run is unfinished, requeue and resume it. Exit code 2 means invalid arguments.
 if [ "$code" -ne 0 ] && [ "$code" -ne 2 ] && [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; then
     scontrol requeue "$SLURM_JOB_ID"
 fi

@@ -25,7 +25,7 @@ def new_gloo_group() -> dist.ProcessGroup:
     Raises:
         DiLoCoError: The ranks could not connect to each other.
     """
-    interface = None if "gloo" in dist.get_backend() else choose_interface(os.environ, _interfaces())
+    interface = choose_interface(os.environ, _interfaces())
     if interface:
         logger.info("The ranks of this learner connect over %s. Set %s to change this.", interface, _INTERFACE)
         os.environ[_INTERFACE] = interface
