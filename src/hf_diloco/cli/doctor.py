@@ -8,7 +8,7 @@ import os
 import socket
 import time
 from collections.abc import Iterator
-from typing import Annotated, Any
+from typing import Annotated
 
 import psutil
 import typer
@@ -20,6 +20,7 @@ from hf_diloco.errors import DiLoCoError, LearnerRefusedError
 from hf_diloco.links.port.inquiry import ask
 from hf_diloco.links.port.token import read_token
 from hf_diloco.monitoring.formatting import network_of_learner
+from hf_diloco.syncer.disk.status_file import Status, as_status
 
 _TIMEOUT_SECONDS = 10.0
 _MEGABYTES = 16
@@ -76,7 +77,8 @@ def _network(address: str) -> Iterator[Finding]:
         yield "token", "no usable auth token", str(error)
         return
     try:
-        status, up, down = ask(host, port, token, _TIMEOUT_SECONDS, megabytes=_MEGABYTES)
+        values, up, down = ask(host, port, token, _TIMEOUT_SECONDS, megabytes=_MEGABYTES)
+        status = as_status(values)
     except LearnerRefusedError as error:
         yield "version", "incompatible", str(error)
         return
@@ -84,11 +86,11 @@ def _network(address: str) -> Iterator[Finding]:
         yield "token", "the handshake with the syncer failed", str(error)
         return
     yield "token", "accepted by the syncer", ""
-    theirs, ours = status.get("version", hf_diloco.__version__), hf_diloco.__version__
+    theirs, ours = status.version or hf_diloco.__version__, hf_diloco.__version__
     remedy = "" if theirs == ours else "Install the same version on both."
     yield "version", f"hf-diloco {ours} here, {theirs} on the syncer", remedy
-    if "time" in status:
-        yield _clock(time.time() - status["time"])
+    if status.time is not None:
+        yield _clock(time.time() - status.time)
     yield _bandwidth(status, (_MEGABYTES << 20) / up, (_MEGABYTES << 20) / down)
 
 
@@ -101,7 +103,7 @@ def _clock(ahead_seconds: float) -> Finding:
     return "clock", f"{datetime.timedelta(seconds=round(abs(ahead_seconds)))} {way} the syncer's machine", remedy
 
 
-def _bandwidth(status: dict[str, Any], up: float, down: float) -> Finding:
+def _bandwidth(status: Status, up: float, down: float) -> Finding:
     """Enough is what the learners that train take."""
     *needs, early = network_of_learner(status)
     found = f"{decimal(int(up))}/s up, {decimal(int(down))}/s down"

@@ -19,7 +19,7 @@ from torch.distributed.rpc import api, internal
 
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.links.host.buffers import Buffer, exact_piece
-from hf_diloco.links.torch_rpc import sandbox, wire
+from hf_diloco.links.torch_rpc import TESTED_TORCH, sandbox, wire
 
 _URL_PREFIX = "uv://127.0.0.1:"
 # Given "lo", RPC takes its first address, which can be ::1 (gVisor). Given an impossible name, it takes 127.0.0.1.
@@ -104,5 +104,5 @@ def self_test(*, sandboxed: bool) -> None:
         raise UnsupportedError(
             f"The torch.distributed.rpc self-test failed with torch {torch.__version__} ({type(error).__name__}: "
             f"{str(error)[:200]}). Check that 127.0.0.1 is reachable, and use a tested torch version "
-            f"({wire.TESTED_TORCH})."
+            f"({TESTED_TORCH})."
         ) from error

@@ -19,6 +19,7 @@ import torch.distributed.rpc as rpc
 from torch.distributed.rpc import api, internal
 
 from hf_diloco.errors import MessageError, UnsupportedError
+from hf_diloco.links.torch_rpc import TESTED_TORCH
 
 MAX_CALL_BYTES = 40 << 20  # above channel.MAX_FRAME_BYTES
 MAX_POLL_ITEMS = 64  # in one answer to `poll`: a gateway gives no more, a courier takes no more
@@ -139,7 +140,6 @@ def _handle_exception(result: Any) -> None:
         raise RemoteError(str(result))
 
 
-TESTED_TORCH = "2.6 to 2.14"
 _REPLACED = ("serialize", "deserialize", "_run_function", "_handle_exception", "_internal_rpc_pickler")
 
 

@@ -19,6 +19,7 @@ from typing import Any
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.links.host import helper
 from hf_diloco.links.host.channel import FrameReader, encode_frame
+from hf_diloco.links.torch_rpc import TESTED_TORCH
 
 _END_SECONDS = 0.5  # children that were told to leave get this long before they are killed
 
@@ -142,7 +143,7 @@ def _prepare(zygote: _Zygote, name: str) -> tuple[str | None, str | None]:
     except UnsupportedError as error:
         return str(error), None
     except (ImportError, AttributeError) as error:
-        return f"Cannot import torch.distributed.rpc ({error}). Check PYTHONPATH and the torch installation.", None
+        return f"Cannot import torch.distributed.rpc ({error}). Install a Linux build of torch {TESTED_TORCH}.", None
     no_sandbox = _self_test(sandboxed=True)
     zygote.sandboxed = no_sandbox is None
     return _self_test(sandboxed=False) if no_sandbox else None, no_sandbox
