@@ -1,7 +1,7 @@
 """Pre-train a causal language model with Trainer: alone, or as one learner of a Decoupled DiLoCo run.
 
-By itself this is a plain script; started by hf-diloco, the same script is a learner. Two lines make the difference:
-``shard_dataset`` and ``DiLoCoCallback``.
+By itself this is a plain script; started by hf-diloco, the same script is a learner. The only addition is
+``DiLoCoCallback``, which also distributes the data.
 
     python examples/pretrain_clm.py --output_dir out
     hf-diloco launch --num-learners 2 examples/pretrain_clm.py --output_dir out
@@ -35,7 +35,7 @@ from transformers import (
     set_seed,
 )
 
-from hf_diloco import DiLoCoCallback, last_checkpoint, shard_dataset
+from hf_diloco import DiLoCoCallback, last_checkpoint
 
 END_OF_TEXT = "<|endoftext|>"
 
@@ -167,7 +167,7 @@ def main() -> None:
     trainer = Trainer(
         model=make_model(script, tokenizer),
         args=args,
-        train_dataset=shard_dataset(blocks["train"]),
+        train_dataset=blocks["train"],
         eval_dataset=blocks["eval"].select(range(min(script.max_eval_blocks, len(blocks["eval"])))),
         processing_class=tokenizer,
         data_collator=default_data_collator,

@@ -1,6 +1,6 @@
 """Fine-tune a language model with TRL's SFTTrainer and LoRA: alone, or as one learner of a Decoupled DiLoCo run.
 
-Two places make a learner of a plain SFT script: ``shard_dataset`` and the callback. Only the adapter is synced; the
+The callback turns a plain SFT script into a learner and distributes the data. Only the adapter is synced; the
 syncer writes it to ``model`` in its run directory, as PEFT writes adapters. TRL and PEFT are needed: ``pip install trl
 peft``.
 
@@ -13,7 +13,7 @@ from __future__ import annotations
 from datasets import load_dataset
 from trl import ModelConfig, ScriptArguments, SFTConfig, SFTTrainer, TrlParser, get_peft_config
 
-from hf_diloco import DiLoCoCallback, last_checkpoint, shard_dataset
+from hf_diloco import DiLoCoCallback, last_checkpoint
 
 
 def main() -> None:
@@ -23,7 +23,7 @@ def main() -> None:
     trainer = SFTTrainer(
         model=model_args.model_name_or_path,
         args=training_args,
-        train_dataset=shard_dataset(dataset[script_args.dataset_train_split]),
+        train_dataset=dataset[script_args.dataset_train_split],
         peft_config=get_peft_config(model_args),
         callbacks=[DiLoCoCallback()],
     )

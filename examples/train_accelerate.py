@@ -1,7 +1,7 @@
 """Pre-train a causal language model in a plain Accelerate loop: alone, or as one learner of a Decoupled DiLoCo run.
 
-The same data and models as ``pretrain_clm.py``, without Trainer. Three places make a learner of it: ``shard_dataset``,
-the ``with DiLoCo(...)`` around the loop, and ``diloco.step()`` at its end.
+The same data and models as ``pretrain_clm.py``, without Trainer. Two additions make it a learner:
+``with DiLoCo(...)`` around the loop, and ``diloco.step()`` at its end.
 
     python examples/train_accelerate.py --output_dir out
     hf-diloco launch --num-learners 2 examples/train_accelerate.py --output_dir out
@@ -13,7 +13,7 @@ import json
 import math
 import sys
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +25,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 from transformers import AutoTokenizer, HfArgumentParser, default_data_collator, get_scheduler, set_seed
 
-from hf_diloco import DiLoCo, DiLoCoPlugin, shard_dataset
+from hf_diloco import DiLoCo
+from hf_diloco.integrations.directories import current_learner_directory
 
 
 @dataclass
@@ -43,28 +44,14 @@ class LoopArguments:
     seed: int = field(default=42, metadata={"help": "Of the model and of the order of the data."})
 
 
-@dataclass
-class Progress:
-    """How far this learner is in its data; saved with its checkpoints."""
-
-    num_batches: int = 0
-    num_updates: int = 0
-
-    def state_dict(self) -> dict[str, int]:
-        return asdict(self)
-
-    def load_state_dict(self, state: dict[str, int]) -> None:
-        self.num_batches, self.num_updates = state["num_batches"], state["num_updates"]
-
-
-def batches(accelerator: Accelerator, loader: Any, first: int) -> Iterator[dict[str, torch.Tensor]]:
-    """Pass after pass without end, from a batch on."""
-    epoch, skip = divmod(first, len(loader))
+def batches(loader: Any) -> Iterator[dict[str, torch.Tensor]]:
+    """Yield epoch after epoch. In a run, the dataloader resumes in place and is empty once the run has ended."""
     while True:
-        part = accelerator.skip_first_batches(loader, skip) if skip else loader
-        part.set_epoch(epoch)
-        yield from part
-        epoch, skip = epoch + 1, 0
+        batch = None
+        for batch in loader:
+            yield batch
+        if batch is None:
+            return
 
 
 def evaluate(accelerator: Accelerator, model: nn.Module, loader: Any) -> dict[str, float]:
@@ -78,9 +65,7 @@ def evaluate(accelerator: Accelerator, model: nn.Module, loader: Any) -> dict[st
 
 def main() -> None:
     script, args = HfArgumentParser((ScriptArguments, LoopArguments)).parse_args_into_dataclasses()
-    plugin = DiLoCoPlugin()
-    # each learner is a world of its own
-    output_dir = Path(args.output_dir, f"learner-{plugin.learner_id}" if plugin.syncer else "")
+    output_dir = current_learner_directory(args.output_dir) or Path(args.output_dir)
     checkpoint = output_dir / "checkpoint"
     set_seed(args.seed)
     accelerator = Accelerator(
@@ -101,7 +86,7 @@ def main() -> None:
     # Accelerate's scheduler steps once a process
     steps = (args.warmup_steps * accelerator.num_processes, args.max_steps * accelerator.num_processes)
     scheduler = get_scheduler("cosine", optimizer, *steps)
-    train_set, collate = shard_dataset(blocks["train"]), default_data_collator
+    train_set, collate = blocks["train"], default_data_collator
     model, optimizer, scheduler, loader, eval_loader = accelerator.prepare(
         model,
         optimizer,
@@ -109,14 +94,11 @@ def main() -> None:
         DataLoader(train_set, args.batch_size, shuffle=True, drop_last=True, collate_fn=collate),
         DataLoader(held_out, 16, collate_fn=collate),
     )
-    progress = Progress()
-    accelerator.register_for_checkpointing(progress)
     diloco = DiLoCo(
         accelerator,
         model,
         optimizer,
         scheduler,
-        plugin=plugin,
         total_steps=args.max_steps,
         dataloader=loader,
         processing_class=tokenizer,
@@ -126,23 +108,23 @@ def main() -> None:
         accelerator.load_state(str(checkpoint))
 
     model.train()
+    num_updates = 0
     with diloco:
-        for batch in batches(accelerator, loader, progress.num_batches):
+        for batch in batches(loader):
             with accelerator.accumulate(model):
                 loss = model(**batch).loss
                 accelerator.backward(loss)
                 optimizer.step()
                 scheduler.step()
                 optimizer.zero_grad()
-            progress.num_batches += 1
-            progress.num_updates += accelerator.sync_gradients
-            logs = accelerator.sync_gradients and progress.num_updates % args.logging_steps == 0
+            num_updates += accelerator.sync_gradients
+            logs = accelerator.sync_gradients and num_updates % args.logging_steps == 0
             goes_on = diloco.step(loss.item() if logs else None)
             if logs:
                 values = {"loss": loss.item(), "learning_rate": scheduler.get_last_lr()[0], **diloco.metrics()}
-                accelerator.log(values, step=progress.num_updates)
+                accelerator.log(values, step=num_updates)
                 accelerator.print({name: f"{value:.4g}" for name, value in values.items()}, flush=True)
-            if not goes_on or progress.num_updates == args.max_steps:
+            if not goes_on or num_updates == args.max_steps:
                 break
 
     metrics = evaluate(accelerator, model, eval_loader)  # of the global model, if there was a run

@@ -17,7 +17,6 @@ from train_tiny import dataset
 from transformers import LlamaForCausalLM
 
 from hf_diloco import last_checkpoint
-from hf_diloco.data.sharding import data_seed
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import latest_run
 
@@ -90,9 +89,7 @@ def test_alone_it_is_plain_training(start_run: Any, tmp_path: Path, kind: str) -
     skip_without_deepspeed(kind)
     options = {"kind": kind, "max_steps": 60, "hidden_size": 32, "batch_size": 2}
     launcher = LAUNCHERS.get(kind, TWO_RANKS)
-    plain = start_script(
-        tmp_path, "plain", {}, script=SCRIPT, launcher=launcher, order_seed=data_seed(1, 0), data_seed=0, **options
-    )
+    plain = start_script(tmp_path, "plain", {}, script=SCRIPT, launcher=launcher, data_seed=0, **options)
     run = start_run(
         script=SCRIPT, num_fragments=6, sync_every=12, outer_lr=1.0, outer_momentum=0.0, wire_format="fp32",
         eval_every=20 if kind == "zero3" else 1000,

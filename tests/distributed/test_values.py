@@ -9,7 +9,6 @@ import pytest
 import torch
 from processes import start_script
 
-from hf_diloco.data.sharding import data_seed
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import latest_run
 
@@ -22,7 +21,7 @@ def flat(values: dict[str, torch.Tensor]) -> torch.Tensor:
 
 def test_one_learner_alone_is_plain_training(start_run: Any, tmp_path: Path) -> None:
     options = {"max_steps": 120, "hidden_size": 32, "learning_rate": 1e-3}
-    plain = start_script(tmp_path, "plain", {}, order_seed=data_seed(1, 0), data_seed=0, **options)
+    plain = start_script(tmp_path, "plain", {}, data_seed=0, **options)
     run = start_run(num_fragments=6, sync_every=24, outer_lr=1.0, outer_momentum=0.0, wire_format="fp32")
     learner = run.start_learner(0, **options)
     for process in (plain, learner, run.syncer):

@@ -9,6 +9,7 @@ class ScriptedLearner:
     instances: list["ScriptedLearner"] = []  # noqa: RUF012
     starts_at, jumps, ends_at, finishes, join_error = None, {}, None, True, None
     uploads = True
+    data_plan = None  # a run without data distribution
     run_steps = None  # of the run; None: as many as the learner says
 
     def __init__(
@@ -24,6 +25,7 @@ class ScriptedLearner:
         optimizer,
         link,
         ranks,
+        data,
     ):
         self.optimizer = optimizer
         self.parameters, self.total_steps, self.files, self.link = parameters, total_steps or 0, files, link

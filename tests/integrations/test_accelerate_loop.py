@@ -301,7 +301,9 @@ def test_training_again_after(start, error):
 
 
 @pytest.mark.parametrize(("accumulate", "batch"), [(1, 8), (2, 15)], ids=["at an update", "before the update"])
-def test_preempted_saved_and_resumed(start, tmp_path, accumulate, batch, caplog):
+@pytest.mark.parametrize("distributes", [True, False])
+def test_preempted_saved_and_resumed(start, tmp_path, accumulate, batch, distributes, caplog, monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_DISTRIBUTE_DATA", str(distributes))
     run = start(total_steps=40)
     checkpoint = str(tmp_path / "checkpoint")
     loop = Loop(run, max_steps=40, own_order=True, checkpoint=checkpoint, accumulate=accumulate)
@@ -328,16 +330,21 @@ def test_preempted_saved_and_resumed(start, tmp_path, accumulate, batch, caplog)
         assert not again.train(100)
     assert run.over()
     assert again.holds(run.model())
-    assert all(map(torch.equal, loop.batches, again.batches)), "in the order that it had begun with"
+    if distributes:
+        plain = Loop(own_order=True)
+        expected = [batch["input_ids"] for _ in range(3) for batch in plain.loader]
+        assert all(map(torch.equal, loop.batches + again.batches, expected)), "it resumes in place"
+    else:
+        assert all(map(torch.equal, loop.batches, again.batches)), "in the order that it had begun with"
     assert "its optimizer goes on with the state that was restored" in caplog.text
 
 
-def test_the_order_of_the_data_is_the_learners_own(start):
+def test_without_distribution_the_order_of_the_data_is_the_learners_own(start):
     orders = []
     for learner_id in (0, 1, 0):
         run = start(f"{learner_id} {len(orders)}", total_steps=5)
         torch.manual_seed(3)
-        loop = Loop(run, learner_id=learner_id, own_order=True)
+        loop = Loop(run, learner_id=learner_id, own_order=True, distribute_data=False)
         loop.train(5)
         orders.append(torch.cat(loop.batches[:5]))
     assert torch.equal(orders[0], orders[2])

@@ -58,6 +58,7 @@ class Member:
     training: bool = False  # the start gate was opened for it
     stop_sent: bool = False
     finished: bool = False  # waits for the final values
+    out_of_data: bool = False  # waits until data is free or the run has trained its epochs
     released: bool = False
     released_at: float = 0.0
     global_step: int = 0
@@ -84,7 +85,7 @@ class Member:
 
     def idle_at(self) -> float | None:
         """When it will count as idle if it makes no step before; None if it never will, or never made one."""
-        if self.finished or self.to_merge or self.progressed_at is None:
+        if self.finished or self.out_of_data or self.to_merge or self.progressed_at is None:
             return None
         return self.progressed_at + max(IDLE_SECONDS, IDLE_STEPS * self.step_seconds)
 
@@ -92,7 +93,7 @@ class Member:
         if not (self.linked and self.healed and self.training) or self.released:
             return False
         idle_at = self.idle_at()
-        return self.finished or bool(self.to_merge) or (idle_at is not None and now < idle_at)
+        return self.finished or self.out_of_data or bool(self.to_merge) or (idle_at is not None and now < idle_at)
 
     def hangs(self, now: float) -> bool:
         """Return whether the learner is connected but is not training, finishing or leaving."""
@@ -123,6 +124,8 @@ class Member:
         if state == "joining":
             missing = f"has {self.num_held} of {len(self.fragments)} fragments"
             return "waits for the start of the run" if self.healed else missing
+        if state == "training" and self.out_of_data:
+            return "has no data left; waiting for the other learners"
         if state in ("training", "idle") and self.progressed_at is not None:
             seconds = now - self.progressed_at
             is_long = seconds > max(_SILENT_SECONDS, _SILENT_STEPS * self.step_seconds)
@@ -145,7 +148,8 @@ class Members(dict[int, Member]):
     def look(self, now: float) -> None:
         """See who is there, once for all that is decided now: there may be hundreds."""
         self.present = [member for member in self.values() if member.present(now)]
-        first = heapq.nlargest(self._config.min_quorum, self.present, key=lambda member: member.global_step)
+        training = [member for member in self.present if not member.out_of_data] or self.present
+        first = heapq.nlargest(self._config.min_quorum, training, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
 
     def quorum(self) -> int:
@@ -153,7 +157,7 @@ class Members(dict[int, Member]):
 
         Who is away or idle may; who has finished or left for good does not; who was expected and never came may.
         """
-        num_done = sum(member.left or member.finished for member in self.values())
+        num_done = sum(member.left or member.finished or member.out_of_data for member in self.values())
         num_others = max(self._config.expected_learners, len(self)) - num_done
         return max(min(self._config.min_quorum, num_others), 1)
 

@@ -10,6 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from hf_diloco.core.data_records import DataPlan, DataSpec, StepData
+from hf_diloco.core.spans import Spans
+
 
 class Version(NamedTuple):
     """A value of one fragment: which syncer incarnation made it, at which outer step."""
@@ -46,6 +49,7 @@ class Hello:
     held: tuple[Version, ...]  # version of each fragment it holds; empty for a new process
     applied_at: tuple[int, ...] = ()  # inner steps that it had done when each of them came into the model
     apply_lag_steps: int = 0  # extra inner steps that its ranks need to share a global update before applying it
+    data: DataSpec | None = None  # its training set, if the syncer is to distribute it
 
     @property
     def arrivals(self) -> list[list[int]]:
@@ -149,6 +153,27 @@ class Evaluated:
 
 
 @dataclass(frozen=True, kw_only=True)
+class DataReport:
+    """The data of the learner's latest steps. It is sent before the updates that contain those steps."""
+
+    first_record: int  # the index of ``steps[0]`` among all records of this process
+    steps: tuple[StepData, ...] = ()
+    held: Spans | None = None  # the positions that it is still going to read; None: as the syncer knows them
+    epoch_ends: tuple[int, ...] = ()  # of a stream, if it has found a new one
+    is_settled: bool = False  # no step is left to merge
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataRequest(DataReport):
+    """A report that asks for a :class:`DataLease`. A learner has one request in flight at a time."""
+
+    number: int
+    num_wanted: int  # positions
+    global_step: int = 0
+    is_waiting: bool = False  # it is out of data, and its last request brought none
+
+
+@dataclass(frozen=True, kw_only=True)
 class Leaving:
     """The learner trains no more and is about to leave: merge what it has, soon."""
 
@@ -181,6 +206,7 @@ class Welcome:
     start_timeout_seconds: float  # ... or so long after the first does
     local_mix: float = 0.0
     save_every: int | None = None
+    data: DataPlan | None = None  # None: the learner samples its data itself
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -208,6 +234,20 @@ class Ask:
 
     round: RoundId
     fragment_index: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataLease:
+    """The answer to a :class:`DataRequest`."""
+
+    number: int
+    spans: Spans  # positions for this learner alone
+    is_scarce: bool  # fewer than it wanted, because the data is running out
+    spare: Spans  # free positions, in case the next lease is late
+    readers: tuple[int, ...]  # the learners that share the dataset
+    progress: int  # positions that they have read
+    num_resolved: int  # records of this learner that it need not send again
+    is_complete: bool  # the run has trained its epochs
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -284,7 +324,7 @@ class Notice:
 
 Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | NeedFull
-    | Evaluated | Leaving | Goodbye | Statistic
+    | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease
     | Welcome | SendValues | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice
 )  # fmt: skip

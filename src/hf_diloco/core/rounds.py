@@ -171,6 +171,10 @@ class Rounds:
                 self._on_applied(member, message, now)
             case ms.NeedFull():
                 self._on_need_full(member, message)
+            case ms.DataRequest():
+                member.out_of_data = message.is_waiting
+                if message.is_waiting and not message.is_settled and not member.to_merge:
+                    self._on_leaving(member, now)  # the clock may stand still, so its merges would never be due
             case ms.Leaving():
                 self._on_leaving(member, now)
             case ms.Goodbye():

@@ -6,6 +6,7 @@ import logging
 import math
 import warnings
 from collections.abc import Callable
+from dataclasses import replace
 from types import TracebackType
 from typing import Any, NoReturn
 
@@ -16,9 +17,13 @@ from accelerate.utils import DistributedType
 from torch import nn
 
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.readers import Source
 from hf_diloco.data.sharding import data_seed
+from hf_diloco.data.sources import source_of
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning, UnsupportedError
-from hf_diloco.integrations.arguments import check_loop, plugin_of, updates_of
+from hf_diloco.integrations.arguments import check_loop, epochs_of, plugin_of, updates_of
+from hf_diloco.integrations.distribution import wants_distribution
+from hf_diloco.integrations.loop_data import LoopData
 from hf_diloco.integrations.membership import Membership, check_token, inner_optimizer, reseed
 from hf_diloco.integrations.schedules import num_steps, warn_if_stuck
 from hf_diloco.learner.warm_up import around_steps
@@ -86,7 +91,9 @@ class DiLoCo:
         *,
         plugin: DiLoCoPlugin | None = None,
         total_steps: int | None = None,
+        num_epochs: int | None = None,
         dataloader: Any = None,
+        distribute_data: bool | None = None,
         processing_class: Any = None,
         save_checkpoint: Callable[[], str | None] | None = None,
         evaluate: Callable[[], float] | None = None,
@@ -96,6 +103,12 @@ class DiLoCo:
         self._plugin = plugin_of(plugin)
         self._accelerator, self._model, self._optimizer, self._scheduler = accelerator, model, optimizer, scheduler
         self._total_steps = updates_of(total_steps)
+        self._num_epochs = epochs_of(num_epochs, total_steps, dataloader)
+        if self._num_epochs is not None:
+            self._total_steps = self._num_epochs * math.ceil(len(dataloader) / accelerator.gradient_accumulation_steps)
+        self._distributes = wants_distribution(distribute_data) and dataloader is not None
+        self._data: LoopData | None = None
+        self._position: int | None = None  # in the distributed data, at the checkpoint
         self._dataloader, self._processing_class = dataloader, processing_class
         self._save_checkpoint, self._make_link, self._evaluate = save_checkpoint, link, evaluate
         self._membership: Membership | None = None  # of this `with` block, or of the last one
@@ -124,12 +137,14 @@ class DiLoCo:
             self._accelerator.unwrap_model(self._model, keep_torch_compile=False),
             self._plugin,
             total_steps=self._total_steps,
+            steps_from_epochs=self._num_epochs is not None,
             resumed_at=self._resumed_at or 0,
             processing_class=self._processing_class,
             optimizer=self._optimizer,
             scheduler=self._scheduler,
             link=self._make_link() if self._make_link else None,
             is_training=lambda frame: True,  # until __exit__, whatever happens
+            source=self._source if self._distributes else None,
         )
         member.join()
         try:
@@ -141,9 +156,10 @@ class DiLoCo:
             member.end()
             raise
         self._membership, self._is_open, self._num_updates = member, True, 0
+        self._data = LoopData(self._dataloader, member) if member.feed else None
         return self
 
-    def step(self, loss: float | None = None) -> bool:
+    def step(self, loss: float | torch.Tensor | None = None) -> bool:
         """Ship and apply what is due, if an update was made. Call it last in the loop, after each batch.
 
         Args:
@@ -166,11 +182,15 @@ class DiLoCo:
             return True
         if member.has_ended or not self._is_open:
             return False
+        if isinstance(loss, torch.Tensor):
+            loss = loss.item()
         if loss is not None and math.isfinite(loss):
             self._loss = float(loss)
         num_updates, self._num_updates = self._num_updates, 0
         if num_updates:
             self._check_scheduler()
+            if self._data is not None:
+                self._data.check_in_use()
         elif self._accelerator.sync_gradients and getattr(self._optimizer, "step_was_skipped", False):
             member.step(was_skipped=True)
         goes_on = True
@@ -231,7 +251,8 @@ class DiLoCo:
 
     def state_dict(self) -> dict[str, int]:
         """What ``accelerator.save_state`` saves: the order of the data, and the run's step."""
-        return {**(self._order or {}), "global_step": self.global_step}
+        feed = self._membership and self._membership.feed
+        return {**(self._order or {}), "global_step": self.global_step, **({"position": feed.progress} if feed else {})}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         """Go on reading in the same order.
@@ -246,6 +267,7 @@ class DiLoCo:
             )
         self._order = {name: state[name] for name in ("seed", "from_step") if name in state} or None
         self._resumed_at = state.get("global_step", 0)
+        self._position = state.get("position")
 
     # --------------------------------------------------------------------------------------------------------- inside
 
@@ -257,6 +279,11 @@ class DiLoCo:
                 objects[index] = self
                 return
         self._accelerator.register_for_checkpointing(self)
+
+    def _source(self) -> Source:
+        source = source_of(self._dataloader, self._accelerator, self._accelerator.gradient_accumulation_steps)
+        start = self._resumed_at and (self._position or source.spec.position_after(self._resumed_at))
+        return replace(source, spec=source.spec._replace(num_epochs=self._num_epochs, start=start or 0))
 
     def _count(self) -> None:
         if not getattr(inner_optimizer(self._optimizer), "overflow", False):  # DeepSpeed's, with fp16
@@ -292,4 +319,6 @@ class DiLoCo:
     def _close(self, member: Membership) -> None:
         self._is_open = False
         self._stop_counting()
+        if self._data is not None:
+            self._data.close()
         member.end()

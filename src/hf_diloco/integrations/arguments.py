@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Mapping
+from numbers import Integral
 from typing import Any
 
 import torch
@@ -88,6 +89,30 @@ def updates_of(total_steps: Any) -> int | None:
             f"total_steps={number} is out of range; it must be at least 1. Leave it out to train as long as the run."
         )
     return number
+
+
+def epochs_of(num_epochs: Any, total_steps: Any, dataloader: Any) -> int | None:
+    """Validate ``num_epochs``.
+
+    Raises:
+        TypeError: It is not an integer.
+        ConfigError: It is not positive, ``total_steps`` is also given, or there is no dataloader with a length.
+    """
+    if num_epochs is None:
+        return None
+    if isinstance(num_epochs, bool) or not isinstance(num_epochs, Integral):
+        raise TypeError(f"num_epochs must be an integer, not {_shown(num_epochs)}.")
+    if num_epochs < 1:
+        raise ConfigError(f"num_epochs={num_epochs} is out of range; it must be at least 1.")
+    if total_steps is not None:
+        raise ConfigError(f"Both num_epochs={num_epochs} and total_steps={total_steps} are set. Pass one of them.")
+    try:
+        len(dataloader)
+    except TypeError:
+        raise ConfigError(
+            f"num_epochs={num_epochs} needs a dataloader with a length. Pass one, or total_steps for a stream."
+        ) from None
+    return int(num_epochs)
 
 
 def check_optimizer(optimizer: Any, trainable: Mapping[str, Tensor]) -> None:

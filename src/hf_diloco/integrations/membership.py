@@ -13,18 +13,22 @@ from types import FrameType
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.readers import Batch, Source
 from hf_diloco.data.sharding import num_shards_of
 from hf_diloco.data.tokens import TokenCounter
 from hf_diloco.errors import ConfigError, DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.arguments import check_optimizer
 from hf_diloco.integrations.autoattach.hooks import mark_joined
+from hf_diloco.integrations.distribution import agree_on_source
 from hf_diloco.integrations.model_files import changed_files, model_files
 from hf_diloco.integrations.schedules import LENGTH_TOLERANCE, follow
 from hf_diloco.learner.agreement import ranks_of_this_learner
+from hf_diloco.learner.feed import DataFeed
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.joining import has_ended
 from hf_diloco.learner.leader import Leader
@@ -68,6 +72,7 @@ class Membership:
         scheduler: of its learning rate, which is made to follow the run.
         link: to the syncer; default: over the network.
         is_training: whether, with this frame being executed, somebody will look at ``preemption`` again.
+        source: Describes the training data, if it is to be distributed.
 
     Raises:
         ConfigError: this process is that learner already.
@@ -86,6 +91,7 @@ class Membership:
         scheduler: Any = None,
         link: LearnerLink | None = None,
         is_training: Callable[[FrameType | None], bool],
+        source: Callable[[], Source] | None = None,
     ) -> None:
         _check_alone(plugin)
         mark_joined()
@@ -103,6 +109,10 @@ class Membership:
         check_optimizer(self._optimizer, parameters.trainable)
         files = model_files(parameters, processing_class)
         self._files, self._has_stepped = dict(files), False
+        self.feed: DataFeed | None = None  # after joining a run that distributes data
+        # A group of its own, so that positions never queue behind a fragment.
+        self._data_group = dist.new_group(backend="gloo") if source and self._ranks.size > 1 else None
+        self._source = source and agree_on_source(source, plugin, self._data_group)
         self.learner: Leader | Follower
         if self._ranks.rank == 0:
             self.learner = Leader(
@@ -116,6 +126,7 @@ class Membership:
                 optimizer=self._optimizer,
                 link=link,
                 ranks=self._ranks,
+                data=self._source.spec if self._source else None,
             )
         else:
             self.learner = Follower(parameters, plugin, ranks=self._ranks, optimizer=self._optimizer)
@@ -134,11 +145,42 @@ class Membership:
             if not self.learner.join(interrupted=self.preemption.requested):
                 self.drain()
                 self.preemption.exit()
+            self._open_feed()
         except BaseException:  # Ctrl-C at the start gate, too
             self.end()
             raise
-        follow(self._scheduler, self.learner.global_step)
+        self._follow_schedule()
         self._counter.attach()
+
+    def _open_feed(self) -> None:
+        if self._source is None:
+            return
+        if self.learner.data_plan is None:
+            logger.info("%s This run was started without data distribution. Each learner reads its own dataset.", self)
+            return
+        feed = self.feed = DataFeed(self._source, self.learner, self._data_group)
+        if not feed.refill():
+            self.finish()
+        elif self._ranks.rank == 0:
+            case = f"shared by {feed.num_readers} learners" if feed.num_readers > 1 else "read only by this learner"
+            logger.info("%s The training set (fingerprint %s) is %s.", self, feed.spec.dataset, case)
+
+    @property
+    def is_by_epochs(self) -> bool:
+        """Whether the run ends with its distributed data, and not at a step."""
+        return self.feed is not None and self.feed.spec.num_epochs is not None
+
+    def next_batch(self) -> Batch | None:
+        """The next batch of the feed, or None if training has ended."""
+        assert self.feed is not None
+        batch = None if self.has_ended else self.feed.next_batch()
+        if batch is None and not self.has_ended:
+            self.finish()
+        return batch
+
+    def _follow_schedule(self) -> None:
+        step = self.feed.schedule_step if self.feed and self.is_by_epochs else self.learner.global_step
+        follow(self._scheduler, step)
 
     def step(self, *, loss: float | None = None, is_last: bool = False, was_skipped: bool = False) -> bool:
         """One update was made: ship and apply what is due, when no gradients are alive.
@@ -154,17 +196,23 @@ class Membership:
         Raises:
             UnsupportedError: updates without tokens, or of parameters that are not synced; they would be lost.
         """
-        tokens, goes_on = self._counter.take(wait=is_last), True
+        feed = self.feed
+        tokens, goes_on = self._counter.take(wait=is_last or (feed is not None and feed.is_at_break)), True
         self._parameters.check_frozen()
         self._check_tokens(tokens, is_last)
         if not self._has_stepped:
             self._has_stepped = True
             self._update_files()
+        if feed is not None:
+            feed.commit(is_step=not was_skipped)
         if not was_skipped:
             goes_on = self.learner.step(tokens, loss=loss)
-            follow(self._scheduler, self.learner.global_step)
-            if self.learner.starts_over():
-                _forget_broken_state(self._optimizer)
+        if feed is not None and goes_on and not is_last:
+            goes_on = feed.refill()
+        if not was_skipped and (goes_on or not self.is_by_epochs):
+            self._follow_schedule()
+        if self.learner.starts_over():
+            _forget_broken_state(self._optimizer)
         if is_last and goes_on:
             self.end_loop()
         elif not goes_on:
@@ -212,7 +260,15 @@ class Membership:
     def end_loop(self) -> None:
         """The loop makes no more updates: wait for the final values. Warns if the run was to be much longer."""
         step, total = self.learner.global_step, self.learner.total_steps
-        if step < (1 - LENGTH_TOLERANCE) * total and self._ranks.rank == 0:
+        if self.is_by_epochs and self._ranks.rank == 0:
+            warnings.warn(
+                f"The training loop of learner {self._plugin.learner_id} ended before the run had trained its epochs. "
+                "The other learners stop finish_wait_seconds later. Put the whole epoch loop inside the `with "
+                "DiLoCo(...)` block, or call diloco.leave() to stop this learner alone.",
+                DiLoCoWarning,
+                stacklevel=4,
+            )
+        elif step < (1 - LENGTH_TOLERANCE) * total and self._ranks.rank == 0:
             warnings.warn(
                 f"the training of learner {self._plugin.learner_id} has ended by itself at step {step} of {total} (its "
                 "epochs, its steps or its data ran out). The run ends for the other learners, too, finish_wait_seconds "
@@ -276,6 +332,11 @@ class Membership:
         """Remove the hooks and close the link. Idempotent."""
         self.has_ended = True
         self._counter.detach()
+        if self.feed is not None:
+            self.feed.close()
+        group, self._data_group = self._data_group, None
+        if group is not None and dist.is_initialized():
+            dist.destroy_process_group(group)
         self._close()  # runs Leader.close once, now or earlier
         self.preemption.end()
 

@@ -7,6 +7,7 @@ import math
 import warnings
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NoReturn, cast
 
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
@@ -18,9 +19,12 @@ from hf_diloco.errors import ConfigError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.arguments import plugin_of
 from hf_diloco.integrations.checkpoints import keep_best, load_all
 from hf_diloco.integrations.directories import use_learner_directory
+from hf_diloco.integrations.distribution import wants_distribution
 from hf_diloco.integrations.membership import Membership, check_token, reseed
 from hf_diloco.integrations.outputs import Outputs
 from hf_diloco.integrations.schedules import warn_if_stuck, warn_of_length
+from hf_diloco.integrations.trainer_data import OpenEpochs, TrainerData, trainer_source
+from hf_diloco.integrations.trainer_loss import RecentLoss
 from hf_diloco.integrations.trainer_stack import end_training, put_first, resumed_from, save, serves, trainer_above
 from hf_diloco.links.base import LearnerLink
 
@@ -66,12 +70,21 @@ class DiLoCoCallback(TrainerCallback):
         link: Makes the link to the syncer; for tests. Default: over the network, to ``plugin.syncer``.
     """
 
-    def __init__(self, plugin: DiLoCoPlugin | None = None, *, link: Callable[[], LearnerLink] | None = None) -> None:
+    def __init__(
+        self,
+        plugin: DiLoCoPlugin | None = None,
+        *,
+        distribute_data: bool | None = None,
+        link: Callable[[], LearnerLink] | None = None,
+    ) -> None:
         self._plugin = plugin_of(plugin)
         self._make_link = link
         self._membership: Membership | None = None  # of the train() that is at work
         self._outputs: Outputs | None = None
-        self._loss: float | None = None
+        self._distributes = wants_distribution(distribute_data)
+        self._open_epochs: OpenEpochs | None = None
+        self._data: TrainerData | None = None
+        self._loss = RecentLoss()
         self._has_warned_of_schedule = False
         self._saved_at = -1  # Trainer's step of its last checkpoint
         self._evaluates_global = False  # just now, in mid-training
@@ -84,17 +97,13 @@ class DiLoCoCallback(TrainerCallback):
     def attach(self, trainer: Trainer) -> None:
         """Add it to a Trainer that exists already."""
         put_first(trainer, self)
-        _check_alone(trainer)
-        self.on_init_end(trainer.args, trainer.state, trainer.control)
+        self._prepare(trainer, trainer.args)
 
     # ------------------------------------------------------------------------------------------------ Trainer's events
 
     def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Refuse what cannot work, and give this learner its own directory and run name."""
-        if self._plugin.syncer:
-            _check(args)
-            _check_alone(trainer_above())
-            use_learner_directory(args, self._plugin.learner_id)
+        self._prepare(trainer_above(), args)
 
     def on_train_begin(
         self,
@@ -114,8 +123,10 @@ class DiLoCoCallback(TrainerCallback):
         self._ended_with_global = None
         if not self._plugin.syncer:
             return
+        num_epochs = self._open_epochs and self._open_epochs.num_epochs
+        state.num_train_epochs = num_epochs or state.num_train_epochs
         self.on_init_end(args, state, control)  # did not come if the callback was added later
-        self._loss, self._saved_at = None, -1
+        self._saved_at = -1
         if (trainer := trainer_above()) and (checkpoint := resumed_from()):
             load_all(trainer, checkpoint)  # it may be what the whole run begins with
         me = weakref.ref(self)  # a signal handler lives on when training raises, and this object should not
@@ -130,15 +141,19 @@ class DiLoCoCallback(TrainerCallback):
             scheduler=lr_scheduler,
             link=self._make_link() if self._make_link else None,
             is_training=lambda frame: serves(me(), frame),
+            source=partial(trainer_source, trainer, train_dataloader) if trainer and self._distributes else None,
         )
         member.join()
         self._membership = member
         depends_on_length = args.max_steps <= 0 and args.lr_scheduler_type != SchedulerType.CONSTANT
-        if depends_on_length and state.is_world_process_zero:
+        if depends_on_length and not member.is_by_epochs and state.is_world_process_zero:
             warn_of_length(state.max_steps, member.learner.total_steps, stacklevel=2)
         # Trainer's checkpoint may be some steps newer than the run's last merge: they are made once more.
         state.max_steps += max(state.global_step - member.learner.global_step, 0)
         self._order_data(args, state, train_dataloader)
+        self._loss = RecentLoss(trainer)
+        if trainer and member.feed is not None:
+            self._data = TrainerData(trainer, member, ends_epochs=bool(num_epochs))
         self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(lr_scheduler, stacklevel=2)
         if trainer:
             put_first(trainer, self)
@@ -160,8 +175,10 @@ class DiLoCoCallback(TrainerCallback):
         is_last = control.should_training_stop and state.global_step >= state.max_steps
         # It ends here and not in on_train_end: before that, Trainer saves and evaluates, and may load its best model.
         goes_on = member.step(
-            loss=self._loss, is_last=is_last, was_skipped=getattr(optimizer, "step_was_skipped", False)
+            loss=self._loss.step(), is_last=is_last, was_skipped=getattr(optimizer, "step_was_skipped", False)
         )
+        if self._data is not None:
+            self._data.after_step(state, control)
         if not goes_on and not is_last:
             _stop(args, state, control)
         member.evaluate(self._evaluate)
@@ -211,9 +228,7 @@ class DiLoCoCallback(TrainerCallback):
             return
         if logs.keys() >= _LAST_WORDS:  # Trainer may load its best checkpoint next: no parameters to be merged
             self._end_loop(args, state, control)
-        loss = logs.get("loss")
-        if isinstance(loss, int | float) and math.isfinite(loss):
-            self._loss = float(loss)
+        self._loss.update(logs.get("loss"))
         added: dict[str, float] = {}
         if "loss" in logs or "train_loss" in logs:
             added = member.learner.metrics()
@@ -240,6 +255,15 @@ class DiLoCoCallback(TrainerCallback):
         self._end()
 
     # ------------------------------------------------------------------------------------------------- what they need
+
+    def _prepare(self, trainer: Trainer | None, args: TrainingArguments) -> None:
+        """Set up a Trainer before it trains. Idempotent."""
+        if self._plugin.syncer:
+            _check(args)
+            _check_alone(trainer)
+            use_learner_directory(args, self._plugin.learner_id)
+            if trainer is not None and self._distributes:
+                self._open_epochs = OpenEpochs(trainer)
 
     def _evaluate(self) -> tuple[float, float] | None:
         """Of the global model the loss on Trainer's evaluation set (mean, if it has several), and its score.
@@ -318,6 +342,10 @@ class DiLoCoCallback(TrainerCallback):
 
     def _end(self) -> None:
         """End the membership, if there is one, and give the arguments back. Idempotent."""
+        if self._data is not None:
+            self._data.close()
+            self._data = None
+        self._loss.close()
         if self._membership is not None:
             self._membership.end()
             self._ended_with_global = self._membership.holds_global

@@ -19,12 +19,14 @@ from torch import Tensor
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.codec import decode, decoded_slabs, digest, encode, slabs
+from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.own_fragment import Arrival, Cut, Settled, Shipped
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, Operation, Progress
 from hf_diloco.errors import DiLoCoError, LearnerRefusedError, MessageError
+from hf_diloco.learner.data_client import DataClient
 from hf_diloco.links.base import LearnerLink, LinkEvent, LinkUp, Received
 from hf_diloco.model.snapshots import Snapshot
 
@@ -70,11 +72,13 @@ class Exchange:
         self.progress = Progress(learner_id, hello, clock)  # to be asked, not to be changed
         self.fragments: Sequence[Fragment] = ()  # known when the syncer has let this learner in
         self.final_buffers = b""
+        self.data: DataClient | None = None  # set when training begins, if the run distributes data
         self.fatal: Exception | None = None
         self._learner_id, self._link = learner_id, link
         self._shapes = dict(hello.shapes)
         self._notices: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._bytes_sent = self._bytes_received = 0  # payloads
+        self._has_news = False  # a lease has arrived since the last pause
         self._changed = threading.Condition()
         self._work: queue.SimpleQueue[LinkEvent | Callable[[], object] | None] = queue.SimpleQueue()
         self._closing = threading.Event()
@@ -118,6 +122,10 @@ class Exchange:
         """What the syncer wants the user to read; each is given once."""
         return [self._notices.get() for _ in range(self._notices.qsize())]
 
+    def distribute(self, cursor: DataCursor) -> None:
+        """Start leasing data."""
+        self.data = DataClient(cursor, self.progress, self._changed, self.send)
+
     def begin(self) -> None:
         with self._changed:
             self.progress.begin(time.monotonic())
@@ -159,7 +167,8 @@ class Exchange:
             is_idle: all that was planned has been executed.
         """
         with self._changed:
-            if not is_idle or not self.progress.has_work:
+            has_news, self._has_news = self._has_news, False
+            if not is_idle or not (self.progress.has_work or has_news):
                 self._changed.wait(_PAUSE_SECONDS if is_idle else _SHORT_PAUSE_SECONDS)
 
     def last_words(self, reason: str = "") -> list[ms.Message]:
@@ -173,6 +182,8 @@ class Exchange:
         return {**metrics, "diloco/bytes_sent": self._bytes_sent, "diloco/bytes_received": self._bytes_received}
 
     def send(self, message: ms.Message, payload: Tensor | None = None) -> None:
+        if self.data is not None and isinstance(message, ms.Update | ms.Progress | ms.Goodbye):
+            self.data.report(is_last=isinstance(message, ms.Goodbye))
         if payload is not None and self.progress.linked:
             with self._changed:
                 self._bytes_sent += payload.numel()
@@ -222,6 +233,8 @@ class Exchange:
             if isinstance(event, LinkUp):
                 if self.progress.ever_linked:
                     logger.warning("[learner %d] the link is up again", self._learner_id)
+                if self.data is not None:
+                    self.data.cursor.link_up()
                 hello = self.progress.link_up()
                 from_wire(to_wire(hello))  # a malformed one would be refused on every new link, for ever: raises
                 self.send(hello)  # under the lock: nothing else may be the first on this link
@@ -251,6 +264,9 @@ class Exchange:
         elif isinstance(message, ms.Welcome) and not self.fragments:
             self.fragments = FragmentLayout.build(self._shapes, message.num_fragments).fragments
         with self._changed:
+            if isinstance(message, ms.DataLease) and self.data is not None:
+                self.data.cursor.receive(message, time.monotonic())
+                self._has_news = True
             action = self.progress.handle(message, time.monotonic())
             self._changed.notify_all()
         if isinstance(action, Arrival):

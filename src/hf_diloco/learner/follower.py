@@ -40,6 +40,10 @@ class Follower(Rank):
         self._check(word)
         return word is not Word.STOP and self.global_step < self.total_steps
 
+    def wait_for_data(self) -> bool:
+        """Wait with rank 0. Returns False if training ends instead."""
+        return self._follow() is Word.DONE
+
     def metrics(self) -> dict[str, float]:
         """Rank 0 has them, and it is the one that logs."""
         return {}

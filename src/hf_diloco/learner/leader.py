@@ -19,11 +19,14 @@ from torch.optim import Optimizer
 import hf_diloco
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core import messages as ms
+from hf_diloco.core.data_cursor import DataCursor
+from hf_diloco.core.data_records import DataSpec
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.message_json import to_wire
 from hf_diloco.core.progress import Operation
 from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.learner.agreement import OneRank, Plan, Ranks, Word
+from hf_diloco.learner.data_client import DataClient
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import Patience, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
 from hf_diloco.learner.rank import Rank, never
@@ -58,6 +61,7 @@ class Leader(Rank):
         optimizer: the inner optimizer. If it begins in mid-run without state, its learning rate is warmed up.
         link: for tests; default is a link over ``torch.distributed.rpc`` to ``plugin.syncer``.
         ranks: the processes of this learner, if there are several.
+        data: The training set, if the syncer is to distribute it.
     """
 
     def __init__(
@@ -73,12 +77,14 @@ class Leader(Rank):
         optimizer: Optimizer | None = None,
         link: LearnerLink | None = None,
         ranks: Ranks | None = None,
+        data: DataSpec | None = None,
     ) -> None:
         super().__init__(parameters, plugin, ranks or OneRank(), optimizer)
         assert self._ranks.rank == 0
         self.clock.total_steps = total_steps or 0
         self._files, self._resumed_at = dict(files or {}), resumed_at
         self._changed_files: dict[str, bytes] = {}
+        self._data_spec = data
         self._incarnation = uuid.uuid4().hex[:12]
         hello = ms.Hello(
             incarnation=self._incarnation,
@@ -92,6 +98,7 @@ class Leader(Rank):
             global_step=0,
             held=(),
             apply_lag_steps=self._ranks.lag_steps,
+            data=data,
         )
         link = link or rpc_link(plugin, self._incarnation)
         self._exchange = Exchange(self.learner_id, link, hello, self.clock)
@@ -133,6 +140,8 @@ class Leader(Rank):
         if begins_midway:
             self._begin_midway()
         check_healed(exchange, self._parameters)
+        if self._data_spec is not None and self.data_plan is not None:
+            exchange.distribute(DataCursor(self.learner_id, self._data_spec, self.data_plan))
         exchange.begin()
         logger.info("[learner %d · step %d] training with %s", self.learner_id, self.global_step, self._plugin.syncer)
         return True
@@ -186,8 +195,7 @@ class Leader(Rank):
         if seen := self._undone.after_step():
             exchange.do_later(partial(self._judge, seen))
         exchange.step(loss)
-        ended = progress.stopped or progress.released
-        word = Word.FAILED if exchange.fatal is not None else Word.STOP if ended else Word.GO_ON
+        word = Word.FAILED if exchange.fatal is not None else Word.STOP if self._is_over else Word.GO_ON
         word = self._boundary(Plan(word, exchange.plan(self._ranks.room), steps=1, tokens=tokens)).word
         if progress.halts:
             self._until(self._halting)
@@ -198,6 +206,40 @@ class Leader(Rank):
         self._show_notices()
         progress.paused_seconds += time.monotonic() - began_at
         return word is not Word.STOP and self.global_step < self.total_steps
+
+    @property
+    def _is_over(self) -> bool:
+        progress, data = self._exchange.progress, self._exchange.data
+        return progress.stopped or progress.released or (data is not None and data.cursor.is_complete)
+
+    @property
+    def data(self) -> DataClient:
+        """This learner's leases, in a run that distributes data."""
+        assert self._exchange.data is not None
+        return self._exchange.data
+
+    def wait_for_data(self) -> bool:
+        """Keep merging until the syncer leases more data, which it does if another learner fails.
+
+        Returns:
+            False if training ends instead: the run has trained its epochs, this learner was interrupted, or the syncer
+            was unreachable for ``lost_timeout_seconds``.
+        """
+        if self._exchange.progress.has_trained:
+            self._exchange.send(self._exchange.progress.report())
+        has_data = self._until(partial(self._waits_for_data, WaitLog(self.learner_id))) is Word.DONE
+        self._undone.after_merges()
+        self._exchange.begin()  # the wait is not part of the next step's time
+        return has_data
+
+    def _waits_for_data(self, log: WaitLog) -> Word:
+        progress = self._exchange.progress
+        self._exchange.check()
+        is_lost = not progress.linked and time.monotonic() - progress.down_since > self._plugin.lost_timeout_seconds
+        if self._is_over or self.interrupted or is_lost:
+            return Word.GIVE_UP
+        log.waiting_for("the other learners to finish their data" if progress.linked else "the syncer to lease data")
+        return Word.DONE if self.data.poll() else Word.GO_ON
 
     @property
     def uploads(self) -> bool:

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core import messages as ms
+from hf_diloco.core.data_records import DataPlan
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Kind, Operation
@@ -62,6 +63,11 @@ class Rank(ABC):
     def total_steps(self) -> int:
         """How long the run is; before this learner has joined it, how long its script means to train."""
         return self.clock.total_steps
+
+    @property
+    def data_plan(self) -> DataPlan | None:
+        """How to read the training data, after joining. None if the run does not distribute it."""
+        return self._welcome.data if self._welcome else None
 
     @property
     def interrupted(self) -> bool:

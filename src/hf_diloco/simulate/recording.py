@@ -10,6 +10,7 @@ from typing import Any
 from msgspec import UNSET
 from torch import Tensor
 
+from hf_diloco.core.data_records import DataPlan, StepData
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.messages import RoundId, Version
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
@@ -74,6 +75,13 @@ class Life:
     cuts: list[list[Cut]] = field(default_factory=list)
     deeds: list[deque[Cut | Arrival]] = field(default_factory=list)  # both, in the order in which they were done
     sees_the_end: bool = False  # it took the final values
+    data_plan: DataPlan | None = None  # None: it sampled its data itself
+    data: dict[int, StepData] = field(default_factory=dict)  # by the number of the record
+
+    def scripted_plan(self) -> DataPlan | None:
+        """The plan that makes a process read the same batches again."""
+        script = tuple(allotment for _, step in sorted(self.data.items()) for allotment in step.allotments)
+        return self.data_plan and self.data_plan._replace(script=script)
 
 
 class Recording:
@@ -101,6 +109,8 @@ class Recording:
             events.Layout: self._on_layout,
             events.Values: self._on_values,
             events.Join: self._on_join,
+            events.DataJoin: self._on_data_join,
+            events.Data: self._on_data,
             events.Begin: self._on_begin,
             events.Applied: self._on_applied,
             events.Round: self._on_round,
@@ -162,6 +172,13 @@ class Recording:
             self.lives.setdefault(life.learner_id, []).append(life)
         for index, (incarnation, outer_step, at_step) in enumerate(event.held):  # what it got as its link was lost
             self._arrive(event.learner_id, index, Version(incarnation, outer_step), at_step)
+
+    def _on_data_join(self, number: int, event: events.DataJoin) -> None:
+        life = self._by_incarnation[event.incarnation]
+        life.data_plan = life.data_plan or event.plan
+
+    def _on_data(self, number: int, event: events.Data) -> None:
+        self.lives[event.learner_id][-1].data.update(enumerate(event.report.steps, event.report.first_record))
 
     def _on_begin(self, number: int, event: events.Begin) -> None:
         for learner_id in event.learner_ids:

@@ -171,9 +171,15 @@ class Replay:
         terms = Terms.from_first(self._recording.config, learner_id, hello)
         if objection := terms.objection(hello):
             raise DiLoCoError(f"this is another script than that of the tape: {objection}")
+        plan = actor.life.scripted_plan()
+        if plan is not None and (hello.data is None or hello.data.dataset != plan.spec.dataset):
+            raise DiLoCoError(
+                f"The training set of learner {learner_id} differs from the recorded one. Use the same data, and seed "
+                "every split and shuffle."
+            )
         actor.is_here, actor.halts_at = True, 0
         actor.ordered.clear()  # what was under way went down with the last link
-        self._say(actor, terms.welcome(self._recording.incarnation, actor.life.begins_at or 0))
+        self._say(actor, terms.welcome(self._recording.incarnation, actor.life.begins_at or 0, plan))
         if actor.life is self._recording.supplier and not self.supply.complete:
             self._say(actor, ms.SendValues())
 

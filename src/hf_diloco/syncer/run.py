@@ -8,7 +8,6 @@ import time
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from pathlib import Path
 
 import msgspec
 from torch import Tensor
@@ -25,7 +24,8 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Evaluation, Facts, History, SavedRun
 from hf_diloco.syncer.disk.saver import Saver
 from hf_diloco.syncer.disk.status_file import Status
-from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.syncer.disk.tape import Tape, read_events
+from hf_diloco.syncer.distribution import Distribution
 from hf_diloco.syncer.ledger import Ledger
 from hf_diloco.syncer.state import GlobalState
 from hf_diloco.syncer.supply import Supply
@@ -59,6 +59,7 @@ class Run:
         self.supply = Supply()
         self.saved = False
         self.ledger = Ledger(terms.layout.num_fragments)
+        self.data = Distribution(terms, links, tape)
         self._links, self._tape = links, tape
         self._lost_until = 0  # outer step of the last merge whose values the disk has lost
         self._undivided: set[int] = set()  # those that read their data without shard_dataset
@@ -68,13 +69,14 @@ class Run:
         earlier = saved[0].checkpoint.path if saved is not None else None
         self._saver = Saver(run_directory, terms, self.state, self.supply, journal, earlier)
         if saved is not None:
-            self._go_on(*saved, run_directory.journal)
+            self._go_on(*saved, run_directory)
         self._evaluator: int | None = None  # the learner that evaluates the global model just now
         self._evaluated_at: float = self.outer_step  # when one was last asked to; infinite: they cannot
 
-    def _go_on(self, saved: SavedRun, history: History, journal: Path) -> None:
+    def _go_on(self, saved: SavedRun, history: History, directory: RunDirectory) -> None:
         """From exactly what was published last."""
-        merges, lost = saved.restore(self.state, history, journal)
+        merges, lost = saved.restore(self.state, history, directory.journal)
+        self.data.restore(saved.facts.data, read_events(directory.tape, saved.facts.tape_bytes), merges)
         self.supply.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
         self.ledger.restore(saved.facts, history, merges)
         self._updates.inspector.restore(saved.facts.norms, _norms(merges, self.state.layout.num_fragments))
@@ -137,14 +139,15 @@ class Run:
                 held=hello.arrivals,
             )
         )
+        plan = self.data.join(learner_id, hello, has_started=self.rounds.started)
         to_welcome = [learner_id]
         if self._evaluator == learner_id:
             self._evaluator = None  # what it had to say may have gone with the old link
         if self.rounds.phase == "training" and self.terms.lengthen(learner_id, hello):
             logger.info("[syncer · step %d] the run has %d steps now", self.outer_step, hello.total_steps)
             to_welcome += [who for who, member in self.rounds.members.items() if member.linked and who != learner_id]
-        self._links.send(to_welcome, self.terms.welcome(self.rounds.incarnation, self.outer_step))
-        if hello.num_shards is None and learner_id not in self._undivided:
+        self._links.send(to_welcome, self.terms.welcome(self.rounds.incarnation, self.outer_step, plan))
+        if plan is None and hello.num_shards is None and learner_id not in self._undivided:
             self._undivided.add(learner_id)
             if len(self._undivided) == 2:
                 who = sorted(self._undivided)
@@ -183,6 +186,8 @@ class Run:
             self.ledger.account(learner_id).report(message)
             self._tell(learner_id, message)
             self._have_evaluated()
+        elif isinstance(message, ms.DataReport):
+            self._tell(learner_id, self.data.take(learner_id, message, self.rounds, time.monotonic()))
         elif isinstance(message, ms.Evaluated):
             self._on_evaluated(learner_id, message)
         elif isinstance(message, ms.Update):
@@ -316,7 +321,7 @@ class Run:
             self._tape.warn(str(error))
             return
         if path is not None:
-            self._tape.record(events.Checkpoint(path=f"{path.parent.name}/{path.name}"))
+            self._tape.record(events.Checkpoint(path=f"{path.parent.name}/{path.name}", coverage=self.data.coverage()))
             if not self.rounds.has_values:
                 self._do(self.rounds.saved(now))
         if self._may_checkpoint() and not self._saver.is_writing and self._saver.is_due(now):
@@ -340,6 +345,8 @@ class Run:
             evaluations=list(self.ledger.evaluations),
             bytes_received=self.ledger.bytes_received,
             bytes_sent=self.ledger.bytes_sent,
+            data=self.data.snapshot(),
+            coverage=self.data.coverage(),
         )
 
     def save(self) -> None:
@@ -349,11 +356,14 @@ class Run:
         if self.rounds.phase == "saving":
             self.state.settle()
             self.ledger.end()
+            self.data.warn_if_unread()
         if warning := self.supply.settle({who: row.tokens_trained for who, row in self.ledger.accounts.items()}):
             self._tape.warn(warning)
         path = self._saver.write_now(self._facts(), self._tape)
         self.saved = True
-        self._tape.record(events.Checkpoint(path=f"{path.parent.name}/{path.name}"), durable=True)
+        self._tape.record(
+            events.Checkpoint(path=f"{path.parent.name}/{path.name}", coverage=self.data.coverage()), durable=True
+        )
 
     def status(self, now: float) -> Status:
         is_over = self.rounds.phase == "finished"  # then they have left, and nothing is to be said of it
@@ -366,6 +376,7 @@ class Run:
         steps_per_second = self.ledger.rate("steps", self.outer_step, now)
         steps_left = self.terms.config.total_steps - self.outer_step
         status = self.ledger.status(members, now)
+        status.coverage = self.data.coverage()
         for learner in status.learners:
             if (member := self.rounds.members.get(learner.learner_id)) and member.incarnation:
                 learner.finished = member.finished  # unknown for a learner that left under an earlier syncer

@@ -138,7 +138,8 @@ class Syncer:
                 self._serve(at_least_until=time.monotonic() + self.config.linger_seconds)
                 self._write_status()
             num_merges = self._run.ledger.num_merges if self._run is not None else 0
-            self._tape.record(events.Finish(merges=num_merges, stopped=not has_ended), durable=True)
+            coverage = self._run.data.coverage() if self._run is not None else ()
+            self._tape.record(events.Finish(merges=num_merges, stopped=not has_ended, coverage=coverage), durable=True)
         finally:
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
             self._tape.close()
@@ -162,7 +163,7 @@ class Syncer:
         ledger = self._run.ledger
         facts = run_facts(
             self._run.terms.config, ledger.accounts.values(), outer_step=self._run.outer_step,
-            num_merges=ledger.num_merges, num_participants=ledger.num_participants,
+            num_merges=ledger.num_merges, num_participants=ledger.num_participants, coverage=self._run.data.coverage(),
         )  # fmt: skip
         if notice := export_model(*self.model(), self._directory.model, facts):
             self._tape.warn(notice)
@@ -226,7 +227,7 @@ class Syncer:
             except ConfigError as error:
                 self._refuse(learner_id, str(error))
                 return
-        if objection := self._run.terms.objection(hello):
+        if objection := self._run.terms.objection(hello) or self._run.data.objection(learner_id, hello):
             self._refuse(learner_id, objection)
         elif not self._run.knows(hello.held):
             self._refuse(

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import hf_diloco
+from hf_diloco.core.data_records import UNLIMITED, DataPlan
 from hf_diloco.core.flow import min_num_fragments
 from hf_diloco.core.fragments import FragmentLayout, first_difference, most_fragments
 from hf_diloco.core.message_json import from_wire, to_wire
@@ -67,7 +68,12 @@ class Terms:
         layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments)
         return cls(config, layout, hello, int(values["learner_id"]))
 
-    def welcome(self, incarnation: int, outer_step: int) -> Welcome:
+    @property
+    def num_epochs(self) -> float | None:
+        """The length of a run that ends with its distributed data. ``total_steps`` is then only an estimate."""
+        return self.hello.data.num_epochs if self.hello.data and self.hello.steps_from_epochs else None
+
+    def welcome(self, incarnation: int, outer_step: int, plan: DataPlan | None = None) -> Welcome:
         """What a learner is told that is let in, by this incarnation of the syncer at this outer step."""
         config = self.config
         assert config.total_steps is not None
@@ -76,13 +82,14 @@ class Terms:
             num_fragments=config.num_fragments,
             sync_every=config.sync_every,
             outer_step=outer_step,
-            total_steps=config.total_steps,
+            total_steps=UNLIMITED if plan and plan.spec.num_epochs else config.total_steps,
             on_arrival=config.on_arrival,
             wire_format=config.wire_format,
             expected_learners=config.expected_learners,
             start_timeout_seconds=config.start_timeout_seconds,
             local_mix=config.local_mix,
             save_every=config.save_every,
+            data=plan,
         )
 
     def lengthen(self, learner_id: int, hello: Hello) -> bool:
@@ -93,7 +100,7 @@ class Terms:
         """
         assert self.config.total_steps is not None
         is_its_length = learner_id == self.learner_id and self.hello.steps_from_epochs and hello.steps_from_epochs
-        if not is_its_length or (hello.total_steps or 0) <= self.config.total_steps:
+        if not is_its_length or self.num_epochs or (hello.total_steps or 0) <= self.config.total_steps:
             return False
         self.config = dataclasses.replace(self.config, total_steps=hello.total_steps)
         return True
@@ -116,7 +123,8 @@ class Terms:
                 f"{hello.constants_digest[:12]} instead of {ours.constants_digest[:12]}). Load the same base model "
                 "and revision."
             )
-        if not hello.steps_from_epochs and hello.total_steps not in (None, self.config.total_steps):
+        is_by_steps = not hello.steps_from_epochs and self.num_epochs is None
+        if is_by_steps and hello.total_steps not in (None, self.config.total_steps):
             return (
                 f"this learner wants to train {hello.total_steps} steps, the run has {self.config.total_steps}. Set "
                 f"max_steps={self.config.total_steps} in its training arguments (--max_steps), or begin a new run: "

@@ -12,7 +12,8 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
 from hf_diloco.core.coverage import Coverage
-from hf_diloco.core.messages import RoundId, Version
+from hf_diloco.core.data_records import DataPlan, DataSpec
+from hf_diloco.core.messages import DataReport, RoundId, Version
 from hf_diloco.errors import DiLoCoError
 
 TAPE_FORMAT = 1  # raise it only if an older reader would misread the tape
@@ -116,6 +117,22 @@ class Applied(Event, kw_only=True, tag="applied"):
     version: Version
     digest: str = ""
     at_step: int = 0
+
+
+class DataJoin(Event, kw_only=True, tag="data_join"):
+    """A learner connected with a dataset to distribute."""
+
+    learner_id: int
+    incarnation: str
+    spec: DataSpec
+    plan: DataPlan
+
+
+class Data(Event, kw_only=True, tag="data"):
+    """A learner reported the data of its steps, or received a lease."""
+
+    learner_id: int
+    report: DataReport
 
 
 class Leave(Event, kw_only=True, tag="leave"):

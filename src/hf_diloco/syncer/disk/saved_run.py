@@ -14,6 +14,7 @@ from torch import Tensor
 import hf_diloco
 from hf_diloco.core.codec import digest
 from hf_diloco.core.coverage import Coverage
+from hf_diloco.core.data_ledger import DataState
 from hf_diloco.core.messages import Version
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError
@@ -64,6 +65,7 @@ class Facts:
     evaluations: list[Evaluation] = field(default_factory=list)
     bytes_received: int = 0
     bytes_sent: int = 0
+    data: DataState = field(default_factory=DataState)
     coverage: tuple[Coverage, ...] = ()
 
 

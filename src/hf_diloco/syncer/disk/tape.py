@@ -7,12 +7,12 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.syncer.disk.events import TAPE_FORMAT, Event, Line, Start, Warned, from_line, to_line
+from hf_diloco.syncer.disk.events import TAPE_FORMAT, Event, Line, Round, Start, Warned, from_line, to_line
 
 __all__ = [
     "TAPE_FORMAT",
@@ -47,6 +47,7 @@ class Tape:
 
     def __init__(self, path: Path, stopping: threading.Event | None = None, *, least_bytes: int = 0) -> None:
         self._path, self.stopping = path, stopping or threading.Event()
+        self.on_merge: Callable[[Round], None] = lambda merge: None  # called once a merge is recorded
         try:
             self._file = path.open("ab", buffering=0)
             self.size_bytes = whole_bytes(path)
@@ -65,6 +66,8 @@ class Tape:
             DiLoCoError: The tape cannot be written and the run is stopping.
         """
         self.write(**to_line(event), durable=durable)
+        if isinstance(event, Round):
+            self.on_merge(event)
 
     def write(self, kind: str, *, durable: bool = False, **fields: Any) -> None:
         """Like :meth:`record`, for an event given as JSON values."""

@@ -1,0 +1,198 @@
+"""Learner-side state machine of data distribution: fetches leases ahead and reports what each step read."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterator
+
+from hf_diloco.core.data_records import Allotment, DataPlan, DataSpec, StepData
+from hf_diloco.core.messages import DataLease, DataReport, DataRequest
+from hf_diloco.core.progress import Progress
+from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
+
+_LEAD_SECONDS = 2.0  # of training that a learner keeps leased; it asks for more when half is left
+_LEAD_ROUND_TRIPS = 6
+_MIN_LEAD_STEPS, _FIRST_LEAD_STEPS, _MAX_LEAD_STEPS = 4, 16, 1024
+_PROGRESS_UPDATES = 200  # per run by epochs: how often a learner refreshes the progress that its schedule follows
+_POLL_SECONDS = 0.1  # between requests of a learner that is out of data
+
+
+class DataCursor:
+    """The data of one learner process. Does no I/O; time is an argument.
+
+    Args:
+        learner_id: This learner's id.
+        spec: This learner's data.
+        plan: The syncer's answer to ``spec``.
+    """
+
+    def __init__(self, learner_id: int, spec: DataSpec, plan: DataPlan) -> None:
+        self.plan = plan
+        self.lease: DataLease | None = None  # the latest
+        self.num_steps = 0
+        self._learner_id, self.spec = learner_id, spec
+        self._script = None if plan.script is None else deque(plan.script)
+        self._leased = SpanQueue()
+        self._allotted = SpanSet()  # in the dataloader and not yet read
+        self._allotments: list[Allotment] = []  # since the last step
+        self._spare: Iterator[Span] = iter(())
+        self._unleased = SpanSet()  # taken from the spare positions since the last request
+        self._records: list[StepData] = []  # kept until they are resolved, for a syncer that restarts
+        self._first_record = self._num_sent = self._num_confirmed = 0
+        self._epoch_ends, self._num_ends_sent = plan.epoch_ends, len(plan.epoch_ends)
+        self._request: DataRequest | None = None  # awaiting its answer
+        self._num_requests = 0
+        self._must_request = True
+        self._requested_at, self._round_trip_seconds = -math.inf, 0.0
+        self._num_read = self._num_read_at_request = self._num_read_elsewhere = 0
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the run has trained all its epochs."""
+        return self.lease is not None and self.lease.is_complete
+
+    def link_up(self) -> None:
+        """Start over on a new connection: messages may be lost, and the syncer may have restarted."""
+        self._request, self._must_request = None, True
+        self._num_sent = self._num_confirmed = self._first_record
+        self._num_ends_sent = 0
+
+    def receive(self, lease: DataLease, now: float) -> None:
+        request = self._request
+        if request is None or request.number != lease.number:
+            return
+        self.lease, self._request, self._round_trip_seconds = lease, None, now - self._requested_at
+        self._leased.extend(self._unleased.missing(lease.spans))
+        self._spare = _own_share(lease, self._learner_id, self.plan.spec, SpanSet.of(self._unleased))
+        self._num_read_elsewhere = lease.progress - self._num_read_at_request
+        self._num_confirmed = request.first_record + len(request.steps)
+        num_resolved = max(min(lease.num_resolved, self._num_confirmed) - self._first_record, 0)
+        del self._records[:num_resolved]
+        self._first_record += num_resolved
+        self._must_request = False
+
+    def has_data(self, count: int = 1, *, is_linked: bool) -> bool:
+        """Whether there are positions to allot. Takes spare ones, up to ``count``, if the next lease is late."""
+        # The last positions of a run would surely be read twice, so a connected learner waits for their lease.
+        if not (is_linked and self.lease is not None and self.lease.is_scarce):
+            while len(self._leased) < count and (span := next(self._spare, None)):
+                self._leased.extend([span])
+                self._unleased.add([span])
+        return bool(self._leased) or self._script is not None
+
+    def allot(self, count: int, *, is_linked: bool, global_step: int = 0, warmup_steps: int = 0) -> Allotment:
+        """Move up to ``count`` positions to the dataloader."""
+        if self._script is not None:  # steps after the recorded ones were never merged, so any data will do
+            return self._script.popleft() if self._script else Allotment(((0, self.spec.step_size),), 0, 0)
+        self.has_data(count, is_linked=is_linked)
+        progress = min(self._num_read_elsewhere + self._num_read, self.plan.spec.limit)
+        schedule_step = self._schedule_step(progress, global_step, warmup_steps)
+        num_readers = max(len(self.lease.readers), 1) if self.lease else 1
+        self._allotments.append(Allotment(self._leased.take(count), progress, schedule_step, num_readers))
+        self._allotted.add(self._allotments[-1].spans)
+        return self._allotments[-1]
+
+    def read(
+        self,
+        spans: Spans,
+        *,
+        is_step: bool = True,
+        num_padded: int = 0,
+        dropped: Spans = (),
+        epoch_ends: tuple[int, ...] = (),
+    ) -> None:
+        """Record the data of an optimizer step. Data of a skipped step (``is_step=False``) is not read again."""
+        self.num_steps += is_step
+        self._num_read += size_of(spans + dropped)
+        self._allotted.remove(spans + dropped)
+        self._epoch_ends = epoch_ends
+        if self._script is None:
+            self._records.append(StepData(self.num_steps, spans, tuple(self._allotments), num_padded, dropped))
+        self._allotments.clear()
+
+    def report(self, *, is_last: bool = False) -> DataReport | None:
+        """The records that are not sent yet. The last report also returns all unread positions."""
+        first = self._num_sent
+        steps = self._records_from(first)
+        if not steps and not is_last:
+            return None
+        return DataReport(first_record=first, steps=steps, held=() if is_last else None, epoch_ends=self._new_ends())
+
+    def request(self, progress: Progress, now: float) -> DataRequest | None:
+        """The request for a lease that is due, if any."""
+        if self._request is not None or self._script is not None or self.is_complete:
+            return None
+        lead_steps = _FIRST_LEAD_STEPS
+        if self.num_steps:
+            seconds = max(_LEAD_SECONDS, _LEAD_ROUND_TRIPS * self._round_trip_seconds)
+            lead_steps = min(max(math.ceil(seconds / progress.report().step_seconds), _MIN_LEAD_STEPS), _MAX_LEAD_STEPS)
+        step_size, steps_left = self.spec.step_size, progress.clock.total_steps - progress.clock.global_step
+        lead = min(lead_steps * step_size, max(steps_left, 1) * step_size - size_of(self._allotted))
+        is_empty = not self._leased and not self._allotted
+        is_waiting = is_empty and self.lease is not None and self.lease.is_scarce and not self.lease.spans
+        if not self._must_request and self.lease is not None:
+            num_new = self._num_read - self._num_read_at_request
+            is_stale = num_new * len(self.lease.readers) * _PROGRESS_UPDATES >= self.plan.spec.limit
+            is_low = 2 * len(self._leased) < lead
+            is_early = is_waiting and not num_new and now < self._requested_at + _POLL_SECONDS
+            if is_early or not (is_low or is_stale):
+                return None
+        # Tokens decide, because steps without tokens are never merged.
+        is_settled = all(own.accounted_tokens == progress.tokens for own in progress.fragments)
+        self._num_requests += 1
+        self._requested_at, self._num_read_at_request, self._unleased = now, self._num_read, SpanSet()
+        self._request = DataRequest(
+            number=self._num_requests,
+            first_record=self._num_confirmed,
+            steps=self._records_from(self._num_confirmed),
+            held=tuple(SpanSet.of([*self._allotted, *self._leased])),
+            epoch_ends=self._new_ends(),
+            num_wanted=max(lead - len(self._leased), 0),
+            is_waiting=is_waiting,
+            is_settled=is_waiting and is_settled and progress.steps == self.num_steps,
+            global_step=progress.clock.global_step,
+        )
+        return self._request
+
+    def _records_from(self, first: int) -> tuple[StepData, ...]:
+        self._num_sent = self._first_record + len(self._records)
+        return tuple(self._records[first - self._first_record :])
+
+    def _new_ends(self) -> tuple[int, ...]:
+        num_sent, self._num_ends_sent = self._num_ends_sent, len(self._epoch_ends)
+        return self._epoch_ends if len(self._epoch_ends) > num_sent else ()
+
+    def _schedule_step(self, progress: int, global_step: int, warmup_steps: int) -> int:
+        """The step at which a single learner would have read ``progress`` positions.
+
+        A warm-up given in steps keeps its length, as under DDP, and the rest of the schedule is compressed.
+        """
+        if self.plan.spec.num_epochs is None:
+            return 0
+        step, total = self.spec.steps_until(progress), self.spec.steps_until(self.plan.spec.limit)
+        if warmup_steps and global_step < step < total:
+            if global_step <= warmup_steps:
+                return global_step
+            warmed_up_at = step * warmup_steps / global_step
+            step = warmup_steps + int((step - warmed_up_at) * (total - warmup_steps) / (total - warmed_up_at))
+        return max(min(step, total - 1), 0)
+
+
+def _own_share(lease: DataLease, learner_id: int, spec: DataSpec, used: SpanSet) -> Iterator[Span]:
+    """The spare positions that a learner reads without a lease.
+
+    The readers take turns by block, so they do not collide while the syncer is down. A shared epoch is read from its
+    end, away from the leases that connected learners keep receiving. A stream can only be read forwards.
+    """
+    readers = sorted({*lease.readers, learner_id})
+    turn, size, is_stream = readers.index(learner_id), spec.step_size, spec.order == "stream"
+    for start, stop in lease.spare:
+        while start < stop:
+            epoch, (epoch_start, epoch_stop) = spec.epoch_at(start)
+            cut = min(stop, epoch_stop)
+            blocks = range(start - (start - epoch_start) % size, cut, size)
+            for block in blocks if is_stream or len(readers) == 1 else reversed(blocks):
+                if ((block - epoch_start) // size + epoch) % len(readers) == turn:
+                    yield from used.missing([(max(block, start), min(block + size, cut))])
+            start = cut

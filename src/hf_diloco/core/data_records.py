@@ -1,0 +1,89 @@
+"""Records of the data distribution protocol.
+
+The epochs of a dataset are laid end to end, each in its own seeded order, and a *position* is an index into that
+sequence. The syncer only handles ranges of positions. Learners turn them into examples.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+from hf_diloco.core.spans import Span, Spans
+
+UNLIMITED = 1 << 52  # more positions or steps than any run has
+
+Order = Literal["random", "sequential", "by_length", "stream"]
+
+
+class DataSpec(NamedTuple):
+    """A learner's training data. The first learner with a dataset fixes the order for all that share it."""
+
+    dataset: str  # fingerprint of the length and sampled content
+    order: Order
+    epoch_size: int | None  # examples per epoch, after drop_last; None for a stream without a length
+    step_size: int  # examples per optimizer step, over all ranks
+    seed: int = 0
+    num_epochs: float | None = None  # None if the script gives its length in steps
+    start: int = 0  # positions that the checkpoint this learner resumes from was trained on
+    num_workers: int = 0  # DataLoader workers of a stream, which take turns ...
+    worker_batch_size: int = 1  # ... after this many examples
+
+    def position_after(self, num_steps: int) -> int:
+        """The position that a single learner reaches in ``num_steps`` steps."""
+        if self.epoch_size is None:
+            return num_steps * self.step_size
+        epochs, steps = divmod(num_steps, math.ceil(self.epoch_size / self.step_size))
+        return epochs * self.epoch_size + steps * self.step_size
+
+    def steps_until(self, position: int) -> int:
+        """The inverse of :meth:`position_after`, rounded down."""
+        assert self.epoch_size is not None
+        epochs, offset = divmod(position, self.epoch_size)
+        return epochs * math.ceil(self.epoch_size / self.step_size) + offset // self.step_size
+
+    @property
+    def limit(self) -> int:
+        """The position at which training ends. A fractional epoch is rounded up to a step, as in Trainer."""
+        if self.num_epochs is None or self.epoch_size is None:
+            return UNLIMITED
+        return self.position_after(math.ceil(self.num_epochs * self.steps_until(self.epoch_size)))
+
+    def epoch_at(self, position: int, epoch_ends: Sequence[int] = ()) -> tuple[int, Span]:
+        """The epoch that contains ``position``, and its span. ``epoch_ends`` are those found so far in a stream."""
+        if self.order == "stream":
+            epoch = bisect_right(epoch_ends, position)
+            start = epoch_ends[epoch - 1] if epoch else 0
+            return epoch, (start, epoch_ends[epoch] if epoch < len(epoch_ends) else UNLIMITED)
+        assert self.epoch_size is not None
+        epoch = position // self.epoch_size
+        return epoch, (epoch * self.epoch_size, (epoch + 1) * self.epoch_size)
+
+
+class Allotment(NamedTuple):
+    """Positions that a learner queues in its dataloader. The sequence of allotments determines every batch."""
+
+    spans: Spans
+    progress: int  # positions that the whole run has read
+    schedule_step: int  # of the learning-rate schedule, in a run by epochs
+    num_readers: int = 1  # learners that share the dataset
+
+
+class StepData(NamedTuple):
+    """The data of one optimizer step."""
+
+    step: int  # inner steps that the process has completed, including this one
+    spans: Spans
+    allotments: tuple[Allotment, ...] = ()  # made since the previous step, for replay
+    num_padded: int = 0  # examples read again to fill a batch
+    dropped: Spans = ()  # left out by drop_last
+
+
+class DataPlan(NamedTuple):
+    """How a learner that joins is to read its data."""
+
+    spec: DataSpec  # of the first learner with this dataset; num_epochs is None unless the run goes by epochs
+    epoch_ends: tuple[int, ...] = ()
+    script: tuple[Allotment, ...] | None = None  # in a replay: the allotments of the recorded process

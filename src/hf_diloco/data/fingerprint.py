@@ -1,0 +1,101 @@
+"""Identify a dataset by its length and sampled content, so that copies on different machines match."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import random
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import fields, is_dataclass
+from itertools import islice
+from typing import Any
+
+import datasets
+import numpy as np
+import torch
+
+from hf_diloco.errors import ConfigError
+
+_NUM_SAMPLES = 32
+
+
+def table_fingerprint(dataset: Any) -> str:
+    """Fingerprint a map-style dataset. Values that change between two reads, such as augmented images, are ignored."""
+    if isinstance(dataset, datasets.Dataset):
+        dataset = dataset.with_format(None)
+    size = len(dataset)
+    indices = sorted({(size - 1) * sample // (_NUM_SAMPLES - 1) for sample in range(_NUM_SAMPLES)})
+    first, second = (_digests((dataset[index] for index in indices), seed=0) for _ in range(2))
+    return _combine(size, {name: digest for name, digest in first.items() if second.get(name) == digest})
+
+
+def stream_fingerprint(dataset: Any) -> str | None:
+    """Fingerprint a stream by its first examples. Returns None if it cannot be read again in the same order.
+
+    Raises:
+        ConfigError: The stream is empty.
+    """
+    if any(isinstance(value, Iterator) for value in (dataset, *vars(dataset).values())):
+        return None  # reading it would use examples up
+    # `datasets` seeds its own shuffling. Any other stream may draw its order from the global generators.
+    is_seeded = isinstance(dataset, datasets.IterableDataset)
+    first, second = (_digests(_head(dataset), seed) for seed in (0, 0 if is_seeded else 1))
+    if not first:
+        raise ConfigError("The training stream is empty. Check its data files and any filter(), skip() or take().")
+    return _combine(dataset.num_shards if is_seeded else 0, first) if first == second else None
+
+
+def _head(dataset: Any) -> Iterator[Any]:
+    if isinstance(dataset, datasets.IterableDataset):
+        dataset.set_epoch(0)
+    yield from islice(copy.copy(dataset), _NUM_SAMPLES)  # the original may count its epochs in __iter__
+
+
+def _digests(examples: Iterator[Any], seed: int) -> dict[str, bytes]:
+    """One digest for each column."""
+    digests: dict[str, bytes] = {}
+    with _seeded(seed):
+        for example in examples:
+            columns = dict(enumerate(example)) if isinstance(example, tuple) else example
+            for name, value in columns.items() if isinstance(columns, Mapping) else [("", columns)]:
+                digests[str(name)] = hashlib.blake2b(digests.get(str(name), b"") + _content(value)).digest()
+    return digests
+
+
+def _content(value: Any) -> bytes:
+    if value is None or isinstance(value, str | bytes | int | float):
+        return repr(value).encode()
+    if isinstance(value, torch.Tensor):
+        value = value.detach().cpu().to_dense()
+        value = (value.float() if value.is_floating_point() else value).numpy()
+    if isinstance(value, np.ndarray):
+        if value.dtype.kind == "f":  # the last bits of computed features differ between processors
+            return _content([f"{number:.3g}" for number in value.ravel()[:: max(value.size // 16, 1)]])
+        return _content(value.tolist()) if value.dtype.hasobject else value.tobytes()
+    if isinstance(value, Mapping):
+        return _content([value[key] for key in sorted(value, key=str) if key != "path"])
+    if isinstance(value, list | tuple):
+        return b"[" + b",".join(map(_content, value)) + b"]"
+    if is_dataclass(value):
+        return _content([getattr(value, field.name) for field in fields(value)])
+    return bytes(value.tobytes()) if hasattr(value, "tobytes") else type(value).__name__.encode()
+
+
+def _combine(size: int, digests: Mapping[str, bytes]) -> str:
+    return hashlib.blake2b(repr((size, sorted(digests.items()))).encode(), digest_size=6).hexdigest()
+
+
+@contextmanager
+def _seeded(seed: int) -> Iterator[None]:
+    """Seed the global generators, and restore them afterwards."""
+    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    random.seed(seed)
+    np.random.seed(seed)
+    torch.default_generator.manual_seed(seed)
+    try:
+        yield
+    finally:
+        random.setstate(states[0])
+        np.random.set_state(states[1])
+        torch.set_rng_state(states[2])

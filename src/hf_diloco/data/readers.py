@@ -1,0 +1,180 @@
+"""Turn queued positions into one rank's batches, with the settings of the script's own DataLoader."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from itertools import chain, cycle, islice
+from typing import Any, NamedTuple, TypeVar
+
+from torch.utils.data import DataLoader
+
+from hf_diloco.core.data_records import DataPlan, DataSpec
+from hf_diloco.core.spans import Span, SpanQueue, Spans, size_of
+from hf_diloco.data.orders import epoch_order
+from hf_diloco.errors import ConfigError
+
+_T = TypeVar("_T")
+_WORKER_OPTIONS = ("timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor", "persistent_workers")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Source:
+    """A training set, and how the script batches it."""
+
+    dataset: Any
+    loader: DataLoader[Any]  # supplies the collate function and the worker settings
+    spec: DataSpec
+    batch_size: int  # over all ranks
+    drop_last: bool = False
+    rank: int = 0
+    num_ranks: int = 1
+    lengths: Sequence[int] = ()  # of the examples, for length grouping
+    device: Any = None
+    non_blocking: bool = False
+    warmup_steps: int = 0  # of the learning-rate schedule, if given as a number of steps
+
+    def own_part(self, batch: list[_T], filler: Iterator[_T]) -> tuple[list[_T], int]:
+        """This rank's part of a batch, and how many examples were added to give all ranks a full one."""
+        num_padded = self.batch_size - len(batch) if self.num_ranks > 1 or self.drop_last else 0
+        size = self.batch_size // self.num_ranks
+        return [*batch, *islice(filler, num_padded)][self.rank * size : (self.rank + 1) * size], num_padded
+
+    def worker_options(self) -> dict[str, Any]:
+        """The DataLoader arguments that configure its workers."""
+        return {name: getattr(self.loader, name) for name in _WORKER_OPTIONS}
+
+
+class Batch(NamedTuple):
+    """One rank's batch, with the positions of all ranks."""
+
+    inputs: Any
+    epoch: int
+    spans: Spans
+    num_padded: int
+
+
+class TableReader:
+    """Reads a map-style dataset."""
+
+    def __init__(self, source: Source, plan: DataPlan) -> None:
+        self.queue, self.dropped = SpanQueue(), SpanQueue()
+        self.epoch_ends: tuple[int, ...] = ()
+        self.num_prefetched = source.loader.num_workers * (source.loader.prefetch_factor or 0)  # batches
+        self._source = source
+        self._sampler = _QueueSampler(source, plan.spec, self.queue)
+        self._loader: Iterable[Any] = DataLoader(
+            source.dataset,
+            batch_sampler=self._sampler,
+            collate_fn=source.loader.collate_fn,
+            num_workers=source.loader.num_workers,
+            pin_memory=source.loader.pin_memory,
+            generator=source.loader.generator,
+            **source.worker_options(),
+        )
+
+    def batches(self) -> Generator[Batch, None, None]:
+        """Yield batches until the queue is empty or continues in another epoch."""
+        epoch = self._sampler.start_epoch()
+        if hasattr(self._source.dataset, "set_epoch"):
+            self._source.dataset.set_epoch(epoch)
+        for inputs in self._loader:
+            yield Batch(inputs, epoch, *self._sampler.in_flight.popleft())
+
+    def close(self) -> None:
+        """Stop persistent workers."""
+        self._loader = ()
+
+
+class _QueueSampler:
+    """A batch sampler that takes its positions from a queue. It runs in the training process."""
+
+    def __init__(self, source: Source, spec: DataSpec, queue: SpanQueue) -> None:
+        self.in_flight: deque[tuple[Spans, int]] = deque()
+        self._source, self._spec, self._queue = source, spec, queue
+        self._order = lru_cache(2)(partial(epoch_order, spec, size=len(source.dataset), lengths=source.lengths))
+        self._epoch, self._span = spec.epoch_at(0)
+
+    def start_epoch(self) -> int:
+        self._epoch, self._span = self._spec.epoch_at(self._queue.head)
+        return self._epoch
+
+    def __iter__(self) -> Iterator[list[int]]:
+        order, (first, last) = self._order(self._epoch), self._span
+        while spans := self._queue.take(self._source.batch_size, self._span):
+            offsets = [position - first for span in spans for position in range(*span)]
+            own, num_padded = self._source.own_part(offsets, cycle(range(last - first)))
+            self.in_flight.append((spans, num_padded))
+            yield list(map(order, own))
+
+
+class StreamReader:
+    """Reads an iterable dataset from its start, and skips the examples that other learners train on."""
+
+    def __init__(self, source: Source, plan: DataPlan) -> None:
+        self.queue, self.dropped = SpanQueue(), SpanQueue()
+        self.epoch_ends = plan.epoch_ends  # found by reading; packing can change the length from epoch to epoch
+        self.num_prefetched = 1 if source.drop_last else 0
+        self._source, self._spec = source, plan.spec
+        self._loader: Iterable[Any] = DataLoader(
+            source.dataset,
+            batch_size=plan.spec.worker_batch_size,
+            collate_fn=list,
+            num_workers=plan.spec.num_workers,
+            **(source.worker_options() if plan.spec.num_workers else {}),
+        )
+        self._examples: Iterator[Any] = iter(())
+        self._epoch, self._position = -1, 0  # of the next example
+
+    def batches(self) -> Generator[Batch, None, None]:
+        """Yield batches until the queue is empty or continues in another epoch.
+
+        Raises:
+            ConfigError: An epoch of the stream has no batch, or is shorter than it was before.
+        """
+        source = self._source
+        epoch, span = self._spec.epoch_at(self.queue.head, self.epoch_ends)
+        while True:
+            examples: list[Any] = []
+            positions = SpanQueue()
+            while len(examples) < source.batch_size and self.queue and span[0] <= self.queue.head < span[1]:
+                if found := self._read(epoch, span, self.queue.head):
+                    examples += found
+                    positions.extend(self.queue.take(1))
+                else:
+                    span = span[0], self._position
+            if not examples or (source.drop_last and len(examples) < source.batch_size):
+                self.dropped.extend(positions)
+                return
+            own, num_padded = source.own_part(examples, cycle(examples))
+            yield Batch(source.loader.collate_fn(own), epoch, tuple(positions), num_padded)
+
+    def close(self) -> None:
+        """Stop the workers."""
+        self._loader, self._examples = (), iter(())
+
+    def _read(self, epoch: int, span: Span, position: int) -> list[Any]:
+        """The example at ``position``, or none if the epoch turns out to end before it."""
+        if epoch != self._epoch or position < self._position:
+            if hasattr(self._source.dataset, "set_epoch"):
+                self._source.dataset.set_epoch(epoch)
+            self._examples, self._epoch, self._position = chain.from_iterable(self._loader), epoch, span[0]
+        for example in self._examples:
+            self._position += 1
+            if self._position > position:
+                return [example]
+        size = self._position - span[0]
+        if epoch < len(self.epoch_ends):
+            raise ConfigError(
+                f"The training stream ended after {size:,} examples, but had {size_of([span]):,} earlier in this run. "
+                "Give every learner the original data, or start a new run."
+            )
+        if size < (self._source.batch_size if self._source.drop_last else 1):
+            raise ConfigError(
+                f"Epoch {epoch} of the training stream has {size} examples, too few for a batch of "
+                f"{self._source.batch_size}. Use more data or turn drop_last off."
+            )
+        self.epoch_ends += (self._position,)
+        return []

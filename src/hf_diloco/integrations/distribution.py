@@ -1,0 +1,67 @@
+"""Decides whether a learner's data is distributed. Shared by the Trainer and Accelerate integrations."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import torch.distributed as dist
+
+from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.readers import Source
+from hf_diloco.data.sharding import num_shards_of
+from hf_diloco.data.sources import NotDistributableError
+from hf_diloco.errors import ConfigError
+
+logger = logging.getLogger(__name__)
+
+_VARIABLE = "HF_DILOCO_DISTRIBUTE_DATA"
+
+
+def wants_distribution(distribute_data: bool | None) -> bool:
+    """Resolve the ``distribute_data`` argument: its value, else the environment's, else True.
+
+    Raises:
+        TypeError: The argument is not a boolean.
+        ConfigError: The environment variable is not a boolean.
+    """
+    if distribute_data is not None:
+        if not isinstance(distribute_data, bool):
+            raise TypeError(f"distribute_data must be True or False, not {distribute_data!r}.")
+        return distribute_data
+    text = os.environ.get(_VARIABLE) or "1"
+    if text.lower() not in ("1", "true", "0", "false"):
+        raise ConfigError(f"{_VARIABLE}={text!r} is not a boolean. Set it to 1 or 0.")
+    return text.lower() in ("1", "true")
+
+
+def agree_on_source(
+    describe: Callable[[], Source], plugin: DiLoCoPlugin, group: dist.ProcessGroup | None
+) -> Source | None:
+    """Describe the training data on all ranks. If it cannot be distributed, log why and return None."""
+    source, reason = None, "the ranks of this learner have different datasets"
+    try:
+        source = describe()
+    except NotDistributableError as error:
+        reason = str(error)
+    if group is not None:
+        fingerprints: list[Any] = [None] * group.size()
+        dist.all_gather_object(fingerprints, source and source.spec.dataset, group=group)
+        source = source if len(set(fingerprints)) == 1 else None
+    num_shards = num_shards_of(plugin)
+    if source is None:
+        logger.log(
+            logging.INFO if num_shards or (group is not None and group.rank()) else logging.WARNING,
+            "[learner %d] The training data is not distributed, because %s. This learner reads all of its dataset, "
+            "and epochs are counted per learner. Use shard_dataset to give each learner its own part.",
+            plugin.learner_id,
+            reason,
+        )
+    elif num_shards:  # shards are distinct even if their sampled examples are equal
+        assert plugin.learner_id is not None
+        name = f"{source.spec.dataset}-{plugin.learner_id % num_shards}"
+        return replace(source, spec=source.spec._replace(dataset=name))
+    return source

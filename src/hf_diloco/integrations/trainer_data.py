@@ -1,0 +1,145 @@
+"""Makes a Trainer train on distributed data, with the epochs of the whole run."""
+
+from __future__ import annotations
+
+import math
+import sys
+import weakref
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, cast
+
+import torch
+from transformers import Trainer, TrainerControl, TrainerState
+
+from hf_diloco.data.readers import Source
+from hf_diloco.data.sources import source_of
+from hf_diloco.errors import UnsupportedError
+from hf_diloco.integrations.membership import Membership
+from hf_diloco.integrations.trainer_hooks import MethodHook
+
+_PROGRESS = "hf-diloco data progress"  # in trainer_state.json, for a new run that starts from the checkpoint
+
+
+def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
+    """Describe the training data of a Trainer that is about to train.
+
+    Raises:
+        NotDistributableError: The Trainer must keep its own sampling.
+        ConfigError: The training set has no batch.
+    """
+    args, state = trainer.args, trainer.state
+    stream = trainer.train_dataset if type(trainer).get_train_dataloader is Trainer.get_train_dataloader else None
+    source = source_of(dataloader, trainer.accelerator, args.gradient_accumulation_steps, stream)
+    saved = cast(dict[str, Any], state.stateful_callbacks).get(_PROGRESS, {})
+    start = saved.get("position", source.spec.position_after(state.global_step))
+    by_epochs = args.max_steps <= 0
+    spec = source.spec._replace(
+        num_epochs=float(args.num_train_epochs) if by_epochs else None,
+        start=0 if args.ignore_data_skip and not by_epochs else start,
+    )
+    return replace(source, spec=spec, warmup_steps=int(args.warmup_steps))
+
+
+class OpenEpochs:
+    """Lifts the bound on Trainer's epoch loop, which is fixed before ``on_train_begin``.
+
+    A learner reads only a part of each epoch, and may have to repeat work that was lost. Training still ends at
+    ``state.max_steps``, or when the callback ends it.
+    """
+
+    def __init__(self, trainer: Trainer) -> None:
+        self.num_epochs: int | None = None  # Trainer's own bound, once it has been lifted
+        MethodHook(trainer, "set_initial_training_values", self._initial_values)
+
+    def _initial_values(self, original: Callable[..., tuple[Any, ...]], *args: Any, **kwargs: Any) -> tuple[Any, ...]:
+        self.num_epochs, *others = original(*args, **kwargs)
+        return sys.maxsize if self.num_epochs else 0, *others
+
+
+class _NoBatch(dict[str, Any]):
+    """Fills a step that has too few batches, because Trainer counts batches to find the end of a step."""
+
+
+class TrainerData:
+    """Replaces the batches of one ``train()`` call by those of the learner's feed.
+
+    Args:
+        trainer: The Trainer, in ``on_train_begin``.
+        member: Its membership in a run that distributes data.
+        ends_epochs: Whether Trainer's epochs may end with those of the run; see :class:`OpenEpochs`.
+    """
+
+    def __init__(self, trainer: Trainer, member: Membership, *, ends_epochs: bool) -> None:
+        assert member.feed is not None
+        self._trainer: Trainer = weakref.proxy(trainer)
+        self._member, self._feed, self._ends_epochs = member, member.feed, ends_epochs
+        self._epoch, self._num_batches = self._feed.next_epoch, 0
+        self._first_step, self._first_progress = trainer.state.global_step, self._feed.progress
+        self._hooks = [
+            MethodHook(trainer, "get_batch_samples", self._get_batch_samples),
+            MethodHook(trainer, "training_step", self._training_step),
+        ]
+        if member.is_by_epochs:
+            self._estimate_max_steps(trainer.state, self._feed.source.spec.step_size * self._feed.num_readers)
+            state: Any = trainer.state
+            state.compute_steps(trainer.args, state.max_steps)  # intervals given as fractions
+
+    def after_step(self, state: TrainerState, control: TrainerControl) -> None:
+        """Make Trainer's epoch and length follow the run.
+
+        Raises:
+            UnsupportedError: The Trainer bypassed the feed, so that the run's epochs would never end.
+        """
+        if self._member.is_by_epochs and not self._num_batches:
+            raise UnsupportedError(
+                "This Trainer does not fetch its batches with get_batch_samples, so its data cannot be distributed. "
+                "Use DiLoCoCallback(distribute_data=False) and shard_dataset."
+            )
+        feed = self._feed
+        progress, size = feed.progress, feed.spec.epoch_size
+        cast(dict[str, Any], state.stateful_callbacks)[_PROGRESS] = {"position": progress}
+        if size is not None:
+            state.epoch = progress / size
+        if feed.next_epoch > self._epoch:
+            state.epoch = self._epoch = feed.next_epoch
+            control.should_epoch_stop = control.should_epoch_stop or self._ends_epochs
+        if self._member.is_by_epochs:
+            self._estimate_max_steps(state, (progress - self._first_progress) / (state.global_step - self._first_step))
+            if self._member.has_ended:
+                state.max_steps = state.global_step
+
+    def close(self) -> None:
+        """Give the Trainer its own batches again."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def _estimate_max_steps(self, state: TrainerState, examples_per_step: float) -> None:
+        steps_left = math.ceil((self._feed.spec.limit - self._feed.progress) / max(examples_per_step, 1))
+        state.max_steps = state.global_step + max(steps_left, 2)  # so that Trainer does not stop after the next step
+
+    def _get_batch_samples(
+        self, original: Callable[..., Any], epoch_iterator: Any, num_batches: int, *args: Any, **kwargs: Any
+    ) -> tuple[list[Any], Any]:
+        inputs: list[Any] = []
+        while len(inputs) < num_batches and not (inputs and self._feed.is_at_break):
+            if (batch := self._member.next_batch()) is None:
+                self._trainer.control.should_training_stop = True
+                return [], None
+            inputs.append(batch.inputs)
+        inputs, num_items = original(iter(inputs), len(inputs), *args, **kwargs)
+        self._num_batches = len(inputs)
+        # Fillers come first: only the last backward pass of a step reduces the gradients across ranks.
+        return [_empty_like(inputs[0]) for _ in range(num_batches - len(inputs))] + inputs, num_items
+
+    def _training_step(self, original: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(inputs, _NoBatch):
+            self._trainer.current_gradient_accumulation_steps = self._num_batches
+            return torch.zeros((), device=self._trainer.args.device)
+        return original(model, inputs, *args, **kwargs)
+
+
+def _empty_like(inputs: Any) -> _NoBatch:
+    """A batch without examples, in which Trainer counts no tokens."""
+    columns = inputs.items() if isinstance(inputs, Mapping) else ()
+    return _NoBatch({name: value[:0] for name, value in columns if torch.is_tensor(value) and value.dim()})

@@ -1,0 +1,52 @@
+"""A recent training loss for the status display, for Trainers that log rarely."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+from torch import Tensor
+from transformers import Trainer
+from transformers.trainer_utils import IntervalStrategy
+
+from hf_diloco.integrations.trainer_hooks import MethodHook
+
+_WINDOW_STEPS = 10  # reading a loss waits for the device, so it is not done at every step
+
+
+class RecentLoss:
+    """The latest logged loss or, if Trainer logs less often, the mean loss of this rank's last few steps."""
+
+    def __init__(self, trainer: Trainer | None = None) -> None:
+        self.value: float | None = None
+        self._sum: Tensor | float = 0.0
+        self._num_steps = 0
+        self._hook: MethodHook | None = None
+        if trainer and (
+            trainer.args.logging_strategy != IntervalStrategy.STEPS or trainer.state.logging_steps > _WINDOW_STEPS
+        ):
+            self._hook = MethodHook(trainer, "training_step", self._training_step)
+
+    def update(self, loss: object) -> None:
+        """Use ``loss`` if it is a finite number."""
+        if isinstance(loss, int | float) and math.isfinite(loss):
+            self.value = float(loss)
+
+    def step(self) -> float | None:
+        """Count an optimizer step and return the loss to display."""
+        self._num_steps += 1
+        if isinstance(self._sum, Tensor) and (self.value is None or self._num_steps >= _WINDOW_STEPS):
+            self.update(self._sum.item() / self._num_steps)
+            self._sum, self._num_steps = 0.0, 0
+        return self.value
+
+    def close(self) -> None:
+        """Stop observing the Trainer."""
+        if self._hook is not None:
+            self._hook.remove()
+
+    def _training_step(self, original: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+        loss = original(*args, **kwargs)
+        self._sum = self._sum + loss.detach().float()
+        return loss

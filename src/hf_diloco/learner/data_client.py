@@ -1,0 +1,70 @@
+"""Drives a :class:`~hf_diloco.core.data_cursor.DataCursor` from the training thread and the exchange thread."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from hf_diloco.core import messages as ms
+from hf_diloco.core.data_cursor import DataCursor
+from hf_diloco.core.data_records import Allotment
+from hf_diloco.core.progress import Progress
+from hf_diloco.core.spans import Spans
+
+
+class DataClient:
+    """Requests leases and reports the data that was read. No method waits for the syncer.
+
+    Args:
+        cursor: The state of this learner's data.
+        progress: The state of its steps and merges.
+        lock: The exchange's lock. Messages are sent under it, so that they leave in order and after ``Hello``.
+        send: Queues a message for the syncer.
+    """
+
+    def __init__(
+        self, cursor: DataCursor, progress: Progress, lock: threading.Condition, send: Callable[[ms.Message], None]
+    ) -> None:
+        self.cursor = cursor
+        self._progress, self._lock, self._send = progress, lock, send
+
+    def allot(self, count: int, num_queued: int, warmup_steps: int) -> Allotment:
+        """Take up to ``count`` positions for a dataloader that has ``num_queued``, and renew the lease if due."""
+        cursor, progress = self.cursor, self._progress
+        with self._lock:
+            if cursor.lease is not None and len(cursor.lease.readers) > 1:  # leave to others what will not be read
+                count = min(count, self._steps_left * cursor.spec.step_size - num_queued)
+            allotment = cursor.allot(
+                count, is_linked=progress.linked, global_step=progress.clock.global_step, warmup_steps=warmup_steps
+            )
+            self._request()
+        return allotment
+
+    def poll(self) -> bool:
+        """Return whether there is data to allot, and ask the syncer for some if that is due."""
+        with self._lock:
+            if self.cursor.has_data(is_linked=self._progress.linked):
+                return True
+            self._request()
+            return False
+
+    def read(self, spans: Spans, **details: Any) -> None:
+        """Record the data of a step; see :meth:`DataCursor.read`."""
+        with self._lock:
+            self.cursor.read(spans, **details)
+
+    def report(self, *, is_last: bool = False) -> None:
+        """Send the records that the syncer does not have yet."""
+        with self._lock:
+            if self._progress.linked and (report := self.cursor.report(is_last=is_last)):
+                self._send(report)
+
+    @property
+    def _steps_left(self) -> int:
+        return max(self._progress.clock.total_steps - self._progress.clock.global_step, 1)
+
+    def _request(self) -> None:
+        if self._progress.linked and (request := self.cursor.request(self._progress, time.monotonic())):
+            self._send(request)

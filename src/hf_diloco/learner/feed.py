@@ -1,0 +1,133 @@
+"""Feeds a training loop with the batches that the syncer has leased to its learner."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Any
+
+import torch.distributed as dist
+from accelerate.utils import send_to_device
+
+from hf_diloco.core.spans import SpanQueue, size_of
+from hf_diloco.data.readers import Batch, Source, StreamReader, TableReader
+from hf_diloco.learner.follower import Follower
+from hf_diloco.learner.leader import Leader
+
+
+class DataFeed:
+    """The batches of one rank. All ranks make the same calls, and rank 0 broadcasts the positions once per step.
+
+    Args:
+        source: The training set and its batching.
+        learner: This rank, after it has joined a run that distributes data.
+        group: A gloo group of the learner's ranks, or None if it has one rank.
+    """
+
+    def __init__(self, source: Source, learner: Leader | Follower, group: dist.ProcessGroup | None) -> None:
+        plan = learner.data_plan
+        assert plan is not None
+        self.source, self.spec = source, plan.spec
+        self.progress = 0  # positions that the whole run has read
+        self.schedule_step = 0  # of the learning-rate schedule, in a run by epochs
+        self.num_readers = 1  # learners that share the dataset
+        self._learner, self._group = learner, group
+        self._reader = (StreamReader if plan.spec.order == "stream" else TableReader)(source, plan)
+        self._batches: Generator[Batch, None, None] | None = None
+        self._ahead: Batch | None = None  # as in Accelerate's dataloaders, which read one batch ahead
+        self._reserve = (1 + self._reader.num_prefetched) * source.batch_size  # positions that reading ahead needs
+        self._num_queued = 0  # allotted positions that the loop has not received
+        self._is_short = False  # the last allotment was smaller than requested
+        self._read, self._dropped, self._num_padded = SpanQueue(), SpanQueue(), 0  # since the last step
+
+    @property
+    def is_at_break(self) -> bool:
+        """Whether the last batch ended an epoch or the leased data, so that gradient accumulation ends with it."""
+        return self._ahead is None
+
+    @property
+    def has_read(self) -> bool:
+        """Whether the loop has received a batch since the last step."""
+        return bool(self._read)
+
+    @property
+    def next_epoch(self) -> int:
+        """The epoch of the next batch, or -1 if none is queued."""
+        if self._ahead is not None:
+            return self._ahead.epoch
+        return self.spec.epoch_at(self._reader.queue.head, self._reader.epoch_ends)[0] if self._reader.queue else -1
+
+    def epoch_size(self, batch: Batch) -> int:
+        """The number of examples in the epoch of a batch; very large for a stream whose end is not known yet."""
+        return size_of([self.spec.epoch_at(batch.spans[0][0], self._reader.epoch_ends)[1]])
+
+    def refill(self) -> bool:
+        """Queue the data of the next step. If there is none, wait until some is free or the run is complete.
+
+        Returns:
+            False if training ends here.
+        """
+        self._allot()
+        while not self._num_queued:
+            if self._read or self._dropped:
+                self.commit(is_step=False)
+            has_data = self._learner.wait_for_data()
+            self._allot()  # also brings the final progress
+            if not has_data:
+                return False
+        return True
+
+    def next_batch(self) -> Batch | None:
+        """The next batch, on its device, or None if training ends here."""
+        if self._num_queued < self.source.batch_size + self._reserve and not self._is_short:
+            self._allot()  # the loop takes more batches per step than it declared
+        while self._ahead is None:
+            if not self._num_queued and not self.refill():
+                return None
+            self._batches = self._reader.batches()
+            self._read_ahead()
+        batch = self._ahead
+        inputs = batch.inputs
+        if self.source.device is not None:
+            inputs = send_to_device(inputs, self.source.device, non_blocking=self.source.non_blocking)
+        self._read_ahead()
+        self._num_queued -= size_of(batch.spans)
+        self._num_padded += batch.num_padded
+        self._read.extend(batch.spans)
+        return batch._replace(inputs=inputs)
+
+    def commit(self, *, is_step: bool) -> None:
+        """Attribute the batches since the last call to an optimizer step, or to a skipped one."""
+        self.progress += len(self._read)
+        if isinstance(self._learner, Leader):
+            self._learner.data.read(
+                tuple(self._read),
+                is_step=is_step,
+                num_padded=self._num_padded,
+                dropped=tuple(self._dropped),
+                epoch_ends=self._reader.epoch_ends,
+            )
+        self._read, self._dropped, self._num_padded = SpanQueue(), SpanQueue(), 0
+
+    def close(self) -> None:
+        """Stop the DataLoader workers. Idempotent."""
+        self._batches = self._ahead = self._group = None
+        self._reader.close()
+
+    def _read_ahead(self) -> None:
+        assert self._batches is not None
+        self._ahead = next(self._batches, None)
+        if num_dropped := len(self._reader.dropped):
+            self._num_queued -= num_dropped
+            self._dropped.extend(self._reader.dropped.take(num_dropped))
+
+    def _allot(self) -> None:
+        count = self.source.spec.step_size + self._reserve - self._num_queued
+        shared: list[Any] = [None]
+        if isinstance(self._learner, Leader):
+            shared = [self._learner.data.allot(count, self._num_queued, self.source.warmup_steps)]
+        if self._group is not None:
+            dist.broadcast_object_list(shared, src=0, group=self._group)
+        spans, self.progress, self.schedule_step, self.num_readers = shared[0]
+        self._reader.queue.extend(spans)
+        self._num_queued += size_of(spans)
+        self._is_short = size_of(spans) < count

@@ -1,0 +1,201 @@
+"""The syncer's side of data distribution: connects the data ledger to learners, the event tape and checkpoints."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from hf_diloco.core import messages as ms
+from hf_diloco.core.coverage import Coverage
+from hf_diloco.core.data_ledger import DataLedger, DataState
+from hf_diloco.core.data_records import DataPlan, DataSpec
+from hf_diloco.core.rounds import Rounds
+from hf_diloco.errors import MessageError
+from hf_diloco.links.base import SyncerLinks
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.syncer.terms import Terms
+
+logger = logging.getLogger(__name__)
+
+
+class Distribution:
+    """Distributes the data of one run, if its first learner asked for that.
+
+    Every change of the ledger is on the event tape, and the ledger learns of merges from the tape. It is therefore
+    exactly as durable as the merges.
+    """
+
+    def __init__(self, terms: Terms, links: SyncerLinks, tape: Tape) -> None:
+        self._terms, self._links, self._tape = terms, links, tape
+        self._ledger = DataLedger(terms.config)
+        self._unsharded: dict[str, int] = {}  # the first learner of each dataset that is not from shard_dataset
+        tape.on_merge = self._merged
+
+    def snapshot(self) -> DataState:
+        """The state for a checkpoint."""
+        return copy.deepcopy(self._ledger.state)
+
+    def restore(self, state: DataState, since: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
+        """Resume from a checkpoint.
+
+        Args:
+            state: The checkpoint's state.
+            since: The events after the checkpoint.
+            merges: Those of their merges that are in the restored parameters.
+        """
+        ledger = self._ledger = DataLedger(self._terms.config, copy.deepcopy(state))
+        kept, is_void = {(merge.fragment_index, merge.version) for merge in merges}, False
+        for event in since:
+            match event:
+                case events.Start():
+                    is_void = False
+                case events.Round() if (event.fragment_index, event.version) in kept:
+                    self._merged(event)
+                case events.Round():  # torn or rolled back, and with it what this syncer process noted later
+                    is_void = True
+                case events.DataJoin():
+                    ledger.join(event.learner_id, event.incarnation, event.spec)
+                case events.Data() if not is_void and event.learner_id in ledger.state.readers:
+                    ledger.record(event.learner_id, event.report)
+
+    def objection(self, learner_id: int, hello: ms.Hello) -> str | None:
+        """Why this learner's data does not fit the run, with the remedy, or None if it fits."""
+        spec, state, num_epochs = hello.data, self._ledger.state, self._terms.num_epochs
+        if num_epochs is not None and (spec is None or spec.num_epochs is None):
+            return (
+                f"This run trains {num_epochs:g} epochs of distributed data, but this learner sets a number of steps "
+                "or does not distribute its data. Give every learner the same length and distribute_data setting."
+            )
+        if spec is None:
+            return None
+        if known := state.datasets.get(spec.dataset):
+            if spec.order != known.spec.order:
+                return (
+                    f"This learner samples the training set in the order {spec.order!r}, but the run uses "
+                    f"{known.spec.order!r}. Use the same sampler on every learner."
+                )
+            if num_epochs is not None and spec.num_epochs != known.spec.num_epochs:
+                return (
+                    f"This learner is set to train {spec.num_epochs:g} epochs, but the run trains "
+                    f"{known.spec.num_epochs:g}. Set the same number of epochs, or start a new run."
+                )
+        elif num_epochs is not None and (change := self._change(learner_id, spec)):
+            return (
+                f"{change} Its epochs cannot be resumed. Restore the data and seed any split or shuffle, or start a "
+                "new run. To add data to this run, use a new learner id."
+            )
+        return None
+
+    def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool) -> DataPlan | None:
+        """Register an admitted learner. Returns None if it is to sample its data itself."""
+        if hello.data is None or self._terms.hello.data is None:
+            return None
+        spec = hello.data._replace(
+            num_epochs=self._terms.num_epochs and hello.data.num_epochs, start=0 if has_started else hello.data.start
+        )
+        if spec.step_size < 1 or (spec.order != "stream" and (spec.epoch_size or 0) < 1):
+            raise MessageError(f"Invalid description of the training data: {spec}")
+        if spec.dataset not in self._ledger.state.datasets:
+            self._warn_of_new_dataset(learner_id, spec, is_shard=hello.num_shards is not None)
+        plan = self._ledger.join(learner_id, hello.incarnation, spec)
+        self._tape.record(events.DataJoin(learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan))
+        others = [who for who in self._ledger.state.datasets[spec.dataset].learner_ids if who != learner_id]
+        case = f"shares with learners {others}" if others else "is so far the only reader of"
+        logger.info("[syncer] Learner %d %s the dataset (%s).", learner_id, case, _describe(spec))
+        return plan
+
+    def take(self, learner_id: int, message: ms.DataReport, rounds: Rounds, now: float) -> ms.DataReport:
+        """Record a report, and answer it if it is a request. Returns the message for ``rounds``.
+
+        Raises:
+            MessageError: The learner did not join with a dataset.
+        """
+        reader = self._ledger.state.readers.get(learner_id)
+        if reader is None:
+            raise MessageError("This learner reports training data, but joined without a dataset.")
+        num_known, held, num_unmerged = reader.num_records, tuple(reader.held), len(reader.unmerged)
+        self._ledger.record(learner_id, message)
+        lease = None
+        if isinstance(message, ms.DataRequest):
+            lease = self._ledger.lease(learner_id, message, rounds.members, now)
+            message = replace(message, is_waiting=message.is_waiting and not lease.spans)
+            if message.steps and self._terms.num_epochs is not None:
+                self._estimate_length(rounds, message.global_step)
+        is_new = (num_known, held, num_unmerged) != (reader.num_records, tuple(reader.held), len(reader.unmerged))
+        if is_new or message.epoch_ends:
+            first = max(num_known, message.first_record)
+            report = ms.DataReport(
+                first_record=first,
+                steps=message.steps[first - message.first_record :],
+                held=None if message.held is None else tuple(reader.held),
+                epoch_ends=message.epoch_ends,
+                is_settled=message.is_settled,
+            )
+            self._tape.record(events.Data(learner_id=learner_id, report=report))
+        if lease is not None:
+            self._links.send([learner_id], lease)
+        return message
+
+    def coverage(self) -> tuple[Coverage, ...]:
+        """The coverage of each dataset; empty if the run does not distribute data."""
+        return self._ledger.coverage()
+
+    def warn_if_unread(self) -> None:
+        """At the end of the run, warn of epochs that are incomplete, or of unread data beside a second epoch."""
+        coverage = self.coverage()
+        unread = [one for one in coverage if one.num_unread]
+        was_repeated = any(
+            one.num_examples is not None and one.num_trained > one.num_examples - (one.num_unread or 0)
+            for one in coverage
+        )
+        if unread and (was_repeated or self._terms.num_epochs is not None):
+            learner_ids = sorted({who for one in unread for who in one.learner_ids})
+            repeats = "" if self._terms.num_epochs else ", while other examples were trained on more than once"
+            self._tape.warn(
+                f"{sum(one.num_unread or 0 for one in unread):,} examples of learners {learner_ids} were left unread"
+                f"{repeats}. To cover all data, give every learner the whole dataset, set the length in epochs, and "
+                "keep at least one learner running to the end.",
+                learner_ids,
+            )
+
+    def _merged(self, merge: events.Round) -> None:
+        for one in merge.participants:
+            self._ledger.merged(one.learner_id, one.incarnation, merge.fragment_index, one.at_step, one.steps)
+
+    def _estimate_length(self, rounds: Rounds, global_step: int) -> None:
+        """The data ends a run by epochs, so its number of steps depends on who trains."""
+        step = max(global_step, rounds.outer_step, *(version.outer_step for version in rounds.current))
+        total_steps = max(step + self._ledger.steps_left(rounds.members), 1)
+        if total_steps != self._terms.config.total_steps:
+            self._terms.config = replace(self._terms.config, total_steps=total_steps)
+
+    def _change(self, learner_id: int, spec: DataSpec) -> str | None:
+        """Describe how a new dataset differs from the one that this learner has trained on, if any."""
+        state = self._ledger.state
+        before = state.datasets[state.readers[learner_id].dataset] if learner_id in state.readers else None
+        if before is None or not before.trained:
+            return None
+        return (
+            f"The training set of learner {learner_id} changed from ({_describe(before.spec)}) to ({_describe(spec)})."
+        )
+
+    def _warn_of_new_dataset(self, learner_id: int, spec: DataSpec, *, is_shard: bool) -> None:
+        if change := self._change(learner_id, spec):
+            self._tape.warn(f"{change} The new one is read from its start.", [learner_id])
+        elif not is_shard and learner_id not in self._unsharded.values():
+            self._unsharded[spec.dataset] = learner_id
+            if len(self._unsharded) == 2:
+                first, second = sorted(self._unsharded.values())
+                self._tape.warn(
+                    f"Learners {first} and {second} have different training sets, so each reads all of its own. If "
+                    "they should share one, seed every split and shuffle, as in train_test_split(seed=42).",
+                    [first, second],
+                )
+
+
+def _describe(spec: DataSpec) -> str:
+    size = "a stream" if spec.epoch_size is None else f"{spec.epoch_size:,} examples"
+    return f"{size}, fingerprint {spec.dataset}"

@@ -1,0 +1,295 @@
+"""A run in virtual time with the real protocol, ledger and readers. The model is the list of examples it was given."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import json
+from collections import Counter
+from functools import partial
+
+import msgspec
+from torch.utils.data import DataLoader, IterableDataset
+
+from hf_diloco.core import messages as ms
+from hf_diloco.core.data_cursor import DataCursor
+from hf_diloco.core.data_ledger import DataState
+from hf_diloco.core.data_records import DataSpec
+from hf_diloco.core.ending import SaveFinal
+from hf_diloco.core.open_rounds import MergeRound
+from hf_diloco.core.own_fragment import Arrival, Cut, Settled, Shipped
+from hf_diloco.core.pace import Clock
+from hf_diloco.core.progress import Kind, Progress
+from hf_diloco.core.rounds import Recovered, Rounds
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.data.readers import Source, StreamReader, TableReader
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.distribution import Distribution
+from hf_diloco.syncer.terms import Terms
+
+NUM_FRAGMENTS, SYNC_EVERY, LATENCY = 2, 4, 0.02
+
+
+class Stream(IterableDataset):
+    def __init__(self, size):
+        self.size = size
+
+    def __iter__(self):
+        return iter(range(self.size))
+
+
+class World:
+    """The syncer. It also stands in for its own event tape and links."""
+
+    def __init__(self, spec: DataSpec, **settings):
+        self.spec, self.now, self.queue, self.order = spec, 0.0, [], itertools.count()
+        config = SyncerConfig(num_fragments=NUM_FRAGMENTS, sync_every=SYNC_EVERY, link_timeout_seconds=3, **settings)
+        self.terms = Terms.from_first(config, 0, hello("first", spec))
+        self.tape, self.num_durable, self.warnings = [], 0, []
+        self.learners, self.processes, self.updates = {}, {}, {}
+        self.is_up, self.rounds, self.data = True, Rounds(self.terms.config), Distribution(self.terms, self, self)
+        self.rounds.saved(0.0)
+        self.checkpoint()
+        self.tick()
+
+    def after(self, seconds, action, *arguments):
+        heapq.heappush(self.queue, (self.now + seconds, next(self.order), partial(action, *arguments)))
+
+    def run(self):
+        while not (self.is_up and self.rounds.phase == "finished"):
+            self.now, _, action = heapq.heappop(self.queue)
+            assert self.now < 1000, "the run does not end"
+            action()
+        self.data.warn_if_unread()
+
+    def tick(self):
+        if self.is_up:
+            self.perform(self.rounds.tick(self.now))
+        self.after(0.25, self.tick)
+
+    def start(self, learner_id, step_seconds, **changes):
+        self.kill(learner_id)
+        name = f"process-{len(self.processes)}"
+        learner = Learner(self, learner_id, name, self.spec._replace(**changes), step_seconds)
+        self.learners[learner_id] = self.processes[name] = learner
+        learner.connect()
+
+    def kill(self, learner_id):
+        if learner := self.learners.pop(learner_id, None):
+            learner.is_alive = False
+            learner.disconnect()
+
+    def cut(self, learner_id, seconds):
+        if learner := self.learners.get(learner_id):
+            learner.disconnect()
+            self.after(seconds, learner.connect)
+
+    def checkpoint(self):
+        if self.is_up:
+            self.saved, self.num_durable = (msgspec.json.encode(self.data.snapshot()), len(self.tape)), len(self.tape)
+
+    def crash(self, seconds, is_power_cut=False, rolls_back=False):
+        if not self.is_up:
+            return
+        self.is_up = False
+        for learner in self.learners.values():
+            learner.disconnect()
+        if is_power_cut:
+            del self.tape[self.num_durable :]
+        self.after(seconds, self.resume, rolls_back)
+
+    def resume(self, rolls_back):
+        state, position = self.saved
+        if rolls_back:
+            for merge in self.merges(position):
+                merge.digest = "void"
+        held, merged = [ms.Version(1, 0)] * NUM_FRAGMENTS, [{} for _ in range(NUM_FRAGMENTS)]
+        for merge in self.merges():
+            held[merge.fragment_index] = merge.version
+            merged[merge.fragment_index] |= {one.learner_id: one.update_id for one in merge.participants}
+        recovered = Recovered(
+            held=held, merged=merged, known_learners=list(self.rounds.members), gone_learners=(), started=True
+        )
+        incarnation = self.rounds.incarnation + 1
+        self.rounds = Rounds(self.terms.config, incarnation=incarnation, recovered=recovered, now=self.now)
+        self.is_up, self.data = True, Distribution(self.terms, self, self)
+        self.record(events.Start(), durable=True)
+        self.data.restore(msgspec.json.decode(state, type=DataState), self.tape[position:], self.merges(position))
+        for learner in self.learners.values():
+            learner.connect()
+
+    def record(self, event, *, durable=False):
+        self.tape.append(events.from_line(json.loads(json.dumps(events.to_line(event)))))
+        self.num_durable = len(self.tape) if durable else self.num_durable
+
+    def warn(self, text, learner_ids):
+        self.warnings.append(text)
+
+    def send(self, learner_ids, message):
+        for learner in filter(None, map(self.learners.get, learner_ids)):
+            learner.transmit(learner.receive, message)
+
+    def receive(self, learner_id, message):
+        if isinstance(message, ms.Hello):
+            plan = self.data.join(learner_id, message, has_started=self.rounds.started)
+            self.send([learner_id], self.terms.welcome(self.rounds.incarnation, self.rounds.outer_step, plan))
+        elif isinstance(message, ms.DataReport):
+            message = self.data.take(learner_id, message, self.rounds, self.now)
+        elif isinstance(message, ms.Update):
+            self.updates.setdefault(message.update_id, message)
+        self.perform(self.rounds.handle(learner_id, message, self.now))
+
+    def perform(self, actions):
+        for action in actions:  # the list grows
+            if isinstance(action, ms.Send):
+                self.send(*action)
+            elif isinstance(action, SaveFinal):
+                actions += self.rounds.saved(self.now)
+            elif isinstance(action, MergeRound):
+                self.merge(action)
+                actions += self.rounds.merged(action.round, self.now)
+
+    def merge(self, action):
+        updates = {who: self.updates[update_id] for who, update_id in action.participants}
+        participants = [
+            events.Participant(learner_id=who, update_id=one.update_id, steps=one.steps, tokens=1, at_step=one.at_step)
+            for who, one in updates.items()
+        ]
+        merge = events.Round(
+            round=action.round,
+            fragment_index=action.fragment_index,
+            version=action.version,
+            digest="",
+            participants=participants,
+        )
+        self.record(merge, durable=True)
+        self.on_merge(merge)
+
+    def merges(self, first=0):
+        return [event for event in self.tape[first:] if isinstance(event, events.Round) and event.digest != "void"]
+
+    def reads(self):
+        """How often a model received each (epoch, example)."""
+        return Counter(example for learner in self.processes.values() for batch in learner.batches for example in batch)
+
+    def in_global_model(self):
+        """The (epoch, example) pairs of the steps that are merged in every fragment."""
+        steps = Counter(
+            (one.incarnation, step)
+            for merge in self.merges()
+            for one in merge.participants
+            for step in range(one.at_step - one.steps, one.at_step)
+        )
+        merged = (self.processes[name].batches[step] for (name, step), num in steps.items() if num == NUM_FRAGMENTS)
+        return {example for batch in merged for example in batch}
+
+
+def hello(incarnation, spec):
+    return ms.Hello(
+        incarnation=incarnation,
+        host="",
+        shapes=tuple((f"layers.{index}.weight", (4, 4)) for index in range(NUM_FRAGMENTS)),
+        constants_digest="",
+        total_steps=1,
+        steps_from_epochs=True,
+        num_shards=None,
+        library_version="",
+        global_step=0,
+        held=(),
+        data=spec,
+    )
+
+
+class Learner:
+    """One learner process."""
+
+    def __init__(self, world, learner_id, name, spec, step_seconds):
+        self.world, self.learner_id, self.spec, self.step_seconds = world, learner_id, spec, step_seconds
+        self.progress = Progress(learner_id, hello(name, spec), Clock())
+        self.is_alive, self.link, self.cursor = True, None, None
+        self.batches, self.schedule, self.stepped_at = [], [], []
+        self.boundary()
+
+    def connect(self):
+        if self.is_alive and self.world.is_up and self.link is None:
+            self.link = object()
+            if self.cursor:
+                self.cursor.link_up()
+            self.send(self.progress.link_up())
+
+    def disconnect(self):
+        link, self.link = self.link, None
+        self.progress.link_down(self.world.now)
+        if link and self.world.is_up:
+            self.world.receive(self.learner_id, ms.Goodbye(reason="lost", for_good=False))
+
+    def transmit(self, receive, message):
+        link = self.link
+        self.world.after(LATENCY, lambda: link and link is self.link and receive(message))
+
+    def send(self, message):
+        if self.link and self.cursor and isinstance(message, ms.Update | ms.Progress):
+            self.send(self.cursor.report())
+        if message is not None:
+            self.transmit(partial(self.world.receive, self.learner_id), message)
+
+    def receive(self, message):
+        if isinstance(message, ms.DataLease):
+            self.cursor.receive(message, self.world.now)
+        self.perform(self.progress.handle(message, self.world.now))
+
+    def perform(self, action):
+        if isinstance(action, Arrival):
+            self.perform(self.progress.decoded(action, "value", "correction"))
+        elif isinstance(action, Cut):
+            self.perform(self.progress.encoded(action, "payload"))
+        elif isinstance(action, Settled):
+            self.send(ms.Applied(fragment_index=action.fragment_index, version=action.version, digest=""))
+        else:
+            self.send(action.update if isinstance(action, Shipped) else action)
+
+    def boundary(self, batch=None):
+        progress, now, steps = self.progress, self.world.now, int(batch is not None)
+        if not self.is_alive:
+            return
+        if batch is not None:
+            self.batches.append([(batch.epoch, example) for example in batch.inputs])
+            self.stepped_at.append(now)
+            self.cursor.read(batch.spans, epoch_ends=self.reader.epoch_ends)
+            progress.step(None, now)
+        operations = progress.plan(100, now)
+        for operation in operations:
+            if operation.kind is Kind.WELCOME:
+                progress.clock.total_steps = progress.welcome.total_steps
+            progress.clock.keep_up(operation.outer_step)
+        for action in progress.settle(steps, steps, [(operation, "live") for operation in operations]):
+            self.perform(action)
+        if self.cursor is None and progress.has_begun:
+            self.open(progress.welcome.data)
+        batch = self.cursor and self.next_batch()
+        progress.begin(now)
+        self.world.after(self.step_seconds if batch else 0.11, self.boundary, batch)
+
+    def open(self, plan):
+        size, is_stream = self.spec.epoch_size, self.spec.order == "stream"
+        dataset = Stream(size) if is_stream else range(size)
+        loader = DataLoader(dataset, collate_fn=list)
+        source = Source(dataset=dataset, loader=loader, spec=self.spec, batch_size=self.spec.step_size)
+        self.cursor = DataCursor(self.learner_id, self.spec, plan)
+        self.reader = (StreamReader if is_stream else TableReader)(source, plan)
+
+    def next_batch(self):
+        progress, queue = self.progress, self.reader.queue
+        if self.cursor.is_complete or progress.stopped or progress.clock.global_step >= progress.clock.total_steps:
+            for message in progress.last_words():
+                self.send(message)
+            return None
+        allotment = self.cursor.allot(self.spec.step_size - len(queue), is_linked=progress.linked)
+        queue.extend(allotment.spans)
+        if self.link:
+            self.send(self.cursor.request(progress, self.world.now))
+        while queue:
+            if batch := next(self.reader.batches(), None):
+                self.schedule.append(allotment.schedule_step)
+                return batch
+        return None

@@ -1,0 +1,218 @@
+"""Data distribution in virtual time, counted from the batches that the learners received."""
+
+import random
+from itertools import pairwise, product
+
+import pytest
+from data_world import SYNC_EVERY, World, hello
+from hypothesis import given
+from hypothesis import strategies as st
+
+from hf_diloco.core import data_ledger
+from hf_diloco.core import messages as ms
+from hf_diloco.core.data_records import DataSpec
+from hf_diloco.core.spans import SpanSet
+from hf_diloco.data.orders import permute
+
+pytestmark = pytest.mark.fast
+
+BATCH, SPEEDS = 4, (0.25, 0.5, 1.0)
+ORDERS = pytest.mark.parametrize("order", ["random", "stream"])
+
+
+def make_world(order="random", size=403, num_epochs=2, speeds=SPEEDS, **settings):
+    world = World(
+        DataSpec("data", order, size, BATCH, num_epochs=num_epochs), expected_learners=len(speeds), **settings
+    )
+    for learner_id, step_seconds in enumerate(speeds):
+        world.start(learner_id, step_seconds)
+    return world
+
+
+def finish(world):
+    """Run to the end and check that all data is in the global model. Returns the real and the reported repeats."""
+    world.run()
+    expected = set(product(range(world.spec.num_epochs), range(world.spec.epoch_size)))
+    (coverage,) = world.data.coverage()
+    assert world.in_global_model() == expected
+    assert (coverage.num_trained, coverage.num_unread, world.warnings) == (len(expected), 0, [])
+    return world.reads().total() - len(expected), coverage.num_repeated
+
+
+@ORDERS
+@pytest.mark.parametrize("min_quorum", [1, 3])
+def test_learners_take_data_by_their_speed_without_waiting(order, min_quorum):
+    world = make_world(order, min_quorum=min_quorum)
+    assert finish(world) == (0, 0)
+    fast, middle, slow = learners = world.learners.values()
+    assert len(fast.batches) / len(slow.batches) == pytest.approx(4, rel=0.15)
+    assert len(middle.batches) / len(slow.batches) == pytest.approx(2, rel=0.15)
+    for learner in learners:
+        assert max(b - a for a, b in pairwise(learner.stepped_at)) == pytest.approx(learner.step_seconds)
+        assert learner.schedule[0] == 0
+        assert 190 <= learner.schedule[-1] < 202, "the schedule of 2 x 101 steps ends with the data"
+
+
+@ORDERS
+def test_learners_keep_training_without_collisions_while_the_syncer_is_down(order):
+    world = make_world(order, size=1200, num_epochs=1, speeds=(0.25, 0.25))
+    world.after(5, world.crash, 12)
+    repeated, reported = finish(world)
+    assert repeated == reported <= (0 if order == "random" else 8 * BATCH)
+    assert [sum(5 <= at < 17 for at in learner.stepped_at) for learner in world.learners.values()] == [48, 48]
+
+
+def check_random_faults(seed):
+    rng = random.Random(seed)
+    world = make_world(rng.choice(["random", "stream"]), size=rng.randint(150, 300))
+    unmerged = 2 * SYNC_EVERY + 2  # steps of one learner
+    lease, num_steps_allowed, num_steps_unreported = 16, 0, 0
+    for _ in range(rng.randint(1, 3)):
+        at, seconds, who = rng.uniform(1, 20), rng.uniform(0.1, 6), rng.randrange(3)
+        world.after(rng.uniform(0, 20), world.checkpoint)
+        match rng.choice(["kill", "loss", "joiner", "cut", "syncer", "power"]):
+            case "kill":
+                world.after(at, world.kill, who)
+                world.after(at + seconds, world.start, who, SPEEDS[who])
+                num_steps_allowed += unmerged
+            case "loss":
+                world.after(at, world.kill, max(who, 1))
+                num_steps_allowed += unmerged
+            case "joiner":
+                world.after(at, lambda: world.start(10 + len(world.processes), 0.3, step_size=3))
+            case "cut":
+                world.after(at, world.cut, who, seconds)
+                num_steps_allowed += unmerged + lease + seconds / SPEEDS[who]
+                num_steps_unreported += seconds / SPEEDS[who]  # if it dies or the run ends meanwhile
+            case "syncer":
+                world.after(at, world.crash, seconds)
+                num_steps_allowed += sum(seconds / speed for speed in SPEEDS)
+                num_steps_unreported += sum(seconds / speed for speed in SPEEDS)
+            case "power":
+                world.after(at, world.crash, seconds, True)
+                world.after(at, lambda: [world.kill(learner_id) for learner_id in list(world.learners)])
+                for learner_id in range(rng.choice([1, 2, 5])):
+                    world.after(at + seconds, world.start, learner_id, rng.choice(SPEEDS))
+                num_steps_allowed += 5 * unmerged
+                num_steps_unreported += 5 * SYNC_EVERY
+    repeated, reported = finish(world)
+    num_gone = sum(learner.link is None for learner in world.processes.values())
+    assert repeated <= num_steps_allowed * BATCH
+    assert 0 <= repeated - reported <= (num_gone and (num_gone + num_steps_unreported) * BATCH)
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_no_example_is_unread_after_random_faults(seed):
+    check_random_faults(seed)
+
+
+@pytest.mark.long
+def test_no_example_is_unread_after_many_random_faults():
+    for seed in range(16, 160):
+        check_random_faults(seed)
+
+
+def test_a_rollback_trains_the_discarded_data_again_even_after_a_second_restart():
+    world = make_world()
+    world.after(5, world.checkpoint)
+    world.after(15, world.crash, 1, False, True)
+    for learner_id in range(3):
+        world.after(15.5, world.start, learner_id, 0.5)
+    world.after(20, world.crash, 0.1)
+    repeated, _ = finish(world)
+    assert repeated == pytest.approx(10 * 7 * BATCH, abs=3 * SYNC_EVERY * BATCH)
+
+
+def test_a_gap_far_into_a_stream_is_filled_at_the_end_of_the_epoch(monkeypatch):
+    monkeypatch.setattr(data_ledger, "_MAX_REWIND", 10)
+    world = make_world("stream", speeds=(0.25, 0.25))
+    world.after(3, world.kill, 1)
+    finish(world)
+    read = [example for batch in world.learners[0].batches for example in batch]
+    assert [before[0] for before, after in pairwise(read) if after < before] == [1]
+
+
+@pytest.mark.parametrize("size", [1, 2, 9])
+def test_fewer_examples_than_learners_can_use(size):
+    assert finish(make_world(size=size)) == (0, 0)
+
+
+def test_overwriting_progress_by_design_repeats_nothing():
+    world = make_world(on_arrival="overwrite")
+    world.run()
+    assert world.reads().total() == len(world.reads()) == world.data.coverage()[0].num_trained == 806
+
+
+def test_discarded_steps_are_trained_again():
+    world = make_world(speeds=(0.25,))
+    refusal = ms.UpdateRefused(round=ms.RoundId(0, 0), fragment_index=0, reason="NaN", start_over=True)
+    world.after(5, world.send, [0], refusal)
+    repeated, reported = finish(world)
+    assert 0 < repeated == reported <= 2 * SYNC_EVERY * BATCH
+
+
+@ORDERS
+def test_a_run_by_steps_covers_an_epoch_before_it_repeats(order):
+    world = make_world(order, total_steps=100)
+    world.after(3, world.kill, 1)
+    world.run()
+    (coverage,) = world.data.coverage()
+    assert {example for epoch, example in world.in_global_model() if epoch == 0} == set(range(403))
+    assert (coverage.num_trained, coverage.num_unread) == (len(world.in_global_model()), 0)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_a_learner_with_its_own_data_resumes_in_place_or_its_rest_is_reported(returns):
+    world = make_world(size=100, num_epochs=1, speeds=(0.25,))
+    world.start(1, 0.5, dataset="other")
+    world.after(6, world.kill, 1)
+    if returns:
+        world.after(20, lambda: world.start(1, 0.5, dataset="other"))
+    world.run()
+    first, other = world.data.coverage()
+    assert (first.num_trained, other.learner_ids) == (100, (1,))
+    assert "different training sets" in world.warnings[0]
+    if returns:
+        assert (other.num_trained, len(world.warnings)) == (100, 1)
+        assert other.num_repeated <= SYNC_EVERY * BATCH
+    else:
+        assert 0 < other.num_trained == 100 - other.num_unread < 50
+        assert f"{other.num_unread} examples of learners [1] were left unread" in world.warnings[1]
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"dataset": "new", "epoch_size": 7}, "changed from (9 examples, fingerprint data) to (7 examples"),
+        ({"num_epochs": 3}, "3 epochs, but the run trains 2"),
+        ({"num_epochs": None}, "sets a number of steps"),
+        ({"order": "by_length"}, "same sampler"),
+    ],
+)
+def test_a_learner_whose_data_does_not_fit_is_rejected(change, reason):
+    world = make_world(size=9)
+    world.run()
+    assert world.data.objection(0, hello("again", world.spec._replace(step_size=8, seed=5))) is None
+    assert reason in world.data.objection(0, hello("again", world.spec._replace(**change)))
+
+
+SPANS = st.tuples(st.integers(0, 20), st.integers(0, 20))
+
+
+@given(st.lists(st.tuples(st.booleans(), SPANS)), SPANS)
+def test_a_span_set_behaves_like_a_set(changes, query):
+    spans, expected = SpanSet(), set()
+    for adds, span in changes:
+        (spans.add if adds else spans.remove)([span])
+        (expected.update if adds else expected.difference_update)(range(*span))
+    assert [number for span in spans for number in range(*span)] == sorted(expected)
+    assert spans.edges == sorted(set(spans.edges))
+    assert [number for span in spans.missing([query]) for number in range(*span)] == sorted({*range(*query)} - expected)
+
+
+@pytest.mark.parametrize("size", [1000, 1024, 1025])
+def test_the_computed_permutation_is_complete_and_mixes_sorted_data(size):
+    first, second = ([permute(index, size=size, seed=seed) for index in range(size)] for seed in (0, 1))
+    assert sorted(first) == sorted(second) == list(range(size))
+    assert first != second
+    assert sum(index < size / 2 for index in first[:200]) == pytest.approx(100, abs=25)

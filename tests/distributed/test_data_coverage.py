@@ -1,0 +1,64 @@
+"""Data distribution with real processes, counted from the batches that the models received."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from children import Process
+from processes import SYNCER, TWO_RANKS
+
+pytestmark = [pytest.mark.distributed, pytest.mark.long]
+
+SCRIPT, SIZE, BATCH = Path(__file__).with_name("train_counted.py"), 240, 4
+SETTINGS = {"script": SCRIPT, "expected_learners": 2, "num_fragments": 2, "sync_every": 4, "link_timeout_seconds": 5}
+
+
+def finish(run, *learners):
+    """Check that both epochs are complete. Returns the real and the reported repeats."""
+    for process in (*learners, run.syncer):
+        assert process.wait() == 0, process.tail()
+    reads = Counter(number for path in run.path.glob("*.read") for number in path.read_text().split())
+    (coverage,) = run.status()["coverage"]
+    assert (len(reads), min(reads.values())) == (SIZE, 2)
+    assert (coverage["num_trained"], coverage["num_unread"]) == (2 * SIZE, 0)
+    return reads.total() - 2 * SIZE, coverage["num_repeated"]
+
+
+@pytest.mark.parametrize("kind", ["table", "stream"])
+def test_learners_with_different_ranks_workers_and_accumulation_share_the_epochs(start_run, kind):
+    run = start_run(**SETTINGS)
+    first = run.start_learner(0, launcher=TWO_RANKS, kind=kind, accumulation=7, step_seconds=0.02)
+    second = run.start_learner(1, kind=kind, num_workers=2, accumulation=2, step_seconds=0.02)
+    assert finish(run, first, second) == (0, 0)
+
+
+def test_a_lost_learners_data_goes_to_the_other_and_the_run_replays_bitwise(start_run):
+    run = start_run(**SETTINGS)
+    survivor = run.start_learner(0, step_seconds=0.04)
+    assert run.start_learner(1, step_seconds=0.04, die_at=10).wait() == -signal.SIGKILL
+    repeated, reported = finish(run, survivor)
+    assert reported <= repeated <= 10 * BATCH
+    script = [SCRIPT, "--output_dir", run.path / "again", "--result", run.path / "again.json"]
+    command = [sys.executable, *SYNCER, "replay", "--run-dir", run.path / "replay", run.directory, "--", *script]
+    replay = Process(list(map(str, command)), run.path / "replay.log")
+    assert replay.wait() == 0, replay.tail()
+    original, again = (path / "model" / "model.safetensors" for path in (run.directory, run.path / "replay"))
+    assert original.read_bytes() == again.read_bytes()
+
+
+def test_a_stream_resumes_with_fewer_learners_after_all_processes_died(start_run):
+    run = start_run(**SETTINGS)
+    for learner in [run.start_learner(who, kind="stream", step_seconds=0.05, die_at=14) for who in range(2)]:
+        assert learner.wait() == -signal.SIGKILL
+    run.syncer.kill()
+    merged = Counter()
+    for line in run.rounds():
+        merged.update({(one["learner_id"], line["fragment_index"]): one["steps"] for one in line["participants"]})
+    num_unmerged = sum(14 - min(merged[who, 0], merged[who, 1]) for who in range(2))
+    run.start_syncer("--listen", run.status()["address"])
+    repeated, reported = finish(run, run.start_learner(0, kind="stream"))
+    assert reported <= repeated == num_unmerged * BATCH

@@ -1,0 +1,246 @@
+"""Trainers and Accelerate loops that are given the whole dataset, in a real run inside this process."""
+
+import itertools
+import random
+from collections import Counter
+
+import datasets
+import pytest
+import torch
+from accelerate import Accelerator
+from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
+from trainers import Recorder, make_trainer
+
+from hf_diloco import DiLoCo, DiLoCoCallback, DiLoCoPlugin
+from hf_diloco.data.fingerprint import stream_fingerprint, table_fingerprint
+from hf_diloco.errors import ConfigError
+
+pytestmark = pytest.mark.fast
+
+
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = torch.nn.Sequential(torch.nn.Embedding(256, 4), torch.nn.Dropout(), torch.nn.Linear(4, 4))
+
+    def forward(self, input_ids, labels=None):
+        return {"loss": self.layers(input_ids).square().mean()}
+
+
+class Endless(IterableDataset):
+    def __iter__(self):
+        return ({"input_ids": [number % 256]} for number in itertools.count())
+
+
+def table(size):
+    return datasets.Dataset.from_dict({"input_ids": [[number] for number in range(size)]})
+
+
+def stream(size):
+    return table(size).to_iterable_dataset(num_shards=3).shuffle(seed=1, buffer_size=5)
+
+
+def connection(run, learner_id):
+    return {
+        "plugin": DiLoCoPlugin(syncer="whole-data:1", learner_id=learner_id),
+        "link": lambda: run.hub.connect(learner_id),
+    }
+
+
+def learner(run, learner_id, data, distribute_data=None, **arguments):
+    """A Trainer with a ``recorder``; a plain one if ``learner_id`` is None."""
+    callbacks = [Recorder()]
+    if learner_id is not None:
+        callbacks.insert(0, DiLoCoCallback(**connection(run, learner_id), distribute_data=distribute_data))
+    trainer = make_trainer(run.path, *callbacks, model=Model(), **{"max_steps": -1, "num_train_epochs": 2, **arguments})
+    trainer.train_dataset, trainer.eval_dataset, trainer.recorder = data, table(4), callbacks[-1]
+    return trainer
+
+
+def batches(trainer):
+    return [batch.flatten().tolist() for batch in trainer.recorder.batches]
+
+
+def reads(*trainers):
+    return Counter(number for trainer in trainers for batch in batches(trainer) for number in batch)
+
+
+def coverage(run):
+    return [(one["num_trained"], one["num_repeated"], one["num_unread"]) for one in run.syncer.status()["coverage"]]
+
+
+@pytest.mark.parametrize(
+    ("make", "arguments"),
+    [
+        (table, {"gradient_accumulation_steps": 3, "num_train_epochs": 2.5, "warmup_steps": 2}),
+        (table, {"dataloader_drop_last": True, "dataloader_num_workers": 2}),
+        (table, {"max_steps": 25}),
+        (stream, {"max_steps": 25}),
+        (stream, {"max_steps": 25, "dataloader_drop_last": True}),
+    ],
+)
+def test_a_run_of_one_learner_equals_plain_training(run, make, arguments):
+    run = run(wire_format="fp32")
+    plain = learner(run, None, make(42), **arguments)
+    plain.train()
+    alone = learner(run, 0, make(42), **arguments)
+    run.train(alone)
+    assert batches(alone) == batches(plain)
+    assert alone.recorder.rates == plain.recorder.rates
+    torch.testing.assert_close(alone.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)
+
+
+def test_a_step_with_fewer_batches_than_trainer_asks_for_has_their_gradient(run):
+    """The stream ends after one batch of the three."""
+    run, arguments = run(), {"max_steps": 1, "logging_steps": 1}
+    plain = learner(run, None, stream(4), **arguments)
+    plain.train()
+    alone = learner(run, 0, stream(4), gradient_accumulation_steps=3, **arguments)
+    run.train(alone)
+    for name in ("loss", "grad_norm"):
+        assert alone.state.log_history[0][name] == plain.state.log_history[0][name]
+
+
+@pytest.mark.parametrize(("size", "strategy"), [(50, "random"), (50, "group_by_length"), (1, "random")])
+def test_learners_share_the_epochs(run, size, strategy):
+    run = run(expected_learners=3)
+    arguments = {"train_sampling_strategy": strategy, "eval_strategy": "epoch"}
+    trainers = [learner(run, who, table(size), seed=who, **arguments) for who in range(3)]
+    run.train(*trainers)
+    assert reads(*trainers) == dict.fromkeys(range(size), 2)
+    assert coverage(run) == [(2 * size, 0, 0)]
+    assert not run.lines("warning")
+    status = run.syncer.status()
+    assert status["outer_step"] == status["total_steps"]
+    for trainer in trainers:
+        torch.testing.assert_close(trainer.model.state_dict(), run.syncer.model()[0], atol=0, rtol=0)
+        evaluations = [logs for logs in trainer.state.log_history if "eval_runtime" in logs]
+        assert [logs["eval_of_global_model"] for logs in evaluations] in ([0, 1], [1])
+
+
+def test_learners_share_an_endless_stream(run):
+    run = run(expected_learners=2)
+    trainers = [learner(run, who, Endless(), max_steps=10) for who in range(2)]
+    run.train(*trainers)
+    assert set(reads(*trainers).values()) == {1}
+    assert coverage(run) == [(reads(*trainers).total(), 0, None)]
+
+
+def test_a_new_run_continues_the_epoch_of_a_checkpoint(run):
+    run = run()
+    plain = learner(run, None, table(42), save_strategy="steps", save_steps=14)
+    plain.train()
+    resumed = learner(run, 0, table(42))
+    run.train(resumed, resume_from_checkpoint=f"{plain.args.output_dir}/checkpoint-14")
+    assert (batches(resumed), resumed.recorder.rates) == (batches(plain)[14:], plain.recorder.rates[14:])
+
+
+def test_a_callback_that_is_added_later_distributes_the_data(run):
+    run = run(expected_learners=2)
+    trainers = [learner(run, None, table(40)) for _ in range(2)]
+    for who, trainer in enumerate(trainers):
+        trainer.add_callback(DiLoCoCallback(**connection(run, who)))
+    run.train(*trainers)
+    assert reads(*trainers) == dict.fromkeys(range(40), 2)
+
+
+def test_distribution_can_be_turned_off_and_the_status_has_a_loss_without_logging(run):
+    run = run()
+    trainer = learner(run, 0, table(8), distribute_data=False, logging_steps=500, max_steps=1)
+    run.train(trainer)
+    assert coverage(run) == run.lines("data") == []
+    assert run.syncer.status()["learners"][0]["loss"] == trainer.state.log_history[-1]["train_loss"]
+
+
+def test_a_custom_sampler_is_kept_with_a_warning(run, caplog):
+    run = run()
+    trainer = learner(run, 0, table(3))
+    trainer._get_train_sampler = lambda dataset: WeightedRandomSampler([0, 1, 0], 8)
+    run.train(trainer)
+    assert reads(trainer) == {1: 16}
+    assert "not distributed, because the dataloader uses the sampler WeightedRandomSampler" in caplog.text
+
+
+def test_an_empty_stream_is_an_error_before_joining(run):
+    with pytest.raises(ConfigError, match="stream is empty"):
+        learner(run(), 0, stream(6).filter(lambda row: False), max_steps=2).train()
+
+
+class Loop:
+    """The Accelerate recipe."""
+
+    def __init__(self, run, learner_id, data, accumulation=1, **length):
+        self.accelerator, model = Accelerator(cpu=True, gradient_accumulation_steps=accumulation), Model()
+        loader = DataLoader(data.with_format("torch"), 4, shuffle=hasattr(data, "__len__"))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        self.model, self.optimizer, self.loader = self.accelerator.prepare(model, optimizer, loader)
+        options = {"dataloader": self.loader, **length, **connection(run, learner_id)}
+        self.diloco, self.epochs = DiLoCo(self.accelerator, self.model, self.optimizer, **options), [[], [], []]
+
+    def train(self):
+        with self.diloco:
+            for epoch in range(3):
+                for batch in self.loader:
+                    self.epochs[epoch] += batch["input_ids"].flatten().tolist()
+                    with self.accelerator.accumulate(self.model):
+                        loss = self.model(**batch)["loss"]
+                        self.accelerator.backward(loss)
+                        self.optimizer.step()
+                        self.optimizer.zero_grad()
+                    self.diloco.step(loss)
+
+
+@pytest.mark.parametrize(
+    ("make", "length"), [(table, {"num_epochs": 3}), (table, {"total_steps": 9}), (stream, {"total_steps": 9})]
+)
+def test_an_epoch_loop_trains_all_its_epochs(run, make, length):
+    run = run()
+    loop = Loop(run, 0, make(18), accumulation=2, **length)
+    run.train(loop)
+    assert [sorted(epoch) for epoch in loop.epochs] == [list(range(18))] * 3
+    assert coverage(run) == [(54, 0, 0)]
+    assert loop.diloco.holds_global
+    assert len(list(loop.loader)) == 5, "the dataloader is its own again"
+
+
+@pytest.mark.parametrize(
+    ("make", "options", "error"),
+    [
+        (table, {"num_epochs": 0}, "at least 1"),
+        (table, {"num_epochs": 1.5}, "must be an integer"),
+        (table, {"num_epochs": 1, "total_steps": 4}, "Pass one of them"),
+        (stream, {"num_epochs": 1}, "needs a dataloader with a length"),
+        (table, {"distribute_data": "no"}, "must be True or False"),
+    ],
+)
+def test_bad_arguments_are_rejected(run, make, options, error):
+    with pytest.raises((ConfigError, TypeError), match=error):
+        Loop(run(), 0, make(8), **options)
+
+
+def test_a_fingerprint_follows_content_and_ignores_location_and_augmentation(tmp_path):
+    class Augmented(list):
+        def __getitem__(self, index):
+            return random.SystemRandom().random(), torch.rand(2), super().__getitem__(index)
+
+    data, state = table(100), torch.get_rng_state()
+    data.save_to_disk(str(tmp_path))
+    assert table_fingerprint(data) == table_fingerprint(datasets.load_from_disk(str(tmp_path)))
+    assert len({table_fingerprint(one) for one in (data, table(101), data.shuffle(seed=0))}) == 3
+    first, second, other = (table_fingerprint(Augmented(labels)) for labels in ("abc", "abc", "abd"))
+    assert first == second != other
+    assert torch.equal(state, torch.get_rng_state())
+
+
+def test_a_stream_that_can_be_read_once_is_left_untouched():
+    class Once(IterableDataset):
+        def __init__(self):
+            self.rows = iter(range(5))
+
+        def __iter__(self):
+            yield from self.rows
+
+    data = Once()
+    assert stream_fingerprint(data) is None
+    assert list(data) == [0, 1, 2, 3, 4]
