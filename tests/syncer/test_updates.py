@@ -1,9 +1,12 @@
 import pytest
 import torch
 
+from hf_diloco import SyncerConfig
 from hf_diloco.core.codec import encode
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.messages import RoundId, Update, Version
+from hf_diloco.syncer.shards.owner import FragmentOwner
+from hf_diloco.syncer.state import GlobalState
 from hf_diloco.syncer.updates import Inspector
 
 pytestmark = pytest.mark.fast
@@ -14,9 +17,9 @@ def inspect(inspector, *, scale=1.0, steps=1, fragment_index=0, size=8, payload=
         round=RoundId(1, 1), fragment_index=fragment_index, update_id="a/1.1", steps=steps, tokens=steps,
         anchor=Version(1, 0), wire_format="fp32", held_seconds=0.0,
     )  # fmt: skip
-    shipped, reason = inspector.inspect(update, encode(torch.full((size,), scale), "fp32") if payload else None)
-    assert (shipped is None) == (reason is not None)
-    return reason
+    owner = FragmentOwner(GlobalState(FragmentLayout.build({"a": (8,), "b": (8,)}, 2), SyncerConfig()), journal=None)
+    arrived = owner.receive(0, update, encode(torch.full((size,), scale), "fp32") if payload else None)
+    return arrived.problem or inspector.judge(fragment_index, arrived.norm / steps)
 
 
 @pytest.fixture

@@ -23,6 +23,7 @@ KINDS: tuple[tuple[str, str], ...] = (
     ("late", "learner"), ("cut", "learner"), ("one_way", "learner"), ("slow", "learner"), ("reset", "learner"),
     ("drop", "learner"),
 )  # fmt: skip
+SHARD_KINDS = (("kill", "shard"), ("stop", "shard"))
 NETWORK_KINDS = ("late", "cut", "one_way", "slow", "reset", "drop")
 _QUIET_SECONDS = 5.0  # before the first fault
 _SECONDS = {"kill": (0.0, 0.0), "reset": (1.0, 1.0), "drop": (1.0, 1.0)}
@@ -55,15 +56,20 @@ class Fault:
         )
 
 
-def choose(words: Sequence[str]) -> tuple[tuple[str, str], ...]:
+def choose(words: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str], ...]:
     """The kinds that these words name: ``kill`` (with all its victims) or ``kill:gateway``; none: all.
 
     Raises:
         ConfigError: one of them names nothing.
     """
-    chosen = [pair for pair in KINDS if not words or pair[0] in words or ":".join(pair) in words]
+    kinds = KINDS
+    if syncer_shards > 1:  # a learner's faulty network relays only the coordinator's port
+        kinds = (*(pair for pair in KINDS if pair[0] not in NETWORK_KINDS), *SHARD_KINDS)
+        if unsupported := [word for word in words if word.partition(":")[0] in NETWORK_KINDS]:
+            raise ConfigError(f"The network fault {unsupported[0]!r} requires --syncer-shards 1.")
+    chosen = [pair for pair in kinds if not words or pair[0] in words or ":".join(pair) in words]
     if unknown := set(words) - {name for pair in chosen for name in (pair[0], ":".join(pair))}:
-        names = ", ".join(":".join(pair) for pair in KINDS)
+        names = ", ".join(":".join(pair) for pair in kinds)
         raise ConfigError(f"there is no fault {sorted(unknown)[0]!r}; there are {names}.")
     return tuple(chosen)
 

@@ -101,6 +101,8 @@ def _consequences(tape: Sequence[events.Event], one: Happening, began_at: float)
     later = [event for event in tape if event.seconds >= at]
     if fault.kills_syncer:
         signs = (number for number, event in enumerate(later) if isinstance(event, events.Start))
+    elif fault.victim == "shard":
+        signs = (number for number, event in enumerate(later) if isinstance(event, events.ShardRestored))
     else:
         gone = ((number, event) for number, event in enumerate(later) if isinstance(event, events.Leave))
         signs = (number for number, event in gone if event.seconds <= until and who in (None, event.learner_id))

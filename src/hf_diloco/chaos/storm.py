@@ -136,6 +136,8 @@ class Storm:
                 found = learner[:1]
                 if learner and is_launcher(learner[0].cmdline()):
                     found = [one for one in learner if one.ppid() == learner[0].pid and not _helper(one)]
+            case "shard":
+                found = [one for one in syncer if "--shard-dir" in " ".join(one.cmdline())]
             case helper:
                 found = [one for one in (*learner, *syncer) if _helper(one) == helper]
         return random.Random(fault.at_seconds).sample(found, min(len(found), 1))

@@ -109,7 +109,7 @@ def chaos(
 
     settings = {"expected_learners": num_learners, "num_shards": num_learners, **settings}
     SyncerConfig(**settings)  # refuses what is out of range before anything is started
-    kinds_of_faults = choose(kinds.split(",") if kinds else [])
+    kinds_of_faults = choose(kinds.split(",") if kinds else [], settings.get("syncer_shards", 1))
     path, seconds = run_dir or new_run_dir(), 60 * minutes
     if path.exists() and any(path.iterdir()):
         raise ConfigError(f"{path} is not empty. Give another --run-dir.")

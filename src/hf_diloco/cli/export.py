@@ -45,7 +45,7 @@ def export(
         found.terms.config, [Account(**values) for values in found.facts.accounts], outer_step=outer_step,
         num_merges=found.facts.num_merges, num_participants=found.facts.num_participants,
     )  # fmt: skip
-    if notice := export_model(found.tensors(), found.constants, found.checkpoint.files, out, facts):
+    if notice := export_model(found.lazy_tensors(), found.constants, found.checkpoint.files, out, facts):
         typer.echo(f"Warning: {notice}", err=True)
     typer.echo(f"The model of outer step {outer_step} is in {out}")
 

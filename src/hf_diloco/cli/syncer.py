@@ -152,7 +152,7 @@ def _watch(directory: RunDirectory, display: Display, tracking: Tracking | None,
             continue
         if not told:
             told = True
-            display.message(join_instructions(status["address"], directory))
+            display.message(join_instructions(status["address"], directory, status["syncer_shards"]))
         display.update(status)
         if tracking:
             tracking.log(status)

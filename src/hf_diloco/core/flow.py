@@ -47,15 +47,18 @@ class Flow:
         """Return how many global updates may await this learner's acknowledgement.
 
         This is the number of fragments that fall due while the learner applies one, so the limit does not stretch H.
+        It lets every syncer shard send at the same time.
         """
         config = self._config
         slowdown = min(max(member.step_seconds / self._members.pace_seconds, 1.0), config.sync_every)
         num_steps = (config.overlap_steps + member.apply_lag_steps) * slowdown
-        return max(round(num_steps * config.num_fragments / config.sync_every), self._min_window, 2)
+        return max(
+            round(num_steps * config.num_fragments / config.sync_every), self._min_window, config.syncer_shards, 2
+        )
 
     def _update_room(self, member: Member) -> int:
         """A learner keeps each update that it sent until it applies the merge."""
-        return 2 * self.window(member) - sum(held.awaits_merge for held in member.fragments)
+        return 2 * self.window(member) - sum(held.awaits_merge and held.reachable for held in member.fragments)
 
     def may_ask(self, member: Member, num_older_rounds: int) -> bool:
         """Return whether a learner has room for another update, after those of the older open rounds."""

@@ -22,6 +22,7 @@ class HeldFragment:
     version: Version | None = None  # the last one it applied; changed by Member.hold
     in_flight: Version | None = None  # sent to it and not yet acknowledged
     is_full_in_flight: bool = False  # that transfer is the full fragment, not a difference
+    reachable: bool = True  # the learner is connected to the syncer shard that owns the fragment
     was_offered: bool = False  # the initial value, without payload
     full_needed: bool = False  # the next publication to it must be the full value
     asked_round: RoundId | None = None  # the round it was last asked for, if its answer has not come ...
@@ -36,7 +37,7 @@ class HeldFragment:
 
     def needs(self, current: Version) -> bool:
         """Return whether the learner lacks the current version and no transfer is in flight."""
-        return self.in_flight is None and (self.version != current or self.full_needed)
+        return self.reachable and self.in_flight is None and (self.version != current or self.full_needed)
 
     def accepts_difference(self, base: Version | None) -> bool:
         """Return whether the learner can apply a difference from ``base``."""
@@ -103,7 +104,7 @@ class Member:
     def may_be_asked(self, fragment_index: int) -> bool:
         """It has applied every version of this fragment that merged it."""
         held = self.fragments[fragment_index]
-        return not held.awaits_merge
+        return held.reachable and not held.awaits_merge
 
     def state(self, now: float) -> str:
         """One word for people: joining, training, idle, finished, absent or left."""

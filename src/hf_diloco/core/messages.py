@@ -207,6 +207,7 @@ class Welcome:
     local_mix: float = 0.0
     save_every: int | None = None
     data: DataPlan | None = None  # None: the learner samples its data itself
+    syncer_shards: int = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -322,11 +323,54 @@ class Notice:
     text: str
 
 
+# ------------------------------------------------------------------------------------------------- syncer shards
+
+
+class ShardEndpoint(NamedTuple):
+    """Where learners reach a syncer shard."""
+
+    shard_index: int
+    host: str  # empty: the coordinator's host
+    port: int
+    fingerprint: str | None  # of its TLS certificate
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShardRoutes:
+    """Coordinator to learner: the shards known so far. See :mod:`hf_diloco.core.shards` for sessions."""
+
+    session: str
+    endpoints: tuple[ShardEndpoint, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Attach:
+    """Learner to shard: the following messages belong to this session. Payload: empty."""
+
+    session: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Attached:
+    """Shard to learner: these fragments are served in this session. Payload: empty."""
+
+    session: str
+    fragment_indices: tuple[int, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShardControl:
+    """Between the coordinator and a shard: one of :mod:`hf_diloco.core.shard_messages`. Payload: usually empty."""
+
+    body: str
+
+
 Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | NeedFull
     | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease
     | Welcome | SendValues | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice
+    | ShardRoutes | Attach | Attached | ShardControl
 )  # fmt: skip
 
 

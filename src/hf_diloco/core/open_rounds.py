@@ -135,11 +135,21 @@ class OpenRounds(dict[int, OpenRound]):
                 actions.append(Send(learner_ids, Ask(round=round.id, fragment_index=round.fragment_index)))
         return actions
 
-    def forget_asks(self, learner_id: int) -> None:
+    def forget_asks(self, learner_id: int, fragment_indices: Sequence[int] | None = None) -> None:
         """What was on its way on the old link is lost: ask again on the next one, unless the answer is here."""
         for round in self.values():
-            if learner_id not in round.answered:
+            is_affected = fragment_indices is None or round.fragment_index in fragment_indices
+            if is_affected and learner_id not in round.answered:
                 round.asked_at.pop(learner_id, None)
+
+    def cancel(self, fragment_index: int, due: DueFragments) -> list[Send | DiscardRound]:
+        """Void a fragment's round, even during its merge, and make the fragment due again."""
+        if (round := self.pop(fragment_index, None)) is None:
+            return []
+        self.last_closed[fragment_index] = round.id
+        due.setdefault(fragment_index, round.outer_step)
+        told = tuple(sorted(self._members.linked(set(round.asked_at))))
+        return [Send(told, RoundClosed(round=round.id, fragment_index=fragment_index)), DiscardRound(round.id)]
 
     def close(self, now: float) -> list[Send | MergeRound | DiscardRound]:
         """Close the rounds in which all have answered, or whose grace window is over."""

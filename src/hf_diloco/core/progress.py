@@ -217,6 +217,9 @@ class Progress:
                 return self._own(message.fragment_index).ask_for(message, self.steps, now)
             case ms.RoundClosed():
                 self._own(message.fragment_index).close(message.round)
+            case ms.Attached():
+                for index in message.fragment_indices:  # steps trained while their shard was down are not overdue
+                    self._own(index).asked_at = None
             case ms.UpdateRefused():
                 self._on_update_refused(message)
             case ms.Evaluate():

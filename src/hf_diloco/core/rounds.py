@@ -55,11 +55,19 @@ class Rounds:
         recovered: State to resume from. Its versions are published again under ``incarnation``. If ``None``, the run
             is new and the first learner supplies the initial parameters.
         now: Current time in seconds. The learners of a resumed run count as disconnected from this time.
+        remote_fragments: Fragments of other syncer shards. A learner reaches them only after :meth:`set_reachable`.
     """
 
     def __init__(
-        self, config: SyncerConfig, *, incarnation: int = 1, recovered: Recovered | None = None, now: float = 0.0
+        self,
+        config: SyncerConfig,
+        *,
+        incarnation: int = 1,
+        recovered: Recovered | None = None,
+        now: float = 0.0,
+        remote_fragments: Collection[int] = (),
     ) -> None:
+        self._remote_fragments = remote_fragments
         self.config = config
         self.incarnation = incarnation
         self.started = recovered.started if recovered else False
@@ -128,6 +136,28 @@ class Rounds:
         self._ending.saved(now)
         return self._settle(now)
 
+    def set_reachable(self, learner_id: int, fragment_indices: Sequence[int], is_up: bool, now: float) -> list[Action]:
+        """Record that a learner's connection to the shard with these fragments came up or went down."""
+        self._reconnect(self.members[learner_id], fragment_indices, is_up)
+        return self._settle(now)
+
+    def shard_lost(self, fragment_indices: Sequence[int], now: float) -> list[Action]:
+        """Record that the shard with these fragments failed. Learners keep the progress of its cancelled rounds."""
+        for fragment_index in fragment_indices:
+            self._actions += self.open_rounds.cancel(fragment_index, self._due)
+        for member in self.members.values():
+            self._reconnect(member, fragment_indices, False)
+            if member.to_merge:  # a leaving learner's answers may have been in the cancelled rounds
+                member.to_merge.update(fragment_indices)
+        return self._settle(now)
+
+    def _reconnect(self, member: Member, fragment_indices: Sequence[int], is_up: bool) -> None:
+        for fragment_index in fragment_indices:
+            member.fragments[fragment_index].reachable = is_up
+            member.fragments[fragment_index].in_flight = None
+        self.open_rounds.forget_asks(member.learner_id, fragment_indices)
+        self._to_publish.update(fragment_indices)
+
     def tick(self, now: float) -> list[Action]:
         """Return the actions that are due by ``now``. Call this at ``wake_at``."""
         return self._settle(now)
@@ -187,8 +217,9 @@ class Rounds:
         if len(hello.held) == len(self.current):
             for fragment_index, version in enumerate(hello.held):
                 member.hold(fragment_index, version if version.incarnation > 0 else None)
-        for held in member.fragments:
+        for fragment_index, held in enumerate(member.fragments):
             held.in_flight = None
+            held.reachable = fragment_index not in self._remote_fragments
         self._to_publish.update(range(len(self.current)))
         self.open_rounds.forget_asks(learner_id)
         if self._supplier == learner_id:

@@ -22,6 +22,7 @@ WIRE_FORMATS = {"fp32": (1, 4), "bf16": (1, 2), "int8": (128, 130), "int4": (128
 MAY_CHANGE = (
     "min_quorum", "grace_fraction", "max_grace_seconds", "eval_every", "finish_wait_seconds", "link_timeout_seconds",
     "checkpoint_every_seconds", "keep_checkpoints", "save_every", "linger_seconds", "max_open_rounds",
+    "syncer_shards",
 )  # fmt: skip
 
 
@@ -49,6 +50,7 @@ PRESETS: dict[str, dict[str, Any]] = {
         "outer_momentum": 0.9,
     },
 }
+MAX_SYNCER_SHARDS = 512
 DEFAULT_NUM_FRAGMENTS = DefaultNumber(24)
 DEFAULT_SYNC_EVERY = DefaultNumber(24)
 
@@ -148,6 +150,11 @@ class SyncerConfig:
     local_mix: float = _setting(
         0.0, "With on_arrival=overwrite, the fraction (alpha) of the local parameters that a learner keeps."
     )
+    syncer_shards: int = _setting(
+        1,
+        "Number of syncer processes that divide the fragments, and with them memory, disk and traffic. Shard 0 is the "
+        "coordinator. `hf-diloco launch` starts the others; with `hf-diloco syncer`, run `hf-diloco shard` for each.",
+    )
 
     def __post_init__(self) -> None:
         self._resolve_defaults()
@@ -168,6 +175,12 @@ class SyncerConfig:
         require(self, "wire_format", self.wire_format in WIRE_FORMATS, "one of " + ", ".join(WIRE_FORMATS))
         require(self, "local_mix", 0 <= self.local_mix < 1, "at least 0 and below 1")
         require(self, "local_mix", not self.local_mix or self.on_arrival == "overwrite", "0 with on_arrival='carry'")
+        require(self, "syncer_shards", self.syncer_shards <= MAX_SYNCER_SHARDS, f"at most {MAX_SYNCER_SHARDS}")
+        if self.syncer_shards > self.num_fragments:
+            raise ConfigError(
+                f"syncer_shards={self.syncer_shards} exceeds num_fragments={self.num_fragments}. Each shard needs a "
+                "fragment: lower --syncer-shards or raise --num-fragments."
+            )
         if self.min_quorum > self.expected_learners:
             raise ConfigError(
                 f"min_quorum={self.min_quorum} is above expected_learners={self.expected_learners}: no round could "

@@ -17,6 +17,8 @@ from hf_diloco.learner.agreement import Ranks
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.rank import never
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.links.port.token import with_fingerprint
+from hf_diloco.links.sharded import ShardedLink
 from hf_diloco.model.parameters import ModelParameters
 
 logger = logging.getLogger(__name__)
@@ -226,4 +228,10 @@ def rpc_link(plugin: DiLoCoPlugin, incarnation: str) -> LearnerLink:
 
     assert plugin.learner_id is not None
     host, port = plugin.address
-    return RpcLearnerLink(host, port, plugin.read_token(), plugin.learner_id, incarnation)
+    token, learner_id = plugin.read_token(), plugin.learner_id
+
+    def connect(shard: ms.ShardEndpoint) -> LearnerLink:
+        pinned = with_fingerprint(token, shard.fingerprint)
+        return RpcLearnerLink(shard.host or host, shard.port, pinned, learner_id, incarnation)
+
+    return ShardedLink(RpcLearnerLink(host, port, token, learner_id, incarnation), connect)

@@ -52,9 +52,16 @@ def merges_line(status: Status) -> str:
         parts.append(f"every {count(status.effective_sync_every)} steps instead of {count(status.sync_every)}")
     if status.state == "training" and status.learners_needed is not None:
         parts.append(f"waiting for {status.learners_needed} learners (min_quorum), {count(status.learners_here)} ready")
+    if status.unavailable_shards and status.state != "waiting":
+        parts.append(f"waiting for {_unavailable_shards(status)}")
     if status.syncer_restarts:
         parts.append(f"syncer restarts {count(status.syncer_restarts)}")
     return " · ".join(parts)
+
+
+def _unavailable_shards(status: Status) -> str:
+    plural = "s" if len(status.unavailable_shards) > 1 else ""
+    return f"syncer shard{plural} {', '.join(map(str, status.unavailable_shards))}"
 
 
 def coverage_lines(status: Status) -> list[str]:
@@ -117,6 +124,8 @@ def start_gate(status: StatusLike) -> str:
     status = as_status(status)
     if status.state != "waiting" or status.learners_needed is None:
         return ""
+    if status.unavailable_shards:
+        return f" for {_unavailable_shards(status)}"
     timeout = "" if status.starts_in_seconds is None else f", starting anyway in {status.starts_in_seconds:.0f} s"
     return f" for learners ({count(status.learners_here)} of {count(status.learners_needed)} ready{timeout})"
 

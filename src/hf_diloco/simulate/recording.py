@@ -60,7 +60,7 @@ class Restart:
 
     line: int
     fragment_index: int
-    incarnation: int  # of that syncer
+    incarnation: int | None  # of that syncer; None if only its shard restarted
     checkpoint: Version  # what it had read, before it took in what was published since
 
 
@@ -106,6 +106,7 @@ class Recording:
         handlers: dict[type[events.Event], Callable[[int, Any], None]] = {
             events.Start: self._on_start,
             events.Recovered: self._on_recovered,
+            events.ShardRestored: self._on_shard_restored,
             events.Layout: self._on_layout,
             events.Values: self._on_values,
             events.Join: self._on_join,
@@ -146,6 +147,10 @@ class Recording:
     def _on_recovered(self, number: int, event: events.Recovered) -> None:
         for index, fragment in enumerate(event.fragments):
             self.restarts.append(Restart(number, index, event.incarnation, fragment.checkpoint))
+
+    def _on_shard_restored(self, number: int, event: events.ShardRestored) -> None:
+        if self.merges:
+            self.restarts += [Restart(number, index, None, version) for index, version in event.checkpoint]
 
     def _on_layout(self, number: int, event: events.Layout) -> None:
         self.config = replace(

@@ -266,11 +266,12 @@ class Replay:
         index, state = restart.fragment_index, self.state
         saved, now = self._saved[index, restart.checkpoint], state.save_fragment(index)
         assert saved is not None
-        if saved.version != now.version:
-            published = now.tensors["published"]
-            tensors = {**saved.tensors, "value": published, "published": published}
-            state.load_fragment(index, replace(now, tensors=tensors))
-        state.stamp(index, restart.incarnation)
+        tensors = saved.tensors
+        if saved.version.outer_step != now.version.outer_step:
+            tensors = {**tensors, "value": now.tensors["published"], "published": now.tensors["published"]}
+        state.load_fragment(index, replace(now, tensors=tensors))
+        if restart.incarnation is not None:
+            state.stamp(index, restart.incarnation)
 
     def _keep(self, fragment_index: int) -> None:
         """The published value, until all have it that took it."""

@@ -2,23 +2,33 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 
 import msgspec
 from torch import Tensor
 
 from hf_diloco.core import messages as ms
+from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.messages import Version
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.core.rounds import Action, Recovered, Rounds
-from hf_diloco.errors import DiLoCoError
+from hf_diloco.core.shards import COORDINATOR, fragments_of
+from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.checkpoint import load_tensors
+from hf_diloco.syncer.disk.fragment_files import (
+    RemoteFragment,
+    fragment_path,
+    write_initial,
+)
 from hf_diloco.syncer.disk.journal import Journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Evaluation, Facts, History, SavedRun
@@ -27,6 +37,9 @@ from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.disk.tape import Tape, read_events
 from hf_diloco.syncer.distribution import Distribution
 from hf_diloco.syncer.ledger import Ledger
+from hf_diloco.syncer.published import PublishedTensors
+from hf_diloco.syncer.shards.owner import POLL_SECONDS
+from hf_diloco.syncer.shards.remote import Reachable, RemoteShards, ShardLost
 from hf_diloco.syncer.state import GlobalState
 from hf_diloco.syncer.supply import Supply
 from hf_diloco.syncer.terms import Terms, undivided_data
@@ -35,6 +48,7 @@ from hf_diloco.syncer.updates import Updates
 logger = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.05  # for the thread that writes a checkpoint
+_COLLECT_RETRY_SECONDS = 10.0
 
 
 class Run:
@@ -52,10 +66,18 @@ class Run:
         *,
         incarnation: int = 1,
         saved: tuple[SavedRun, History] | None = None,
+        shards: RemoteShards | None = None,
     ) -> None:
         self.terms = terms
-        self.rounds = Rounds(terms.config, incarnation=incarnation)
-        self.state = GlobalState(terms.layout, terms.config, incarnation)
+        self._shards = shards or RemoteShards(terms.config, links, run_directory, tape)
+        self.state = GlobalState(
+            terms.layout,
+            terms.config,
+            incarnation,
+            owned=fragments_of(COORDINATOR, terms.config.syncer_shards, terms.layout.num_fragments),
+            store_remote=partial(write_initial, self._shards.incoming),
+        )
+        self.rounds = Rounds(terms.config, incarnation=incarnation, remote_fragments=self.state.remote)
         self.supply = Supply()
         self.saved = False
         self.ledger = Ledger(terms.layout.num_fragments)
@@ -63,8 +85,10 @@ class Run:
         self._links, self._tape = links, tape
         self._lost_until = 0  # outer step of the last merge whose values the disk has lost
         self._undivided: set[int] = set()  # those that read their data without shard_dataset
-        journal = Journal(run_directory.journal, tape)
-        self._updates = Updates(self.state, links, tape, journal, self.ledger, lambda: self.outer_step)
+        journal = Journal(run_directory.journal, tape, overlap=True)
+        self._updates = Updates(
+            self.state, links, tape, journal, self.ledger, lambda: self.outer_step, self._shards.command
+        )
         self._actions: deque[Action] = deque()
         earlier = saved[0].checkpoint.path if saved is not None else None
         self._saver = Saver(run_directory, terms, self.state, self.supply, journal, earlier)
@@ -76,6 +100,11 @@ class Run:
     def _go_on(self, saved: SavedRun, history: History, directory: RunDirectory) -> None:
         """From exactly what was published last."""
         merges, lost = saved.restore(self.state, history, directory.journal)
+        self._shards.checkpoint = saved.checkpoint.path
+        of_shards, lost_by_shards = self._shards.resume(self.terms, self.state)
+        merges = [merge for merge in merges if merge.version <= self.state.versions[merge.fragment_index]]
+        lost += lost_by_shards
+        checkpointed = [of_shards.get(index, version) for index, version in enumerate(saved.versions)]
         self.data.restore(saved.facts.data, read_events(directory.tape, saved.facts.tape_bytes), merges)
         self.supply.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
         self.ledger.restore(saved.facts, history, merges)
@@ -86,10 +115,16 @@ class Run:
             known_learners=history.known_learners, gone_learners=history.gone_learners,
             started=history.started, ended=history.ended,
         )  # fmt: skip
-        self.rounds = Rounds(self.terms.config, incarnation=incarnation, recovered=recovered, now=time.monotonic())
+        self.rounds = Rounds(
+            self.terms.config,
+            incarnation=incarnation,
+            recovered=recovered,
+            now=time.monotonic(),
+            remote_fragments=state.remote,
+        )
         fragments = [
             events.RecoveredFragment(adopted=version, digest=value_digest, checkpoint=in_checkpoint)
-            for version, value_digest, in_checkpoint in zip(state.versions, state.digests, saved.versions, strict=True)
+            for version, value_digest, in_checkpoint in zip(state.versions, state.digests, checkpointed, strict=True)
         ]
         self._tape.record(
             events.Recovered(
@@ -103,6 +138,7 @@ class Run:
         )
         for index in range(state.layout.num_fragments):
             state.stamp(index, incarnation)
+        self._shards.serve_resumed()
         self._saver.due_at = time.monotonic()
         logger.info(
             "[syncer · step %d] goes on from %s and the %d merges since",
@@ -154,6 +190,7 @@ class Run:
                 text = undivided_data(*who)
                 self._tape.warn(text, who)
                 self._links.send(who, ms.Notice(text=text))
+        self._shards.open_session(learner_id)
         self._tell(learner_id, hello)
 
     def leave(self, learner_id: int, goodbye: ms.Goodbye) -> None:
@@ -165,6 +202,7 @@ class Run:
         how = "took leave" if goodbye.for_good else "is away"
         logger.info("[syncer · step %d] learner %d %s: %s", self.outer_step, learner_id, how, goodbye.reason)
         self._tape.record(events.Leave(learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good))
+        self._shards.close_session(learner_id)
         self._tell(learner_id, goodbye)
         waits_for = self.rounds.waits_for(time.monotonic())
         if waits_for and self.rounds.started:
@@ -191,7 +229,8 @@ class Run:
         elif isinstance(message, ms.Evaluated):
             self._on_evaluated(learner_id, message)
         elif isinstance(message, ms.Update):
-            self._tell(learner_id, self._updates.arrive(learner_id, message, payload))
+            if message.fragment_index not in self.state.remote:  # else it was routed before the run was resharded
+                self._on_update(self._updates.owner.receive(learner_id, message, payload))
         elif isinstance(message, ms.Applied):
             self._on_applied(learner_id, message)
         elif isinstance(message, ms.NeedFull):
@@ -211,7 +250,13 @@ class Run:
         elif self.supply.take(learner_id, message, payload, self.state):
             self._tape.record(events.Values(learner_id=learner_id, digests=self.state.digests))
             self._tell(learner_id, message)
-            self._saver.begin(self._facts())  # nobody trains before a syncer that dies could go on from it
+            self._begin_checkpoint()  # nobody trains before a syncer that dies could go on from it
+
+    def _on_update(self, arrived: sm.UpdateArrived) -> None:
+        try:
+            self._tell(arrived.learner_id, self._updates.judge(arrived))
+        finally:
+            self._updates.drop()
 
     def _on_applied(self, learner_id: int, message: ms.Applied) -> None:
         if not 0 <= message.fragment_index < len(self.rounds.current):
@@ -263,6 +308,40 @@ class Run:
     def tick(self) -> None:
         self._do(self.rounds.tick(time.monotonic()))
 
+    def poll(self) -> None:
+        """Act on what the shards have reported. Call this after every event and at :meth:`wake_at`."""
+        arrivals = self._take_reports()
+        self._do(())
+        for arrived in arrivals:
+            self.ledger.bytes_received += arrived.num_bytes
+            try:
+                self._on_update(arrived)
+            except MessageError as error:
+                self._links.drop(arrived.learner_id, str(error))
+
+    def _take_reports(self) -> list[sm.UpdateArrived]:
+        """Commit finished merges and queue the resulting actions. Return the updates that await a decision."""
+        self._on_committed(self._updates.poll())
+        arrivals = []
+        while self._shards.reports:
+            match report := self._shards.reports.popleft():
+                case sm.UpdateArrived():
+                    arrivals.append(report)
+                case sm.Merged():
+                    self._on_committed([self._updates.commit(report)])
+                case sm.Published():
+                    self.ledger.bytes_sent += report.num_bytes
+                case Reachable():
+                    self._actions.extend(self.rounds.set_reachable(*report, time.monotonic()))
+                case ShardLost():
+                    self._updates.abandon(report.fragment_indices)
+                    self._actions.extend(self.rounds.shard_lost(report.fragment_indices, time.monotonic()))
+        return arrivals
+
+    def _on_committed(self, merges: Iterable[events.Round]) -> None:
+        for merge in merges:
+            self._actions.extend(self.rounds.merged(merge.round, time.monotonic()))
+
     def _do(self, actions: Iterable[Action]) -> None:
         self._actions.extend(actions)
         while self._actions:
@@ -275,13 +354,13 @@ class Run:
                 self.ledger.account(action.learner_id).reject(action.reason, time.monotonic())
                 self._tape.record(events.Late(learner_id=action.learner_id, reason=action.reason))
             elif isinstance(action, MergeRound):
-                self._updates.merge(action)
-                self._actions.extend(self.rounds.merged(action.round, time.monotonic()))
+                self._on_committed(self._updates.merge(action))
             elif isinstance(action, DiscardRound):
                 self._updates.discard(action.round)
             else:
                 self.save()
-                self._actions.extend(self.rounds.saved(time.monotonic()))
+                if self.saved:  # else the syncer was stopped while a shard was missing
+                    self._actions.extend(self.rounds.saved(time.monotonic()))
 
     def _send(self, action: ms.Send) -> None:
         message, payload = action.message, None
@@ -290,8 +369,11 @@ class Run:
         if isinstance(message, ms.Start):
             self._tape.record(events.Begin(learner_ids=list(action.learner_ids), outer_step=message.outer_step))
         if isinstance(message, ms.Publication):
-            message, payload = self.state.fill(message)
             message = replace(message, num_participants=len(self.ledger.last_participants))
+            if message.fragment_index in self.state.remote:
+                self._shards.publish(action.learner_ids, message)
+                return
+            message, payload = self.state.fill(message)
             self.ledger.bytes_sent += len(action.learner_ids) * payload.numel()
         self._links.send(list(action.learner_ids), message, payload)
 
@@ -302,10 +384,16 @@ class Run:
         soon = self._saver.due_at if self._may_checkpoint() else math.inf
         if self._saver.is_writing:
             soon = now + _POLL_SECONDS
+        if self._updates.owner.is_busy:
+            soon = now + POLL_SECONDS
         return min(soon, self.rounds.wake_at if self.rounds.wake_at is not None else math.inf)
 
     def _may_checkpoint(self) -> bool:
-        return self.rounds.has_values and self.rounds.phase in ("training", "draining")
+        return self.rounds.has_values and self.rounds.phase in ("training", "draining") and not self._shards.is_saving
+
+    def _begin_checkpoint(self) -> None:
+        facts = self._facts()
+        self._saver.begin(facts, self._shards.save(self.state, facts).result)
 
     def look_after_checkpoints(self, now: float) -> None:
         """Begin one if it is time; note what became of the last.
@@ -322,10 +410,12 @@ class Run:
             return
         if path is not None:
             self._tape.record(events.Checkpoint(path=f"{path.parent.name}/{path.name}", coverage=self.data.coverage()))
+            self._shards.checkpoint = path
             if not self.rounds.has_values:
+                self._shards.begin(self.terms, self.state)
                 self._do(self.rounds.saved(now))
         if self._may_checkpoint() and not self._saver.is_writing and self._saver.is_due(now):
-            self._saver.begin(self._facts())
+            self._begin_checkpoint()
 
     def _facts(self) -> Facts:
         newest = max(version.outer_step for version in self.state.versions)  # t may be ahead of them
@@ -353,17 +443,70 @@ class Run:
         """The values of this moment, on disk; final ones at the end."""
         if self.saved or not self.supply.complete:
             return
+        self._wait(lambda: not self._updates.is_merging and not self._shards.is_saving)
+        with contextlib.suppress(DiLoCoError):  # the checkpoint in progress reads the live tensors
+            self._shards.checkpoint = self._saver.result(wait=True) or self._shards.checkpoint
+        if (remote := self._collect_shards()) is None:
+            return
         if self.rounds.phase == "saving":
             self.state.settle()
             self.ledger.end()
             self.data.warn_if_unread()
         if warning := self.supply.settle({who: row.tokens_trained for who, row in self.ledger.accounts.items()}):
             self._tape.warn(warning)
-        path = self._saver.write_now(self._facts(), self._tape)
+        path = self._saver.write_now(self._facts(), self._tape, lambda: remote)
+        self._shards.checkpoint = path
         self.saved = True
         self._tape.record(
             events.Checkpoint(path=f"{path.parent.name}/{path.name}", coverage=self.data.coverage()), durable=True
         )
+
+    def _wait(self, is_done: Callable[[], bool]) -> None:
+        """Let merges in flight finish, but start no new ones."""
+
+        def check() -> bool:
+            self._take_reports()
+            return is_done()
+
+        self._shards.wait(check)
+
+    def _collect_shards(self) -> dict[int, RemoteFragment] | None:
+        """Download the other shards' fragments. Return ``None`` if the syncer was stopped without all of them."""
+        stopping, retry_at = self._tape.stopping, 0.0
+
+        def may_try() -> bool:
+            return stopping.is_set() or (self._shards.all_serving and time.monotonic() >= retry_at)
+
+        while True:
+            self._wait(may_try)
+            if self._shards.all_serving:
+                collected = self._shards.save(self.state, self._facts(), collect=True)
+                self._wait(collected.done)
+                if all(fragment.path for fragment in collected.result().values()):
+                    return collected.result()
+            if stopping.is_set():
+                self._tape.warn(
+                    "No model was exported, because not every syncer shard could deliver its fragments. All merges "
+                    f"are on disk: resume the run with --syncer-shards {self.terms.config.syncer_shards}."
+                )
+                return None
+            retry_at = time.monotonic() + _COLLECT_RETRY_SECONDS
+
+    def published(self) -> PublishedTensors:
+        """Return the published parameters by name. With several shards, :meth:`save` must have succeeded."""
+
+        def read(index: int) -> Tensor:
+            if index not in self.state.remote:
+                return self.state.published[index]
+            assert self._shards.checkpoint is not None
+            return load_tensors(fragment_path(self._shards.checkpoint, index))["published"]
+
+        return PublishedTensors(self.terms.layout, read)
+
+    def close(self) -> None:
+        """Stop background work and free the buffers of merges. Idempotent."""
+        self._updates.owner.close()
+        self._shards.close()
 
     def status(self, now: float) -> Status:
         is_over = self.rounds.phase == "finished"  # then they have left, and nothing is to be said of it

@@ -15,6 +15,7 @@ from torch import Tensor
 import hf_diloco
 from hf_diloco.core import messages as ms
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_to_dict
+from hf_diloco.core.shards import COORDINATOR
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.syncer.disk import events
@@ -31,7 +32,9 @@ from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
 from hf_diloco.syncer.run import Run
-from hf_diloco.syncer.terms import Terms, fragments_misfit
+from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
+from hf_diloco.syncer.shards.remote import RemoteShards
+from hf_diloco.syncer.terms import Terms, fragments_misfit, layout_of
 
 logger = logging.getLogger(__name__)
 
@@ -88,8 +91,13 @@ class Syncer:
             if self._goes_back:
                 self._history.forget()
             before, self.has_ended = self._history.incarnation, self._history.finished
+            if not self.has_ended:
+                check_resharding(config, run_directory, self._saved, self._history)
+                check_capacity(self._saved.terms.layout, config, COORDINATOR, None)
         self._incarnation = before + 1
         self._tape: Tape  # from `run` on
+        self._shards: RemoteShards | None = None  # from `run` on
+        self._status_at = 0.0
         self._run: Run | None = None  # once the first learner has said hello
 
     def run(self, leave_model: Callable[[], None] | None = None) -> None:
@@ -105,6 +113,7 @@ class Syncer:
         backup = self._directory.upgrade()
         least_bytes = self._saved.facts.tape_bytes if self._saved is not None else 0
         self._tape = Tape(self._directory.tape, self._stopping, least_bytes=least_bytes)
+        self._shards = RemoteShards(self.config, self._links, self._directory, self._tape, self._refresh_status)
         try:
             self._links.open()
             self._directory.write_address(self._links.address)
@@ -124,7 +133,7 @@ class Syncer:
                 self._tape.warn(self._missing)
             if self._saved is not None and self._history is not None:
                 self._run = self._resume(self._saved, self._history)
-            self._serve()
+            self._serve(self._shards)
             has_ended = self._is_over()
             if self._run is not None:
                 self._run.save()
@@ -135,12 +144,16 @@ class Syncer:
                 leave_model()
             if has_ended and self.config.linger_seconds:
                 logger.info("[syncer] Waiting %g s for late learners (linger_seconds).", self.config.linger_seconds)
-                self._serve(at_least_until=time.monotonic() + self.config.linger_seconds)
+                self._serve(self._shards, at_least_until=time.monotonic() + self.config.linger_seconds)
                 self._write_status()
             num_merges = self._run.ledger.num_merges if self._run is not None else 0
             coverage = self._run.data.coverage() if self._run is not None else ()
             self._tape.record(events.Finish(merges=num_merges, stopped=not has_ended, coverage=coverage), durable=True)
+            if has_ended:
+                self._shards.dismiss()
         finally:
+            if self._run is not None:
+                self._run.close()
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
             self._tape.close()
 
@@ -156,7 +169,7 @@ class Syncer:
     def model(self) -> tuple[dict[str, Tensor], dict[str, Tensor], dict[str, bytes]]:
         """Published parameters, constants and files, as :func:`hf_diloco.syncer.export.export_model` wants them."""
         assert self._run is not None, "there is no model before the first learner has joined"
-        return self._run.state.tensors(), self._run.supply.constants, self._run.supply.files
+        return dict(self._run.published()), self._run.supply.constants, self._run.supply.files
 
     def _export(self) -> None:
         assert self._run is not None
@@ -165,26 +178,32 @@ class Syncer:
             self._run.terms.config, ledger.accounts.values(), outer_step=self._run.outer_step,
             num_merges=ledger.num_merges, num_participants=ledger.num_participants, coverage=self._run.data.coverage(),
         )  # fmt: skip
-        if notice := export_model(*self.model(), self._directory.model, facts):
+        self._run.close()
+        self._run.state.release_optimizer()
+        supply = self._run.supply
+        if notice := export_model(self._run.published(), supply.constants, supply.files, self._directory.model, facts):
             self._tape.warn(notice)
 
     def _is_over(self) -> bool:
         return self._run is not None and self._run.rounds.done(time.monotonic())
 
-    def _serve(self, at_least_until: float = 0.0) -> None:
-        next_status = 0.0
+    def _refresh_status(self) -> None:
+        if (now := time.monotonic()) >= self._status_at:
+            self._write_status()
+            self._status_at = now + _STATUS_EVERY_SECONDS
+
+    def _serve(self, shards: RemoteShards, at_least_until: float = 0.0) -> None:
         while not self._stopping.is_set() and (not self._is_over() or time.monotonic() < at_least_until):
+            self._refresh_status()
             now = time.monotonic()
-            if now >= next_status:
-                self._write_status()
-                next_status = now + _STATUS_EVERY_SECONDS
             wake_at = self._run.wake_at(now) if self._run is not None else math.inf
-            event = self._links.receive(max(min(next_status, wake_at) - now, 0.0))
+            event = shards.receive(max(min(self._status_at, wake_at) - now, 0.0))
             if event is not None:
                 self._on_link_event(event)
-            elif self._run is not None:
+            elif self._run is not None and not shards.reports:
                 self._run.tick()
             if self._run is not None:
+                self._run.poll()
                 self._run.look_after_checkpoints(time.monotonic())
 
     def _on_link_event(self, event: LinkEvent) -> None:
@@ -222,6 +241,7 @@ class Syncer:
             if misfit := fragments_misfit(self.config, hello):
                 self._refuse(learner_id, misfit)
                 raise ConfigError(misfit)  # no learner can mend that
+            self._check_capacity(learner_id, hello)
             try:
                 self._run = self._begin(Terms.from_first(self.config, learner_id, hello))
             except ConfigError as error:
@@ -239,6 +259,17 @@ class Syncer:
         else:
             self._run.join(learner_id, hello)
 
+    def _check_capacity(self, learner_id: int, hello: ms.Hello) -> None:
+        try:
+            layout = layout_of(self.config, dict(hello.shapes))
+        except ConfigError:
+            return  # the learner's fault; it is rejected next
+        try:
+            check_capacity(layout, self.config, COORDINATOR, self._directory.path)
+        except ConfigError as error:
+            self._refuse(learner_id, str(error))
+            raise
+
     def _begin(self, terms: Terms) -> Run:
         if terms.lowered_from:
             logger.info(
@@ -255,7 +286,7 @@ class Syncer:
                 shapes=dict(terms.layout.shapes),
             )
         )
-        return Run(terms, self._links, self._tape, self._directory, incarnation=self._incarnation)
+        return Run(terms, self._links, self._tape, self._directory, incarnation=self._incarnation, shards=self._shards)
 
     def _resume(self, saved: SavedRun, history: History) -> Run:
         if self._goes_back:
@@ -263,7 +294,13 @@ class Syncer:
         changed = {name: getattr(self.config, name) for name in MAY_CHANGE}
         saved.terms.config = dataclasses.replace(saved.terms.config, **changed)
         run = Run(
-            saved.terms, self._links, self._tape, self._directory, incarnation=self._incarnation, saved=(saved, history)
+            saved.terms,
+            self._links,
+            self._tape,
+            self._directory,
+            incarnation=self._incarnation,
+            saved=(saved, history),
+            shards=self._shards,
         )
         run.tick()
         return run
@@ -294,6 +331,9 @@ class Syncer:
         status.seconds = round(now - self._start, 1)
         status.sync_every = config.sync_every
         status.num_shards = config.num_shards or config.expected_learners
+        status.syncer_shards = config.syncer_shards
+        if self._shards is not None and status.state != "finished":
+            status.unavailable_shards = self._shards.unavailable
         return status.to_dict()
 
     def _write_status(self) -> None:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import torch
@@ -25,6 +24,9 @@ from hf_diloco.core.merge import MergeAccumulator
 from hf_diloco.core.messages import Publication, Version
 from hf_diloco.core.outer import OuterOptimizer
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.shard_messages import FragmentInfo
+from hf_diloco.syncer.gate import FragmentGate
+from hf_diloco.syncer.published import PublishedTensors
 
 _NO_CHANGE = torch.empty(0, dtype=torch.uint8)
 
@@ -40,15 +42,8 @@ class SavedFragment:
 
 
 def published_tensors(layout: FragmentLayout, published: Sequence[Tensor]) -> dict[str, Tensor]:
-    """The published values of all fragments by parameter name, in their shapes."""
-    tensors = {name: torch.empty(tuple(shape)) for name, shape in layout.shapes.items()}
-    for fragment, flat in zip(layout.fragments, published, strict=True):
-        for part in fragment.slices:
-            piece = flat[part.offset : part.offset + part.num_parameters]
-            target = tensors[part.name]
-            rows = target.view(1) if target.dim() == 0 else target[part.first_row : part.last_row]
-            rows.copy_(piece.view(rows.shape))
-    return tensors
+    """Return the published values of all fragments by parameter name."""
+    return dict(PublishedTensors(layout, published.__getitem__))
 
 
 class GlobalState:
@@ -56,32 +51,71 @@ class GlobalState:
 
     The published value (Theta-hat) is what learners hold. A merge moves the true value (Theta) by one outer step and
     the published one by the decoded difference to it, so that what rounding loses goes into the next publication.
+
+    Args:
+        layout: The fragments of the model.
+        config: The run's settings.
+        incarnation: Of the syncer process.
+        owned: The fragments whose tensors are kept; by default all. The others have only their metadata.
+        store_remote: Takes the initial value of a fragment that is not owned.
     """
 
-    def __init__(self, layout: FragmentLayout, config: SyncerConfig, incarnation: int = 1) -> None:
+    def __init__(
+        self,
+        layout: FragmentLayout,
+        config: SyncerConfig,
+        incarnation: int = 1,
+        *,
+        owned: Sequence[int] | None = None,
+        store_remote: Callable[[int, Tensor], None] | None = None,
+    ) -> None:
         self.layout = layout
-        self._config = config
-        sizes = [fragment.num_parameters for fragment in layout.fragments]
+        self.owned = range(layout.num_fragments) if owned is None else owned
+        self.remote = frozenset(range(layout.num_fragments)).difference(self.owned)
+        self._config, self._store_remote = config, store_remote
+        sizes = [0 if fragment.index in self.remote else fragment.num_parameters for fragment in layout.fragments]
+        self.num_owned_parameters = sum(sizes)
         self.values = [torch.zeros(size) for size in sizes]
         self.published = [torch.zeros(size) for size in sizes]
         self.digests = [""] * len(sizes)
         self.versions = [Version(incarnation, 0)] * len(sizes)
         self.merged: list[dict[int, str]] = [{} for _ in sizes]  # of each learner the last update that is in it
-        self.lock = threading.Lock()  # held while a fragment changes: what save_fragment copies is whole
+        self.gate = FragmentGate()
         self._previous: list[Tensor | None] = [None] * len(sizes)  # published before; only for `overwrite`
-        self._differences: list[Tensor | None] = [None] * len(sizes)  # encoded: from the previous to the published
+        # The encoded step from the previous published value to the current one, or a function that reads it from disk.
+        self._differences: list[Tensor | Callable[[], Tensor | None] | None] = [None] * len(sizes)
         self._outer = [
             OuterOptimizer.for_fragment(value, fragment, config)
             for value, fragment in zip(self.values, layout.fragments, strict=True)
         ]
 
     def set_initial(self, fragment_index: int, value: Tensor) -> None:
-        self.values[fragment_index].copy_(value)
-        self.published[fragment_index].copy_(value)
+        """Set the true and the published value of a fragment."""
+        if fragment_index in self.remote:
+            assert self._store_remote is not None
+            self._store_remote(fragment_index, value)
+        else:
+            self.values[fragment_index].copy_(value)
+            self.published[fragment_index].copy_(value)
         self.digests[fragment_index] = digest(value)
 
     def begin_at(self, outer_step: int) -> None:
         self.versions = [Version(version.incarnation, outer_step) for version in self.versions]
+
+    def info(self, fragment_index: int) -> FragmentInfo:
+        """Return the metadata of a fragment."""
+        merged = dict(self.merged[fragment_index])
+        return FragmentInfo(self.versions[fragment_index], self.digests[fragment_index], merged)
+
+    def describe(self, fragment_index: int, info: FragmentInfo) -> None:
+        """Replace the metadata of a fragment."""
+        self.merged[fragment_index] = {}
+        self.note_merge(fragment_index, info)
+
+    def note_merge(self, fragment_index: int, result: FragmentInfo) -> None:
+        """Advance the metadata of a fragment by one merge."""
+        self.versions[fragment_index], self.digests[fragment_index] = result.version, result.digest
+        self.merged[fragment_index].update(result.merged)
 
     def new_accumulator(self, fragment_index: int, room: Tensor | None = None) -> MergeAccumulator:
         return MergeAccumulator(self.layout.fragments[fragment_index], self._config.merge, room)
@@ -110,9 +144,7 @@ class GlobalState:
             self._previous[fragment_index] = published.clone()
         moved = self._outer[fragment_index].moved_slabs({"value": merged}, len(updates))
         self._differences[fragment_index] = self._publish(moved, published)
-        self.digests[fragment_index] = digest(published)
-        self.versions[fragment_index] = version
-        self.merged[fragment_index].update(updates)
+        self.note_merge(fragment_index, FragmentInfo(version, digest(published), dict(updates)))
 
     def _publish(self, value: Iterable[Tensor], published: Tensor) -> Tensor:
         """Move the published value to the true one, as near as the wire format can; what is sent for it."""
@@ -123,18 +155,33 @@ class GlobalState:
             known.add_(decode_slab(encoded, wire_format, room[: len(known)]))
         return difference
 
-    def payload(self, fragment_index: int, *, full: bool) -> tuple[Tensor, str]:
-        """What to send, and its wire format: the last difference (empty: no change), or the full value in fp32."""
+    def offload_difference(self, fragment_index: int, read: Callable[[], Tensor | None]) -> None:
+        """Free a fragment's last difference. ``read`` fetches it again for a learner that is behind."""
+        self._differences[fragment_index] = read
+
+    def _difference(self, fragment_index: int) -> Tensor | None:
         difference = self._differences[fragment_index]
-        if full or difference is None:
+        return difference if difference is None or isinstance(difference, Tensor) else difference()
+
+    def payload(self, fragment_index: int, *, full: bool) -> tuple[Tensor, str]:
+        """Return the last difference (empty if nothing changed) or the full fp32 value, with its wire format."""
+        if full or (difference := self._difference(fragment_index)) is None:
             return self.published[fragment_index].view(torch.uint8), "fp32"
         return difference, self._config.wire_format
 
     def fill(self, message: Publication) -> tuple[Publication, Tensor]:
-        """The message with what only the payload tells, and the payload."""
-        payload, wire_format = self.payload(message.fragment_index, full=message.base is None)
-        payload = _NO_CHANGE if message.is_offer else payload
-        return replace(message, wire_format=wire_format, digest=self.digests[message.fragment_index]), payload
+        """Complete a publication and return it with its payload: the full value if the difference is unavailable."""
+        index = message.fragment_index
+        if message.base is not None and (difference := self._difference(index)) is not None:
+            return replace(message, wire_format=self._config.wire_format, digest=self.digests[index]), difference
+        payload, wire_format = self.payload(index, full=True)
+        message = replace(message, base=None, wire_format=wire_format, digest=self.digests[index])
+        return message, _NO_CHANGE if message.is_offer else payload
+
+    def release_optimizer(self) -> None:
+        """Free everything but the published values. No merge or checkpoint may follow."""
+        self.values, self._outer = self.published, []
+        self._previous = [None] * len(self.published)
 
     def settle(self) -> None:
         """Theta := Theta-hat, so that the final values are exactly what every learner holds."""
@@ -150,24 +197,26 @@ class GlobalState:
         """Memory that the values take, with all that is kept of them."""
         momentum = [buffer for outer in self._outer for buffer in outer.state_dict().values()]
         held = [*self.values, *self.published, *self._previous, *self._differences, *momentum]
-        return sum(tensor.nbytes for tensor in held if tensor is not None)
+        return sum(tensor.nbytes for tensor in held if isinstance(tensor, Tensor))
 
     # ------------------------------------------------------------------------------------------------- kept, given back
 
+    def live_tensors(self, fragment_index: int) -> dict[str, Tensor]:
+        """Return the tensors that a checkpoint stores, without copying. Other threads must hold :attr:`gate`."""
+        tensors = {"value": self.values[fragment_index], "published": self.published[fragment_index]}
+        momentum = self._outer[fragment_index].state_dict().get("value")
+        return tensors if momentum is None else {**tensors, "momentum": momentum}
+
     def save_fragment(self, fragment_index: int) -> SavedFragment:
-        """A copy of one fragment, whole in itself; from any thread."""
-        with self.lock:
-            tensors = {
-                "value": self.values[fragment_index].clone(),
-                "published": self.published[fragment_index].clone(),
-            }
-            momentum = self._outer[fragment_index].state_dict().get("value")
-            if momentum is not None:
-                tensors["momentum"] = momentum.clone()
-            version, merged = self.versions[fragment_index], dict(self.merged[fragment_index])
-            return SavedFragment(version, self.digests[fragment_index], merged, tensors)
+        """Return a consistent copy of one fragment."""
+        with self.gate.reading(fragment_index):
+            info = self.info(fragment_index)
+            tensors = {name: tensor.clone() for name, tensor in self.live_tensors(fragment_index).items()}
+        return SavedFragment(info.version, info.digest, info.merged, tensors)
 
     def load_fragment(self, fragment_index: int, saved: SavedFragment) -> None:
+        """Replace a fragment with a saved one."""
+        self._previous[fragment_index] = self._differences[fragment_index] = None
         self.values[fragment_index].copy_(saved.tensors["value"])
         self.published[fragment_index].copy_(saved.tensors["published"])
         momentum = saved.tensors.get("momentum")

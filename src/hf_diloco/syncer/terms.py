@@ -90,6 +90,7 @@ class Terms:
             local_mix=config.local_mix,
             save_every=config.save_every,
             data=plan,
+            syncer_shards=config.syncer_shards,
         )
 
     def lengthen(self, learner_id: int, hello: Hello) -> bool:

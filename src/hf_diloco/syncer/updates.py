@@ -1,31 +1,28 @@
-"""Learners' updates from their arrival to the merge: inspected, summed up, written on the tape."""
+"""The coordinator's part of a merge: it judges updates by their metadata and commits merges to the tape."""
 
 from __future__ import annotations
 
 import logging
 import math
 import statistics
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
-from typing import NamedTuple
 
-import torch
 from torch import Tensor
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import Slabs, decoded_slabs
+from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.merge import MergeAccumulator, row_norms, token_weight
+from hf_diloco.core.merge import token_weight
 from hf_diloco.core.open_rounds import MergeRound
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.journal import Journal
+from hf_diloco.syncer.disk.journal import Journal, journal_entry
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.ledger import Ledger
+from hf_diloco.syncer.shards.owner import FragmentOwner
 from hf_diloco.syncer.state import GlobalState
 
 logger = logging.getLogger(__name__)
@@ -35,18 +32,11 @@ _START_OVER_AFTER = 3  # refused updates in a row: the learner gets the global p
 
 @dataclass
 class _Collected:
-    """What has been accepted for one round."""
+    """The accepted updates of one round."""
 
-    sum: MergeAccumulator
-    participants: list[events.Participant] = field(default_factory=list)  # as the tape will show them
+    fragment_index: int
+    participants: list[events.Participant] = field(default_factory=list)
     bytes_received: int = 0
-
-
-class _Shipped(NamedTuple):
-    """A learner's update as it was shipped. It is decoded, slab by slab, whenever it is looked at."""
-
-    slabs: Slabs
-    norms: Tensor  # of its rows
 
 
 def participant(
@@ -68,7 +58,10 @@ def participant(
 
 
 class Updates:
-    """The updates of all open rounds, each summed up as it arrives."""
+    """Follows the updates of all open rounds and commands the owners of their fragments.
+
+    ``send_remote`` takes a fragment of another shard and a command for its owner.
+    """
 
     def __init__(
         self,
@@ -78,36 +71,44 @@ class Updates:
         journal: Journal,
         ledger: Ledger,
         outer_step: Callable[[], int],
+        send_remote: Callable[[int, sm.MergeCommand], None] | None = None,
     ) -> None:
-        self._state, self._links, self._tape, self._journal, self._ledger = state, links, tape, journal, ledger
-        self._outer_step = outer_step
+        self._state, self._links, self._tape, self._ledger = state, links, tape, ledger
+        self._outer_step, self._send_remote = outer_step, send_remote
+        self.owner = FragmentOwner(state, journal)  # shard 0
         self.inspector = Inspector(state.layout)
         self._refused_in_a_row: dict[int, int] = {}  # by learner
-        # The one that is being handled, with the bytes it took.
-        self._arrived: tuple[int, ms.Update, _Shipped | None, int] | None = None
+        self._arrived: sm.UpdateArrived | None = None  # the update that is being handled
         self._collected: dict[ms.RoundId, _Collected] = {}
-        self._largest = max(fragment.num_parameters for fragment in state.layout.fragments)
-        self._rooms: list[Tensor] = []  # to sum up in, for rounds to come
+        self._merging: dict[ms.RoundId, MergeRound] = {}
+
+    @property
+    def is_merging(self) -> bool:
+        """Whether a merge has started and is not committed yet."""
+        return bool(self._merging)
 
     def arrive(self, learner_id: int, message: ms.Update, payload: Tensor | None) -> ms.Update:
-        """An update is here. Returns what the protocol is told: if it is refused, that there are no steps in it.
+        """Take an update that was sent to the coordinator itself. See :meth:`judge`."""
+        return self.judge(self.owner.receive(learner_id, message, payload))
 
-        If the protocol wants it, :meth:`accept` comes next.
+    def judge(self, arrived: sm.UpdateArrived) -> ms.Update:
+        """Judge an update that its owner holds. Call :meth:`accept` or :meth:`drop` next.
+
+        Returns:
+            The update for the protocol. A rejected update has no steps.
 
         Raises:
-            MessageError: it makes no sense.
+            MessageError: The update is malformed.
         """
+        self._arrived, message = arrived, arrived.update
         if message.steps < 0 or message.tokens < 0:
             raise MessageError(f"an update cannot have {message.steps} steps and {message.tokens} tokens")
-        refused, shipped = None, None
-        if message.steps > 0:
-            shipped, refused = self.inspector.inspect(message, payload)
-        if refused:
-            self._refuse(learner_id, message, refused)
+        if not message.steps:
+            return message
+        if reason := arrived.problem or self.inspector.judge(message.fragment_index, arrived.norm / message.steps):
+            self._refuse(arrived.learner_id, message, reason)
             return replace(message, steps=0, tokens=0)
-        if message.steps > 0:
-            self._refused_in_a_row[learner_id] = 0
-        self._arrived = (learner_id, message, shipped, 0 if payload is None else payload.numel())
+        self._refused_in_a_row[arrived.learner_id] = 0
         return message
 
     def _refuse(self, learner_id: int, message: ms.Update, reason: str) -> None:
@@ -115,7 +116,9 @@ class Updates:
         in_a_row = self._refused_in_a_row.get(learner_id, 0) + 1
         start_over = in_a_row >= _START_OVER_AFTER
         self._refused_in_a_row[learner_id] = 0 if start_over else in_a_row
-        logger.warning("[syncer · step %d] update of learner %d refused: %s", self._outer_step(), learner_id, reason)
+        logger.warning(
+            "[syncer · step %d] Rejected an update of learner %d: %s", self._outer_step(), learner_id, reason
+        )
         self._tape.record(
             events.Refusal(learner_id=learner_id, update_id=message.update_id, reason=reason, start_over=start_over)
         )
@@ -125,104 +128,103 @@ class Updates:
         self._links.send([learner_id], refused)
 
     def accept(self, *, stale_anchor: bool) -> None:
-        assert self._arrived is not None
-        (learner_id, message, shipped, num_bytes), self._arrived = self._arrived, None
-        assert shipped is not None
-        index = message.fragment_index
-        if message.round not in self._collected:
-            room = self._rooms.pop() if self._rooms else torch.empty(self._largest)
-            self._collected[message.round] = _Collected(self._state.new_accumulator(index, room))
-        collected = self._collected[message.round]
-        pseudogradient = self._state.pseudogradient(index, shipped.slabs, stale_anchor=stale_anchor)
+        """Add the update that is being handled to its round."""
+        arrived, self._arrived = self._arrived, None
+        assert arrived is not None
+        learner_id, message = arrived.learner_id, arrived.update
         weight = token_weight(message.tokens, message.steps)
-        norm = collected.sum.add(pseudogradient, weight, shipped.norms if pseudogradient is shipped.slabs else None)
-        collected.bytes_received += num_bytes
+        self._command(message.fragment_index, sm.AddUpdate(arrived.ticket, weight, stale_anchor))
+        collected = self._collected.setdefault(message.round, _Collected(message.fragment_index))
+        collected.bytes_received += arrived.num_bytes
         account = self._ledger.account(learner_id)
         trained = account.trained_by(message.update_id)
         collected.participants.append(
-            participant(learner_id, message, tokens_trained=trained, loss=account.loss, weight=weight, norm=norm)
+            participant(
+                learner_id, message, tokens_trained=trained, loss=account.loss, weight=weight, norm=arrived.norm
+            )
         )
 
-    def merge(self, action: MergeRound) -> None:
-        started = time.monotonic()
-        collected = self._collected.pop(action.round)
-        participants, merged = collected.participants, collected.sum.result()
-        with self._state.lock:  # no checkpoint between the merge and its line
-            self._state.merge(action.fragment_index, merged, action.version, dict(action.participants))
-            merged_at = time.monotonic()
-            difference, _ = self._state.payload(action.fragment_index, full=False)
-            place = self._journal.append(difference)
-            self._tape.record(
-                events.Round(
-                    round=action.round,
-                    fragment_index=action.fragment_index,
-                    version=action.version,
-                    digest=self._state.digests[action.fragment_index],
-                    participants=participants,
-                    num_asked=action.num_asked,
-                    bytes_received=collected.bytes_received,
-                    bytes_published=difference.numel(),
-                    journal=place,
-                    quorum_seconds=round(action.quorum_seconds, 4),
-                    grace_seconds=round(action.grace_seconds, 4),
-                    merge_seconds=round(merged_at - started, 4),
-                    journal_seconds=round(time.monotonic() - merged_at, 4),
-                ),
-                durable=True,  # who was merged must be known before anybody learns the result
-            )
-        self._rooms.append(collected.sum.room)
-        self._ledger.add_merge(participants)
+    def drop(self) -> None:
+        """Release the update that is being handled, unless it was accepted."""
+        arrived, self._arrived = self._arrived, None
+        if arrived is not None:
+            self._command(arrived.update.fragment_index, sm.DropUpdate(arrived.ticket))
+
+    def merge(self, action: MergeRound) -> list[events.Round]:
+        """Start a merge, then :meth:`poll`."""
+        self._merging[action.round] = action
+        index = action.fragment_index
+        self._command(index, sm.Merge(action.round, index, action.version, dict(action.participants)))
+        return self.poll()
+
+    def poll(self) -> list[events.Round]:
+        """Commit and return the merges of shard 0 that have reached the disk."""
+        return [self.commit(report) for report in self.owner.poll()]
+
+    def commit(self, report: sm.Merged) -> events.Round:
+        """Write a merge to the tape. It may be published after this returns."""
+        action, collected = self._merging.pop(report.round), self._collected.pop(report.round)
+        for one, norm in zip(collected.participants, report.norms, strict=True):
+            one.norm = norm  # differs from the norm on arrival if the anchor was stale
+        event = events.Round(
+            round=action.round,
+            fragment_index=action.fragment_index,
+            version=action.version,
+            digest=report.digest,
+            participants=collected.participants,
+            num_asked=action.num_asked,
+            bytes_received=collected.bytes_received,
+            bytes_published=report.num_bytes,
+            journal=report.place,
+            quorum_seconds=round(action.quorum_seconds, 4),
+            grace_seconds=round(action.grace_seconds, 4),
+            merge_seconds=round(report.merge_seconds, 4),
+            journal_seconds=round(report.journal_seconds, 4),
+        )
+        self._tape.record(event, durable=True)
+        self._state.note_merge(action.fragment_index, journal_entry(event).result)
+        self._command(action.fragment_index, sm.Commit(action.fragment_index))
+        self._ledger.add_merge(collected.participants)
         logger.info(
             "[syncer · step %d] fragment %d merged from learners %s",
-            self._outer_step(), action.fragment_index, self._ledger.last_participants,
-        )  # fmt: skip
+            self._outer_step(),
+            action.fragment_index,
+            self._ledger.last_participants,
+        )
+        return event
+
+    def abandon(self, fragment_indices: Sequence[int]) -> None:
+        """Stop waiting for the merges of a shard that failed."""
+        self._merging = {key: one for key, one in self._merging.items() if one.fragment_index not in fragment_indices}
 
     def discard(self, round_id: ms.RoundId) -> None:
+        """Forget a round that closed without a merge."""
         if collected := self._collected.pop(round_id, None):
-            self._rooms.append(collected.sum.room)
+            self._command(collected.fragment_index, sm.Discard(round_id))
+
+    def _command(self, fragment_index: int, command: sm.MergeCommand) -> None:
+        if fragment_index in self._state.remote:
+            assert self._send_remote is not None
+            self._send_remote(fragment_index, command)
+        else:
+            self.owner.handle(command)
 
 
 _WINDOW = 32  # accepted updates of a fragment that its bound is taken from
 _FEWEST = 8  # before so many there is no bound
 _TIMES_MEDIAN = 100.0  # the bound; a learning rate that warms up or restarts stays well below
-_LARGEST_NORM = 1e18  # of any update: squares and outer steps of that size are far from the end of fp32, 3e38
 _NEW_NORMAL = 8  # refusals of a fragment in a row, none accepted: not a broken learner, the run has changed
 
 
 class Inspector:
-    """Judges updates one by one.
+    """Rejects updates from a diverged or corrupted learner.
 
-    The bound is on the norm per inner step: 100 times the median of the last accepted ones of the same fragment. It
-    is meant for what breaks a run at once (a diverged or corrupted learner), not for what is merely poor. A norm of
-    more than 1e18 is refused from the first update on: the global parameters could overflow.
+    The bound on the norm per inner step is 100 times the median of the fragment's recently accepted updates.
     """
 
     def __init__(self, layout: FragmentLayout) -> None:
-        self._layout = layout
         self._norms: list[deque[float]] = [deque(maxlen=_WINDOW) for _ in layout.fragments]
         self._refused_in_a_row = [0] * layout.num_fragments
-
-    def inspect(self, message: ms.Update, payload: Tensor | None) -> tuple[_Shipped | None, str | None]:
-        """What was shipped; or why it must not be merged."""
-        fragments = self._layout.fragments
-        if not 0 <= message.fragment_index < len(fragments):
-            return None, f"there is no fragment {message.fragment_index}"
-        if payload is None:
-            return None, "it has no payload"
-        fragment = fragments[message.fragment_index]
-        shipped = partial(decoded_slabs, payload, message.wire_format, fragment.num_parameters)
-        try:
-            norms = row_norms(fragment, shipped)
-        except (MessageError, ValueError) as error:
-            return None, str(error)
-        norm = float(norms.norm())
-        if not math.isfinite(norm):
-            return None, "it holds NaN or infinite values"
-        if norm > _LARGEST_NORM:
-            return None, f"its norm of {norm:.3g} could make the global parameters infinite"
-        if objection := self._judge_norm(message.fragment_index, norm / message.steps):
-            return None, objection
-        return _Shipped(shipped, norms), None
 
     @property
     def norms(self) -> list[list[float]]:
@@ -235,7 +237,8 @@ class Inspector:
             for own, given in zip(self._norms, norms, strict=False):
                 own.extend(given)
 
-    def _judge_norm(self, fragment_index: int, norm_per_step: float) -> str | None:
+    def judge(self, fragment_index: int, norm_per_step: float) -> str | None:
+        """Return why an update with this norm must not be merged, or ``None``."""
         norms = self._norms[fragment_index]
         median = statistics.median(norms) if len(norms) >= _FEWEST else math.inf
         if norm_per_step <= _TIMES_MEDIAN * median or median == 0:

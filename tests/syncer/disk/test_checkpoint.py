@@ -115,7 +115,7 @@ def test_a_broken_index_is_named(tmp_path, index):
     file.unlink() if index is None else file.write_text(index)
     with pytest.raises(DiLoCoError, match=r"checkpoint\.json"):
         load_checkpoint(tmp_path / "step-00000002")
-    with pytest.raises(DiLoCoError, match=r"no whole checkpoint.*new run in another --run-dir"):
+    with pytest.raises(DiLoCoError, match=r"no complete checkpoint.*new run in another --run-dir"):
         latest_checkpoint(tmp_path)  # without a warning: there is none before it to fall back to
 
 

@@ -44,4 +44,4 @@ def test_a_full_disk_holds_up_the_last_one_until_there_is_room_or_the_run_is_sto
         assert one.on_disk() == ["step-00000100"]
     warnings = [line["text"] for line in read_tape(one.directory.tape) if line["kind"] == "warning"]
     assert len(warnings) == 1, "it is said once"
-    assert warnings[0].startswith("no space left. It is tried again")
+    assert warnings[0].startswith("no space left. Retrying")

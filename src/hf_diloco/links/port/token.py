@@ -44,6 +44,12 @@ def write_token(secret: str, certificate: str | None) -> str:
     return secret if certificate is None else f"{secret}.{fingerprint(_der(certificate))}"
 
 
+def with_fingerprint(token: str, pinned: str | None) -> str:
+    """Return the auth token for another listener of the same run, which has its own certificate."""
+    own = read_token(token)
+    return own.secret if own.fingerprint is None else f"{own.secret}.{pinned or own.fingerprint}"
+
+
 def fingerprint(certificate: bytes) -> str:
     """SHA-256 of a certificate (DER), as hex digits."""
     return hashlib.sha256(certificate).hexdigest()

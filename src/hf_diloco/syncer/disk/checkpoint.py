@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
@@ -52,34 +53,45 @@ class Checkpoint:
         Raises:
             DiLoCoError: there is no such group, or it cannot be read.
         """
-        path = self.path / f"{group}.safetensors"
-        try:
-            return load_file(path)
-        except (OSError, SafetensorError) as error:
-            raise DiLoCoError(f"{path} cannot be read: {error}") from error
+        return load_tensors(self.path / f"{group}.safetensors")
+
+
+def load_tensors(path: Path) -> dict[str, Tensor]:
+    """Memory-map the tensors of one file.
+
+    Raises:
+        DiLoCoError: The file cannot be read.
+    """
+    try:
+        return load_file(path)
+    except (OSError, SafetensorError) as error:
+        raise DiLoCoError(f"{path} cannot be read: {error}") from error
 
 
 def save_checkpoint(
     directory: Path,
     outer_step: int,
-    groups: Iterable[tuple[str, Mapping[str, Tensor]]],
+    groups: Iterable[tuple[str, Mapping[str, Tensor] | Path]],
     meta: Mapping[str, Any],
     files: Mapping[str, bytes],
     *,
     unchanged: Mapping[str, Path] | None = None,
 ) -> Path:
-    """Write one checkpoint. When this returns it is on disk; when it raises, the earlier ones are as they were.
+    """Write one checkpoint atomically. If this fails, earlier checkpoints are unchanged.
 
     Args:
-        directory: where the checkpoints of the run are.
-        outer_step: names the checkpoint; one of the same step is replaced.
-        groups: name and tensors by name; taken one after the other, so that no more than one need be in memory.
-        meta: facts, anything that JSON can hold; read after the last group.
-        files: plain file name -> content.
-        unchanged: groups that an earlier checkpoint has already, and its path: they cost neither time nor room.
+        directory: The run's checkpoint directory.
+        outer_step: Names the checkpoint. An existing checkpoint of this step is replaced.
+        groups: Pairs of a name and its tensors, or a finished file to link. They are consumed one at a time.
+        meta: JSON-serializable metadata. It is read after the last group.
+        files: Contents by plain file name.
+        unchanged: Groups to link from an earlier checkpoint, with that checkpoint's path.
+
+    Returns:
+        The path of the checkpoint.
 
     Raises:
-        DiLoCoError: the disk is full or cannot be written, or a name is not a plain file name.
+        DiLoCoError: The disk is full or not writable, or a name is not a plain file name.
     """
     for name in files:
         check_plain_name(name)
@@ -92,58 +104,80 @@ def save_checkpoint(
         sums = {}
         for group, earlier in (unchanged or {}).items():
             name = f"{group}.safetensors"
-            try:
-                os.link(earlier / name, aside / name)
-            except OSError:  # not every file system has hard links
-                shutil.copyfile(earlier / name, aside / name)
+            _link(earlier / name, aside / name)
             sums[name] = json.loads((earlier / _INDEX).read_text(encoding="utf-8"))["files"][name]
         for group, values in groups:
             check_plain_name(group)
-            _save_tensors(aside / f"{group}.safetensors", values)
+            if isinstance(values, Path):
+                _link(values, aside / f"{group}.safetensors")
+            else:
+                _save_tensors(aside / f"{group}.safetensors", values)
         for name, content in files.items():
             (aside / "files" / name).write_bytes(content)
         for path in sorted(aside.rglob("*")):
             if path.is_file() and (name := str(path.relative_to(aside))) not in sums:
                 sums[name] = _checksum(path)
         index = {"format": _FORMAT, "outer_step": outer_step, "meta": dict(meta), "files": sums}
-        (aside / _INDEX).write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
+        (aside / _INDEX).write_text(json.dumps(index, indent=2, default=msgspec.to_builtins) + "\n", encoding="utf-8")
         replace_directory(aside, target)
     except BaseException as error:
         shutil.rmtree(aside, ignore_errors=True)
         if not isinstance(error, OSError | SafetensorError):
             raise
         raise DiLoCoError(
-            f"the checkpoint {target} could not be written: {error}. Earlier checkpoints are as they were. "
-            "Make room on the disk, or look at its permissions."
+            f"The checkpoint {target} could not be written: {error}. Earlier checkpoints are intact. "
+            "Free disk space or check the permissions."
         ) from error
     return target
 
 
-def load_checkpoint(path: Path) -> Checkpoint:
-    """Read one checkpoint, and check every file of it.
+def _link(source: Path, target: Path) -> None:
+    try:
+        os.link(source, target)
+    except OSError:  # not every file system has hard links
+        shutil.copyfile(source, target)
+
+
+def read_meta(path: Path) -> dict[str, Any]:
+    """Return a checkpoint's metadata without verifying its files.
 
     Raises:
-        DiLoCoError: it is not there, or a file of it is missing, cut off or changed; the message names the file.
+        DiLoCoError: Its index is missing or damaged.
     """
+    return _read_index(path)[2]
+
+
+def _read_index(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
+    """Return the step, the checksums and the metadata."""
     index_path = path / _INDEX
     try:
         index = json.loads(index_path.read_text(encoding="utf-8"))
         kind, outer_step, sums = index["format"], int(index["outer_step"]), dict(index["files"])
         meta = dict(index["meta"])
     except FileNotFoundError:
-        raise DiLoCoError(f"{path} is not a whole checkpoint: {_INDEX} is missing.") from None
+        raise DiLoCoError(f"{path} is not a complete checkpoint: {_INDEX} is missing.") from None
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DiLoCoError(f"{index_path} is broken ({type(error).__name__}: {error}).") from error
     if kind != _FORMAT:
         raise DiLoCoError(f"{index_path} has format {kind!r}; this release reads format {_FORMAT}.")
     if path.name != step_name(outer_step):
-        raise DiLoCoError(f"{path} holds the checkpoint of step {outer_step}; it should have its name.")
+        raise DiLoCoError(f"{path} holds the checkpoint of step {outer_step}. Rename it to {step_name(outer_step)}.")
+    return outer_step, sums, meta
+
+
+def load_checkpoint(path: Path) -> Checkpoint:
+    """Read one checkpoint and verify all its files.
+
+    Raises:
+        DiLoCoError: A file is missing, truncated or modified. The message names it.
+    """
+    outer_step, sums, meta = _read_index(path)
     files: dict[str, bytes] = {}
     for name, expected in sums.items():
         file = path / name
         try:
             if (found := _checksum(file)) != expected:
-                raise DiLoCoError(f"{file} is broken: {found} instead of {expected} was read.")
+                raise DiLoCoError(f"{file} is broken: expected {expected}, found {found}.")
             if name.startswith("files/"):
                 files[name.removeprefix("files/")] = file.read_bytes()
         except OSError as error:
@@ -167,12 +201,12 @@ def latest_checkpoint(directory: Path) -> Checkpoint | None:
         except DiLoCoError as error:
             last_error = error
             if path != paths[0]:
-                warnings.warn(f"{error} Falling back to the checkpoint before it.", DiLoCoWarning, stacklevel=2)
+                warnings.warn(f"{error} Falling back to the previous checkpoint.", DiLoCoWarning, stacklevel=2)
     if last_error is not None:
         raise DiLoCoError(
-            f"{directory} holds no whole checkpoint. The last one tried: {last_error} Bring one back from a copy, "
-            "or begin a new run in another --run-dir: it goes on from the learners' own checkpoints if their scripts "
-            "resume from them."
+            f"{directory} has no complete checkpoint. Last error: {last_error} Restore one from a backup, or start a "
+            "new run in another --run-dir. If the learners resume from their own checkpoints, the new run continues "
+            "from those."
         )
     return None
 
@@ -201,7 +235,7 @@ def prune_checkpoints(directory: Path, keep: int) -> None:
             path.rename(doomed)
             shutil.rmtree(doomed)
         except OSError as error:
-            logger.warning("the old checkpoint %s cannot be deleted: %s", path, error)
+            logger.warning("The old checkpoint %s cannot be deleted: %s", path, error)
 
 
 def check_plain_name(name: str) -> None:

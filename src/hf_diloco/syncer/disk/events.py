@@ -211,6 +211,13 @@ class Recovered(Event, kw_only=True, tag="recovered"):
     merges_lost: int = 0
 
 
+class ShardRestored(Event, kw_only=True, tag="shard"):
+    """A syncer shard connected to a running coordinator and restored its fragments."""
+
+    shard_index: int
+    checkpoint: list[tuple[int, Version]]  # each fragment and its version before the journal was replayed
+
+
 class Finish(Event, kw_only=True, tag="finish"):
     """The syncer shut down cleanly."""
 

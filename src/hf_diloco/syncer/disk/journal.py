@@ -11,28 +11,47 @@ prove broken, nothing is lost either.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from typing import Protocol
 
 import torch
 from torch import Tensor
 
+from hf_diloco.core.shard_messages import FragmentInfo, JournalEntry
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step, flush, step_name
-from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.syncer.state import GlobalState
 
 Place = tuple[str, int]  # name of the file, first byte
+_OVERLAP_FROM_BYTES = 1 << 20  # a smaller write is synced sooner than the event loop would notice
+
+
+class Warns(Protocol):
+    """Takes warnings for the user. The event tape does."""
+
+    def warn(self, text: str) -> None:
+        """Report one warning."""
 
 
 class Journal:
-    """The end that is written to. All methods are for the syncer's one thread."""
+    """Appends published differences. Use it from one thread.
 
-    def __init__(self, directory: Path, tape: Tape) -> None:
+    Args:
+        directory: Holds the journal files.
+        tape: Takes warnings.
+        overlap: Let :meth:`submit` sync large writes in the background, so that the next merge can start.
+    """
+
+    def __init__(self, directory: Path, tape: Warns, *, overlap: bool = False) -> None:
         self._directory, self._tape = directory, tape
+        self._background = ThreadPoolExecutor(1, "hf-diloco journal") if overlap else None
         self._path: Path | None = None  # None: what is merged now is lost with the syncer, until the next `begin`
         self.size_bytes = 0  # written since then
 
     def begin(self, outer_step: int) -> None:
-        """Go on in a new file, as a checkpoint of this step is begun."""
+        """Start the file that follows the checkpoint of this step."""
         self._path, self.size_bytes = self._directory / step_name(outer_step), 0
         try:
             self._directory.mkdir(exist_ok=True)
@@ -40,55 +59,105 @@ class Journal:
             flush(self._directory)
         except OSError as error:
             self._path = None
-            self._warn(error)
+            self.warn(error)
 
-    def append(self, difference: Tensor) -> Place | None:
-        """Have it on disk when this returns; where it lies, or None if there is no room."""
+    def submit(self, difference: Tensor) -> tuple[Place | None, Future[None]]:
+        """Like :meth:`append`, but the difference is durable only when the returned future is done."""
+        background = self._background if difference.numel() >= _OVERLAP_FROM_BYTES else None
+        place = self.append(difference, sync=background is None)
+        if background is not None and place is not None:
+            return place, background.submit(flush, self._directory / place[0])
+        synced: Future[None] = Future()
+        synced.set_result(None)
+        return place, synced
+
+    def read(self, place: Place, num_bytes: int) -> Tensor | None:
+        """Return a difference that was appended, or ``None`` if its file is gone."""
+        return _read(self._directory, place, num_bytes)
+
+    def close(self) -> None:
+        """Wait for background syncs."""
+        if self._background is not None:
+            self._background.shutdown()
+
+    def append(self, difference: Tensor, *, sync: bool = True) -> Place | None:
+        """Write a difference and return its location, or ``None`` if the disk is full."""
         if self._path is None:
             return None
         try:
-            return self._write(self._path, difference)
+            return self._write(self._path, difference, sync)
         except OSError as error:
-            self._warn(error)  # which waits for room if the tape has none either
+            self.warn(error)  # which waits for room if the tape has none either
         try:
-            return self._write(self._path, difference)
+            return self._write(self._path, difference, sync)
         except OSError:
             self._path = None
             return None
 
-    def _write(self, path: Path, difference: Tensor) -> Place:
+    def _write(self, path: Path, difference: Tensor, sync: bool) -> Place:
         with path.open("ab", buffering=0) as file:
             first_byte = file.seek(0, os.SEEK_END)
             try:
                 content = difference.numpy().data
                 while content:
                     content = content[file.write(content) :]
-                os.fdatasync(file.fileno())
+                if sync:
+                    os.fdatasync(file.fileno())
             except OSError:
                 file.truncate(first_byte)  # others may need the room
                 raise
         self.size_bytes += difference.numel()
         return path.name, first_byte
 
-    def _warn(self, error: OSError) -> None:
+    def warn(self, error: BaseException) -> None:
+        """Report a failed write."""
         self._tape.warn(
-            f"the journal in {self._directory} cannot be written: {error}. Merges go on; but should the syncer die "
-            "before its next checkpoint is written, those from now on may be lost and trained again. Make room."
+            f"Cannot write the journal in {self._directory}: {error}. Merging continues, but new merges are lost if "
+            "the syncer fails before its next checkpoint. Free disk space."
         )
 
 
+def journal_entry(merge: events.Round) -> JournalEntry:
+    """Return what a fragment's owner needs to replay a merge of the tape."""
+    updates = {one.learner_id: one.update_id for one in merge.participants}
+    result = FragmentInfo(merge.version, merge.digest, updates)
+    return JournalEntry(merge.fragment_index, result, merge.journal, merge.bytes_published)
+
+
+def replay_journal(directory: Path, state: GlobalState, entries: Iterable[JournalEntry]) -> None:
+    """Apply the merges that are newer than ``state``. Each fragment stops at its first missing or torn difference.
+
+    For fragments of other shards, only the metadata advances.
+    """
+    torn: set[int] = set()
+    for entry in entries:
+        index, result = entry.fragment_index, entry.result
+        if index in torn or result.version <= state.versions[index]:
+            continue
+        if index in state.remote:
+            state.note_merge(index, result)
+            continue
+        difference = _read(directory, entry.place, entry.num_bytes)
+        if difference is None or not state.replay(index, difference, result.version, result.digest, result.merged):
+            torn.add(index)
+
+
 def read_difference(directory: Path, line: events.Round) -> Tensor | None:
-    """What the merge in this line of the tape published; None if it is not there, or not whole."""
-    if line.journal is None:
+    """Return the difference that a merge published, or ``None`` if it is missing or truncated."""
+    return _read(directory, line.journal, line.bytes_published)
+
+
+def _read(directory: Path, place: Place | None, num_bytes: int) -> Tensor | None:
+    if place is None or num_bytes <= 0:
         return None
-    name, first_byte = line.journal
+    name, first_byte = place
+    difference = torch.empty(num_bytes, dtype=torch.uint8)
     try:
         with (directory / name).open("rb") as file:
             file.seek(first_byte)
-            content = bytearray(file.read(line.bytes_published))
+            return difference if file.readinto(difference.numpy().data) == num_bytes else None
     except OSError:
         return None
-    return torch.frombuffer(content, dtype=torch.uint8) if len(content) == line.bytes_published > 0 else None
 
 
 def prune_journal(directory: Path, checkpoints: Path) -> None:

@@ -126,7 +126,7 @@ class RunDirectory:
         try:
             if backup is not None and not backup.exists():
                 self._back_up(backup)
-            _write_whole(self.format, run_format.current_format())
+            write_whole(self.format, run_format.current_format())
         except OSError as error:
             raise DiLoCoError(f"{self.path} cannot be upgraded: {error}. Free disk space and try again.") from error
         return backup
@@ -290,11 +290,7 @@ class RunDirectory:
             ConfigError: a file cannot be read, or others can read it too.
             DiLoCoError: a file cannot be written, or does not hold what it should.
         """
-        certificate = None
-        if tls:
-            if not self.certificate.exists():
-                self._write_secret(self.certificate, make_certificate())
-            certificate = read_secret_file(self.certificate, repair=True)
+        certificate = self.read_or_make_certificate() if tls else None
         present = read_secret_file(self.token, repair=True) if self.token.exists() else secrets.token_hex(32)
         try:
             token = write_token(read_token(present).secret, certificate)
@@ -305,19 +301,25 @@ class RunDirectory:
             self._write_secret(self.token, token)
         return token
 
+    def read_or_make_certificate(self) -> str:
+        """Return the private key and TLS certificate as PEM, creating them on first use."""
+        if not self.certificate.exists():
+            self._write_secret(self.certificate, make_certificate())
+        return read_secret_file(self.certificate, repair=True)
+
     def _write_secret(self, path: Path, text: str) -> None:
         try:
-            _write_whole(path, text.rstrip() + "\n", mode=0o600)
+            write_whole(path, text.rstrip() + "\n", mode=0o600)
         except OSError as error:
             raise DiLoCoError(f"{path} cannot be written: {error}") from error
 
     def write_address(self, address: str) -> None:
         """Keep the address for the next syncer of this run."""
-        _write_whole(self.address, f"{address}\n")
+        write_whole(self.address, f"{address}\n")
 
     def write_config(self, config: SyncerConfig) -> None:
         """Keep the settings for :meth:`settings_of_run`."""
-        _write_whole(self.config, json.dumps(config_to_dict(config), indent=2) + "\n")
+        write_whole(self.config, json.dumps(config_to_dict(config), indent=2) + "\n")
 
     def read_address(self) -> str | None:
         """Where the last syncer that could start listened; None if none did."""
@@ -364,7 +366,7 @@ def _building(target: Path) -> Iterator[Path]:
         shutil.rmtree(temporary, ignore_errors=True)
 
 
-def _write_whole(path: Path, text: str, *, mode: int = 0o666) -> None:
+def write_whole(path: Path, text: str, *, mode: int = 0o666) -> None:
     """In one move: a killed process, or a power cut, leaves the old file or the new one."""
     aside = path.with_name(f".{path.name}-{os.getpid()}")
     aside.unlink(missing_ok=True)  # it would keep its mode

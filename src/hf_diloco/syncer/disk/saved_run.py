@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,6 +18,8 @@ from hf_diloco.core.coverage import Coverage
 from hf_diloco.core.data_ledger import DataState
 from hf_diloco.core.messages import Version
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.shard_messages import FragmentInfo
+from hf_diloco.core.shards import owner_of
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import (
@@ -24,15 +27,25 @@ from hf_diloco.syncer.disk.checkpoint import (
     checkpoints_by_step,
     latest_checkpoint,
     load_checkpoint,
+    load_tensors,
     prune_checkpoints,
     save_checkpoint,
     step_name,
 )
-from hf_diloco.syncer.disk.journal import read_difference
+from hf_diloco.syncer.disk.fragment_files import (
+    RemoteFragment,
+    fragment_path,
+    group_name,
+    owned_groups,
+    read_fragment,
+    stored_fragments,
+)
+from hf_diloco.syncer.disk.journal import journal_entry, replay_journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory, link_tree
 from hf_diloco.syncer.disk.run_format import upgrade_metadata
 from hf_diloco.syncer.disk.tape import read_events
-from hf_diloco.syncer.state import GlobalState, SavedFragment, published_tensors
+from hf_diloco.syncer.published import PublishedTensors
+from hf_diloco.syncer.state import GlobalState, SavedFragment
 from hf_diloco.syncer.supply import Supply
 from hf_diloco.syncer.terms import Terms
 
@@ -70,16 +83,23 @@ class Facts:
 
 
 def save_run(
-    directory: Path, terms: Terms, state: GlobalState, supply: Supply, facts: Facts, *, earlier: Path | None = None
+    directory: Path,
+    terms: Terms,
+    state: GlobalState,
+    supply: Supply,
+    facts: Facts,
+    *,
+    earlier: Path | None = None,
+    remote: Callable[[], Mapping[int, RemoteFragment]] = dict,
 ) -> Path:
-    """Write a checkpoint of a run, while it goes on: each fragment is copied by itself, for as long as that takes.
+    """Write a checkpoint while the run continues, one fragment at a time.
 
-    Constants are taken from the ``earlier`` checkpoint of this run, if there is one.
+    Unchanged files are linked from the ``earlier`` checkpoint. ``remote`` waits for the other shards' checkpoints.
 
     Raises:
         DiLoCoError: as :func:`~hf_diloco.syncer.disk.checkpoint.save_checkpoint`.
     """
-    described: list[dict[str, Any]] = []
+    described: list[FragmentInfo] = []
     meta: dict[str, Any] = {
         "library_version": hf_diloco.__version__, "terms": terms.to_dict(), "fingerprint": terms.layout.fingerprint,
         "facts": msgspec.to_builtins(facts), "fragments": described,
@@ -87,19 +107,23 @@ def save_run(
     num_bytes = sum(tensor.numel() * tensor.element_size() for tensor in supply.constants.values())
     linked = earlier if num_bytes >= _LINK_FROM_BYTES and not supply.settled else None
 
-    def groups() -> Iterator[tuple[str, Mapping[str, Tensor]]]:
+    def groups() -> Generator[tuple[str, Mapping[str, Tensor] | Path]]:
         if linked is None:
             yield "constants", supply.constants
-        for index in range(state.layout.num_fragments):
-            saved = state.save_fragment(index)
-            described.append({"version": saved.version, "digest": saved.digest, "merged": dict(saved.merged)})
-            tensors = dict(saved.tensors)
-            if tensors["value"].equal(tensors["published"]):  # as the run begins, which nobody may do before, and ends
-                del tensors["value"]
-            yield _group(index), tensors
+        infos: dict[int, FragmentInfo] = {}
+        yield from owned_groups(state, infos)
+        others = remote()
+        # A shard that has not downloaded its fragments yet has no other copy of them.
+        kept = stored_fragments(earlier, {index: other.info for index, other in others.items()})
+        for index, other in others.items():
+            infos[index] = other.info
+            if path := other.path or kept.get(index):
+                yield group_name(index), path
+        described.extend(infos[index] for index in range(state.layout.num_fragments))
 
     unchanged = {"constants": linked} if linked is not None else {}
-    return save_checkpoint(directory, facts.outer_step, groups(), meta, supply.files, unchanged=unchanged)
+    with closing(groups()) as opened:
+        return save_checkpoint(directory, facts.outer_step, opened, meta, supply.files, unchanged=unchanged)
 
 
 @dataclass(frozen=True)
@@ -109,6 +133,7 @@ class SavedRun:
     checkpoint: Checkpoint
     terms: Terms
     facts: Facts
+    _verified: set[Path] = field(default_factory=set, init=False, repr=False, compare=False)
 
     @classmethod
     def from_checkpoint(cls, checkpoint: Checkpoint) -> SavedRun:
@@ -129,13 +154,48 @@ class SavedRun:
         """Of each fragment, as it was copied."""
         return [Version(*described["version"]) for described in self.checkpoint.meta["fragments"]]
 
-    def fragment(self, fragment_index: int) -> SavedFragment:
+    @property
+    def is_complete(self) -> bool:
+        """Whether the checkpoint can seed any shard: it has every fragment's file and digest."""
+        return all(
+            described["digest"] is not None and fragment_path(self.checkpoint.path, index).exists()
+            for index, described in enumerate(self.checkpoint.meta["fragments"])
+        )
+
+    def info(self, fragment_index: int) -> FragmentInfo:
+        """Return the metadata of a fragment."""
         described = self.checkpoint.meta["fragments"][fragment_index]
-        merged = {int(learner_id): update_id for learner_id, update_id in described["merged"].items()}
-        tensors = self.checkpoint.load(_group(fragment_index))
-        tensors.setdefault("value", tensors["published"])
-        value_digest = digest(tensors["published"]) if described["digest"] is None else described["digest"]
-        return SavedFragment(Version(*described["version"]), value_digest, merged, tensors)
+        if described["digest"] is None:  # the checkpoint has an older format
+            described = {**described, "digest": digest(self.checkpoint.load(group_name(fragment_index))["published"])}
+        return msgspec.convert(described, FragmentInfo, str_keys=True)
+
+    def fragment(self, fragment_index: int) -> SavedFragment:
+        """Memory-map a fragment. That of another shard is looked up under ``shards`` in the run directory.
+
+        Raises:
+            DiLoCoError: Its file is on another host or cannot be read.
+        """
+        return read_fragment(self._path(fragment_index), self.info(fragment_index))
+
+    def _path(self, fragment_index: int) -> Path:
+        path = fragment_path(self.checkpoint.path, fragment_index)
+        if (shard := owner_of(fragment_index, self.terms.config.syncer_shards)) and not path.exists():
+            path = fragment_path(self._of_shard(shard), fragment_index)
+        return path
+
+    def _of_shard(self, shard_index: int) -> Path:
+        own = self.checkpoint.path
+        path = own.parent.parent / "shards" / str(shard_index) / own.parent.name / own.name
+        if not path.exists():
+            raise DiLoCoError(
+                f"The checkpoint {own.name} of syncer shard {shard_index} is not in {path.parent}. Copy it there from "
+                "the shard's host, choose another checkpoint, or stop the coordinator with Ctrl-C while all shards "
+                "are running: it then collects every fragment."
+            )
+        if path not in self._verified:
+            load_checkpoint(path)
+            self._verified.add(path)
+        return path
 
     @property
     def constants(self) -> dict[str, Tensor]:
@@ -144,10 +204,11 @@ class SavedRun:
 
     def tensors(self) -> dict[str, Tensor]:
         """The published parameters by name."""
-        layout = self.terms.layout
-        return published_tensors(
-            layout, [self.fragment(index).tensors["published"] for index in range(layout.num_fragments)]
-        )
+        return dict(self.lazy_tensors())
+
+    def lazy_tensors(self) -> PublishedTensors:
+        """Like :meth:`tensors`, but read each tensor when it is looked up."""
+        return PublishedTensors(self.terms.layout, lambda index: load_tensors(self._path(index))["published"])
 
     def history(self, tape: Path) -> History:
         """What happened since, by the tape."""
@@ -171,21 +232,13 @@ class SavedRun:
             the first one on whose difference is missing or torn.
         """
         for index in range(state.layout.num_fragments):
-            state.load_fragment(index, self.fragment(index))
-        merged: list[events.Round] = []
-        lost: list[events.Round] = []
-        torn: set[int] = set()  # fragments
-        for line in history.merges:
-            index, version = line.fragment_index, line.version
-            if version > state.versions[index]:  # else the checkpoint had it already when it copied this fragment
-                updates = {who.learner_id: who.update_id for who in line.participants}
-                difference = None if index in torn else read_difference(journal, line)
-                if difference is None or not state.replay(index, difference, version, line.digest, updates):
-                    torn.add(index)
-                    lost.append(line)
-                    continue
-            merged.append(line)
-        return merged, lost
+            if index in state.remote:
+                state.describe(index, self.info(index))
+            else:
+                state.load_fragment(index, self.fragment(index))
+        replay_journal(journal, state, map(journal_entry, history.merges))
+        merged = [line for line in history.merges if line.version <= state.versions[line.fragment_index]]
+        return merged, [line for line in history.merges if line.version > state.versions[line.fragment_index]]
 
 
 def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerConfig) -> None:
@@ -210,12 +263,12 @@ def run_of_step(directory: RunDirectory, outer_step: int) -> SavedRun:
     return SavedRun.from_checkpoint(load_checkpoint(paths[outer_step]))
 
 
-def put_newer_aside(directory: RunDirectory, outer_step: int) -> None:
+def put_newer_aside(directory: RunDirectory, outer_step: int, *, with_journal: bool = True) -> None:
     """Newer checkpoints than the one that the run goes back to are void now, and would win at the next restart."""
     name = step_name(outer_step)
     if not (directory.checkpoints / name).exists():  # a restart looks only there
         link_tree(directory.joint / name, directory.checkpoints / name)
-    for kind in (directory.checkpoints, directory.joint, directory.journal):
+    for kind in (directory.checkpoints, directory.joint, *([directory.journal] if with_journal else [])):
         for step, path in checkpoints_by_step(kind).items():
             if step > outer_step:
                 aside = directory.path / "gone-back" / kind.name / f"{path.name}-{time.time_ns()}"
@@ -233,13 +286,9 @@ def latest_run(directory: RunDirectory) -> SavedRun | None:
     return None if found is None else SavedRun.from_checkpoint(found)
 
 
-def traces(tape: Path) -> History:
+def traces(tape: Path, first_byte: int = 0) -> History:
     """What a tape tells of a run that has no checkpoint, or none any more."""
-    return History(set(), set(), incarnation=0).read(read_events(tape) if tape.exists() else ())
-
-
-def _group(fragment_index: int) -> str:
-    return f"fragment-{fragment_index:04d}"
+    return History(set(), set(), incarnation=0).read(read_events(tape, first_byte) if tape.exists() else ())
 
 
 @dataclass

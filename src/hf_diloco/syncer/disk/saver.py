@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import queue
+import shutil
 import threading
 import time
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.syncer.disk.checkpoint import prune_checkpoints
+from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment
 from hf_diloco.syncer.disk.journal import Journal, prune_journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, keep_for_rollback, save_run
@@ -18,9 +22,14 @@ from hf_diloco.syncer.state import GlobalState
 from hf_diloco.syncer.supply import Supply
 from hf_diloco.syncer.terms import Terms
 
+logger = logging.getLogger(__name__)
+
+_WARN_EVERY_SECONDS = 30.0
 _RETRY_SECONDS = 10.0
 _FINAL_RETRY_SECONDS = 1.0
 JOURNAL_BYTES_A_PARAMETER = 8  # then a checkpoint is due: it holds the true and the published value
+
+Remote = Callable[[], Mapping[int, RemoteFragment]]  # waits for the checkpoints of the other shards
 
 
 class Saver:
@@ -52,7 +61,7 @@ class Saver:
         return (
             now >= self.due_at
             or self._has_passed_save_every()
-            or self._journal.size_bytes > JOURNAL_BYTES_A_PARAMETER * self._terms.layout.num_parameters
+            or self._journal.size_bytes > JOURNAL_BYTES_A_PARAMETER * self._state.num_owned_parameters
         )
 
     def _has_passed_save_every(self) -> bool:
@@ -62,12 +71,14 @@ class Saver:
         step = min(max(version.outer_step for version in self._state.versions), total_steps)
         return step // every > self._last_step // every
 
-    def begin(self, facts: Facts) -> None:
+    def begin(self, facts: Facts, remote: Remote = dict) -> None:
         """Start to write one; not while another is being written."""
         assert self._thread is None
         self._last_step = facts.outer_step
         self._journal.begin(facts.outer_step)
-        self._thread = threading.Thread(target=self._work, args=(facts,), name="hf-diloco checkpoint", daemon=True)
+        self._thread = threading.Thread(
+            target=self._work, args=(facts, remote), name="hf-diloco checkpoint", daemon=True
+        )
         self._thread.start()
 
     def result(self, *, wait: bool = False) -> Path | None:
@@ -78,8 +89,10 @@ class Saver:
         """
         if self._thread is None:
             return None
-        if wait:
-            self._thread.join()
+        while wait and self._thread.is_alive():
+            self._thread.join(_WARN_EVERY_SECONDS)
+            if self._thread.is_alive():
+                logger.warning("[syncer] Waiting for a checkpoint in %s.", self._directory.checkpoints)
         try:
             result = self._results.get_nowait()
         except queue.Empty:
@@ -93,7 +106,7 @@ class Saver:
         self._earlier = result
         return result
 
-    def write_now(self, facts: Facts, tape: Tape) -> Path:
+    def write_now(self, facts: Facts, tape: Tape, remote: Remote = dict) -> Path:
         """Write one and wait for it, as at the end of the run. A full disk holds the syncer up until there is room.
 
         Raises:
@@ -101,34 +114,37 @@ class Saver:
         """
         with contextlib.suppress(DiLoCoError):  # what is under way is superseded
             self.result(wait=True)
-        said = False
+        warn_at = 0.0
         while True:
             try:
-                self._earlier = self._write(facts)
+                self._earlier = self._write(facts, remote)
                 return self._earlier
             except DiLoCoError as error:
                 if tape.stopping.is_set():
                     raise
-                if not said:
-                    tape.warn(f"{error} It is tried again until it is written; learners wait.")
-                said = True
+                if time.monotonic() >= warn_at:
+                    tape.warn(f"{error} Retrying until it succeeds. Learners are waiting.")
+                    warn_at = time.monotonic() + _WARN_EVERY_SECONDS
                 tape.stopping.wait(_FINAL_RETRY_SECONDS)
 
-    def _work(self, facts: Facts) -> None:
+    def _work(self, facts: Facts, remote: Remote) -> None:
         try:
-            self._results.put(self._write(facts))
+            self._results.put(self._write(facts, remote))
         except DiLoCoError as error:
             self._results.put(error)
 
-    def _write(self, facts: Facts) -> Path:
+    def _write(self, facts: Facts, remote: Remote) -> Path:
         directory = self._directory.checkpoints
         try:
-            path = save_run(directory, self._terms, self._state, self._supply, facts, earlier=self._earlier)
+            path = save_run(
+                directory, self._terms, self._state, self._supply, facts, earlier=self._earlier, remote=remote
+            )
+            shutil.rmtree(self._directory.path / INCOMING, ignore_errors=True)
             keep_for_rollback(self._directory, facts.outer_step, self._terms.config)
             prune_checkpoints(directory, self._terms.config.keep_checkpoints)
             prune_journal(self._directory.journal, directory)
         except DiLoCoError:
             raise
         except Exception as error:  # whatever it was, the run goes on, and the next one may succeed
-            raise DiLoCoError(f"the checkpoint could not be written: {error!r}") from error
+            raise DiLoCoError(f"The checkpoint could not be written: {error!r}") from error
         return path

@@ -147,7 +147,9 @@ def follow_tape(path: Path, first_byte: int = 0) -> Iterator[tuple[int, Line]]:
         file.seek(first_byte)
         for written in file:
             begin, first_byte = first_byte, first_byte + len(written)
-            if written.endswith(b"\n") and written.strip():
+            if not written.endswith(b"\n"):
+                return  # the line is being written; reading on would yield its rest as another line
+            if written.strip():
                 yield first_byte, _parsed(written, path, begin)
 
 

@@ -1,0 +1,69 @@
+"""``hf-diloco shard``."""
+
+from __future__ import annotations
+
+import logging
+import signal
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from hf_diloco.config import DiLoCoPlugin, read_secret_file, split_address
+from hf_diloco.core.settings import MAX_SYNCER_SHARDS
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+
+
+def shard(
+    coordinator: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of `hf-diloco syncer`.")],
+    index: Annotated[
+        int,
+        typer.Option(metavar="K", min=1, max=MAX_SYNCER_SHARDS - 1, help="From 1 to N-1. Shard 0 is the coordinator."),
+    ],
+    shard_dir: Annotated[
+        Path,
+        typer.Option(metavar="DIR", help="Directory for this shard's checkpoints and journal. Reuse it on restart."),
+    ],
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Address to listen on for learners. Default: a free port on the interface facing the coordinator.",
+        ),
+    ] = None,
+    advertise: Annotated[
+        str | None,
+        typer.Option(metavar="HOST[:PORT]", help="Address that learners connect to, for example behind NAT."),
+    ] = None,
+    token_file: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="The run's auth token. Default: HF_DILOCO_TOKEN or HF_DILOCO_TOKEN_FILE."),
+    ] = None,
+) -> None:
+    """Run one shard of a syncer that was started with --syncer-shards N.
+
+    The shard registers with the coordinator, which passes its address on to the learners. It exits when the run
+    finishes. After a failure, run the same command again: no merge is lost. To stop a run, stop the coordinator first,
+    because it collects the model from the shards.
+    """
+    address = split_address(coordinator, name="the coordinator's address")
+    listen_address = split_address(listen, name="--listen", any_port=True) if listen else None
+    advertised = None
+    if advertise:
+        has_port = ":" in advertise and not advertise.endswith("]")
+        advertised = split_address(advertise if has_port else f"{advertise}:0", name="--advertise", any_port=True)
+    if token_file is None:
+        token = DiLoCoPlugin(syncer=coordinator, learner_id=0).read_token()
+    else:
+        token = read_secret_file(token_file, repair=True)
+
+    from hf_diloco.syncer.shards.network import rpc_shard  # imports torch, which takes seconds
+
+    logging.basicConfig(stream=sys.stdout, format="%(asctime)s %(levelname)s %(message)s")
+    logging.getLogger("hf_diloco.syncer").setLevel(logging.INFO)
+    with RunDirectory(shard_dir) as directory:
+        service = rpc_shard(index, directory, address, token, listen=listen_address, advertise=advertised)
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda *_: service.stop())
+        service.run()

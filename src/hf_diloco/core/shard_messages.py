@@ -1,0 +1,263 @@
+"""Messages between the coordinator and the syncer shards.
+
+The coordinator decides and sees only metadata. A shard holds the tensors of its fragments and follows commands in
+order. Shard 0 runs in the coordinator's process and takes the same commands as method calls.
+
+A shard in another process starts every connection from its disk::
+
+    Register -> Admit, Assign -> Loaded -> ReplayJournal -> Restored -> Serve
+
+A merge is committed by its line on the coordinator's event tape. Until then it is neither published nor checkpointed,
+so either side can fail at any point::
+
+    UpdateArrived -> AddUpdate ... Merge -> Merged (journal synced) -> (tape synced) Commit, Publish
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from hf_diloco.core import messages as ms
+from hf_diloco.core.messages import RoundId, Version
+from hf_diloco.errors import MessageError
+
+
+class FragmentInfo(Struct, frozen=True):
+    """The metadata of one version of a fragment."""
+
+    version: Version
+    digest: str
+    merged: dict[int, str]  # each learner's last merged update
+
+    def has_value_of(self, other: FragmentInfo) -> bool:
+        """Whether both describe the same merge. A coordinator restart changes only the version's incarnation."""
+        return (self.version.outer_step, self.digest) == (other.version.outer_step, other.digest)
+
+
+class JournalEntry(Struct, frozen=True):
+    """A committed merge and the location of its published difference."""
+
+    fragment_index: int
+    result: FragmentInfo  # ``merged`` lists the participants of this merge only
+    place: tuple[str, int] | None
+    num_bytes: int
+
+
+class _Message(Struct, frozen=True, tag=True):
+    pass
+
+
+# ------------------------------------------------------------------------------------------------------------ start-up
+
+
+class Register(_Message, frozen=True):
+    """The shard's first message on a connection."""
+
+    library_version: str
+    run_id: str | None  # of the run that its directory belongs to; None for a new directory
+
+
+class Admit(_Message, frozen=True):
+    """The shard belongs to this run and should start listening for learners."""
+
+    run_id: str
+    link_timeout_seconds: float
+
+
+class Reject(_Message, frozen=True):
+    """The shard cannot take part in the run and exits. Either side may send this."""
+
+    reason: str
+
+
+class Seed(Struct, frozen=True):
+    """A checkpoint of the coordinator that contains the current version of all of a shard's fragments."""
+
+    outer_step: int
+    tape_bytes: int
+
+
+class Assign(_Message, frozen=True):
+    """Load a checkpoint of these fragments that is not newer than their committed versions."""
+
+    terms: dict[str, Any]
+    committed: dict[int, FragmentInfo]
+    seed: Seed | None
+
+
+class Loaded(_Message, frozen=True):
+    """A checkpoint is loaded. The shard needs the merges from this tape offset on; ``None`` if it is up to date."""
+
+    tape_bytes: int | None
+
+
+class ReplayJournal(_Message, frozen=True):
+    """Apply these merges from the journal."""
+
+    entries: list[JournalEntry]
+
+
+class Restored(_Message, frozen=True):
+    """What the shard recovered, and where learners reach it."""
+
+    fragments: dict[int, FragmentInfo]
+    checkpoint: dict[int, Version]  # before the journal was replayed
+    endpoint: ms.ShardEndpoint
+
+
+class Serve(_Message, frozen=True):
+    """Serve learners under these versions."""
+
+    versions: dict[int, Version]
+    is_new_incarnation: bool  # the coordinator restarted, so learners hold the same values under older versions
+
+
+class Dismiss(_Message, frozen=True):
+    """The run has finished."""
+
+
+# ------------------------------------------------------------------------------------------------------------- merging
+
+
+class Route(_Message, frozen=True):
+    """A learner's connection to the shard came up or went down."""
+
+    learner_id: int
+    session: str
+    is_up: bool
+
+
+class UpdateArrived(_Message, frozen=True):
+    """The shard holds an update under ``ticket`` until it receives :class:`AddUpdate` or :class:`DropUpdate`."""
+
+    ticket: int
+    learner_id: int
+    session: str
+    update: ms.Update
+    num_bytes: int
+    norm: float
+    problem: str | None  # why it must not be merged
+
+
+class AddUpdate(_Message, frozen=True):
+    """Add the update to the sum of its round."""
+
+    ticket: int
+    weight: float
+    stale_anchor: bool
+
+
+class DropUpdate(_Message, frozen=True):
+    """The update enters no round."""
+
+    ticket: int
+
+
+class Discard(_Message, frozen=True):
+    """The round closed without a merge."""
+
+    round: RoundId
+
+
+class Merge(_Message, frozen=True):
+    """Take the outer step with the round's sum and write the result to the journal."""
+
+    round: RoundId
+    fragment_index: int
+    version: Version
+    updates: dict[int, str]
+
+
+class Merged(_Message, frozen=True):
+    """The result of a merge is on the shard's disk."""
+
+    round: RoundId
+    digest: str
+    norms: list[float]  # of the pseudogradients, in summation order
+    num_bytes: int
+    place: tuple[str, int] | None
+    merge_seconds: float
+    journal_seconds: float = 0.0
+
+
+class Commit(_Message, frozen=True):
+    """The fragment's last merge is on the event tape, so checkpoints may contain it."""
+
+    fragment_index: int
+
+
+class Publish(_Message, frozen=True):
+    """Send the publication with its payload to the learners that are still in these sessions."""
+
+    publication: ms.Publication
+    sessions: dict[int, str]
+
+
+class Published(_Message, frozen=True):
+    """Payload bytes that the shard sent to learners."""
+
+    num_bytes: int
+
+
+# --------------------------------------------------------------------------------------------------------- checkpoints
+
+
+class Save(_Message, frozen=True):
+    """Write a checkpoint in the background."""
+
+    outer_step: int
+    tape_bytes: int
+    final: bool
+
+
+class Saved(_Message, frozen=True):
+    """The contents of the checkpoint. Empty if it could not be written."""
+
+    fragments: dict[int, FragmentInfo]
+
+
+class FetchChunk(_Message, frozen=True):
+    """Request part of a fragment's file from the peer's latest checkpoint. Either side may send this."""
+
+    fragment_index: int
+    offset: int
+
+
+class Chunk(_Message, frozen=True):
+    """The answer to :class:`FetchChunk`. Payload: the bytes."""
+
+    is_last: bool
+
+
+class Warn(_Message, frozen=True):
+    """A warning for the event tape."""
+
+    text: str
+
+
+MergeCommand = AddUpdate | DropUpdate | Discard | Merge | Commit
+_StartUp = Register | Admit | Reject | Assign | Loaded | ReplayJournal | Restored | Serve | Dismiss
+_Merging = MergeCommand | Route | UpdateArrived | Merged | Publish | Published
+ShardMessage = _StartUp | _Merging | Save | Saved | FetchChunk | Chunk | Warn
+
+_DECODER: msgspec.json.Decoder[ShardMessage] = msgspec.json.Decoder(ShardMessage)
+
+
+def pack(message: ShardMessage) -> ms.ShardControl:
+    """Wrap a message for a link."""
+    return ms.ShardControl(body=msgspec.json.encode(message).decode())
+
+
+def unpack(envelope: ms.ShardControl) -> ShardMessage:
+    """Validate and return a wrapped message.
+
+    Raises:
+        MessageError: The body is not a valid message.
+    """
+    try:
+        return _DECODER.decode(envelope.body)
+    except msgspec.DecodeError as error:
+        raise MessageError(f"Invalid syncer shard message: {error}") from None

@@ -1,0 +1,81 @@
+"""Fragment ownership in a sharded syncer, and the learner's routing state machine.
+
+The protocol assumes that nothing from an old connection is delivered on a new one. Sessions extend that guarantee to
+several connections: each connection to the coordinator is one session, the learner attaches its shard connections to
+it, and both sides drop the messages of other sessions.
+"""
+
+from __future__ import annotations
+
+from hf_diloco.core import messages as ms
+from hf_diloco.core.settings import MAX_SYNCER_SHARDS
+
+COORDINATOR = 0  # the shard that runs in the coordinator's process
+FIRST_SHARD_LINK_ID = 2**31 - MAX_SYNCER_SHARDS  # shard K connects to the coordinator with this learner id plus K
+
+
+def owner_of(fragment_index: int, num_shards: int) -> int:
+    """Return the shard that owns a fragment. Fragments are due in index order, so the shards take turns."""
+    return fragment_index % num_shards
+
+
+def fragments_of(shard_index: int, num_shards: int, num_fragments: int) -> range:
+    """Return the fragments that a shard owns."""
+    return range(shard_index, num_fragments, num_shards)
+
+
+class Router:
+    """Decides which connection a learner's message takes, and which incoming messages are current."""
+
+    def __init__(self) -> None:
+        self._num_shards = 1
+        self._session: str | None = None
+        self._connected: set[int] = set()
+        self._attached: set[int] = set()  # shards that confirmed the session
+        self._closed: dict[int, ms.RoundId] = {}  # per fragment, according to its publications
+
+    def destination(self, message: ms.Message) -> int:
+        """Return the shard to send a message to."""
+        return owner_of(message.fragment_index, self._num_shards) if isinstance(message, ms.Update) else COORDINATOR
+
+    def on_routes(self, routes: ms.ShardRoutes) -> dict[int, ms.Attach]:
+        """Take the coordinator's routing table and return the messages to send, by shard."""
+        if routes.session == self._session:
+            return {}
+        self._session = routes.session
+        self._attached.clear()
+        return dict.fromkeys(self._connected, ms.Attach(session=routes.session))
+
+    def on_up(self, shard_index: int) -> dict[int, ms.Attach]:
+        """Record a new connection and return the messages to send, by shard."""
+        if shard_index == COORDINATOR:
+            return {}
+        self._connected.add(shard_index)
+        return {} if self._session is None else {shard_index: ms.Attach(session=self._session)}
+
+    def on_down(self, shard_index: int) -> None:
+        """Record a lost connection."""
+        self._connected.discard(shard_index)
+        self._attached.discard(shard_index)
+        if shard_index == COORDINATOR:
+            self._session = None
+            self._attached.clear()
+            self._closed.clear()
+
+    def accepts(self, shard_index: int, message: ms.Message) -> bool:
+        """Return whether a message from this shard should reach the learner."""
+        if shard_index == COORDINATOR:
+            if isinstance(message, ms.Welcome):
+                self._num_shards = message.syncer_shards
+            # A repeated ask can be overtaken by the publication that merged its first answer. A second answer would
+            # have the same update id, and the learner would take it for merged.
+            if isinstance(message, ms.Ask) and message.fragment_index in self._closed:
+                return message.round > self._closed[message.fragment_index]
+            return True
+        if isinstance(message, ms.Attached) and message.session == self._session:
+            self._attached.add(shard_index)
+        if shard_index not in self._attached:
+            return False
+        if isinstance(message, ms.Publication) and message.closed_round is not None:
+            self._closed[message.fragment_index] = message.closed_round
+        return True

@@ -1,0 +1,88 @@
+"""The fragment files of a checkpoint. The coordinator and the other shards use the same format."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor
+
+from hf_diloco.core.shard_messages import FragmentInfo
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.syncer.disk.checkpoint import load_tensors, read_meta
+from hf_diloco.syncer.state import GlobalState, SavedFragment
+
+INCOMING = "incoming"  # directory of fragment files that are not part of a checkpoint yet
+
+
+class RemoteFragment(NamedTuple):
+    """A fragment of another shard, as the coordinator's checkpoint records it."""
+
+    info: FragmentInfo
+    path: Path | None = None  # a local copy of its file, if there is one
+
+
+def group_name(fragment_index: int) -> str:
+    """Return the name of a fragment's tensor group."""
+    return f"fragment-{fragment_index:04d}"
+
+
+def fragment_path(directory: Path, fragment_index: int) -> Path:
+    """Return the path of a fragment's file."""
+    return directory / f"{group_name(fragment_index)}.safetensors"
+
+
+def owned_groups(state: GlobalState, written: dict[int, FragmentInfo]) -> Generator[tuple[str, Mapping[str, Tensor]]]:
+    """Yield the live tensors of each owned fragment, and record its metadata in ``written``.
+
+    Nothing is copied. Merges of a fragment wait until the next one is requested or the generator is closed.
+    """
+    for index in state.owned:
+        with state.gate.reading(index):
+            written[index] = state.info(index)
+            tensors = state.live_tensors(index)
+            if tensors["value"].equal(tensors["published"]):  # true at the start and end, when learners are waiting
+                del tensors["value"]
+            yield group_name(index), tensors
+
+
+def read_fragment(path: Path, info: FragmentInfo) -> SavedFragment:
+    """Memory-map a fragment's file.
+
+    Raises:
+        DiLoCoError: The file cannot be read.
+    """
+    tensors = load_tensors(path)
+    tensors.setdefault("value", tensors["published"])
+    return SavedFragment(info.version, info.digest, info.merged, tensors)
+
+
+def write_initial(directory: Path, fragment_index: int, value: Tensor) -> None:
+    """Write the initial parameters of another shard's fragment.
+
+    Raises:
+        DiLoCoError: The file cannot be written.
+    """
+    path = fragment_path(directory, fragment_index)
+    try:
+        directory.mkdir(exist_ok=True)
+        path.unlink(missing_ok=True)  # a leftover may be hard-linked into a checkpoint
+        save_file({"published": value}, path, metadata={"format": "pt"})
+    except (OSError, SafetensorError) as error:
+        raise DiLoCoError(f"{path} could not be written: {error}. Free disk space and restart the syncer.") from error
+
+
+def stored_fragments(checkpoint: Path | None, wanted: Mapping[int, FragmentInfo]) -> dict[int, Path]:
+    """Return the files in a checkpoint of the coordinator that hold the wanted versions."""
+    if checkpoint is None or not wanted:
+        return {}
+    try:
+        stored = msgspec.convert(read_meta(checkpoint)["fragments"], list[FragmentInfo], str_keys=True)
+    except DiLoCoError:
+        return {}
+    paths = {index: fragment_path(checkpoint, index) for index in wanted}
+    return {index: path for index, path in paths.items() if stored[index].has_value_of(wanted[index]) and path.exists()}

@@ -1,0 +1,57 @@
+"""Keeps merges and the checkpoint thread apart, one fragment at a time."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from hf_diloco.errors import DiLoCoError
+
+
+class FragmentGate:
+    """Lets a checkpoint write live tensors without copying them, and only in a committed version."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._uncommitted: set[int] = set()
+        self._reading: set[int] = set()
+        self._is_closed = False
+
+    def begin_merge(self, fragment_index: int) -> bool:
+        """Mark a fragment as uncommitted. Return ``False`` without blocking if a checkpoint needs it first."""
+        with self._changed:
+            if fragment_index in self._reading:
+                return False
+            self._uncommitted.add(fragment_index)
+            return True
+
+    def commit(self, fragment_index: int) -> None:
+        """Record that the fragment's merge is on the event tape."""
+        with self._changed:
+            self._uncommitted.discard(fragment_index)
+            self._changed.notify_all()
+
+    def close(self) -> None:
+        """Record that no further merge will be committed."""
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
+
+    @contextmanager
+    def reading(self, fragment_index: int) -> Iterator[None]:
+        """Wait until the fragment is committed, and keep it unchanged inside the block.
+
+        Raises:
+            DiLoCoError: The fragment holds a merge that will never be committed.
+        """
+        try:
+            with self._changed:
+                self._reading.add(fragment_index)  # before waiting, or back-to-back merges could starve the reader
+                self._changed.wait_for(lambda: fragment_index not in self._uncommitted or self._is_closed)
+                if fragment_index in self._uncommitted:
+                    raise DiLoCoError(f"The checkpoint was cancelled during a merge of fragment {fragment_index}.")
+            yield
+        finally:
+            with self._changed:
+                self._reading.discard(fragment_index)

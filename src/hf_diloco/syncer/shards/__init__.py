@@ -1,0 +1,1 @@
+"""Syncer shards: the owners of fragments, and their connection to the coordinator."""

@@ -1,0 +1,97 @@
+"""Checks that a run fits its shards and their hosts, before anything is allocated or written."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+from pathlib import Path
+
+import psutil
+
+from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.shards import COORDINATOR, fragments_of
+from hf_diloco.errors import ConfigError
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.saved_run import History, SavedRun
+
+_CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+
+
+def checkpoint_bytes_per_parameter(config: SyncerConfig) -> int:
+    """Return the size of the true value, the published value and, if the run uses it, the momentum."""
+    has_momentum = config.expected_learners > 1 if config.outer_momentum is None else config.outer_momentum > 0
+    return 12 if has_momentum else 8
+
+
+def state_bytes_per_parameter(config: SyncerConfig) -> int:
+    """Return the memory that a shard holds permanently for each of its parameters."""
+    return checkpoint_bytes_per_parameter(config) + (4 if config.on_arrival == "overwrite" else 0)
+
+
+def memory_limit_bytes() -> int:
+    """Return the memory of this host, or of its container if that is less."""
+    limits = [int(psutil.virtual_memory().total)]
+    for path in _CGROUP_LIMITS:
+        with contextlib.suppress(OSError, ValueError):  # absent, or "max"
+            limits.append(int(Path(path).read_text(encoding="ascii")))
+    return min(limits)
+
+
+def check_capacity(layout: FragmentLayout, config: SyncerConfig, shard_index: int, new_directory: Path | None) -> None:
+    """Reject a run that cannot fit. The bounds are minimums; ``hf-diloco plan`` estimates the peaks.
+
+    Args:
+        layout: The fragments of the model.
+        config: The run's settings.
+        shard_index: The shard on this host.
+        new_directory: Where the shard's first checkpoint will go. ``None`` skips the disk check.
+
+    Raises:
+        ConfigError: There are more shards than fragments, or too little memory or disk space.
+    """
+    if config.syncer_shards > layout.num_fragments:
+        raise ConfigError(
+            f"syncer_shards={config.syncer_shards}, but the model has only {layout.num_fragments} fragments. "
+            f"Use --syncer-shards {layout.num_fragments} or fewer."
+        )
+    owned = fragments_of(shard_index, config.syncer_shards, layout.num_fragments)
+    num_parameters = sum(layout.fragments[index].num_parameters for index in owned)
+    who = "The syncer" if config.syncer_shards == 1 else f"Syncer shard {shard_index}"
+    needed, limit = num_parameters * state_bytes_per_parameter(config), memory_limit_bytes()
+    if needed > limit:
+        raise ConfigError(
+            f"{who} needs at least {needed / 1e9:,.2f} GB of memory for {num_parameters:,} parameters, but its host "
+            f"has {limit / 1e9:,.2f} GB. Use a larger host, or spread the syncer over more hosts with --syncer-shards."
+        )
+    if new_directory is None:
+        return
+    # A checkpoint is written before the previous one is deleted, and the coordinator's last one has every fragment.
+    num_written = layout.num_parameters if shard_index == COORDINATOR else num_parameters
+    needed = (num_parameters + num_written) * checkpoint_bytes_per_parameter(config)
+    if needed > (free := shutil.disk_usage(new_directory).free):
+        raise ConfigError(
+            f"{who} needs at least {needed / 1e9:,.2f} GB of disk space for two checkpoints, but {new_directory} has "
+            f"{free / 1e9:,.2f} GB free. Free disk space or choose another directory."
+        )
+
+
+def check_resharding(config: SyncerConfig, directory: RunDirectory, saved: SavedRun, history: History) -> None:
+    """Allow a new number of shards only if the coordinator's checkpoint holds everything that was merged.
+
+    Raises:
+        ConfigError: Some state exists only in the checkpoints or journals of the previous shards.
+    """
+    if saved.is_complete and not history.merges:
+        return
+    previous = saved.terms.config.syncer_shards
+    if saved.is_complete:  # the run may have been resharded since this checkpoint
+        with contextlib.suppress(OSError, ValueError):
+            previous = json.loads(directory.config.read_bytes()).get("syncer_shards", 1)
+    if previous != config.syncer_shards:
+        raise ConfigError(
+            f"Cannot change --syncer-shards from {previous} to {config.syncer_shards}: the run in {directory.path} was "
+            f"not stopped cleanly by this release. Resume it with --syncer-shards {previous}, stop the coordinator "
+            "with Ctrl-C or SIGTERM while all shards are running, and try again."
+        )

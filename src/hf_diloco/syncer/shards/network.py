@@ -1,0 +1,88 @@
+"""Connects a shard to the coordinator and to learners over RPC links."""
+
+from __future__ import annotations
+
+import ipaddress
+import secrets
+import socket
+
+from hf_diloco.config import split_address
+from hf_diloco.core.messages import ShardEndpoint
+from hf_diloco.core.shards import FIRST_SHARD_LINK_ID
+from hf_diloco.errors import ConfigError
+from hf_diloco.links.base import SyncerLinks
+from hf_diloco.links.learner_end import RpcLearnerLink
+from hf_diloco.links.port.token import read_token, write_token
+from hf_diloco.links.syncer_end import RpcSyncerLinks
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.shards.service import ShardService
+
+Address = tuple[str, int]
+
+
+def rpc_shard(
+    shard_index: int,
+    directory: RunDirectory,
+    coordinator: Address,
+    token: str,
+    *,
+    listen: Address | None = None,
+    advertise: Address | None = None,
+) -> ShardService:
+    """Create a shard that uses the network.
+
+    If the run uses TLS, the shard has its own certificate. Learners get its fingerprint from the coordinator, so no
+    private key leaves its host.
+
+    Args:
+        shard_index: From 1 to ``syncer_shards - 1``.
+        directory: The shard's directory.
+        coordinator: The coordinator's address.
+        token: The run's auth token.
+        listen: Where to listen. The default is a free port on the interface that faces the coordinator.
+        advertise: The address to give to learners. Port 0 stands for the listening port.
+
+    Raises:
+        ConfigError: The auth token is damaged, or the directory belongs to a coordinator or another shard.
+    """
+    secret, run_fingerprint = read_token(token)
+
+    def open_links(link_timeout_seconds: float) -> tuple[SyncerLinks, ShardEndpoint]:
+        own_token = write_token(secret, directory.read_or_make_certificate() if run_fingerprint else None)
+        certificate = directory.certificate if run_fingerprint else None
+        host, port = listen or (_facing(coordinator), 0)
+
+        def open_at(port: int) -> SyncerLinks:
+            links = RpcSyncerLinks(
+                host, port, own_token, certificate=certificate, link_timeout_seconds=link_timeout_seconds
+            )
+            links.open()
+            return links
+
+        previous = directory.read_address()
+        try:  # learners reconnect sooner to the port that they know
+            links = open_at(port or (split_address(previous)[1] if previous else 0))
+        except ConfigError:
+            links = open_at(port)
+        directory.write_address(links.address)
+        public_host, public_port = advertise or (_public_host(host, coordinator), 0)
+        public_port = public_port or split_address(links.address)[1]
+        return links, ShardEndpoint(shard_index, public_host, public_port, read_token(own_token).fingerprint)
+
+    link = RpcLearnerLink(*coordinator, token, FIRST_SHARD_LINK_ID + shard_index, secrets.token_hex(8))
+    return ShardService(shard_index, directory, link, open_links)
+
+
+def _facing(peer: Address) -> str:
+    """Return this host's address on its route to the peer, preferring IPv4. No packet is sent."""
+    family, kind, _, _, address = min(socket.getaddrinfo(*peer, type=socket.SOCK_DGRAM), key=lambda found: found[0])
+    with socket.socket(family, kind) as probe:
+        probe.connect(address)
+        return str(probe.getsockname()[0])
+
+
+def _public_host(listen_host: str, coordinator: Address) -> str:
+    if listen_host not in ("0.0.0.0", "::"):
+        return listen_host
+    host = _facing(coordinator)
+    return "" if ipaddress.ip_address(host).is_loopback else host

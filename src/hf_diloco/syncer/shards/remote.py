@@ -1,0 +1,457 @@
+"""The coordinator's side of its connections to the other syncer shards."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from torch import Tensor
+
+import hf_diloco
+from hf_diloco.core import messages as ms
+from hf_diloco.core import shard_messages as sm
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.shards import FIRST_SHARD_LINK_ID, fragments_of, owner_of
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.checkpoint import read_meta
+from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment, fragment_path, stored_fragments
+from hf_diloco.syncer.disk.journal import journal_entry
+from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
+from hf_diloco.syncer.disk.saved_run import Facts, traces
+from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.syncer.shards.owner import POLL_SECONDS
+from hf_diloco.syncer.shards.transfer import IN_ORDER, Download, read_chunk
+from hf_diloco.syncer.state import GlobalState
+from hf_diloco.syncer.terms import Terms
+
+logger = logging.getLogger(__name__)
+
+_WARN_EVERY_SECONDS = 60.0
+
+
+class Reachable(NamedTuple):
+    """A learner gained or lost its connection to the owner of these fragments."""
+
+    learner_id: int
+    fragment_indices: Sequence[int]
+    is_up: bool
+
+
+class ShardLost(NamedTuple):
+    """The owner of these fragments disconnected. Their open rounds are void."""
+
+    fragment_indices: Sequence[int]
+
+
+Report = sm.UpdateArrived | sm.Merged | sm.Published | Reachable | ShardLost
+Phase = Literal["disconnected", "connected", "restoring", "restored", "serving"]
+
+
+@dataclass
+class _Peer:
+    index: int
+    phase: Phase = "disconnected"
+    fragments: Sequence[int] = ()
+    restored: sm.Restored | None = None  # its last report
+    merges: list[events.Round] = field(default_factory=list)  # that it was last asked to replay
+    download: Download | None = None
+
+
+@dataclass
+class _Saving:
+    fragments: dict[int, RemoteFragment]
+    pending: set[int]  # shards
+    collects: bool
+    result: Future[dict[int, RemoteFragment]] = field(default_factory=Future)
+
+
+class RemoteShards:
+    """Admits, restores and commands shards 1 to N-1. With one shard it only passes on the learners' events.
+
+    Args:
+        config: The run's settings.
+        links: The coordinator's links, which shards share with learners.
+        directory: The run directory.
+        tape: The event tape.
+        keep_alive: Called often during :meth:`wait`.
+    """
+
+    def __init__(
+        self,
+        config: SyncerConfig,
+        links: SyncerLinks,
+        directory: RunDirectory,
+        tape: Tape,
+        keep_alive: Callable[[], object] = lambda: None,
+    ) -> None:
+        self.reports: deque[Report] = deque()  # to be drained after each event
+        self.checkpoint: Path | None = None  # the coordinator's latest, from which a shard can be seeded
+        self.incoming = directory.path / INCOMING
+        self._config, self._links, self._directory, self._tape = config, links, directory, tape
+        self._keep_alive = keep_alive
+        self._peers = {index: _Peer(index) for index in range(1, config.syncer_shards)}
+        self._terms: Terms | None = None
+        self._state: GlobalState  # set with `_terms`; has the committed metadata of all fragments
+        self._is_resuming = False
+        self._sessions: dict[int, str] = {}
+        self._deferred: deque[LinkEvent] = deque()
+        self._saving: _Saving | None = None
+        self._warn_at = time.monotonic() + _WARN_EVERY_SECONDS
+
+    @property
+    def phases(self) -> dict[int, Phase]:
+        """The state of each remote shard."""
+        return {index: peer.phase for index, peer in self._peers.items()}
+
+    @property
+    def unavailable(self) -> list[int]:
+        """The shards that the run is waiting for."""
+        return [index for index, phase in self.phases.items() if phase in ("disconnected", "restoring")]
+
+    @property
+    def all_serving(self) -> bool:
+        """Whether every shard is serving its fragments."""
+        return all(peer.phase == "serving" for peer in self._peers.values())
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether a shard is still working on the last :meth:`save`."""
+        return self._saving is not None
+
+    # ----------------------------------------------------------------------------------------------------------- events
+
+    def receive(self, timeout_seconds: float) -> LinkEvent | None:
+        """Return the next event of a learner. Return ``None`` after the timeout or after handling a shard's event."""
+        return self._deferred.popleft() if self._deferred else self._receive(timeout_seconds)
+
+    def wait(self, is_done: Callable[[], bool]) -> None:
+        """Handle only the shards' events until ``is_done``. Learners' events are kept for :meth:`receive`."""
+        while not is_done():
+            self._keep_alive()
+            if (event := self._receive(5 * POLL_SECONDS)) is not None:
+                self._defer(event)
+
+    def _defer(self, event: LinkEvent) -> None:
+        # Learners keep training during a wait of any length. Their progress is cumulative, so the latest is enough.
+        last = next((one for one in reversed(self._deferred) if one.learner_id == event.learner_id), None)
+        if _carries(last, ms.Progress) and _carries(event, ms.Progress):
+            self._deferred = deque(one for one in self._deferred if one is not last)
+        if isinstance(event, LinkDown):  # the answer to an old Hello would be sent on the next connection
+            self._deferred = deque(
+                one for one in self._deferred if one.learner_id != event.learner_id or not _carries(one, ms.Hello)
+            )
+        self._deferred.append(event)
+
+    def _receive(self, timeout_seconds: float) -> LinkEvent | None:
+        self._warn_of_missing()
+        event = self._links.receive(timeout_seconds)
+        if event is None or event.learner_id < FIRST_SHARD_LINK_ID:
+            return event
+        index = event.learner_id - FIRST_SHARD_LINK_ID
+        if isinstance(event, Received):
+            try:
+                self._on_envelope(index, event)
+            except (DiLoCoError, OSError) as error:
+                if index in self._peers:
+                    self._lose(self._peers[index], str(error))
+                self._links.drop(event.learner_id, str(error))
+            finally:
+                event.release()
+        elif isinstance(event, LinkDown) and index in self._peers:
+            self._lose(self._peers[index], event.reason)
+        return None
+
+    def _warn_of_missing(self) -> None:
+        if time.monotonic() < self._warn_at:
+            return
+        self._warn_at = time.monotonic() + _WARN_EVERY_SECONDS
+        if missing := [str(index) for index, phase in self.phases.items() if phase == "disconnected"]:
+            self._tape.warn(f"Waiting for syncer shards: {', '.join(missing)}. Start each with `hf-diloco shard`.")
+
+    def _on_envelope(self, index: int, event: Received) -> None:
+        if not isinstance(event.message, ms.ShardControl):
+            reason = f"Learner id {event.learner_id} is reserved. Use an id below {FIRST_SHARD_LINK_ID}."
+            self._links.send([event.learner_id], ms.Refused(reason=reason))
+            return
+        message, peer = sm.unpack(event.message), self._peers.get(index)
+        if isinstance(message, sm.Register):
+            self._register(index, message)
+        elif peer is not None and peer.phase != "disconnected":
+            self._on_message(peer, message, event.payload)
+
+    def _on_message(self, peer: _Peer, message: sm.ShardMessage, payload: Tensor | None) -> None:
+        match message:
+            case sm.Warn():
+                self._tape.warn(f"Syncer shard {peer.index}: {message.text}")
+            case sm.Reject():
+                self._lose(peer, message.reason)
+            case sm.FetchChunk() if self.checkpoint is not None:
+                self._send(peer.index, *read_chunk(self.checkpoint, message))
+            case sm.Loaded():
+                self._replay(peer, message.tape_bytes)
+            case sm.Restored():
+                self._on_restored(peer, message)
+            case sm.Route() if self._sessions.get(message.learner_id) == message.session:
+                self.reports.append(Reachable(message.learner_id, peer.fragments, message.is_up))
+            case sm.UpdateArrived():
+                is_current = self._sessions.get(message.learner_id) == message.session
+                if is_current and message.update.fragment_index in peer.fragments:
+                    self.reports.append(message)
+                else:
+                    self._send(peer.index, sm.DropUpdate(message.ticket))
+            case sm.Merged() | sm.Published():
+                self.reports.append(message)
+            case sm.Saved():
+                self._on_saved(peer, message)
+            case sm.Chunk() if payload is not None:
+                self._on_chunk(peer, message, payload)
+
+    def _send(self, index: int, message: sm.ShardMessage, payload: Tensor = IN_ORDER) -> None:
+        self._links.send([FIRST_SHARD_LINK_ID + index], sm.pack(message), payload)
+
+    def _lose(self, peer: _Peer, reason: str) -> None:
+        if peer.phase == "disconnected":
+            return
+        if peer.phase == "serving":
+            self.reports.append(ShardLost(peer.fragments))
+        peer.phase = "disconnected"
+        self._end_save(peer)
+        self._tape.warn(f"Syncer shard {peer.index} disconnected, and its fragments wait until it is back: {reason}")
+
+    # -------------------------------------------------------------------------------------------------------- restoring
+
+    @cached_property
+    def _run_id(self) -> str:
+        path = self._directory.path / "run-id"
+        if not path.exists():
+            write_whole(path, secrets.token_hex(8) + "\n")
+        return path.read_text(encoding="utf-8").strip()
+
+    def _register(self, index: int, message: sm.Register) -> None:
+        if index not in self._peers:
+            count = self._config.syncer_shards
+            self._reject(index, f"The run has --syncer-shards {count}, so --index must be below {count}.")
+        elif message.library_version != hf_diloco.__version__:
+            self._reject(
+                index,
+                f"It runs hf-diloco {message.library_version} and the coordinator runs {hf_diloco.__version__}. "
+                "Install the same version on both.",
+            )
+        elif message.run_id not in (None, self._run_id):
+            self._reject(
+                index,
+                f"Its directory belongs to another run (id {message.run_id}; this run is {self._run_id}). Pass this "
+                "run's --shard-dir, or an empty directory for a new run.",
+            )
+        elif self._peers[index].phase == "disconnected":
+            self._peers[index].phase = "connected"
+            self._send(index, sm.Admit(self._run_id, self._config.link_timeout_seconds))
+            self._assign(self._peers[index])
+
+    def _reject(self, index: int, reason: str) -> None:
+        text = f"Syncer shard {index} was rejected. {reason}"
+        self._tape.warn(text)
+        self._send(index, sm.Reject(text))
+
+    def begin(self, terms: Terms, state: GlobalState) -> None:
+        """Hand out the fragments. :attr:`checkpoint` must be set."""
+        self._terms, self._state = terms, state
+        for peer in self._peers.values():
+            peer.fragments = fragments_of(peer.index, self._config.syncer_shards, terms.layout.num_fragments)
+            self._assign(peer)
+
+    def resume(self, terms: Terms, state: GlobalState) -> tuple[dict[int, ms.Version], list[events.Round]]:
+        """Wait until every shard has restored its fragments, and update ``state`` to what they recovered.
+
+        Call :meth:`serve_resumed` once the recovery is on the tape.
+
+        Returns:
+            The version of each remote fragment in its shard's checkpoint, and the merges that were not recovered.
+
+        Raises:
+            DiLoCoError: The syncer was stopped first.
+        """
+        peers = self._peers.values()
+        self._is_resuming = True
+        self.begin(terms, state)
+        self.wait(lambda: self._tape.stopping.is_set() or all(peer.phase == "restored" for peer in peers))
+        if missing := [str(peer.index) for peer in peers if peer.phase != "restored"]:
+            raise DiLoCoError(f"Stopped while waiting for syncer shards: {', '.join(missing)}. The run can be resumed.")
+        versions: dict[int, ms.Version] = {}
+        for peer in peers:
+            assert peer.restored is not None
+            versions.update(peer.restored.checkpoint)
+            for index, info in peer.restored.fragments.items():
+                if not info.has_value_of(state.info(index)):
+                    state.describe(index, info)
+        merges = itertools.chain.from_iterable(peer.merges for peer in peers)
+        return versions, [merge for merge in merges if merge.version > state.versions[merge.fragment_index]]
+
+    def serve_resumed(self) -> None:
+        """Let the shards serve the versions of the new incarnation."""
+        for peer in self._peers.values():
+            self._serve(peer)
+        self._is_resuming = False
+
+    def _assign(self, peer: _Peer) -> None:
+        if self._terms is None or peer.phase != "connected":
+            return
+        committed, seed = {index: self._state.info(index) for index in peer.fragments}, None
+        if self.checkpoint is not None and stored_fragments(self.checkpoint, committed).keys() == committed.keys():
+            seed = sm.Seed(read_meta(self.checkpoint)["facts"]["outer_step"], self._tape.size_bytes)
+        peer.phase = "restoring"
+        self._send(peer.index, sm.Assign(self._terms.to_dict(), committed, seed))
+
+    def _replay(self, peer: _Peer, tape_bytes: int | None) -> None:
+        merges = [] if tape_bytes is None else traces(self._directory.tape, tape_bytes).merges
+        peer.merges = [
+            merge
+            for merge in merges
+            if merge.fragment_index in peer.fragments and merge.version <= self._state.versions[merge.fragment_index]
+        ]
+        self._send(peer.index, sm.ReplayJournal([journal_entry(merge) for merge in peer.merges]))
+
+    def _on_restored(self, peer: _Peer, restored: sm.Restored) -> None:
+        peer.phase, peer.restored = "restored", restored
+        if self._is_resuming:
+            return
+        for index, info in restored.fragments.items():
+            if not info.has_value_of(self._state.info(index)):
+                # Learners hold newer versions than the shard. Only a new incarnation can take those back.
+                peer.phase = "disconnected"
+                self._reject(
+                    peer.index,
+                    f"Its journal restores fragment {index} to step {info.version.outer_step:,}, but the run has "
+                    f"merged it up to step {self._state.versions[index].outer_step:,}. Restore the shard's directory, "
+                    "or restart the coordinator and then the shard to continue without those merges.",
+                )
+                return
+        self._tape.record(events.ShardRestored(shard_index=peer.index, checkpoint=list(restored.checkpoint.items())))
+        self._serve(peer)
+
+    def _serve(self, peer: _Peer) -> None:
+        peer.phase, peer.merges = "serving", []
+        logger.info("[syncer] Shard %d is serving %d fragments.", peer.index, len(peer.fragments))
+        versions = {index: self._state.versions[index] for index in peer.fragments}
+        self._send(peer.index, sm.Serve(versions, is_new_incarnation=self._is_resuming))
+        for learner_id in self._sessions:
+            self._send_routes(learner_id)
+
+    # ---------------------------------------------------------------------------------------------------------- serving
+
+    def open_session(self, learner_id: int) -> None:
+        """Tell a learner that was just welcomed where the shards are."""
+        if self._peers:
+            self._sessions[learner_id] = secrets.token_hex(8)
+            self._send_routes(learner_id)
+
+    def close_session(self, learner_id: int) -> None:
+        """Ignore whatever the shards still receive from a learner that disconnected."""
+        self._sessions.pop(learner_id, None)
+
+    def _send_routes(self, learner_id: int) -> None:
+        routes = ms.ShardRoutes(
+            session=self._sessions[learner_id],
+            endpoints=tuple(peer.restored.endpoint for peer in self._peers.values() if peer.restored),
+        )
+        self._links.send([learner_id], routes)
+
+    def command(self, fragment_index: int, command: sm.ShardMessage) -> None:
+        """Send a command to the owner of a remote fragment, unless it is unavailable."""
+        peer = self._peers[owner_of(fragment_index, self._config.syncer_shards)]
+        if peer.phase == "serving":
+            self._send(peer.index, command)
+
+    def publish(self, learner_ids: Sequence[int], publication: ms.Publication) -> None:
+        """Have the owner of a remote fragment send it to learners."""
+        sessions = {who: self._sessions[who] for who in learner_ids if who in self._sessions}
+        self.command(publication.fragment_index, sm.Publish(publication, sessions))
+
+    def dismiss(self) -> None:
+        """Tell the shards that the run has finished."""
+        for index in self._peers:
+            self._send(index, sm.Dismiss())
+
+    def close(self) -> None:
+        """Fail a checkpoint that is still waiting for shards."""
+        saving, self._saving = self._saving, None
+        if saving is not None:
+            saving.result.set_exception(DiLoCoError("The syncer shut down during a checkpoint."))
+
+    # ------------------------------------------------------------------------------------------------------ checkpoints
+
+    def save(self, state: GlobalState, facts: Facts, *, collect: bool = False) -> Future[dict[int, RemoteFragment]]:
+        """Have every available shard write a checkpoint.
+
+        An unavailable shard is not waited for: its last checkpoint and its journal hold its committed versions.
+
+        Args:
+            state: The coordinator's state.
+            facts: Of the coordinator's checkpoint.
+            collect: Also download the files, so that the coordinator's checkpoint holds the whole model.
+
+        Returns:
+            A future of what the coordinator's checkpoint should record of the remote fragments.
+        """
+        assert self._saving is None
+        is_initial = self._terms is None  # then the coordinator has written the files itself
+        fragments = {
+            index: RemoteFragment(state.info(index), fragment_path(self.incoming, index) if is_initial else None)
+            for index in state.remote
+        }
+        saving = _Saving(fragments, {index for index, phase in self.phases.items() if phase == "serving"}, collect)
+        for index in saving.pending:
+            self._send(index, sm.Save(facts.outer_step, facts.tape_bytes, facts.final))
+        if saving.pending:
+            self._saving = saving
+        else:
+            saving.result.set_result(fragments)
+        return saving.result
+
+    def _on_saved(self, peer: _Peer, saved: sm.Saved) -> None:
+        if self._saving is not None:
+            self._saving.fragments.update({index: RemoteFragment(info) for index, info in saved.fragments.items()})
+            peer.download = Download(self.incoming, saved.fragments if self._saving.collects else ())
+            self._continue_download(peer, peer.download, self._saving)
+
+    def _on_chunk(self, peer: _Peer, chunk: sm.Chunk, payload: Tensor) -> None:
+        if peer.download is None or self._saving is None:
+            return
+        try:
+            peer.download.take(chunk, payload)
+        except OSError as error:
+            self._tape.warn(f"Cannot collect the fragments of syncer shard {peer.index}: {error}. Free disk space.")
+            self._end_save(peer)
+        else:
+            self._continue_download(peer, peer.download, self._saving)
+
+    def _continue_download(self, peer: _Peer, download: Download, saving: _Saving) -> None:
+        if request := download.next_request():
+            self._send(peer.index, request)
+            return
+        for index, path in download.paths.items():
+            saving.fragments[index] = saving.fragments[index]._replace(path=path)
+        self._end_save(peer)
+
+    def _end_save(self, peer: _Peer) -> None:
+        peer.download = None
+        if (saving := self._saving) is not None:
+            saving.pending.discard(peer.index)
+            if not saving.pending:
+                self._saving = None
+                saving.result.set_result(saving.fragments)
+
+
+def _carries(event: LinkEvent | None, kind: type) -> bool:
+    return isinstance(event, Received) and isinstance(event.message, kind)

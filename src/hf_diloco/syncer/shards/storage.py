@@ -1,0 +1,131 @@
+"""The directory of a shard other than the coordinator: its identity and checkpoints."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Iterable, Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from torch import Tensor
+
+from hf_diloco.core import shard_messages as sm
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.syncer.disk.checkpoint import (
+    checkpoints_by_step,
+    load_checkpoint,
+    prune_checkpoints,
+    read_meta,
+    save_checkpoint,
+)
+from hf_diloco.syncer.disk.fragment_files import INCOMING, group_name, owned_groups
+from hf_diloco.syncer.disk.journal import prune_journal
+from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
+from hf_diloco.syncer.disk.saved_run import keep_for_rollback, put_newer_aside
+from hf_diloco.syncer.state import GlobalState
+
+logger = logging.getLogger(__name__)
+
+
+class _Identity(msgspec.Struct):
+    run_id: str
+    shard_index: int
+
+
+class ShardCheckpoint(NamedTuple):
+    """One checkpoint of a shard."""
+
+    path: Path
+    outer_step: int
+    tape_bytes: int  # size of the coordinator's tape when it was started
+    fragments: dict[int, sm.FragmentInfo]
+
+
+class ShardStorage:
+    """Reads and writes a shard directory.
+
+    Raises:
+        ConfigError: The directory belongs to a coordinator or to another shard.
+    """
+
+    def __init__(self, directory: RunDirectory, shard_index: int) -> None:
+        self.directory = directory
+        self.incoming = directory.path / INCOMING
+        self.run_id: str | None = None
+        self._shard_index = shard_index
+        self._identity = directory.path / "shard.json"
+        if directory.has_tape:
+            raise ConfigError(f"{directory.path} is a coordinator's run directory. Choose another --shard-dir.")
+        if not self._identity.exists():
+            return
+        try:
+            identity = msgspec.json.decode(self._identity.read_bytes(), type=_Identity)
+        except (OSError, msgspec.DecodeError) as error:
+            raise ConfigError(f"{self._identity} cannot be read: {error}. Restore it from a backup.") from error
+        if identity.shard_index != shard_index:
+            raise ConfigError(
+                f"{directory.path} belongs to syncer shard {identity.shard_index}, not shard {shard_index}. "
+                "Correct --index or --shard-dir."
+            )
+        self.run_id = identity.run_id
+
+    def find(self, assign: sm.Assign) -> ShardCheckpoint | None:
+        """Return the newest intact checkpoint from which the committed versions can be restored."""
+        paths = checkpoints_by_step(self.directory.joint) | checkpoints_by_step(self.directory.checkpoints)
+        for outer_step, path in sorted(paths.items(), reverse=True):
+            try:
+                meta = read_meta(path)
+                fragments = msgspec.convert(meta["fragments"], dict[int, sm.FragmentInfo], str_keys=True)
+                if _leads_to(fragments, assign):
+                    load_checkpoint(path)
+                    return ShardCheckpoint(path, outer_step, meta["tape_bytes"], fragments)
+            except (DiLoCoError, KeyError, msgspec.ValidationError) as error:
+                logger.warning("Skipping the checkpoint %s: %s", path, error)
+        return None
+
+    def set_aside_after(self, outer_step: int) -> None:
+        """Move later checkpoints to ``gone-back``. They are damaged or were rolled back."""
+        put_newer_aside(self.directory, outer_step, with_journal=False)  # the merges of a damaged one are still needed
+
+    def adopt(self, run_id: str, assign: sm.Assign, paths: Mapping[int, Path]) -> ShardCheckpoint:
+        """Turn files downloaded from the coordinator into a checkpoint."""
+        assert assign.seed is not None
+        write_whole(self._identity, msgspec.json.encode(_Identity(run_id, self._shard_index)).decode() + "\n")
+        self.run_id = run_id
+        groups = [(group_name(index), path) for index, path in paths.items()]
+        checkpoint = self._write(assign.seed, groups, assign.committed)
+        shutil.rmtree(self.incoming, ignore_errors=True)
+        return checkpoint
+
+    def save(self, command: sm.Save, state: GlobalState, config: SyncerConfig) -> ShardCheckpoint:
+        """Write a checkpoint while merges continue, then delete old checkpoints and journal files."""
+        written: dict[int, sm.FragmentInfo] = {}
+        with closing(owned_groups(state, written)) as groups:
+            checkpoint = self._write(command, groups, written)
+        keep_for_rollback(self.directory, command.outer_step, config)
+        prune_checkpoints(self.directory.checkpoints, config.keep_checkpoints)
+        prune_journal(self.directory.journal, self.directory.checkpoints)
+        return checkpoint
+
+    def _write(
+        self,
+        at: sm.Save | sm.Seed,
+        groups: Iterable[tuple[str, Mapping[str, Tensor] | Path]],
+        fragments: dict[int, sm.FragmentInfo],
+    ) -> ShardCheckpoint:
+        meta = {"tape_bytes": at.tape_bytes, "fragments": fragments}
+        path = save_checkpoint(self.directory.checkpoints, at.outer_step, groups, meta, {})
+        return ShardCheckpoint(path, at.outer_step, at.tape_bytes, fragments)
+
+
+def _leads_to(stored: Mapping[int, sm.FragmentInfo], assign: sm.Assign) -> bool:
+    """Whether a checkpoint is current, or older and the coordinator has nothing better."""
+    return stored.keys() == assign.committed.keys() and all(
+        stored[index].has_value_of(committed)
+        or (assign.seed is None and stored[index].version.outer_step < committed.version.outer_step)
+        for index, committed in assign.committed.items()
+    )

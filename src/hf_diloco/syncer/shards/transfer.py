@@ -1,0 +1,58 @@
+"""Copies fragment files between the coordinator and a shard, one bounded chunk at a time."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from hf_diloco.core import shard_messages as sm
+from hf_diloco.syncer.disk.fragment_files import fragment_path
+
+_CHUNK_BYTES = 32 << 20
+IN_ORDER = torch.empty(0, dtype=torch.uint8)  # messages with a payload keep their order
+
+
+def read_chunk(checkpoint: Path, request: sm.FetchChunk) -> tuple[sm.Chunk, Tensor]:
+    """Return the answer to a request and its payload.
+
+    Raises:
+        OSError: The file cannot be read.
+    """
+    payload = torch.empty(_CHUNK_BYTES, dtype=torch.uint8)
+    with fragment_path(checkpoint, request.fragment_index).open("rb") as file:
+        file.seek(request.offset)
+        num_bytes = file.readinto(payload.numpy().data)
+    return sm.Chunk(is_last=num_bytes < _CHUNK_BYTES), payload[:num_bytes]
+
+
+class Download:
+    """Receives the files of some fragments into a directory."""
+
+    def __init__(self, directory: Path, fragment_indices: Iterable[int]) -> None:
+        self.paths = {index: fragment_path(directory, index) for index in fragment_indices}
+        self._left = deque(self.paths)
+        self._offset = 0
+
+    def next_request(self) -> sm.FetchChunk | None:
+        """Return the next request, or ``None`` when all files are complete."""
+        return sm.FetchChunk(self._left[0], self._offset) if self._left else None
+
+    def take(self, chunk: sm.Chunk, payload: Tensor) -> None:
+        """Store the answer to the last request.
+
+        Raises:
+            OSError: The file cannot be written.
+        """
+        path = self.paths[self._left[0]]
+        if not self._offset:
+            path.parent.mkdir(exist_ok=True)
+            path.unlink(missing_ok=True)  # a leftover may be hard-linked into a checkpoint
+        with path.open("ab") as file:
+            self._offset += file.write(payload.numpy().data)
+        if chunk.is_last:
+            self._left.popleft()
+            self._offset = 0

@@ -1,0 +1,80 @@
+"""A run with several syncer shards inside this process."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+from typing import Any
+
+from children import DEADLINE_SECONDS, wait_until
+from faulty_links import FaultyHub, Weather
+from random_runs import MortalWorld
+
+from hf_diloco.core.messages import ShardEndpoint
+from hf_diloco.core.shards import FIRST_SHARD_LINK_ID
+from hf_diloco.links.sharded import ShardedLink
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.shards.service import ShardService
+
+
+class ShardedWorld(MortalWorld):
+    """Each shard is a thread with its own directory and links. A restarted shard listens on a new port."""
+
+    def __init__(self, path: Path, *, seed: int | None = None, weather: Weather | None = None, **settings: Any) -> None:
+        super().__init__(path, seed=seed, weather=weather, **settings)
+        self.path, self._seed, self._weather = path, seed, weather
+        self.ports: list[FaultyHub] = []
+        self.shards: dict[int, tuple[ShardService, threading.Thread]] = {}
+        self._connect, self.hub.connect = self.hub.connect, self._connect_learner
+        self.start_shards()
+
+    def _connect_learner(self, learner_id: int, incarnation: str = "0") -> ShardedLink:
+        coordinator = self._connect(learner_id, incarnation)
+        return ShardedLink(coordinator, lambda shard: self.ports[shard.port].connect(learner_id, incarnation))
+
+    def shard(self, index: int, path: Path | None = None) -> ShardService:
+        port = len(self.ports)
+        hub = FaultyHub(seed=None if self._seed is None else self._seed + 1000 * (port + 1), weather=self._weather)
+        self.ports.append(hub)
+
+        def listen(_timeout_seconds: float) -> tuple[FaultyHub, ShardEndpoint]:
+            hub.open()
+            return hub, ShardEndpoint(index, "", port, None)
+
+        directory = RunDirectory(path or self.path / f"shard-{index}")
+        return ShardService(index, directory, self._connect(FIRST_SHARD_LINK_ID + index), listen)
+
+    def start_shards(self) -> None:
+        """Start those that are not running."""
+        for index in set(range(1, self.settings["syncer_shards"])) - self.shards.keys():
+            service = self.shard(index)
+            self.shards[index] = service, self.start(service.run)
+
+    def kill_shards(self, *indices: int) -> None:
+        """Kill these, or all. A shard writes nothing when it stops, so stopping it is the same as a crash."""
+        victims = [self.shards.pop(index) for index in indices or list(self.shards)]
+        for service, _ in victims:
+            service.stop()
+        for _, thread in victims:
+            thread.join(DEADLINE_SECONDS)
+            assert not thread.is_alive()
+
+    def stop_syncer(self) -> None:
+        self.syncer.stop()
+        self.syncer_thread.join(DEADLINE_SECONDS)
+        assert not self.syncer_thread.is_alive()
+
+    def await_merges(self, *fragment_indices: int, times: int = 1) -> None:
+        """Wait until these fragments, or all, have been merged again."""
+        before = len(self.tape("round"))
+        wanted = fragment_indices or range(self.settings["num_fragments"])
+
+        def are_merged() -> bool:
+            assert not self.failures
+            merged = [line["fragment_index"] for line in self.tape("round")[before:]]
+            return all(merged.count(index) >= times for index in wanted)
+
+        wait_until(are_merged, f"merges of fragments {list(wanted)}")
+
+    def await_warning(self, text: str) -> None:
+        wait_until(lambda: any(text in line["text"] for line in self.tape("warning")), f"the warning {text!r}")

@@ -1,0 +1,227 @@
+"""Whole runs with a sharded syncer: failures, resharding and bad input."""
+
+from __future__ import annotations
+
+import random
+import shutil
+import threading
+
+import pytest
+import torch
+from children import DEADLINE_SECONDS, wait_until
+from faulty_links import Weather
+from in_process_world import World
+from random_runs import check_run
+from sharded_world import ShardedWorld
+
+from hf_diloco import SyncerConfig
+from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
+from hf_diloco.syncer.disk import journal
+from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step
+from hf_diloco.syncer.disk.saved_run import latest_run, run_of_step
+from hf_diloco.syncer.service import Syncer
+from hf_diloco.syncer.shards import capacity, owner, transfer
+
+fast = pytest.mark.fast
+
+
+@pytest.fixture(autouse=True)
+def large_model_paths(monkeypatch):
+    """Sync the journal in the background, read differences back from it, and copy files in several chunks."""
+    monkeypatch.setattr(journal, "_OVERLAP_FROM_BYTES", 0)
+    monkeypatch.setattr(owner, "_CACHE_BYTES", 0)
+    monkeypatch.setattr(transfer, "_CHUNK_BYTES", 200)
+
+
+class Training(ShardedWorld):
+    """Two learners train until ``finish``."""
+
+    def __init__(self, path, **settings):
+        defaults = {"syncer_shards": 3, "num_fragments": 6, "sync_every": 6, "checkpoint_every_seconds": 1000.0}
+        super().__init__(path, expected_learners=2, **{**defaults, **settings})
+        self.enough = threading.Event()
+        for learner_id in (0, 1):
+            self.start_learner(learner_id, steps=100_000, until=self.enough, pace_seconds=0.02)
+        self.await_merges()
+
+    def finish(self):
+        self.await_merges()
+        self.enough.set()
+        self.join()
+        self.check()
+
+    def check(self):
+        check_run(self, 2, carry=self.syncer.config.on_arrival == "carry")
+
+
+@fast
+def test_a_dead_shard_delays_only_its_fragments(tmp_path):
+    world = Training(tmp_path, checkpoint_every_seconds=0.1, keep_checkpoints=1)
+    world.kill_shards(1)
+    world.await_warning("shard 1 disconnected")
+    assert world.syncer.status()["unavailable_shards"] == [1]
+    num_merges, num_checkpoints = len(world.tape("round")), len(world.tape("checkpoint"))
+    world.await_merges(0, 2, 3, 5, times=3)
+    wait_until(lambda: len(world.tape("checkpoint")) > num_checkpoints + 1, "checkpoints without the shard")
+    assert {line["fragment_index"] for line in world.tape("round")[num_merges:]} == {0, 2, 3, 5}
+    world.start_shards()
+    world.finish()
+    assert len(world.tape("join")) == 2, "learners stayed connected"
+    (checkpoint,) = (tmp_path / "shard-1" / "checkpoints").iterdir()
+    assert sorted(path.stem for path in checkpoint.glob("*.safetensors")) == ["fragment-0001", "fragment-0004"]
+    assert latest_run(world.directory).is_complete
+
+
+@fast
+def test_the_end_of_the_run_waits_for_a_dead_shard(tmp_path):
+    world = Training(tmp_path)
+    world.kill_shards(2)
+    world.enough.set()
+    wait_until(lambda: world.directory.load_status().state == "finishing", "the final rounds")
+    world.start_shards()
+    world.join()
+    world.check()
+
+
+@fast
+def test_a_stopped_run_resumes_with_another_number_of_shards(tmp_path):
+    world = Training(tmp_path)
+    for num_shards in (2, 1, 4):
+        world.stop_syncer()
+        world.kill_shards()
+        world.settings["syncer_shards"] = num_shards
+        world.restart_syncer()
+        world.start_shards()
+        world.await_merges()
+    world.kill_syncer()
+    with pytest.raises(ConfigError, match=r"from 4 to 2.*Resume it with --syncer-shards 4"):
+        Syncer(SyncerConfig(syncer_shards=2), world.hub, world.directory)
+    world.restart_syncer()
+    world.finish()
+    assert [line["merges_lost"] for line in world.tape("recovered")] == [0, 0, 0, 0]
+
+
+@fast
+def test_a_wrong_shard_directory_is_rejected_and_nothing_is_lost(tmp_path):
+    world = Training(tmp_path)
+    world.kill_shards(1)
+    with pytest.raises(ConfigError, match="no usable checkpoint of the 2 fragments of syncer shard 1"):
+        world.shard(1, tmp_path / "empty").run()
+    with pytest.raises(ConfigError, match="belongs to syncer shard 2, not shard 1"):
+        world.shard(1, tmp_path / "shard-2")
+    with pytest.raises(ConfigError, match="coordinator's run directory"):
+        world.shard(1, world.directory.path)
+    with pytest.raises(ConfigError, match="--index must be below 3"):
+        world.shard(3).run()
+    foreign = shutil.copytree(tmp_path / "shard-1", tmp_path / "foreign")
+    (foreign / "shard.json").write_text('{"run_id": "other", "shard_index": 1}')
+    with pytest.raises(ConfigError, match="belongs to another run"):
+        world.shard(1, foreign).run()
+    world.stop_syncer()
+    world.await_warning("No model was exported")
+    world.restart_syncer()
+    world.start_shards()
+    world.finish()
+    assert world.tape("recovered")[0]["merges_lost"] == 0
+
+
+@fast
+def test_a_lost_journal_is_given_up_only_by_restarting_the_coordinator(tmp_path):
+    world = Training(tmp_path)
+    world.kill_shards(1)
+    shutil.rmtree(tmp_path / "shard-1" / "journal")
+    with pytest.raises(ConfigError, match=r"restores fragment 1 to step 0.*restart the coordinator"):
+        world.shard(1).run()
+    world.kill_syncer()
+    world.kill_learners(0, 1)
+    num_lost = sum(line["fragment_index"] in (1, 4) for line in world.tape("round"))
+    world.restart_syncer()
+    world.start_shards()
+    world.restart_learners()
+    world.finish()
+    assert world.tape("recovered")[0]["merges_lost"] == num_lost > 0
+
+
+@fast
+def test_a_checkpoint_from_the_middle_of_the_run_can_be_exported_and_rolled_back_to(tmp_path):
+    world = Training(tmp_path, checkpoint_every_seconds=0.1, keep_checkpoints=1000)
+    num_checkpoints = len(world.tape("checkpoint"))
+    wait_until(lambda: len(world.tape("checkpoint")) > num_checkpoints + 1, "a checkpoint with merges")
+    step = max(checkpoints_by_step(world.directory.checkpoints))
+    world.await_merges(times=3)
+    world.kill_learners(0, 1)
+    world.stop_syncer()
+    saved = run_of_step(world.directory, step)
+    with pytest.raises(DiLoCoError, match="Copy it there from the shard's host"):
+        saved.tensors()
+    for index in (1, 2):
+        shutil.copytree(tmp_path / f"shard-{index}", world.directory.path / "shards" / str(index))
+    expected = saved.tensors()
+
+    world.syncer = Syncer(SyncerConfig(**world.settings), world.hub, world.directory, go_back_to=step)
+    world.syncer_thread = world.start(world.syncer.run)
+    wait_until(lambda: world.tape("recovered"), "the rollback")
+    world.stop_syncer()
+    world.kill_shards()
+    world.join()
+    found, _, _ = world.syncer.model()
+    assert all(torch.equal(found[name], value) for name, value in expected.items())
+
+
+@fast
+@pytest.mark.parametrize(
+    ("lacking", "says"),
+    [("fragments", "only 20 fragments"), ("memory", "GB of memory for 58 parameters"), ("disk", "GB of disk space")],
+)
+def test_a_run_that_cannot_fit_fails_before_it_starts(tmp_path, monkeypatch, lacking, says):
+    if lacking == "memory":
+        monkeypatch.setattr(capacity, "memory_limit_bytes", lambda: 8 * 58 - 1)
+    if lacking == "disk":
+        usage = shutil.disk_usage(tmp_path)._replace(free=2 * 8 * 58 - 1)
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    world = World(tmp_path, syncer_shards=21 if lacking == "fragments" else 1)
+    learner = world.learner(0)
+    with pytest.raises(LearnerRefusedError, match=says):
+        learner.join()
+    learner.close()
+    world.syncer_thread.join(DEADLINE_SECONDS)
+    assert [type(failure) for failure in world.failures] == [ConfigError]
+
+
+@fast
+def test_more_shards_than_fragments_is_a_config_error():
+    with pytest.raises(ConfigError, match="syncer_shards=5 exceeds num_fragments=4"):
+        SyncerConfig(syncer_shards=5, num_fragments=4)
+
+
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.long if seed else fast) for seed in range(6)])
+def test_every_token_is_accounted_for_after_kills_on_lossy_links(tmp_path, seed):
+    rng = random.Random(seed)
+    world = Training(
+        tmp_path,
+        seed=seed,
+        weather=Weather(
+            loss_chance=rng.choice([0.002, 0.01]), max_down_seconds=0.05, max_delay_seconds=rng.choice([0.0, 0.01])
+        ),
+        syncer_shards=rng.randint(2, 4),
+        min_quorum=rng.randint(1, 2),
+        wire_format=rng.choice(["fp32", "bf16", "int4"]),
+        on_arrival=rng.choice(["carry", "carry", "carry", "overwrite"]),
+        checkpoint_every_seconds=rng.choice([0.05, 0.3, 1000.0]),
+        keep_checkpoints=rng.choice([1, 3]),
+    )
+    for victim in rng.sample(["shard", "coordinator", "everything"], 3):
+        if victim == "shard":
+            world.kill_shards(rng.choice(list(world.shards)))
+        else:
+            world.kill_syncer()
+            if victim == "everything":
+                world.kill_shards()
+                world.kill_learners(0, 1)
+            world.restart_syncer()
+        world.start_shards()
+        world.restart_learners()
+        world.await_merges(times=2)
+    world.hub.weather = Weather()  # a shard that misses the end of the run waits for its coordinator
+    world.finish()
+    assert [line["merges_lost"] for line in world.tape("recovered")] == [0, 0]
