@@ -20,7 +20,7 @@ def test_a_page_that_needs_nothing_else_shows_every_fault(hf_diloco, tmp_path):
     page = (run / "report.html").read_text()
     assert "3 learners, 2 faults, one model" in page
     assert "<td>0:00:30</td><td>learner 1</td><td>died: it ended</td>" in page
-    assert "was refused: &lt;/script&gt;" in page
+    assert "was rejected: &lt;/script&gt;" in page
     assert "<img" not in page.rpartition("</script>")[2]
     assert not re.findall(r"<(?:script|link|img)[^>]*(?:src|href)=", page.rpartition("plotly.js v")[2][-200_000:])
 
@@ -32,7 +32,7 @@ def test_faults_that_were_done_are_shown_though_nobody_noticed(hf_diloco, tmp_pa
     assert hf_diloco("report", run)[0] == 0
     page = (run / "report.html").read_text()
     assert "3 learners, 1 fault, one model" in page
-    assert "<td>0:00:50</td><td>learner 2</td><td>was hit by: kill:gateway</td>" in page
+    assert "<td>0:00:50</td><td>learner 2</td><td>injected fault: kill:gateway</td>" in page
 
 
 def test_300_learners_fit_on_a_page(hf_diloco, tmp_path):
@@ -45,8 +45,8 @@ def test_300_learners_fit_on_a_page(hf_diloco, tmp_path):
 @pytest.mark.parametrize(
     ("tape", "code", "said"),
     [
-        (None, 2, "is no run directory"),
-        ("", 1, "nothing has been merged"),
+        (None, 2, "is not a run directory"),
+        ("", 1, "has no merges yet"),
         (
             '{"kind": "start", "seconds": 0, "time": 1}\n{"kind": "join", "seconds": 1, "worker": 0}\n',
             1,
@@ -74,3 +74,14 @@ def test_without_the_plotting_library_its_installation_is_named(hf_diloco, tmp_p
     code, _, error = hf_diloco("report", tmp_path)
     assert code == 2
     assert "pip install 'hf-diloco[report]'" in error
+
+
+def test_coverage_is_that_of_the_last_checkpoint(hf_diloco, tmp_path):
+    run = write_run(tmp_path / "run", 2, 10)
+    with (run / "tape.jsonl").open("a") as tape:
+        for num_trained in (600, 1200):
+            coverage = [{"dataset": "<b>", "learner_ids": [0, 1], "num_trained": num_trained, "num_repeated": 8}]
+            print(json.dumps({"kind": "checkpoint", "seconds": 30, "path": "", "coverage": coverage}), file=tape)
+    assert hf_diloco("report", run)[0] == 0
+    section = (run / "report.html").read_text().partition("<h2>Data coverage")[2]
+    assert re.findall("<td[^>]*>(.*?)</td>", section) == ["&lt;b&gt;", "0, 1", "unknown", "1,200", "8", "unknown"]

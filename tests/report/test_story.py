@@ -14,7 +14,7 @@ def test_a_fault_is_an_incident_with_its_durations():
     died, cut_off = Story().read(lines(3, 100, [KILLED, CUT_OFF])).incidents
     assert (died.at, died.learner_id, died.what) == (30, 1, "died")
     assert (died.noticed_seconds, died.back_seconds, died.merged_seconds) == pytest.approx((0.3, 20, 20.5))
-    assert (cut_off.at, cut_off.learner_id, cut_off.what, cut_off.back_seconds) == (60, 2, "was cut off", 10)
+    assert (cut_off.at, cut_off.learner_id, cut_off.what, cut_off.back_seconds) == (60, 2, "disconnected", 10)
 
 
 def test_each_moment_of_a_learner_has_a_state():
@@ -44,7 +44,7 @@ def test_a_pause_between_two_launches_takes_no_time():
     (stopped,) = story.incidents
     assert not stopped.is_fault
     assert (stopped.at, stopped.what) == (story.end / 2, "was stopped")
-    assert stopped.reason.startswith("it went on 2:45:"), "people are to know"
+    assert stopped.reason.startswith("resumed 2:45:"), "people are to know"
 
 
 def test_a_syncer_that_ended_without_a_word_has_died():

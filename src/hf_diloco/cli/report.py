@@ -17,18 +17,18 @@ from hf_diloco.syncer.disk.tape import read_events
 
 
 def report(
-    run_dir: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="Run directory of the syncer.")],
+    run_dir: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="Run directory.")],
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE", show_default="RUN_DIR/report.html", help="Where to write it.")
+        Path | None, typer.Option(metavar="FILE", show_default="RUN_DIR/report.html", help="Output file.")
     ] = None,
 ) -> None:
-    """Write what happened to a run as one HTML file: learners, faults, loss, merges, tokens, network.
+    """Write an HTML report of a run: loss, learners, failures, data coverage and bandwidth.
 
-    It needs no network to be looked at. The run may still be going on: the page has what was merged until now.
+    The report is a single file that works offline. You can create it while the run is in progress.
     """
     directory = RunDirectory(run_dir, create=False)
     if importlib.util.find_spec("plotly") is None:
-        raise ConfigError("the report is drawn by plotly, which is not installed: pip install 'hf-diloco[report]'")
+        raise ConfigError("The report requires plotly: pip install 'hf-diloco[report]'")
 
     from hf_diloco.report.page import page
     from hf_diloco.report.story import Story
@@ -36,16 +36,16 @@ def report(
     try:
         story = Story().read(_events(directory))
     except FileNotFoundError:
-        raise ConfigError(f"{run_dir} is no run directory: it has no event tape ({directory.tape.name}).") from None
+        raise ConfigError(f"{run_dir} is not a run directory: it has no event tape ({directory.tape.name}).") from None
     except OSError as error:
-        raise DiLoCoError(f"the event tape cannot be read: {error}") from error
+        raise DiLoCoError(f"The event tape cannot be read: {error}") from error
     if not story.merges:
-        raise DiLoCoError(f"nothing has been merged in {run_dir} yet: there is nothing to show.")
+        raise DiLoCoError(f"The run in {run_dir} has no merges yet. Try again after training has started.")
     target = out or directory.path / "report.html"
     try:
         target.write_text(page(story, run_dir.resolve().name), encoding="utf-8")
     except OSError as error:
-        raise DiLoCoError(f"the report cannot be written: {error}. Give another place with --out.") from error
+        raise DiLoCoError(f"The report cannot be written: {error}. Choose another path with --out.") from error
     typer.echo(f"The report is in {target}")
 
 

@@ -18,8 +18,8 @@ _ORANGE, _TEAL, _GREY = "#f97316", "#14b8a6", "#94a3b8"  # these, and those belo
 _STATES = {
     "training": ("training", "rgba(20, 184, 166, 0.35)"),
     "recovering": ("joining, recovering", "#fbbf24"),
-    "away": ("cut off, training alone", "#818cf8"),
-    "dead": ("dead", "#ef4444"),
+    "away": ("disconnected, still training", "#818cf8"),
+    "dead": ("down", "#ef4444"),
 }
 _UNITS = ((3 * 86400, 86400, "days"), (3 * 3600, 3600, "hours"), (180, 60, "minutes"), (0, 1, "seconds"))
 _MANY_FAULTS = 60  # on one line
@@ -58,7 +58,7 @@ def timeline(story: Story) -> Figure:
     """Loss, learners and participants over one time axis."""
     time = _Time(story)
     ids = sorted({spell.learner_id for spell in story.spells})
-    loss_title = "Loss" if np.isfinite(story.participations[2::3]).any() else "Loss: none was recorded"
+    loss_title = "Loss" if np.isfinite(story.participations[2::3]).any() else "Loss (not recorded)"
     heights = [260, min(max(36 * len(ids), 90), 600), 110]
     figure = make_subplots(
         rows=3, shared_xaxes=True, row_heights=heights, vertical_spacing=_GAP / (sum(heights) + 2 * _GAP),
@@ -80,7 +80,7 @@ def timeline(story: Story) -> Figure:
             is_first = not figure.layout.shapes
             figure.add_vrect(
                 x0=begin, x1=end, fillcolor=_GREY, opacity=0.3, line_width=0, layer="below", row=row, col=1,
-                name="no syncer", legendgroup="no syncer", showlegend=is_first,
+                name="syncer down", legendgroup="no syncer", showlegend=is_first,
             )  # fmt: skip
     figure.update_yaxes(row=2, range=[len(ids) - 0.5, -0.5], showgrid=False, zeroline=False)
     step = -(-len(ids) // 20)
@@ -100,7 +100,7 @@ def _draw_learners(figure: Figure, story: Story, time: _Time, rows: dict[int, in
             base=begin, x=end - begin, y=[rows[spell.learner_id] for spell in spells], orientation="h", name=name,
             width=width, marker={"color": color, "line": {"color": color, "width": 0.5}},
             customdata=[[spell.learner_id, spell.end - spell.begin] for spell in spells],
-            hovertemplate="learner %{customdata[0]}: " + state + ", %{customdata[1]:.1f} s<extra></extra>",
+            hovertemplate="learner %{customdata[0]}: " + name + ", %{customdata[1]:.1f} s<extra></extra>",
             showlegend=True, row=2, col=1,
         )  # fmt: skip
 
@@ -148,7 +148,7 @@ def _draw_faults(figure: Figure, story: Story, time: _Time, rows: dict[int, int]
     """A mark for each, at its learner and on the loss."""
     faults = [one for one in story.incidents if one.is_fault]
     at = time.place([one.at for one in faults])
-    texts = [f"{'syncer' if one.learner_id is None else f'learner {one.learner_id}'} {one.what}" for one in faults]
+    texts = [f"{'syncer' if one.learner_id is None else f'learner {one.learner_id}'}: {one.what}" for one in faults]
     marks = {"mode": "markers", "hovertemplate": "%{text}<extra></extra>", "showlegend": False}
     marker = {"symbol": "x", "size": 9 if len(faults) < _MANY_FAULTS else 4}
     known = np.isfinite(loss)
@@ -176,19 +176,19 @@ def details(story: Story) -> list[Figure]:
             tokens,
             time,
             time.mean(at, values),
-            name.replace("_", " "),
+            name.replace("under_way", "pending"),
             color,
             width=0,
             stackgroup="all",
             stackgaps="interpolate",
             showlegend=True,
         )
-    interval = _small("Outer steps between two merges of a fragment (effective H)", time)
+    interval = _small("Steps between merges of a fragment (effective H)", time)
     _line(interval, time, time.mean(at, _merges(story, "sync_every")), "H", _TEAL)
-    staleness = _small("Outer steps until a learner has what was merged", time)
+    staleness = _small("Staleness: steps until a learner applies a merge", time)
     arrivals = np.frombuffer(story.arrivals).reshape(-1, 2)
-    _line(staleness, time, time.mean(arrivals[:, 0], arrivals[:, 1]), "outer steps", _TEAL)
-    network = _small("Bytes a second, at the syncer", time)
+    _line(staleness, time, time.mean(arrivals[:, 0], arrivals[:, 1]), "steps", _TEAL)
+    network = _small("Syncer bandwidth (bytes/s)", time)
     for name, color in (("received", _TEAL), ("sent", _ORANGE)):
         rate = time.sum(at, _merges(story, f"bytes_{name}")) / np.diff(time.edges)
         _line(network, time, rate, name, color, showlegend=True)

@@ -13,6 +13,7 @@ import numpy as np
 from plotly.graph_objects import Figure
 from plotly.offline import get_plotlyjs
 
+from hf_diloco.core.coverage import Coverage
 from hf_diloco.report import charts
 from hf_diloco.report.story import Incident, Story
 
@@ -23,31 +24,31 @@ def page(story: Story, title: str) -> str:
     trained = sum(tokens)
     learner_ids = {spell.learner_id for spell in story.spells}
     gaps = np.diff([merge.at for merge in story.merges])
-    done = [one for one in story.incidents if one.what == "was hit by"]  # by hf-diloco chaos: not all are noticed
+    done = [one for one in story.incidents if one.what == "injected fault"]  # by hf-diloco chaos: not all are noticed
     faults = len(done) or sum(one.times for one in story.incidents if one.is_fault)
     numbers = {
         "merges": f"{len(story.merges):,}",
         "longest time without a merge": seconds(gaps.max() if gaps.size else None),
         "tokens merged": short(tokens.merged),
-        "of the tokens trained are merged": f"{100 * tokens.merged / trained:.1f} %" if trained else "–",
+        "of trained tokens merged": f"{100 * tokens.merged / trained:.1f} %" if trained else "–",
         "tokens lost": short(tokens.lost),
-        "received and sent by the syncer": short(sum(one.bytes_received + one.bytes_sent for one in story.merges))
-        + "B",
+        "syncer network traffic": short(sum(one.bytes_received + one.bytes_sent for one in story.merges)) + "B",
     }
     state = "finished" if story.has_finished else "not finished"
     began = datetime.datetime.fromtimestamp(story.began_at or 0, datetime.timezone.utc)
-    when = f"from {began:%Y-%m-%d %H:%M} UTC" if story.began_at else "simulated"
+    when = f"· started {began:%Y-%m-%d %H:%M} UTC" if story.began_at else "· simulated"
     of_all = f" of {story.total_steps:,}" if story.total_steps else ""
     figures = [f"<section>{_figure(figure)}</section>" for figure in charts.details(story)]
     return Template(files(__package__).joinpath("page.html").read_text(encoding="utf-8")).substitute(
         title=escape(title),
         headline=f"{_several(len(learner_ids), 'learner')}, {_several(faults, 'fault')}, one model",
-        subtitle=f"{escape(title)} · {state} at outer step {min(story.outer_step, story.total_steps or math.inf):,}"
+        subtitle=f"{escape(title)} · {state} at step {min(story.outer_step, story.total_steps or math.inf):,}"
         f"{of_all} · {clock(story.end)} {when}",
         numbers="".join(f"<section><b>{value}</b><p>{name}</p></section>" for name, value in numbers.items()),
         timeline=f"<script>{get_plotlyjs()}</script>{_figure(charts.timeline(story))}",
         details="".join(figures),
-        incidents_note="Noticed: since the learner's last sign of life, so at most so long after the fault.",
+        coverage=_coverage(story.coverage),
+        incidents_note="Detection time is an upper bound, measured from the learner's last recorded activity.",
         incidents=_table(story.incidents),
     )
 
@@ -58,10 +59,24 @@ def _figure(figure: Figure) -> str:
     return html
 
 
+def _coverage(datasets: Sequence[Coverage]) -> str:
+    if not datasets:
+        return ""
+    rows = [_row(("dataset", "learners"), ("examples per epoch", "trained", "repeated", "unread"), "th")]
+    for one in datasets:
+        counts = (one.num_examples, one.num_trained, one.num_repeated, one.num_unread)
+        texts = (one.dataset[:12], ", ".join(map(str, one.learner_ids)))
+        rows.append(_row(texts, ["unknown" if count is None else f"{count:,}" for count in counts]))
+    return (
+        "<section><h2>Data coverage</h2><p>As of the last checkpoint. An example counts as trained once per epoch, "
+        f'when its step is merged.</p><div class="scroll"><table>{"".join(rows)}</table></div></section>'
+    )
+
+
 def _table(incidents: Sequence[Incident]) -> str:
     if not incidents:
         return "<p>None.</p>"
-    head = _row(("at", "who", "what"), ("noticed within", "linked again", "merged again"), "th")
+    head = _row(("time", "process", "event"), ("detected within", "reconnected after", "merged again after"), "th")
     return f'<div class="scroll"><table>{head}{"".join(map(_incident, incidents))}</table></div>'
 
 

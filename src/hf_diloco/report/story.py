@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from hf_diloco.core.coverage import Coverage
 from hf_diloco.syncer.disk import events
 
 _OBEYS = "told to stop"  # the reason of a learner that got a signal
@@ -93,6 +94,7 @@ class Story:
     participations: array[float] = field(default_factory=lambda: array("d"))  # time, learner id, its loss or NaN
     arrivals: array[float] = field(default_factory=lambda: array("d"))  # time, outer steps since the merge that arrived
     evaluations: list[tuple[float, float]] = field(default_factory=list)  # time, loss of the global model
+    coverage: tuple[Coverage, ...] = ()  # as of the last checkpoint, or the end of the run
     began_at: float | None = None  # wall clock
     end: float = 0.0
     has_finished: bool = False
@@ -112,6 +114,7 @@ class Story:
             events.Start: self._on_start,
             events.Join: self._on_join,
             events.Leave: self._on_leave,
+            events.Checkpoint: self._on_checkpoint,
             events.Finish: self._on_finish,
             events.Layout: self._on_layout,
             events.Round: self._on_round,
@@ -151,7 +154,7 @@ class Story:
         elif self._stopped_at is not None:
             pause = datetime.timedelta(seconds=round(event.seconds - self._stopped_at))
             self.incidents.append(
-                Incident(now, None, "was stopped", f"it went on {pause} later; that is left out here")
+                Incident(now, None, "was stopped", f"resumed {pause} later; the charts omit the pause")
             )
         else:
             self._outage = Incident(self.end, None, "died", "", back_seconds=now - self.end)
@@ -165,18 +168,18 @@ class Story:
     def _on_join(self, event: events.Join, now: float) -> None:
         learner = self._learner(event.learner_id)
         if learner.state in ("recovering", "training"):
-            self._lose(learner, now, "another link took the place of its link")
+            self._lose(learner, now, "its connection was replaced")
         is_same = learner.process == event.incarnation
         if learner.process and not is_same:
             self._processes[learner.process].has_ended = True
             if learner.state == "lost" and learner.incident is None:
-                self._lose(learner, learner.since, "while the syncer was away")
+                self._lose(learner, learner.since, "while the syncer was down")
                 self.incidents[-1].noticed_seconds = None  # nobody was there to notice
         if incident := learner.incident:
             incident.back_seconds = now - incident.at
             if incident.what == "died" and is_same:
-                incident.what = "was cut off"
-            if incident.what == "took leave":
+                incident.what = "disconnected"
+            if incident.what == "left":
                 self.incidents.append(incident)
         if learner.state == "lost":
             learner.state = "away" if is_same else "dead"
@@ -191,11 +194,11 @@ class Story:
             return
         self._turn(learner, "gone", now)
         self._processes[learner.process].has_ended = True
-        learner.incident = Incident(now, learner.learner_id, "took leave", event.reason)  # if it ever comes back
+        learner.incident = Incident(now, learner.learner_id, "left", event.reason)  # if it ever comes back
 
     def _lose(self, learner: _Learner, at: float, reason: str) -> None:
         noticed = max(at - learner.last_sign, 0.0)
-        what = "left" if reason.startswith(_OBEYS) else "died"
+        what = "was preempted" if reason.startswith(_OBEYS) else "died"
         learner.incident = Incident(at, learner.learner_id, what, reason, noticed_seconds=noticed)
         self.incidents.append(learner.incident)
         self._turn(learner, "lost", at)
@@ -208,10 +211,11 @@ class Story:
 
     def _on_finish(self, event: events.Finish, now: float) -> None:
         self._stopped_at, self.has_finished = event.seconds, not event.stopped
+        self.coverage = event.coverage or self.coverage
         last_merge = self.merges[-1].at if self.merges else 0.0
         for learner in self._learners.values():
             self._processes[learner.process].has_ended = True
-            obeyed = learner.incident is not None and learner.incident.what == "left"
+            obeyed = learner.incident is not None and learner.incident.what == "was preempted"
             if learner.state == "lost" and (obeyed if event.stopped else learner.since >= last_merge):
                 learner.state = "gone"  # its link ended because the run had, or was stopped
                 self.incidents = [one for one in self.incidents if one is not learner.incident]
@@ -245,6 +249,9 @@ class Story:
         sent = num_linked * event.bytes_published
         self.merges.append(Merge(now, len(event.participants), interval, event.bytes_received, sent, self.tokens))
 
+    def _on_checkpoint(self, event: events.Checkpoint, now: float) -> None:
+        self.coverage = event.coverage or self.coverage
+
     def _on_evaluation(self, event: events.Evaluation, now: float) -> None:
         self.evaluations.append((now, event.loss))
 
@@ -263,11 +270,11 @@ class Story:
 
     def _on_refusal(self, event: events.Refusal, now: float) -> None:
         if event.rejects_learner or event.rejects_update:  # a rejected fragment is only sent again
-            what = "sent a wrong update" if event.rejects_update else "was refused"
+            what = "sent an invalid update" if event.rejects_update else "was rejected"
             self._say(Incident(now, event.learner_id, what, event.reason))
 
     def _on_fault(self, event: events.Fault, now: float) -> None:
-        self.incidents.append(Incident(now, event.learner_id, "was hit by", event.fault))
+        self.incidents.append(Incident(now, event.learner_id, "injected fault", event.fault))
 
     def _on_warning(self, event: events.Warned, now: float) -> None:
         self._say(Incident(now, None, "warned", event.text))
