@@ -24,12 +24,12 @@ from pathlib import Path
 from typing import Any
 
 from hf_diloco.chaos.report import merged_tokens
+from hf_diloco.cli.chaos import DEFAULT_SCRIPT
 from hf_diloco.core.settings import config_from_dict
 from hf_diloco.simulate.taped_run import Counted
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 from hf_diloco.syncer.disk.tape import Line, read_tape
 
-SCRIPT = Path(__file__).with_name("train_small.py")
 NUM_LEARNERS, STEP_SECONDS, TAIL_SECONDS = 3, 1.0, 60
 
 
@@ -39,7 +39,7 @@ def storm(seed: int, minutes: float, path: Path) -> None:
         return
     steps = math.ceil((60 * minutes + TAIL_SECONDS) / STEP_SECONDS)
     command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--no-compare", "--num-learners", NUM_LEARNERS]
-    command += ["--seed", seed, "--minutes", minutes, "--run-dir", path, SCRIPT]
+    command += ["--seed", seed, "--minutes", minutes, "--run-dir", path, DEFAULT_SCRIPT]
     subprocess.run([*map(str, command), "--max_steps", str(steps), "--step_seconds", str(STEP_SECONDS)], check=False)
 
 

@@ -21,7 +21,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-SCRIPT = Path(__file__).with_name("train_small.py")
+from hf_diloco.cli.chaos import DEFAULT_SCRIPT
+
 STEP_SECONDS, TAIL_SECONDS = 0.5, 60  # it trains on after the storm, so that all may come back
 T_95 = {1: 12.71, 2: 4.30, 3: 3.18, 4: 2.78, 5: 2.57, 6: 2.45, 7: 2.36, 8: 2.31, 9: 2.26}
 
@@ -33,7 +34,7 @@ def report_of(seed: int, minutes: float, out: Path) -> dict[str, Any]:
         shutil.rmtree(path, ignore_errors=True)  # of a run that was interrupted
         steps = math.ceil((60 * minutes + TAIL_SECONDS) / STEP_SECONDS)
         command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--seed", seed, "--minutes", minutes]
-        command += ["--run-dir", path, SCRIPT, "--max_steps", steps, "--step_seconds", STEP_SECONDS]
+        command += ["--run-dir", path, DEFAULT_SCRIPT, "--max_steps", steps, "--step_seconds", STEP_SECONDS]
         subprocess.run([*map(str, command)], check=False)
     report = json.loads((path / "report.json").read_text())
     losses = [json.loads((path / name / "eval.json").read_text())["eval_loss"] for name in ("storm", "calm")]

@@ -17,7 +17,7 @@ SOURCE = Path(hf_diloco.__file__).parent
 
 # From the bottom to the top; the rooms of one line never import each other.
 FLOORS = (
-    ("errors",),
+    ("errors", "_deprecated"),
     ("core",),
     ("config", "processes"),
     ("links", "model", "data"),

@@ -6,7 +6,10 @@ Importing this package loads neither torch nor transformers; the names below are
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
+
+from hf_diloco._deprecated import MovedModuleFinder
 
 __version__ = "0.2.0"
 
@@ -45,6 +48,8 @@ __all__ = [
     "last_checkpoint",
     "shard_dataset",
 ]
+
+sys.meta_path.append(MovedModuleFinder())
 
 
 def __getattr__(name: str) -> Any:

@@ -47,5 +47,10 @@ def test_kinds_are_chosen_by_name():
     assert choose(["kill:gateway", "cut"]) == (("kill", "gateway"), ("cut", "learner"))
     assert set(choose(["kill"])) == {pair for pair in KINDS if pair[0] == "kill"}
     for word in ("flood", "cut:syncer", "syncer"):
-        with pytest.raises(ConfigError, match=f"no fault '{word}'; there are kill:learner, "):
+        with pytest.raises(ConfigError, match=f"Unknown fault '{word}'. Choose from kill:learner, "):
             choose([word, "kill"])
+
+
+def test_a_deprecated_name_selects_its_replacement():
+    with pytest.warns(FutureWarning, match="Injecting 'stop:rank' instead"):
+        assert choose(["stop:trainer", "disk_full"]) == (("stop", "rank"), ("disk_full", "syncer"))

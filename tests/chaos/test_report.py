@@ -50,12 +50,18 @@ def test_what_a_storm_did():
         Happening(Fault("kill", "syncer", 0), 1006.0, 1006.0),
     ]
     report = judge(TAPE, happened, ACCOUNTS, [0, 1])
-    assert [list(fault.values()) for fault in report["faults"]] == [
+    assert [list(fault.values())[:4] for fault in report["faults"]] == [
         ["kill:learner 1", 4.0, pytest.approx(0.2), pytest.approx(4.0)],
         ["slow:learner 0", 4.5, None, None],
-        ["kill:syncer, which hit nobody", 6.0, pytest.approx(1.0), pytest.approx(2.0)],
+        ["kill:syncer (not running)", 6.0, pytest.approx(1.0), pytest.approx(2.0)],
     ]
     assert report["seconds_between_merges"] == 3.0
+    assert [(fault["kind"], fault["victim"], fault["missed"]) for fault in report["faults"]] == [
+        ("kill", "learner 1", False),
+        ("slow", "learner 0", False),
+        ("kill", "syncer", True),
+    ]
+    assert report["gaps"] == {"count": 4, "median": 2.0, "p99": 3.0, "max": 3.0}
     assert report["tokens"] == {"trained": 59, "merged": 42, "lost": 18}
     assert report["problems"] == []
     file = io.StringIO()
@@ -77,12 +83,12 @@ def tampered(number: int, **changes: Any) -> list[dict[str, Any]]:
 @pytest.mark.parametrize(
     ("tape", "problem"),
     [
-        (tampered(5, tokens=13), "learner 0 has trained 32 tokens; merged were, by fragment, 33, 32"),
-        (TAPE[:5] + TAPE[6:], "learner 0 has trained 32 tokens; merged were, by fragment, 20, 32"),
+        (tampered(5, tokens=13), "learner 0 trained 32 tokens; merged per fragment: 33, 32"),
+        (TAPE[:5] + TAPE[6:], "learner 0 trained 32 tokens; merged per fragment: 20, 32"),
         ([*TAPE, TAPE[9]], "update c/2.2 of fragment 0 was merged twice"),
         (
             [*TAPE, events.Recovered(seconds=11.0, incarnation=2, outer_step=3, fragments=[], merges_lost=3)],
-            "3 merges were lost with a syncer",
+            "3 merges were lost in a syncer restart",
         ),
     ],
 )

@@ -10,9 +10,12 @@ from pathlib import Path
 import psutil
 import pytest
 from children import wait_until
+from stored_runs import contents, unpack
 
+from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import Fault
 from hf_diloco.chaos.storm import Storm
+from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 pytestmark = pytest.mark.distributed
 
@@ -96,3 +99,20 @@ def test_the_last_weather_is_that_of_the_network(everybody, tmp_path: Path) -> N
     assert network.read_text() == "slow"
     storm.undo(slow)
     assert network.read_text() == ""
+
+
+def test_disk_faults(everybody, tmp_path: Path) -> None:
+    directory, syncer = RunDirectory(unpack("2546aff", "interrupted", tmp_path)), everybody[None][0]
+    storm = Storm([], lambda: everybody, tmp_path, disk=DiskFaults(directory))
+    limits, original = syncer.rlimit(psutil.RLIMIT_FSIZE), contents(directory.checkpoints)
+    first, second = (storm.do(Fault("disk_full", "syncer", 0)) for _ in range(2))
+    storm.undo(first)
+    assert syncer.rlimit(psutil.RLIMIT_FSIZE)[0] == directory.tape.stat().st_size
+    storm.undo(second)
+    assert syncer.rlimit(psutil.RLIMIT_FSIZE) == limits
+
+    for _ in range(2):  # the second fault spares the fallback
+        storm.do(Fault("broken_checkpoint", "syncer", 0))
+    wait_until(lambda: killed(everybody) == {(None, 0)}, "the syncer to be killed")
+    changed = [path for path, content in contents(directory.checkpoints).items() if content != original[path]]
+    assert [path.parent.name for path in changed] == ["step-00000042"]

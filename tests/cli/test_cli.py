@@ -79,7 +79,7 @@ def test_every_setting_has_a_flag_with_its_own_help(hf_diloco, command):
         (["launch", "--num-learners", "2", "--outer-lr", "fast", "SCRIPT"], "--outer-lr"),
         (["launch", "--num-learners", "2", "--run-dir", "USED", "SCRIPT"], "choose another --run-dir"),
         (["launch", "--num-learners", "2", "--expected-learners", "3", "SCRIPT"], "--expected-learners 3 is above"),
-        (["launch", "--num-learners", "2", "--run-dir", "train.py", "SCRIPT"], "is no directory"),
+        (["launch", "--num-learners", "2", "--run-dir", "train.py", "SCRIPT"], "is not a directory"),
         (["launch", "--num-learners", "2", "--resume", "SCRIPT"], "requires the --run-dir"),
         (["launch", "--num-learners", "2", "--resume", "--run-dir", "new", "SCRIPT"], "has no run to resume"),
         (["launch", "--num-learners", "2", "--resume", "--run-dir", "BEGUN", "--outer-lr", "0.5", "SCRIPT"], "not 0.5"),
@@ -90,9 +90,9 @@ def test_every_setting_has_a_flag_with_its_own_help(hf_diloco, command):
             ["launch", "--num-learners", "2", "--accelerate-config", "SCRIPT", "SCRIPT"],
             "not an Accelerate config file",
         ),
-        (["chaos", "--kinds", "kill:learner,flood", "SCRIPT"], "no fault 'flood'; there are kill:learner, kill:rank"),
+        (["chaos", "--kinds", "kill:learner,flood", "SCRIPT"], "fault 'flood'. Choose from kill:learner, kill:rank"),
         (["chaos", "--min-quorum", "9", "SCRIPT"], "min_quorum=9 is above expected_learners=3"),
-        (["chaos", "--run-dir", "USED", "SCRIPT"], "is not empty. Give another --run-dir."),
+        (["chaos", "--run-dir", "USED", "SCRIPT"], "is not empty. Choose another --run-dir."),
         (["launch", "--num-learners", "2", "-m", "no_such_module"], "no_such_module"),
         (["launch", "--num-learners", "2", "--env", "NOT_SET", "SCRIPT"], "must be NAME=VALUE"),
         (["launch", "--num-learners", "2", "--data-shards", "0", "SCRIPT"], "num_shards=0"),
@@ -130,7 +130,7 @@ def test_wrong_use_is_said_and_exits_with_2(hf_diloco, tmp_path, monkeypatch, wo
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["--listen", "127.0.0.1:0", "--go-back-to", "3"], "holds no checkpoint of step 3; there is none"),
+        (["--listen", "127.0.0.1:0", "--go-back-to", "3"], "has no checkpoint for step 3. It is empty"),
         (["--listen", "127.0.0.1:TAKEN"], "cannot listen at 127.0.0.1"),
         (["--listen", "203.0.113.1:0"], "cannot listen at 203.0.113.1"),
         (["--listen", "127.0.0.1:0", "--outer-lr", "-1"], "outer_lr"),
@@ -208,7 +208,7 @@ def test_export_without_a_checkpoint_is_an_error(hf_diloco, tmp_path):
 def test_export_of_no_run_is_wrong_use(hf_diloco, tmp_path):
     code, _, err = hf_diloco("export", tmp_path / "run", tmp_path / "out")
     assert code == 2
-    assert "there is no run directory" in err
+    assert "There is no run directory" in err
     assert not (tmp_path / "run").exists()
     (tmp_path / "data").mkdir()
     code, _, err = hf_diloco("export", tmp_path / "data", tmp_path / "out")
@@ -229,7 +229,7 @@ def test_export_takes_the_newest_or_the_one_named(hf_diloco, tmp_path):
     assert exported(tmp_path / "seven") == 7
     code, _, err = hf_diloco("export", tmp_path / "run", tmp_path / "eight", "--checkpoint", 8)
     assert code == 2
-    assert "there are: 7, 9" in err
+    assert "Available steps: 7, 9" in err
 
 
 @pytest.mark.filterwarnings("ignore:the architecture")

@@ -50,10 +50,11 @@ def test_waiting_requires_a_start():
 
 
 @pytest.mark.fast
+@pytest.mark.filterwarnings("ignore:hf_diloco.cli.* is deprecated:DeprecationWarning")
 def test_released_import_paths():
+    from hf_diloco.cli.local_run import shorter as first
     from hf_diloco.cli.shared.local_run import shorter as second
 
-    from hf_diloco.cli.local_run import shorter as first
     from hf_diloco.monitoring.formatting import shorter
 
     assert first is second is shorter

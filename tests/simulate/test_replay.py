@@ -145,19 +145,19 @@ def test_the_first_merge_that_differs_is_named(run):
     tape, _ = run
     tape, line = changed(tape, "round", 5)
     line["participants"][0]["tokens"] += 8
-    with pytest.raises(DiLoCoError, match=rf"\(line {tape.index(line) + 1}\) is the first that differs: learner"):
+    with pytest.raises(DiLoCoError, match=rf"\(line {tape.index(line) + 1}\): learner"):
         replay(tape)
 
 
 def test_a_changed_digest_is_named(run):
     tape, line = changed(run[0], "round", 7)
     line["digest"] = "0" * 32
-    with pytest.raises(DiLoCoError, match=rf"\(line {tape.index(line) + 1}\) is the first that differs: it made"):
+    with pytest.raises(DiLoCoError, match=rf"\(line {tape.index(line) + 1}\): the parameters differ"):
         replay(tape)
 
 
 def test_the_first_unlike_shape_of_another_script_is_named(run):
-    with pytest.raises(DiLoCoError, match=r"another script .*'0.bias' of shape"):
+    with pytest.raises(DiLoCoError, match=r"script differs .*'0.bias' of shape"):
         replay(run[0], nn.Linear(4, 2))
 
 

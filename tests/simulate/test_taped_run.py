@@ -55,6 +55,6 @@ def test_the_tape_is_one_that_a_syncer_could_have_written(tmp_path):
 
 def test_what_is_there_is_not_written_over(tmp_path):
     (tmp_path / "tape.jsonl").write_text("precious")
-    with pytest.raises(ConfigError, match="is there already"):
+    with pytest.raises(ConfigError, match="already exists"):
         record(tmp_path, elastic=True)
     assert (tmp_path / "tape.jsonl").read_text() == "precious"

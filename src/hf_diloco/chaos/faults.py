@@ -1,32 +1,64 @@
-"""Faults by name: what is done to whom, when, and for how long; and storms of them.
+"""Fault types and random fault schedules. A fault is named ``KIND:TARGET``, for example ``kill:learner``.
 
-A fault's kind says what happens, its victim to whom: ``kill:learner``, ``stop:gateway``, ``cut:learner``.
+kill               SIGKILL. The target ``everything`` simulates a power cut.
+stop               SIGSTOP, then SIGCONT.
+late               The syncer is killed, and one learner stays disconnected until after its restart.
+disk_full          The syncer's event tape cannot grow.
+broken_checkpoint  The syncer is killed, and its latest checkpoint is corrupted.
 
-kill   SIGKILL; of "everything": the syncer and all learners in the same moment, as when the power fails
-stop   SIGSTOP, and SIGCONT when the time is over
-late   the syncer is killed and comes back, but a learner's network is silent for longer than that takes
-others a learner's network fails, see :mod:`hf_diloco.chaos.network`
+The other kinds are network faults; see :mod:`hf_diloco.chaos.network`.
 """
 
 from __future__ import annotations
 
 import random
+import warnings
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from hf_diloco.errors import ConfigError
 
 KINDS: tuple[tuple[str, str], ...] = (
-    ("kill", "learner"), ("kill", "rank"), ("kill", "courier"), ("kill", "gateway"), ("kill", "door"),
-    ("kill", "syncer"), ("kill", "syncer+learner"), ("kill", "everything"),
-    ("stop", "learner"), ("stop", "courier"), ("stop", "gateway"), ("stop", "door"), ("stop", "syncer"),
-    ("late", "learner"), ("cut", "learner"), ("one_way", "learner"), ("slow", "learner"), ("reset", "learner"),
+    ("kill", "learner"),
+    ("kill", "rank"),
+    ("kill", "courier"),
+    ("kill", "gateway"),
+    ("kill", "door"),
+    ("kill", "syncer"),
+    ("kill", "syncer+learner"),
+    ("kill", "everything"),
+    ("stop", "learner"),
+    ("stop", "courier"),
+    ("stop", "gateway"),
+    ("stop", "door"),
+    ("stop", "syncer"),
+    ("late", "learner"),
+    ("cut", "learner"),
+    ("one_way", "learner"),
+    ("slow", "learner"),
+    ("reset", "learner"),
     ("drop", "learner"),
-)  # fmt: skip
+)
 SHARD_KINDS = (("kill", "shard"), ("stop", "shard"))
+_ON_REQUEST = (("stop", "rank"), ("disk_full", "syncer"), ("broken_checkpoint", "syncer"))
+_DEPRECATED = {
+    "kill:trainer": "kill:rank",
+    "stop:trainer": "stop:rank",
+    # Dropping bytes from a stream turns the rest of it into garbage for the receiver.
+    **dict.fromkeys(("garbage", "garbage:door", "garbage:gateway", "garbage:courier"), "drop:learner"),
+    # A process that was suspended sees its clocks jump forward.
+    **dict.fromkeys(("clock_jump", "clock_jump:learner"), "stop:learner"),
+    "clock_jump:syncer": "stop:syncer",
+}
 NETWORK_KINDS = ("late", "cut", "one_way", "slow", "reset", "drop")
 _QUIET_SECONDS = 5.0  # before the first fault
-_SECONDS = {"kill": (0.0, 0.0), "reset": (1.0, 1.0), "drop": (1.0, 1.0)}
+_SECONDS = {
+    "kill": (0.0, 0.0),
+    "reset": (1.0, 1.0),
+    "drop": (1.0, 1.0),
+    "disk_full": (3.0, 8.0),
+    "broken_checkpoint": (0.0, 0.0),
+}
 _LONG_SECONDS = (10.0, 30.0)
 
 
@@ -51,27 +83,32 @@ class Fault:
     @property
     def kills_syncer(self) -> bool:
         """Whether another syncer has to take over."""
-        return self.kind == "late" or (
+        return self.kind in ("late", "broken_checkpoint") or (
             self.kind == "kill" and self.victim in ("syncer", "syncer+learner", "everything")
         )
 
 
 def choose(words: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str], ...]:
-    """The kinds that these words name: ``kill`` (with all its victims) or ``kill:gateway``; none: all.
+    """Resolve names such as ``kill`` or ``kill:gateway`` to (kind, target) pairs. No names selects the defaults.
 
     Raises:
-        ConfigError: one of them names nothing.
+        ConfigError: A name is unknown.
     """
-    kinds = KINDS
+    defaults = KINDS
     if syncer_shards > 1:  # a learner's faulty network relays only the coordinator's port
-        kinds = (*(pair for pair in KINDS if pair[0] not in NETWORK_KINDS), *SHARD_KINDS)
-        if unsupported := [word for word in words if word.partition(":")[0] in NETWORK_KINDS]:
-            raise ConfigError(f"The network fault {unsupported[0]!r} requires --syncer-shards 1.")
-    chosen = [pair for pair in kinds if not words or pair[0] in words or ":".join(pair) in words]
-    if unknown := set(words) - {name for pair in chosen for name in (pair[0], ":".join(pair))}:
-        names = ", ".join(":".join(pair) for pair in kinds)
-        raise ConfigError(f"there is no fault {sorted(unknown)[0]!r}; there are {names}.")
-    return tuple(chosen)
+        defaults = (*(pair for pair in KINDS if pair[0] not in NETWORK_KINDS), *SHARD_KINDS)
+    known, chosen = (*defaults, *_ON_REQUEST), set()
+    for word in words:
+        if (name := _DEPRECATED.get(word, word)) != word:
+            warnings.warn(f"The fault {word!r} is deprecated. Injecting {name!r} instead.", FutureWarning, stacklevel=2)
+        if syncer_shards > 1 and name.partition(":")[0] in NETWORK_KINDS:
+            raise ConfigError(f"The network fault {word!r} requires --syncer-shards 1.")
+        found = [pair for pair in defaults if name == pair[0]]
+        found = found or [pair for pair in known if name in (pair[0], ":".join(pair))]
+        if not found:
+            raise ConfigError(f"Unknown fault {word!r}. Choose from {', '.join(map(':'.join, known))}.")
+        chosen.update(found)
+    return tuple(pair for pair in known if pair in chosen) or defaults
 
 
 def storm(

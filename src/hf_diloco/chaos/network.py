@@ -140,7 +140,7 @@ def main() -> None:
     try:
         isolate()
     except OSError as error:
-        sys.exit(f"a learner cannot get a network of its own: {error}. Run as root, or leave network faults out.")
+        sys.exit(f"Cannot create a network namespace for the learner: {error}. Run as root, or use --kinds kill,stop.")
     with socket.create_server((host, int(port)), backlog=128) as listener:
         socket.send_fds(theirs, [b"x"], [listener.fileno()])
     os.environ |= {"HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo"}  # there is nothing but the syncer

@@ -1,4 +1,4 @@
-"""What a storm did to a run: from the event tape, and from what each learner said of its tokens."""
+"""Evaluates a chaos test from its event tape and the learners' token counts."""
 
 from __future__ import annotations
 
@@ -36,9 +36,15 @@ def judge(
     recorded = list(events.as_events(tape))
     began_at = next(event.time - event.seconds for event in recorded if isinstance(event, events.Start))
     merges = [event.seconds for event in recorded if isinstance(event, events.Round)]
+    gaps = sorted(later - earlier for earlier, later in pairwise(merges))
+    quantiles = {"median": 0.5, "p99": 0.99, "max": 1.0}
     return {
         "faults": [_consequences(recorded, one, began_at) for one in happened],
-        "seconds_between_merges": max((later - earlier for earlier, later in pairwise(merges)), default=None),
+        "seconds_between_merges": max(gaps, default=None),
+        "gaps": {
+            "count": len(gaps),
+            **{name: gaps[round(q * (len(gaps) - 1))] if gaps else None for name, q in quantiles.items()},
+        },
         "tokens": {
             name: sum(getattr(account, f"tokens_{name}") for account in accounts)
             for name in ("trained", "merged", "lost")
@@ -71,7 +77,7 @@ def unaccounted(
         if isinstance(event, events.Layout):
             num_fragments = event.num_fragments
         elif isinstance(event, events.Recovered) and event.merges_lost:
-            problems.append(f"{event.merges_lost} merges were lost with a syncer")
+            problems.append(f"{event.merges_lost} merges were lost in a syncer restart")
         elif isinstance(event, events.Round):
             for item in event.participants:
                 update_id, index = item.update_id, event.fragment_index
@@ -87,7 +93,7 @@ def unaccounted(
             if not is_exact or abs(trained - overwritten - sum(found) / num_fragments) > 1:
                 less = f", {overwritten:,} of them overwritten" if overwritten else ""
                 problems.append(
-                    f"learner {account.learner_id} has trained {trained:,} tokens{less}; merged were, by fragment, "
+                    f"learner {account.learner_id} trained {trained:,} tokens{less}; merged per fragment: "
                     + ", ".join(f"{number:,}" for number in found)
                 )
     return problems
@@ -110,8 +116,17 @@ def _consequences(tape: Sequence[events.Event], one: Happening, began_at: float)
     if (number := next(signs, None)) is not None:
         noticed = later[number].seconds - at
         merged = next((event.seconds - at for event in later[number:] if _is_merge_of(who, event)), None)
-    missed = "" if one.hit or fault.kind in NETWORK_KINDS else ", which hit nobody"
-    return {"fault": f"{fault}{missed}", "at_seconds": at, "noticed_after": noticed, "merged_again_after": merged}
+    missed = "" if one.hit or fault.kind in NETWORK_KINDS else " (not running)"
+    return {
+        "fault": f"{fault}{missed}",
+        "at_seconds": at,
+        "noticed_after": noticed,
+        "merged_again_after": merged,
+        "kind": fault.kind,
+        "victim": str(fault).partition(":")[2],
+        "seconds": (one.ended_at or one.began_at) - one.began_at,
+        "missed": bool(missed),
+    }
 
 
 def _is_merge_of(learner_id: int | None, event: events.Event) -> bool:
@@ -122,18 +137,23 @@ def _is_merge_of(learner_id: int | None, event: events.Event) -> bool:
 def render(report: Mapping[str, Any]) -> Group:
     """For a terminal."""
     table = Table(box=None, pad_edge=False, header_style="bold")
-    for column in ("at", "fault", "noticed after", "merged again after"):
+    for column in ("time", "fault", "detected after", "merged again after"):
         table.add_column(column, justify="left" if column == "fault" else "right")
     for fault in report["faults"]:
-        table.add_row(_seconds(fault["at_seconds"]), fault["fault"], *map(_seconds, list(fault.values())[2:]))
+        table.add_row(
+            _seconds(fault["at_seconds"]),
+            fault["fault"],
+            _seconds(fault["noticed_after"]),
+            _seconds(fault["merged_again_after"]),
+        )
     tokens, goodput = report["tokens"], report.get("goodput")
     lines = [
         f"tokens trained {tokens['trained']:,}, merged {tokens['merged']:,}, lost with killed processes or overwritten "
         f"{tokens['lost']:,}",
         f"longest time between two merges: {_seconds(report['seconds_between_merges'])}",
-        "goodput: " + ("-" if goodput is None else f"{100 * goodput:.1f} % of what is merged without faults"),
+        "goodput: " + ("-" if goodput is None else f"{100 * goodput:.1f} % of the throughput without failures"),
     ]
-    problems = [Text(f"NOT GOOD: {text}", style="red") for text in report["problems"]]
+    problems = [Text(f"FAILED: {text}", style="red") for text in report["problems"]]
     good = Text("Every token is accounted for.", style="green")
     return Group(table, Text("\n".join(lines)), *(problems or [good]))
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import psutil
 
+from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault
 from hf_diloco.processes.guard import is_launcher
 from hf_diloco.syncer.disk import events
@@ -53,6 +54,7 @@ class Storm:
         processes: gives those that run now, by learner id, None for the syncer; the first of each is its oldest.
         weather: a directory: the file ``learner-N`` in it says what is wrong with the network of that learner.
         say: told what happens, a line each.
+        disk: needed for the faults ``disk_full`` and ``broken_checkpoint``.
     """
 
     def __init__(
@@ -61,9 +63,11 @@ class Storm:
         processes: Callable[[], Mapping[int | None, list[psutil.Process]]],
         weather: Path,
         say: Callable[[str], None] = lambda _text: None,
+        disk: DiskFaults | None = None,
     ) -> None:
         self.happened: list[Happening] = []
         self._began_at = 0.0
+        self._disk = disk
         self._faults, self._processes, self._weather, self._say = deque(faults), processes, weather, say
 
     def look(self) -> None:
@@ -96,15 +100,32 @@ class Storm:
             one.hit = self._victims(fault)
         for process in one.hit:
             with contextlib.suppress(psutil.NoSuchProcess):
-                process.suspend() if fault.kind == "stop" else process.kill()
-        lasts = f" for {fault.seconds:.0f} s" if fault.kind == "stop" or fault.kind in NETWORK_KINDS else ""
+                self._hit(process, fault)
+        lasts = f" for {fault.seconds:.0f} s" if fault.kind in ("stop", "disk_full", *NETWORK_KINDS) else ""
         self._say(f"Fault: {fault}{lasts}")
         return one
+
+    def _hit(self, process: psutil.Process, fault: Fault) -> None:
+        match fault.kind:
+            case "stop":
+                process.suspend()
+            case "disk_full":
+                assert self._disk is not None
+                self._disk.fill(process)
+            case "broken_checkpoint":
+                assert self._disk is not None
+                process.kill()
+                if not self._disk.corrupt_checkpoint():
+                    self._say("No checkpoint was corrupted, because the syncer has no other to fall back to.")
+            case _:
+                process.kill()
 
     def undo(self, one: Happening) -> None:
         """The fault is over."""
         one.ended_at = time.time()
         self._change_weather(one.fault.learner_id)
+        if self._disk is not None and all(other.fault.kind != "disk_full" for other in self._active()):
+            self._disk.free()
         still_stopped = [process for other in self._active() if other.fault.kind == "stop" for process in other.hit]
         for process in one.hit:
             if one.fault.kind == "stop" and process not in still_stopped:

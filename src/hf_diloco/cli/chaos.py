@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 from rich.console import Console
 
+from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault, choose, storm
 from hf_diloco.chaos.storm import Storm
 from hf_diloco.cli.options import (
     AccelerateConfig,
     Module,
     RunDir,
-    Script,
     ScriptArgs,
     script_words,
     with_settings,
@@ -31,11 +33,14 @@ from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.tape import read_events
 
+DEFAULT_SCRIPT = Path(__file__).parents[1] / "chaos" / "train_small.py"
 _RESTARTS = 1000  # in a row
+_STEP_SECONDS = 0.5
+_RECOVERY_SECONDS = 60.0  # the default script trains this much longer than faults are injected
 
 
 class StormyRun(LocalRun):
-    """A run that faults are done to, from its first merge on.
+    """A local run with faults injected after its first merge.
 
     Args:
         directory: the run directory.
@@ -51,7 +56,13 @@ class StormyRun(LocalRun):
         self._has_networks = any(fault.kind in NETWORK_KINDS for fault in faults)
         self._networks = directory.path / "networks"
         self._networks.mkdir()
-        self.storm = Storm(faults, self.processes, self._networks, lambda text: self.reporter.message(text, "magenta"))
+        self.storm = Storm(
+            faults,
+            self.processes,
+            self._networks,
+            lambda text: self.reporter.message(text, "magenta"),
+            DiskFaults(directory),
+        )
 
     def around(self, learner_id: int) -> list[str]:
         """Its network is one that can fail."""
@@ -72,56 +83,82 @@ class StormyRun(LocalRun):
 @with_settings
 def chaos(
     settings: dict[str, Any],
-    script: Script,
+    script: Annotated[
+        str | None,
+        typer.Argument(metavar="SCRIPT", show_default="a small Llama", help="Training script, module or command."),
+    ] = None,
     script_args: ScriptArgs = None,
-    num_learners: Annotated[int, typer.Option(min=1, help="How many learners to start.")] = 3,
+    num_learners: Annotated[int, typer.Option(min=1, help="Number of learners.")] = 3,
     minutes: Annotated[
-        float, typer.Option(min=0.1, help="For how long faults are done, from the first merge on.")
+        float, typer.Option(min=0.1, help="How long to inject faults, starting at the first merge.")
     ] = 10,
     every_seconds: Annotated[float, typer.Option(min=0.1, help="Mean time between two faults (Poisson).")] = 20,
-    seed: Annotated[int, typer.Option(help="Of the storm: the same seed, the same faults at the same times.")] = 0,
+    seed: Annotated[int, typer.Option(help="Seed of the fault schedule.")] = 0,
     kinds: Annotated[
         str,
         typer.Option(
-            metavar="KIND[:VICTIM],...",
-            show_default="all",
-            help="Only these kinds of faults, e.g. kill,stop:gateway,cut.",
+            metavar="KIND[:TARGET],...",
+            show_default="process and network faults",
+            help="Faults to inject, for example kill:learner,cut. Process: kill, stop. Network: cut, one_way, slow, "
+            "reset, drop, late. Disk: disk_full, broken_checkpoint.",
         ),
     ] = "",
     compare: Annotated[
-        bool, typer.Option(help="Run the script once more without faults, to compare with. Doubles the time.")
+        bool, typer.Option(help="Repeat the run without faults to measure goodput. Doubles the time.")
     ] = True,
     run_dir: RunDir = None,
     accelerate_config: AccelerateConfig = None,
     module: Module = False,
+    step_seconds: Annotated[
+        float | None,
+        typer.Option(min=0, show_default=str(_STEP_SECONDS), help="Minimum step time of the default script."),
+    ] = None,
 ) -> None:
-    """Train on this machine while things fail: processes are killed and stopped, networks are cut.
+    """Test fault tolerance: train on this machine while killing processes and disrupting the network.
 
-    It is `hf-diloco launch --restart` with faults. Afterwards you read how much was merged in spite of them, how long
-    it took to notice and to go on, and whether every token is accounted for. Exit code 1 if one is not, or if the run
-    did not come to its end.
+    Failed processes are restarted. The report shows detection and recovery times, and goodput: the useful throughput as
+    a fraction of that without failures. The exit code is 1 if the run fails or a token is unaccounted for.
 
-    The run must be longer than the storm: give SCRIPT enough steps, and let it begin anew. If networks are to fail,
-    each learner gets one of its own in which it reaches nothing but the syncer, so what SCRIPT reads must be on this
-    machine (HF_HUB_OFFLINE is set); that takes root, or a system that lets users make namespaces.
-    """  # fmt: skip
+    SCRIPT must start from scratch and train for longer than --minutes. Network faults isolate each learner in a network
+    namespace, which requires root or unprivileged user namespaces. Download models and datasets beforehand.
+    """
     from hf_diloco.chaos.report import merged_tokens, render
 
     settings = {"expected_learners": num_learners, "num_shards": num_learners, **settings}
     SyncerConfig(**settings)  # refuses what is out of range before anything is started
     kinds_of_faults = choose(kinds.split(",") if kinds else [], settings.get("syncer_shards", 1))
     path, seconds = run_dir or new_run_dir(), 60 * minutes
-    if path.exists() and any(path.iterdir()):
-        raise ConfigError(f"{path} is not empty. Give another --run-dir.")
+    if not math.isfinite(seconds + every_seconds):
+        raise ConfigError("--minutes and --every-seconds must be finite.")
+    if path.is_dir() and any(path.iterdir()):
+        raise ConfigError(f"{path} is not empty. Choose another --run-dir.")
     launchers = plan_launchers(num_learners, accelerate_config or [], None, names_of_gpus())
+    if script is None:
+        step_seconds = _STEP_SECONDS if step_seconds is None else step_seconds
+        if not 0 < step_seconds < math.inf:
+            raise ConfigError(f"--step-seconds must be positive and finite, not {step_seconds}.")
+        max_steps = settings.get("total_steps") or math.ceil((seconds + _RECOVERY_SECONDS) / step_seconds)
+        script = str(DEFAULT_SCRIPT)
+        script_args = [f"--max_steps={max_steps}", f"--step_seconds={step_seconds}", f"--seed={seed}"]
+    elif step_seconds is not None:
+        typer.echo("Warning: --step-seconds applies only to the default script.", err=True)
     words = training_command(script_words(script, script_args, module))
     faults = storm(seed, seconds=seconds, every_seconds=every_seconds, num_learners=num_learners, kinds=kinds_of_faults)
     console = Console(highlight=False)
     tape, report = _train(StormyRun(RunDirectory(path / "storm"), launchers, words, faults), settings, console)
+    report |= {"seed": seed, "seconds": seconds, "every_seconds": every_seconds, "num_learners": num_learners}
+    report["merged_in_window"] = merged_tokens(tape, seconds)
     if compare:
-        console.print("\nThe same without faults")
+        console.print("\nRepeating the run without faults.")
         calm, without = _train(StormyRun(RunDirectory(path / "calm"), launchers, words, []), settings, console)
-        report["goodput"] = merged_tokens(tape, seconds) / merged_tokens(calm, seconds)
+        baseline = merged_tokens(calm, seconds)
+        report["calm"] = {
+            "merged_in_window": baseline,
+            "merged": without["tokens"]["merged"],
+            "gaps": without["gaps"],
+            "eval_loss": without["eval_loss"],
+        }
+        report["goodput"] = report["merged_in_window"] / baseline if baseline else None
         report["problems"] += [f"without faults: {problem}" for problem in without["problems"]]
     (path / "report.json").write_text(json.dumps(report, indent=2) + "\n")
     console.print(render(report), soft_wrap=True)
@@ -144,4 +181,6 @@ def _train(run: StormyRun, settings: dict[str, Any], console: Console) -> tuple[
     survivors = [learner_id for learner_id, learner in enumerate(run.learners) if not learner.cancelled]
     accounts = [Account(**values) for values in saved.facts.accounts]
     tape = list(read_events(run.directory.tape))
-    return tape, judge(tape, run.storm.happened, accounts, survivors)
+    metrics = run.directory.path / "eval.json"  # written by the default script
+    eval_loss = json.loads(metrics.read_text()).get("eval_loss") if metrics.exists() else None
+    return tape, judge(tape, run.storm.happened, accounts, survivors) | {"eval_loss": eval_loss}

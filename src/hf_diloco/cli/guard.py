@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import shutil
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import ConfigError
 from hf_diloco.processes.guard import Guard
 
@@ -38,3 +39,7 @@ def guard(
     if shutil.which(command[0]) is None:
         raise ConfigError(f"there is no program {command[0]!r} on PATH. Check the name, or give its full path.")
     raise typer.Exit(Guard(command, grace_seconds, on_leash=False, stopped_exit_code=stopped_exit_code).run())
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

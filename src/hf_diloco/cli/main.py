@@ -38,5 +38,14 @@ def _fail(error: DiLoCoError, code: int) -> NoReturn:
     sys.exit(code)
 
 
+def __getattr__(name: str) -> object:
+    """Build ``app``, the Typer application, only for callers that import it."""
+    if name != "app":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from hf_diloco.cli.app import make_app
+
+    return make_app()
+
+
 if __name__ == "__main__":
     main()

@@ -19,6 +19,7 @@ from hf_diloco.launcher.instructions import advertised_address, is_loopback, joi
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.metrics import Tracking, serve
 from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.status_file import as_status
 
 _REFRESH_SECONDS = 0.5
 
@@ -76,7 +77,7 @@ def syncer(
                     style="yellow",
                 )
             if metrics_port:
-                serve(host, metrics_port, directory.read_status)
+                serve(host, metrics_port, directory.load_status)
             tracking = Tracking(report_to, directory.path) if report_to else None
             certificate = None if no_tls else directory.certificate
             finished = _serve(config, host, port, token, certificate, directory, display, tracking, go_back_to)
@@ -118,18 +119,18 @@ def _serve(
     finally:
         over.set()
         watcher.join()
-    status = service.status()
+    status = as_status(service.status())
     if tracking:
         tracking.end(status)
-    finished = bool(status["state"] == "finished")
+    finished = status.state == "finished"
     display.end(status)
     if service.has_model:
         display.message(f"The global model is in {directory.model}")
     else:
         display.message("There is no model: no learner has sent the initial parameters.", style="yellow")
     if not finished:
-        total = status["total_steps"] or "?"
-        where = f"at global step {status['outer_step']} of {total}"
+        total = status.total_steps or "?"
+        where = f"at global step {status.outer_step} of {total}"
         display.message(f"The run stopped early, {where}. Repeat the command to resume it.", "yellow")
     return finished
 
@@ -145,14 +146,14 @@ def _port_of_run(directory: RunDirectory, host: str) -> int:
 
 def _watch(directory: RunDirectory, display: Display, tracking: Tracking | None, over: threading.Event) -> None:
     """Keep the display and the trackers going, from what the syncer writes down."""
-    told, last_written = False, directory.read_status().get("time")  # by the last process
+    told, last_written = False, directory.load_status().time  # by the last process
     while not over.wait(_REFRESH_SECONDS):
-        status = directory.read_status()
-        if status.get("time") in (None, last_written):
+        status = directory.load_status()
+        if status.time in (None, last_written):
             continue
         if not told:
             told = True
-            display.message(join_instructions(status["address"], directory, status["syncer_shards"]))
+            display.message(join_instructions(status.address, directory, status.syncer_shards))
         display.update(status)
         if tracking:
             tracking.log(status)

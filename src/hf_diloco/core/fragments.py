@@ -12,7 +12,7 @@ import heapq
 import json
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -33,6 +33,7 @@ class FragmentSlice:
     last_row: int
     shape: Shape  # of the slice
     offset: int  # of its first value in the fragment's flat vector
+    averaged: bool = False  # merged by plain average, whatever the merge rule
 
     @property
     def num_parameters(self) -> int:
@@ -66,9 +67,12 @@ class FragmentLayout:
 
     fragments: tuple[Fragment, ...]
     shapes: Mapping[str, Shape]  # of the whole tensors, by name
+    averaged: frozenset[str] = frozenset()
 
     @classmethod
-    def build(cls, shapes: Mapping[str, Sequence[int]], num_fragments: int) -> FragmentLayout:
+    def build(
+        cls, shapes: Mapping[str, Sequence[int]], num_fragments: int, averaged: Collection[str] = ()
+    ) -> FragmentLayout:
         """Split tensors into ``num_fragments`` fragments of about equal size.
 
         Tensors go biggest first into the lightest fragment. A tensor is cut by rows if it is larger than
@@ -80,16 +84,19 @@ class FragmentLayout:
         Args:
             shapes: Shape of each trainable tensor by name; tied tensors once. Tensors without values get no slice.
             num_fragments: P of the paper; at most :func:`most_fragments`.
+            averaged: Names of tensors to merge by plain average instead of RDA.
 
         Raises:
-            ConfigError: ``num_fragments`` is out of range, or a shape is negative.
+            ConfigError: ``num_fragments`` is out of range, a shape is negative, or ``averaged`` has an unknown name.
             NoTrainableParametersError: there is no value to train.
         """
         whole = {name: tuple(int(size) for size in shapes[name]) for name in sorted(shapes)}
         _check(whole, num_fragments)
+        if unknown := sorted(set(averaged) - whole.keys()):
+            raise ConfigError(f"averaged names {unknown[0]!r}, which is not a trainable tensor.")
         bins = _split(whole, num_fragments)
-        fragments = tuple(_fragment(index, pieces, whole) for index, pieces in enumerate(bins))
-        return cls(fragments=fragments, shapes=whole)
+        fragments = tuple(_fragment(index, pieces, whole, averaged) for index, pieces in enumerate(bins))
+        return cls(fragments=fragments, shapes=whole, averaged=frozenset(averaged))
 
     @property
     def num_fragments(self) -> int:
@@ -106,7 +113,7 @@ class FragmentLayout:
         slices = [
             [(piece.name, piece.first_row, piece.last_row) for piece in fragment.slices] for fragment in self.fragments
         ]
-        described = json.dumps([sorted(self.shapes.items()), slices])
+        described = json.dumps([sorted(self.shapes.items()), slices, *sorted(self.averaged)])
         return hashlib.blake2b(described.encode(), digest_size=16).hexdigest()
 
 
@@ -115,12 +122,19 @@ def most_fragments(shapes: Mapping[str, Sequence[int]]) -> int:
     return sum(_num_rows(shape) for shape in shapes.values() if math.prod(shape))
 
 
-def first_difference(ours: Mapping[str, Sequence[int]], theirs: Mapping[str, Sequence[int]]) -> str | None:
+def first_difference(
+    ours: Mapping[str, Sequence[int]],
+    theirs: Mapping[str, Sequence[int]],
+    our_averaged: Collection[str] = (),
+    their_averaged: Collection[str] = (),
+) -> str | None:
     """Why a learner's tensors cannot be merged into this run, as a sentence; None if they can.
 
     Args:
         ours: Shapes of the run's trainable tensors by name.
         theirs: Shapes of the learner's.
+        our_averaged: Names of the tensors that the run merges by plain average.
+        their_averaged: The same for the learner.
 
     Returns:
         The first difference, tensors taken by name.
@@ -132,6 +146,8 @@ def first_difference(ours: Mapping[str, Sequence[int]], theirs: Mapping[str, Seq
             return f"the learner trains {name!r} of shape {_shown(theirs[name])}, the run does not"
         if tuple(ours[name]) != tuple(theirs[name]):
             return f"{name!r} has shape {_shown(ours[name])} in the run and {_shown(theirs[name])} at the learner"
+        if (name in our_averaged) != (name in their_averaged):
+            return f"{name!r} has different merge rules in the run and at the learner"
     return None
 
 
@@ -241,7 +257,7 @@ def _too_large(load: int, num_bins: int, total: int) -> bool:
     return 10 * load * num_bins > 11 * total
 
 
-def _fragment(index: int, pieces: list[_Piece], shapes: Mapping[str, Shape]) -> Fragment:
+def _fragment(index: int, pieces: list[_Piece], shapes: Mapping[str, Shape], averaged: Collection[str]) -> Fragment:
     """The bin's pieces by name and row, neighbouring ones joined."""
     joined: list[tuple[str, int, int]] = []
     for piece in sorted(pieces, key=lambda piece: (piece.name, piece.first_row)):
@@ -252,6 +268,10 @@ def _fragment(index: int, pieces: list[_Piece], shapes: Mapping[str, Shape]) -> 
     slices, offset = [], 0
     for name, first, last in joined:
         shape = (last - first, *shapes[name][1:]) if shapes[name] else ()
-        slices.append(FragmentSlice(name=name, first_row=first, last_row=last, shape=shape, offset=offset))
+        slices.append(
+            FragmentSlice(
+                name=name, first_row=first, last_row=last, shape=shape, offset=offset, averaged=name in averaged
+            )
+        )
         offset += slices[-1].num_parameters
     return Fragment(index=index, slices=tuple(slices))

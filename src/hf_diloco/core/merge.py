@@ -119,7 +119,7 @@ class MergeAccumulator:
         self._mean = _Mean(self.room.dtype, directional=merge != "average")
         self._is_per_tensor = merge == "rda-per-tensor"
 
-    def add(self, update: Slabs, weight: float, norms: Tensor | None = None) -> float:
+    def add(self, update: Slabs | Tensor, weight: float, norms: Tensor | None = None) -> float:
         """Take one learner's update in; with weight 0 it is checked and has no effect. Returns its norm.
 
         Args:
@@ -132,6 +132,8 @@ class MergeAccumulator:
                 then as it was before.
         """
         _check_weight(weight)
+        if isinstance(update, Tensor):
+            update = partial(slabs, update.reshape(-1).to(self.room.dtype))
         norms = row_norms(self._fragment, update) if norms is None else norms
         if not math.isfinite(norm := float(norms.norm())):
             names = [piece.name for piece in self._fragment.slices for _ in range(_num_rows(piece.shape))]
@@ -166,10 +168,13 @@ class MergeAccumulator:
 
         The paper averages embeddings, which equals RDA if all updates count as parallel unit vectors.
         """
-        if self._is_per_tensor:
+        if self._is_per_tensor or any(piece.averaged for piece in self._fragment.slices):
             norms, pieces = norms.clone(), self._fragment.slices
             for piece, rows in zip(pieces, norms.split([_num_rows(piece.shape) for piece in pieces]), strict=True):
-                rows.fill_(of_embeddings if piece.is_embedding else math.hypot(*rows.tolist()))
+                if piece.averaged or (self._is_per_tensor and piece.is_embedding):
+                    rows.fill_(of_embeddings)
+                elif self._is_per_tensor:
+                    rows.fill_(math.hypot(*rows.tolist()))
         return norms.numpy()
 
 

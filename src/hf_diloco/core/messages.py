@@ -8,8 +8,9 @@ with a payload (an empty one counts) keep their order; those without may overtak
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.data_records import DataPlan, DataSpec, StepData
 from hf_diloco.core.spans import Spans
 
@@ -379,3 +380,7 @@ class Send(NamedTuple):
 
     learner_ids: tuple[int, ...]
     message: Message
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.settings import SyncerConfig
 
 MOST_OPEN_ROUNDS = int(SyncerConfig.max_open_rounds)  # the default
@@ -108,3 +110,7 @@ class Clock:
     def keep_up(self, outer_step: int) -> None:
         """The model holds a version of this outer step, or the syncer's clock says it on a new link."""
         self.global_step = max(self.global_step, min(outer_step, self.total_steps))
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -143,17 +143,19 @@ class Progress:
         - ``diloco/staleness``: mean age of the applied fragments in steps. About H/2 or more, as they merge in turn.
         - ``diloco/participants``: number of learners in the newest merge.
         - ``diloco/steps_overwritten``: discarded inner steps, averaged over fragments.
-        - ``diloco/goodput``: tokens merged / tokens trained.
+        - ``diloco/merged_fraction``: tokens merged / tokens trained. ``diloco/goodput`` is its deprecated name.
         """
         held = [own.version.outer_step for own in self.fragments if own.version is not None]
         accounted = sum(own.accounted_tokens for own in self.fragments) / max(len(self.fragments), 1)
         total_steps = self.welcome.total_steps if self.welcome else 0
+        merged_fraction = (accounted - self.tokens_overwritten) / self.tokens if self.tokens else 0.0
         return {
             "diloco/outer_step": min(self._newest_outer_step, total_steps),  # the last merges come after the end
             "diloco/staleness": self._newest_outer_step - sum(held) / len(held) if held else 0.0,
             "diloco/participants": self._num_participants,
             "diloco/steps_overwritten": self.steps_overwritten,
-            "diloco/goodput": (accounted - self.tokens_overwritten) / self.tokens if self.tokens else 0.0,
+            "diloco/merged_fraction": merged_fraction,
+            "diloco/goodput": merged_fraction,
         }
 
     def report(self) -> ms.Progress:

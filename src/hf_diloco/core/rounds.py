@@ -12,7 +12,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core import messages as ms
 from hf_diloco.core.ending import Ending, SaveFinal
 from hf_diloco.core.flow import Flow
@@ -459,3 +461,7 @@ class Rounds:
         if not self.started and self._first_healed_at is not None:
             deadlines.append(self._first_healed_at + self.config.start_timeout_seconds)
         return min((deadline for deadline in deadlines if deadline > now), default=None)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

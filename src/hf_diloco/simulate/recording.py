@@ -51,7 +51,7 @@ class Merge:
     cuts: list[Cut]
 
     def __str__(self) -> str:
-        return f"the merge of fragment {self.fragment_index} at outer step {self.version.outer_step} (line {self.line})"
+        return f"the merge of fragment {self.fragment_index} at step {self.version.outer_step} (line {self.line})"
 
 
 @dataclass(eq=False)
@@ -163,7 +163,7 @@ class Recording:
             return
         self.layout = FragmentLayout.build(event.shapes, event.num_fragments)
         if self.layout.fingerprint != event.fingerprint:
-            raise DiLoCoError(f"line {number} of the tape was changed: its shapes do not have its fingerprint.")
+            raise DiLoCoError(f"Line {number} of the tape was modified: its shapes do not match its fingerprint.")
 
     def _on_values(self, number: int, event: events.Values) -> None:
         self.supplier, self.initial = self.lives[event.learner_id][-1], (number, event.digests)
@@ -204,7 +204,7 @@ class Recording:
         for one in event.participants:
             life = self._by_incarnation.get(one.incarnation)
             if life is None:
-                raise DiLoCoError(f"{merge} has an update of a process that never joined: {one.update_id}.")
+                raise DiLoCoError(f"In {merge}, an update is from a process that never joined: {one.update_id}.")
             cut = Cut(life.learner_id, round_id, one.anchor, one.at_step, one.steps, one.tokens)
             life.cuts[index].append(cut)
             merge.cuts.append(cut)
@@ -223,8 +223,8 @@ class Recording:
                     deeds += [arrival, *(cut for cut in cuts if cut.anchor == arrival.version)]
                 if len(deeds) < len(arrivals) + len(cuts):
                     raise DiLoCoError(
-                        f"the tape does not say when learner {life.learner_id} got the value that one of its updates "
-                        "starts from: its link was lost at that moment, or the tape was changed."
+                        f"The tape does not record when learner {life.learner_id} received the base of one of its "
+                        "updates. Its connection failed at that moment, or the tape was modified."
                     )
                 life.deeds.append(deeds)
             held = {index: arrivals[-1].version for index, arrivals in enumerate(life.arrivals) if arrivals}

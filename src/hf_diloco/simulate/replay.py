@@ -165,12 +165,12 @@ class Replay:
         layout, learner_id = self._recording.layout, actor.life.learner_id
         difference = first_difference(layout.shapes, dict(hello.shapes))
         if difference:
-            raise DiLoCoError(f"this is another script than that of the tape: {difference}.")
+            raise DiLoCoError(f"The script differs from the recorded run: {difference}.")
         if hello.incarnation != actor.incarnation:
             actor.incarnation, actor.steps = hello.incarnation, 0
         terms = Terms.from_first(self._recording.config, learner_id, hello)
         if objection := terms.objection(hello):
-            raise DiLoCoError(f"this is another script than that of the tape: {objection}")
+            raise DiLoCoError(f"The script differs from the recorded run: {objection}")
         plan = actor.life.scripted_plan()
         if plan is not None and (hello.data is None or hello.data.dataset != plan.spec.dataset):
             raise DiLoCoError(
@@ -189,8 +189,8 @@ class Replay:
             if found != expected and not self._recording.is_simulated:
                 names = ", ".join(self.state.layout.fragments[index].names[:3])
                 raise DiLoCoError(
-                    f"the initial value of fragment {index} ({names}, ...) is not that of the tape (line {line}): the "
-                    "script begins with another model, or another seed."
+                    f"The initial parameters of fragment {index} ({names}, ...) differ from the tape (line {line}). "
+                    "Use the same model and seed."
                 )
             self._keep(index)
             self._merge(index)
@@ -203,9 +203,9 @@ class Replay:
         if message.steps != cut.steps or (message.tokens != cut.tokens and not self._recording.is_simulated):
             merge = next(merge for merge in self._recording.merges if cut in merge.cuts)
             raise DiLoCoError(
-                f"{merge} is the first that differs: learner {cut.learner_id} has trained {message.tokens:,} tokens in "
-                f"{message.steps} steps for it, the tape says {cut.tokens:,} in {cut.steps}. Is it the same script, "
-                "with the same data, batch size and number of processes?"
+                f"The replay diverged at {merge}: learner {cut.learner_id} trained {message.tokens:,} tokens in "
+                f"{message.steps} steps, but the tape has {cut.tokens:,} in {cut.steps}. Use the same script, "
+                "data, batch size and number of processes."
             )
         assert payload is not None
         cut.payload, cut.update_id = payload.clone(), message.update_id
@@ -256,8 +256,8 @@ class Replay:
         state.merge(index, accumulator.result(), merge.version, updates)
         if state.digests[index] != merge.digest and not self._recording.is_simulated:
             raise DiLoCoError(
-                f"{merge} is the first that differs: it made another value than on the tape. The same bits come of "
-                "the same script, data, seed, number of threads, versions of the libraries and kind of processor."
+                f"The replay diverged at {merge}: the parameters differ. Bitwise identical results require "
+                "the same script, data, seed, number of threads, library versions and processor type."
             )
         self._on_merge()
 
@@ -293,7 +293,7 @@ class Replay:
         waiting = [(index, deeds[0]) for index, deeds in enumerate(actor.life.deeds) if deeds]
         next_step = min((deed.at_step for _, deed in waiting), default=None)
         if next_step is not None and next_step < actor.steps:
-            raise DiLoCoError(f"the tape contradicts itself about step {next_step} of learner {actor.life.learner_id}.")
+            raise DiLoCoError(f"The tape is inconsistent at step {next_step} of learner {actor.life.learner_id}.")
         if next_step == actor.steps:
             for index, deed in waiting:
                 if deed.at_step == actor.steps and index not in actor.ordered:
@@ -342,11 +342,11 @@ class Replay:
         for actor in actors:
             if epitaph := self._processes.epitaph(actor.life.learner_id):
                 raise DiLoCoError(
-                    f"learner {actor.life.learner_id} has ended after {actor.steps} steps; on the tape it did more. "
+                    f"Learner {actor.life.learner_id} exited after {actor.steps} steps, earlier than on the tape. "
                     f"{epitaph}"
                 )
         stands_still = all(actor.is_here and not actor.ordered and actor.steps >= actor.halts_at for actor in actors)
         if actors and stands_still and self.supply.complete:
             left = sorted((merges[0] for merges in self._merges if merges), key=lambda merge: merge.line)
             what = left[0] if left else "its end"
-            raise DiLoCoError(f"the tape contradicts itself: {what} waits for what comes after it.")
+            raise DiLoCoError(f"The tape is inconsistent: {what} depends on a later event.")

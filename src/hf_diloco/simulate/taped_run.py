@@ -71,10 +71,10 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
         DiLoCoError: the tape cannot be written.
     """
     if path.exists():
-        raise ConfigError(f"{path} is there already. Give another place for the tape.")
+        raise ConfigError(f"{path} already exists. Choose another path for the tape.")
     if cluster.num_scavenged_learners or math.isfinite(min(cluster.line_gbits, cluster.hours_between_slowdowns)):
         raise ConfigError(
-            "on a tape all learners stay, at one speed, and each message takes 0.1 s: leave out what says otherwise."
+            "--tape does not support scavenged learners, slowdowns or limited bandwidth. Remove those options."
         )
     total_steps = config.total_steps or 0
     tape, models = Tape(path), [Counted(config.num_fragments) for _ in range(cluster.num_learners)]

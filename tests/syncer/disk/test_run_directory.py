@@ -29,12 +29,12 @@ def test_it_is_made_with_its_parts(tmp_path):
 
 def test_a_directory_that_cannot_be_written_is_named(tmp_path):
     (tmp_path / "file").write_text("")
-    with pytest.raises(DiLoCoError, match=r"file/a is no directory"):
+    with pytest.raises(DiLoCoError, match=r"file/a is not a directory"):
         RunDirectory(tmp_path / "file" / "a")
 
 
 def test_without_create_it_must_be_there(tmp_path):
-    with pytest.raises(ConfigError, match="there is no run directory"):
+    with pytest.raises(ConfigError, match="There is no run directory"):
         RunDirectory(tmp_path / "a", create=False)
     assert not (tmp_path / "a").exists()
 
@@ -88,7 +88,7 @@ def test_an_earlier_run_is_gone_on_with_under_its_own_settings(tmp_path):
     with directory:
         assert directory.has_run
         assert directory.settings_of_run({"outer_lr": 0.5}) == config_to_dict(SyncerConfig(outer_lr=0.5))
-        with pytest.raises(ConfigError, match=r"began with outer_lr=0\.5, not 0\.7\. Leave --outer-lr away"):
+        with pytest.raises(ConfigError, match=r"started with outer_lr=0\.5, not 0\.7\. Omit --outer-lr"):
             directory.settings_of_run({"outer_lr": 0.7})
         assert directory.settings_of_run({"eval_every": 7})["eval_every"] == 7, "it makes no other run"
         directory.config.write_text('{"outer_lr": 0.5, "gone": 1}')
@@ -108,11 +108,11 @@ def test_what_the_first_learner_said_is_a_setting_of_the_run(tmp_path):
     with directory.tape.open("a") as tape:
         tape.write('{"kind": "values"}\n')
     assert directory.settings_of_run({"total_steps": 100})["num_shards"] == 3
-    with pytest.raises(ConfigError, match=r"began with total_steps=100, not 500\. Leave --total-steps away"):
+    with pytest.raises(ConfigError, match=r"started with total_steps=100, not 500\. Omit --total-steps"):
         directory.settings_of_run({"total_steps": 500})
-    with pytest.raises(ConfigError, match=r"began with num_fragments=4, not 24\."):
+    with pytest.raises(ConfigError, match=r"started with num_fragments=4, not 24\."):
         directory.settings_of_run({"num_fragments": 24})
-    with pytest.raises(ConfigError, match=r"began with outer_lr=1\.0, not 0\.5\."):
+    with pytest.raises(ConfigError, match=r"started with outer_lr=1\.0, not 0\.5\."):
         directory.settings_of_run({"outer_lr": 0.5})
 
 

@@ -71,7 +71,7 @@ class RunDirectory:
         if create:
             self._create()
         elif not self.path.is_dir():
-            raise ConfigError(f"there is no run directory {self.path}; give the --run-dir of a run.")
+            raise ConfigError(f"There is no run directory {self.path}. Pass the --run-dir of a run.")
 
     def _create(self) -> None:
         own = (
@@ -92,7 +92,7 @@ class RunDirectory:
                 directory.mkdir(parents=True, exist_ok=True)
             self._probe()
         except (FileExistsError, NotADirectoryError) as error:
-            raise ConfigError(f"--run-dir {self.path} is no directory: {error}. Choose another.") from error
+            raise ConfigError(f"--run-dir {self.path} is not a directory: {error}. Choose another.") from error
         except OSError as error:
             self.withdraw()
             raise DiLoCoError(
@@ -259,8 +259,8 @@ class RunDirectory:
                     f"without {name}, not with" if settings[name] is None else f"with {name}={settings[name]!r}, not"
                 )
                 raise ConfigError(
-                    f"the run in {self.path} began {kept_value} {value!r}. Leave "
-                    f"--{name.replace('_', '-')} away to go on with it, or choose another --run-dir for a new run."
+                    f"The run in {self.path} was started {kept_value} {value!r}. Omit "
+                    f"--{name.replace('_', '-')} to resume it, or choose another --run-dir for a new run."
                 )
         return settings
 
@@ -296,7 +296,7 @@ class RunDirectory:
             token = write_token(read_token(present).secret, certificate)
         except ValueError as error:
             broken = self.token if isinstance(error, ConfigError) else self.certificate
-            raise DiLoCoError(f"{broken} is empty or broken. Delete it, and a new one is made: {error}") from error
+            raise DiLoCoError(f"{broken} is empty or broken. Delete it to generate a new one: {error}") from error
         if token != present or not self.token.exists():
             self._write_secret(self.token, token)
         return token

@@ -258,8 +258,8 @@ def run_of_step(directory: RunDirectory, outer_step: int) -> SavedRun:
     """
     paths = checkpoints_by_step(directory.joint) | checkpoints_by_step(directory.checkpoints)
     if outer_step not in paths:
-        there = f"there are: {', '.join(map(str, sorted(paths)))}" if paths else "there is none"
-        raise ConfigError(f"{directory.checkpoints} holds no checkpoint of step {outer_step}; {there}.")
+        there = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
+        raise ConfigError(f"{directory.checkpoints} has no checkpoint for step {outer_step}. {there}.")
     return SavedRun.from_checkpoint(load_checkpoint(paths[outer_step]))
 
 

@@ -1,7 +1,7 @@
-"""The training script of storm.py: a small Llama on bytes of Python's sources, at a fixed pace.
+"""The default script of ``hf-diloco chaos``: a small byte-level Llama, trained on Python's standard library.
 
-Every inner step takes at least ``--step_seconds``, so that a learner that is dead leaves nothing to the others: what
-they train in a storm is not what its share of the processor buys them.
+Each step takes at least ``--step_seconds``. Otherwise a killed learner would free CPU time for the others and inflate
+the measured goodput.
 """
 
 from __future__ import annotations
@@ -50,9 +50,16 @@ def model(seed: int) -> LlamaForCausalLM:
     """A Llama of 0.2 million parameters."""
     torch.manual_seed(seed)
     config = LlamaConfig(
-        vocab_size=256, hidden_size=64, intermediate_size=192, num_hidden_layers=3, num_attention_heads=4,
-        num_key_value_heads=4, max_position_embeddings=_TOKENS, bos_token_id=None, eos_token_id=None,
-    )  # fmt: skip
+        vocab_size=256,
+        hidden_size=64,
+        intermediate_size=192,
+        num_hidden_layers=3,
+        num_attention_heads=4,
+        num_key_value_heads=4,
+        max_position_embeddings=_TOKENS,
+        bos_token_id=None,
+        eos_token_id=None,
+    )
     return LlamaForCausalLM(config)
 
 
@@ -62,15 +69,25 @@ def main() -> None:
     parser.add_argument("--max_steps", type=int, required=True)
     parser.add_argument("--step_seconds", type=float, default=0.5)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--output_dir", help="Default: RUN_DIR/out.")
     options = parser.parse_args()
     torch.set_num_threads(1)
     run = Path(os.environ["HF_DILOCO_TOKEN_FILE"]).parent
     data = examples()
     arguments = TrainingArguments(
-        output_dir=str(run / "out"), max_steps=options.max_steps, per_device_train_batch_size=_BATCH,
-        per_device_eval_batch_size=32, learning_rate=1e-3, lr_scheduler_type="constant", use_cpu=True,
-        report_to="none", logging_steps=20, save_strategy="no", disable_tqdm=True, seed=options.seed,
-    )  # fmt: skip
+        output_dir=options.output_dir or str(run / "out"),
+        max_steps=options.max_steps,
+        per_device_train_batch_size=_BATCH,
+        per_device_eval_batch_size=32,
+        learning_rate=1e-3,
+        lr_scheduler_type="constant",
+        use_cpu=True,
+        report_to="none",
+        logging_steps=20,
+        save_strategy="no",
+        disable_tqdm=True,
+        seed=options.seed,
+    )
     trainer = Trainer(
         model=model(options.seed),
         args=arguments,

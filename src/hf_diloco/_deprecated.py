@@ -1,0 +1,122 @@
+"""Import paths of earlier releases. They keep working, with a warning that names the current path."""
+
+from __future__ import annotations
+
+import importlib
+import warnings
+from collections.abc import Callable, Sequence
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+_PREFIX = "hf_diloco."
+
+# A former module, and the modules that now hold its contents.
+MOVED_MODULES: dict[str, list[str]] = {
+    "chaos.island": ["chaos.network"],
+    "cli.guarded": ["cli.guard"],
+    "cli.launchers": ["launcher.commands"],
+    "cli.local_run": ["launcher.local", "monitoring.formatting"],
+    "cli.notices": ["monitoring.notices"],
+    "cli.processes": ["processes.child", "launcher.commands", "launcher.devices"],
+    "cli.settings": ["cli.options", "launcher.commands"],
+    "cli.shared": [],
+    "cli.shared.launchers": ["launcher.commands", "launcher.devices"],
+    "cli.shared.local_run": ["launcher.local", "launcher.supervisor"],
+    "cli.shared.metrics": ["monitoring.metrics"],
+    "cli.shared.notices": ["monitoring.notices"],
+    "cli.shared.run_status": ["monitoring.status"],
+    "cli.shared.settings": ["cli.options", "launcher.commands"],
+    "cli.shared.table": ["monitoring.display"],
+    "cli.shared.words": ["monitoring.formatting"],
+    "cli.supervised": ["processes.child"],
+    "cli.table": ["monitoring.display", "monitoring.formatting"],
+    "core.clock": ["core.open_rounds"],
+    "learner.adapters": ["model.adapters"],
+    "learner.data": ["data.sharding"],
+    "learner.data_workers": ["learner.preemption"],
+    "learner.gathering": ["model.gathering"],
+    "learner.launchers": ["processes.guard"],
+    "learner.learner": ["learner.leader"],
+    "learner.operations": ["core.progress", "learner.agreement"],
+    "learner.optimizer_steps": ["learner.warm_up"],
+    "learner.parameters": ["model.parameters"],
+    "learner.ranks": ["learner.agreement"],
+    "learner.snapshots": ["model.snapshots"],
+    "learner.stored": ["model.stored"],
+    "learner.tokens": ["data.tokens"],
+    "learner.zero": ["model.zero"],
+    "links.agent": ["links.torch_rpc.agent"],
+    "links.buffers": ["links.host.buffers"],
+    "links.channel": ["links.host.channel"],
+    "links.child": ["links.host.helper"],
+    "links.courier": ["links.torch_rpc.courier"],
+    "links.door": ["links.port.door"],
+    "links.gateway": ["links.torch_rpc.gateway"],
+    "links.handshake": ["links.port.handshake"],
+    "links.listening": ["links.port.handshake"],
+    "links.loop": ["links.host.loop"],
+    "links.received": ["links.inbox"],
+    "links.relay": ["links.port.relay"],
+    "links.rpc": ["links.learner_end", "links.syncer_end"],
+    "links.sandbox": ["links.torch_rpc.sandbox"],
+    "links.tls": ["links.port.tls"],
+    "links.token": ["links.port.token"],
+    "links.wire": ["links.torch_rpc.wire"],
+    "links.zygote": ["links.torch_rpc.zygote"],
+    "syncer.checkpoint": ["syncer.disk.checkpoint"],
+    "syncer.history": ["syncer.disk.saved_run"],
+    "syncer.inspection": ["syncer.updates"],
+    "syncer.roster": ["syncer.terms", "syncer.ledger"],
+    "syncer.run_directory": ["syncer.disk.run_directory"],
+    "syncer.saved_run": ["syncer.disk.saved_run"],
+    "syncer.saver": ["syncer.disk.saver"],
+    "syncer.tape": ["syncer.disk.tape"],
+}
+# Single names that were renamed or left their module.
+MOVED_NAMES = {
+    "cli.guard.Guard": "processes.guard.Guard",
+    "cli.guard.main": "processes.guard.main",
+    "cli.guard.stop_signals": "processes.guard.stop_signals",
+    "core.messages.WIRE_FORMATS": "core.settings.WIRE_FORMATS",
+    "core.pace.RoundsConfig": "core.settings.SyncerConfig",
+    "core.rounds.RoundsConfig": "core.settings.SyncerConfig",
+    "core.rounds.grace_seconds": "core.pace.grace_seconds",
+    "learner.learner.Learner": "learner.leader.Leader",
+}
+
+
+def moved_attributes(module_name: str) -> Callable[[str], Any]:
+    """Return a module-level ``__getattr__`` that resolves the names which have left this module."""
+    old_module = module_name.removeprefix(_PREFIX)
+
+    def resolve(name: str) -> Any:
+        candidates = [f"{module}.{name}" for module in MOVED_MODULES.get(old_module, [])]
+        if moved := MOVED_NAMES.get(f"{old_module}.{name}"):
+            candidates = [moved]
+        for candidate in [] if name.startswith("_") else candidates:
+            new_module, _, new_name = candidate.rpartition(".")
+            module = importlib.import_module(_PREFIX + new_module)
+            if hasattr(module, new_name):
+                message = f"{module_name}.{name} is deprecated. Use {_PREFIX}{candidate} instead."
+                warnings.warn(message, DeprecationWarning, stacklevel=2)
+                return getattr(module, new_name)
+        raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
+
+    return resolve
+
+
+class MovedModuleFinder:
+    """Import hook that provides the modules in ``MOVED_MODULES``."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if not name.startswith(_PREFIX) or (targets := MOVED_MODULES.get(name.removeprefix(_PREFIX))) is None:
+            return None
+        # Inheriting from importlib.abc.Loader would slow down every start by importing importlib.resources.
+        return ModuleSpec(name, self, is_package=not targets)  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        vars(module)["__getattr__"] = moved_attributes(module.__name__)

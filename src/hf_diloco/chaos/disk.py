@@ -1,0 +1,44 @@
+"""Disk faults of a chaos test. They affect only the test's own syncer and run directory."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+import psutil
+
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+
+
+class DiskFaults:
+    """Injects disk faults into one run."""
+
+    def __init__(self, directory: RunDirectory) -> None:
+        self._directory = directory
+        self._limits: dict[psutil.Process, tuple[int, int]] = {}
+        self._corrupted: set[Path] = set()
+
+    def fill(self, syncer: psutil.Process) -> None:
+        """Simulate a full disk by limiting the syncer's file size to the current size of the tape."""
+        _, hard = self._limits.setdefault(syncer, syncer.rlimit(psutil.RLIMIT_FSIZE))
+        syncer.rlimit(psutil.RLIMIT_FSIZE, (self._directory.tape.stat().st_size, hard))
+
+    def free(self) -> None:
+        """Undo :meth:`fill`."""
+        while self._limits:
+            syncer, limits = self._limits.popitem()
+            with contextlib.suppress(psutil.NoSuchProcess):
+                syncer.rlimit(psutil.RLIMIT_FSIZE, limits)
+
+    def corrupt_checkpoint(self) -> bool:
+        """Flip a bit in the latest checkpoint. Returns False without doing so if no intact fallback would remain."""
+        latest = sorted(self._directory.checkpoints.glob("step-*"))[-2:]
+        if len(latest) < 2 or self._corrupted.intersection(latest):
+            return False
+        self._corrupted.add(latest[-1])
+        fragment = min(latest[-1].glob("fragment-*"), default=latest[-1] / "checkpoint.json")
+        with fragment.open("r+b") as file:
+            first = file.read(1)[0]
+            file.seek(0)
+            file.write(bytes([first ^ 1]))
+        return True

@@ -1,0 +1,134 @@
+"""Flags, signatures, import paths, JSON keys and metric names of earlier releases keep working."""
+
+import importlib
+import json
+import pkgutil
+
+import pytest
+import torch
+from in_process_world import World
+from released_interface import commands, parameters
+from stored_runs import FIXTURES, RELEASES, unpack
+
+from hf_diloco._deprecated import MOVED_MODULES, MOVED_NAMES
+from hf_diloco.chaos.faults import choose
+from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.merge import MergeAccumulator
+from hf_diloco.monitoring.metrics import METRICS, numbers
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.tape import read_tape
+
+pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:(hf_diloco|The fault).* is deprecated")]
+
+
+@pytest.fixture(params=RELEASES)
+def release(request):
+    return request.param
+
+
+@pytest.fixture
+def interface(release):
+    return json.loads((FIXTURES / release / "interface.json").read_text())
+
+
+def broken(old, new):
+    """Return the released options or parameters that are gone, and those that have become required."""
+    names = {word.strip("*!") for word in new}
+    required = {word.strip("*!") for word in old if word.endswith("!")}
+    gone = [word for word in old if word.strip("*!") not in names]
+    return gone + [word for word in new if word.endswith("!") and word.strip("*!") not in required]
+
+
+def test_flags(interface):
+    current = commands()
+    for command, options in interface["commands"].items():
+        assert not broken(options.split(), current[command]), command
+
+
+def test_signatures(interface):
+    problems = {}
+    for name, released in interface["signatures"].items():
+        value = pkgutil.resolve_name(name)
+        if released is not None:
+            old, new = released.split(), parameters(value)
+            positional = [word.strip("!") for word in old if not word.startswith("*")]
+            if broken(old, new) or [word.strip("!") for word in new[: len(positional)]] != positional:
+                problems[name] = (old, new)
+    assert not problems
+
+
+def test_fault_names(interface):
+    for name in interface["faults"].split():
+        assert len(choose([name])) == 1
+        assert choose([name.partition(":")[0]])
+
+
+def test_old_import_paths_warn_and_give_the_current_object():
+    with pytest.warns(DeprecationWarning, match=r"Use hf_diloco\.syncer\.disk\.tape\.read_tape"):
+        from hf_diloco.syncer.tape import read_tape as old_read_tape
+    assert old_read_tape is read_tape
+    for old, new in MOVED_NAMES.items():
+        assert pkgutil.resolve_name(f"hf_diloco.{old}") is pkgutil.resolve_name(f"hf_diloco.{new}")
+    for old in MOVED_MODULES:  # looking for a missing name imports every target
+        assert not hasattr(importlib.import_module(f"hf_diloco.{old}"), "no_such_name")
+
+
+@pytest.fixture(scope="module")
+def current_run(tmp_path_factory):
+    """Return the directory and the Trainer metrics of a run of this release."""
+    world = World(tmp_path_factory.mktemp("current"), num_fragments=2, sync_every=2)
+    learner = world.learner(0, steps=6)
+    learner.join()
+    while learner.step(tokens=8):
+        pass
+    learner.finish()
+    world.join()
+    return world.directory.path, learner.metrics()
+
+
+def key_paths(value, path):
+    if isinstance(value, list):
+        return {found for item in value for found in key_paths(item, path)}
+    if isinstance(value, dict) and not path.endswith(".shapes"):
+        return {found for key, item in value.items() for found in key_paths(item, f"{path}.{key}")}
+    return {path}
+
+
+def json_keys(run):
+    documents = [(json.loads((run / name).read_text()), name) for name in ("status.json", "config.json")]
+    # Whole data shards are no longer leased, so there is nothing to record in a `lease` event.
+    documents += [(line, line["kind"]) for line in read_tape(run / "tape.jsonl") if line["kind"] != "lease"]
+    return {found for document in documents for found in key_paths(*document)}
+
+
+def test_json_keys_and_states(release, current_run, tmp_path):
+    old, new = unpack(release, "finished", tmp_path), current_run[0]
+    late = key_paths({**events.to_line(events.Late(learner_id=0)), "seconds": 0}, "late")  # one learner is never late
+    assert json_keys(old) - json_keys(new) - late == set()
+    for run in (old, new):
+        status = json.loads((run / "status.json").read_text())
+        assert (status["state"], status["learners"][0]["state"]) == ("finished", "left")
+
+
+def test_trainer_metrics(interface, current_run):
+    assert set(interface["trainer_metrics"]) <= current_run[1].keys()
+
+
+def test_prometheus_metrics(tmp_path):
+    """Release 2546aff exported every number in its status."""
+    status = json.loads((unpack("2546aff", "interrupted", tmp_path) / "status.json").read_text())
+    values = {**status, **{f"learner_{name}": value for name, value in status["learners"][0].items()}}
+    released = {name for name, value in values.items() if isinstance(value, int | float)} - {
+        "pid",
+        "learner_learner_id",
+    }
+    assert released <= numbers(status).keys()
+    assert {"eval_loss", "eval_every", "learners_needed", "learners_here", "starts_in_seconds"} <= METRICS.keys()
+
+
+def test_averaged_tensors_are_merged_by_plain_average():
+    (fragment,) = FragmentLayout.build({"a": (2,), "b": (2,)}, 1, averaged=["a"]).fragments
+    accumulator = MergeAccumulator(fragment, "rda")
+    accumulator.add(torch.tensor([7.0, 0.0, 7.0, 0.0]), 3.0)
+    accumulator.add(torch.tensor([0.0, 7.0, 0.0, 7.0]), 4.0)
+    assert accumulator.result().tolist() == pytest.approx([3.0, 4.0, 4.2, 5.6])
