@@ -49,7 +49,7 @@ def test_an_interval_that_the_lines_do_not_carry_is_called_that(hf_diloco):
     ("words", "said"),
     [
         (("no/such/place",), "config.json"),
-        (("./no-such-place",), "there is no ./no-such-place"),
+        (("./no-such-place",), "./no-such-place does not exist"),
         (("7B", "--lora-rank", 8), "config.json"),
         (("7B", "--wire-format", "int3"), "int4"),
     ],

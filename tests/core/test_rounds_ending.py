@@ -260,4 +260,4 @@ def test_people_are_told_why_somebody_is_missing_whom_the_last_syncer_knew():
     recovered = Recovered(held=[Version(1, 8)], merged=[{}], known_learners={0}, gone_learners=set(), started=True)
     (missing,) = Rounds(SyncerConfig(num_fragments=1), incarnation=2, recovered=recovered).members.values()
     assert missing.state(0.0) == "absent"
-    assert "before the syncer was started again" in missing.note(0.0)
+    assert "since the syncer restarted" in missing.note(0.0)

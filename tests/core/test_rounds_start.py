@@ -186,7 +186,7 @@ def test_people_are_told_of_a_silent_learner_before_it_is_idle():
     syncer = Syncer(2)
     one = syncer.rounds.members[1]
     assert (one.state(4.9), one.note(4.9)) == ("training", "")
-    assert (one.state(8.0), one.note(8.0)) == ("training", "no step for 8 s: it evaluates, saves, compiles or hangs")
+    assert (one.state(8.0), one.note(8.0)) == ("training", "no step for 8 s (evaluating, saving, compiling or stuck)")
     syncer.now = 10.0
     syncer.step(1, 2, step_seconds=20.0)
     assert one.note(60.0) == "", "its steps take so long"

@@ -186,7 +186,7 @@ def moments(run: Run, name: str, rank: int) -> list[dict[str, Any]]:
 def check_resumed(run: Run, learner: Process) -> None:
     """It began with what its first life had in its last whole checkpoint, on both ranks, and needed no warm-up."""
     log = learner.tail(1 << 20)
-    assert "goes on with the state that was restored" in log
+    assert "resuming with the restored optimizer state" in log
     assert "is warmed up" not in log
     for rank in (0, 1):
         begins = moments(run, "second", rank)[0]

@@ -336,7 +336,7 @@ def test_preempted_saved_and_resumed(start, tmp_path, accumulate, batch, distrib
         assert all(map(torch.equal, loop.batches + again.batches, expected)), "it resumes in place"
     else:
         assert all(map(torch.equal, loop.batches, again.batches)), "in the order that it had begun with"
-    assert "its optimizer goes on with the state that was restored" in caplog.text
+    assert "resuming with the restored optimizer state" in caplog.text
 
 
 def test_without_distribution_the_order_of_the_data_is_the_learners_own(start):

@@ -140,7 +140,7 @@ def test_its_own_checkpoint_gives_the_state_and_the_syncer_the_values(start, mod
     assert checkpoint.endswith("out/learner-1/checkpoint-8")
     with caplog.at_level("INFO", "hf_diloco"):
         began = run.rejoin(resume_from_checkpoint=checkpoint if by_path else True)
-    assert "[learner 1] its optimizer goes on with the state that was restored" in caplog.text
+    assert "[learner 1] resuming with the restored optimizer state" in caplog.text
 
     saved = torch.load(f"{checkpoint}/optimizer.pt")["state"]
     assert began.state.keys() == saved.keys()

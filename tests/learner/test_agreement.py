@@ -140,7 +140,7 @@ def test_a_rank_that_is_gone_is_an_error_of_ours() -> None:
         ranks.agree(Plan())
         if ranks.rank == 1:
             return "gone"  # its groups end with it
-        with pytest.raises(DiLoCoError, match=r"gone.*rank 0 of 2.*Start this learner again"):
+        with pytest.raises(DiLoCoError, match=r"exited.*rank 0 of 2.*Restart this learner"):
             boundaries(ranks, iter([]), 3)
         return "told"
 

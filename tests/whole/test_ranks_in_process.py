@@ -212,4 +212,4 @@ def test_an_optimizer_that_begins_in_mid_run_keeps_its_state_or_is_warmed_up(
     assert [ranked.ended[0] for ranked in (first, second)] == ["finished"] * 2
     first.check_ranks_agree()
     assert caplog.text.count("is warmed up") == (0 if restored else 2)
-    assert caplog.text.count("goes on with the state that was restored") == (2 if restored else 0)
+    assert caplog.text.count("resuming with the restored optimizer state") == (2 if restored else 0)

@@ -34,7 +34,7 @@ class Ending:
             for member in self._members.values():
                 if member.linked and member.training and not member.finished and not member.stop_sent:
                     member.stop_sent = True
-                    actions.append(Send((member.learner_id,), Stop(reason="another learner finished some time ago")))
+                    actions.append(Send((member.learner_id,), Stop(reason="another learner has finished")))
         return actions
 
     def begins_to_drain(self, now: float) -> bool:

@@ -124,13 +124,13 @@ class Member:
         state = self.state(now)
         if state == "joining":
             missing = f"has {self.num_held} of {len(self.fragments)} fragments"
-            return "waits for the start of the run" if self.healed else missing
+            return "waiting for the run to start" if self.healed else missing
         if state == "training" and self.out_of_data:
             return "has no data left; waiting for the other learners"
         if state in ("training", "idle") and self.progressed_at is not None:
             seconds = now - self.progressed_at
             is_long = seconds > max(_SILENT_SECONDS, _SILENT_STEPS * self.step_seconds)
-            return f"no step for {seconds:.0f} s: it evaluates, saves, compiles or hangs" if is_long else ""
+            return f"no step for {seconds:.0f} s (evaluating, saving, compiling or stuck)" if is_long else ""
         if state == "finished" and now - self.applied_at > IDLE_SECONDS:
             num_pending = sum(held.in_flight is not None or held.asked_round is not None for held in self.fragments)
             return f"waiting for its response on {num_pending} fragments" if num_pending else ""

@@ -240,8 +240,8 @@ class Progress:
             self.fragments = [OwnFragment(index) for index in range(message.num_fragments)]
         elif self.welcome.num_fragments != message.num_fragments:
             raise LearnerRefusedError(
-                f"the syncer now splits the model into {message.num_fragments} fragments, before into "
-                f"{self.welcome.num_fragments}: this is another run. Restart this learner to join it."
+                f"The syncer now serves a different run, with {message.num_fragments} fragments instead of "
+                f"{self.welcome.num_fragments}. Restart this learner to join it."
             )
         if self.welcome is None or self.welcome.total_steps != message.total_steps:
             self._once[Kind.WELCOME] = Operation(Kind.WELCOME)  # all ranks go by it
@@ -260,7 +260,7 @@ class Progress:
 
     def _own(self, index: int) -> OwnFragment:
         if not 0 <= index < len(self.fragments):
-            raise MessageError(f"the syncer speaks of fragment {index}, there are {len(self.fragments)}")
+            raise MessageError(f"The syncer referred to fragment {index}, but there are only {len(self.fragments)}.")
         return self.fragments[index]
 
     def decoded(self, arrival: Arrival, value: Any, correction: Any = None) -> Action | None:

@@ -94,7 +94,7 @@ class Rounds:
             member.linked = False
             member.training = True
             member.absent_since = now
-            member.absent_because = "was here before the syncer was started again, and has not been back"
+            member.absent_because = "has not reconnected since the syncer restarted"
         for learner_id in recovered.gone_learners if recovered else ():
             member = self._new_member(learner_id, "")
             member.linked = False
@@ -292,12 +292,12 @@ class Rounds:
         if round is None or round.id != update.round or not round.collecting:
             trip_seconds = member.return_trip_seconds.get()
             reason = (
-                f"came too late: {update.held_seconds:.1f} s to the end of its step, {trip_seconds:.1f} s on its way"
+                f"arrived too late: {update.held_seconds:.1f} s until its step ended, {trip_seconds:.1f} s in transit"
             )
             self._reject(learner_id, update, reason)
             return
         if learner_id not in round.asked_at:
-            self._reject(learner_id, update, "was not asked for")
+            self._reject(learner_id, update, "was not requested")
             return
         round.answered.add(learner_id)
         if round.asked_at[learner_id] >= member.leaving_at:  # an earlier ask may have been answered before
@@ -306,7 +306,7 @@ class Rounds:
             return
         stale = update.anchor != self.current[update.fragment_index]
         if self.config.on_arrival == "overwrite" and stale and update.anchor != self._previous[update.fragment_index]:
-            self._reject(learner_id, update, "starts from a value too old")
+            self._reject(learner_id, update, "is based on outdated parameters")
             held.full_needed = True
             return
         round.participants.append((learner_id, update.update_id))

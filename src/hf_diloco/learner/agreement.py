@@ -265,8 +265,8 @@ class SeveralRanks:
             work.wait()
         except RuntimeError as error:
             raise DiLoCoError(
-                f"a process of this learner is gone or does not answer ({error}), so rank {self.rank} of {self.size} "
-                "ends as well. Its log says why. Start this learner again; the run goes on meanwhile."
+                f"Another process of this learner exited or timed out ({error}), so rank {self.rank} of {self.size} "
+                "is stopping. Check the logs of the other ranks. Restart this learner to rejoin the run."
             ) from error
 
 

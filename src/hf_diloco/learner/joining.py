@@ -216,9 +216,9 @@ def check_healed(exchange: Exchange, parameters: ModelParameters) -> None:
     for index, fragment in enumerate(exchange.fragments):
         if not parameters.holds(fragment, exchange.progress.fragments[index].anchor):
             raise DiLoCoError(
-                f"fragment {index} of the model does not hold the global value that was written to it. Does "
-                "something else change the parameters meanwhile (another thread), or do two of them share their memory "
-                "without being one (tie them: model.a.weight = model.b.weight)?"
+                f"Fragment {index} of the model changed after the global parameters were written to it. Check that no "
+                "other thread modifies the model. If two parameters share memory, tie them: model.a.weight = "
+                "model.b.weight."
             )
 
 

@@ -73,7 +73,7 @@ class Preemption:
         if self._signalled_at is not None:
             return "SIGTERM"
         if self._launcher is not None and os.getppid() != self._launcher:
-            return "its launcher is gone"
+            return "its launcher exited"
         return None
 
     def requested(self) -> bool:

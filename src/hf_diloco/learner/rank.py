@@ -135,7 +135,7 @@ class Rank(ABC):
         if self._optimizer is None:
             return
         if self._ranks.any(has_learned(self._optimizer)):
-            logger.info("[learner %d] its optimizer goes on with the state that was restored", self.learner_id)
+            logger.info("[learner %d] resuming with the restored optimizer state", self.learner_id)
         else:
             num_steps = warm_up(self._optimizer)
             logger.info(

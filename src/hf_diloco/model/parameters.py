@@ -85,9 +85,9 @@ class ModelParameters:
         found = [name for name, of in self._frozen.items() if of.tensor.requires_grad]
         if found:
             raise UnsupportedError(
-                f"{found[0]!r} was frozen when training started and is trained now (as are {len(found) - 1} others), "
-                "but only what was trainable at the start is synced. Have it trainable from the start, with learning "
-                "rate 0 until its time comes; or begin another run for each stage, from the model of the one before."
+                f"{found[0]!r} was frozen when training started but is now trainable (as are {len(found) - 1} "
+                "others). Only parameters that are trainable at the start are synchronized. Make it trainable from "
+                "the start with a learning rate of 0, or use a separate run for each stage."
             )
 
     # ------------------------------------------------------------------------------------------------ one fragment
@@ -253,9 +253,8 @@ class ModelParameters:
                 unusable.append(name)
         if unusable:
             warnings.warn(
-                f"{len(unusable)} buffers hold NaN or infinite values, or had another shape or were not there when "
-                f"training began (the first: {unusable[0]!r}): what this learner has of them does not enter the final "
-                "model.",
+                f"{len(unusable)} buffers hold NaN or infinite values, changed shape or were added during training "
+                f"(first: {unusable[0]!r}). This learner's copies are left out of the final model.",
                 DiLoCoWarning,
                 stacklevel=3,
             )
@@ -307,8 +306,8 @@ class ModelParameters:
         outside = sorted(self._trainable.keys() - set(names.values()))
         if outside:
             warnings.warn(
-                f"{len(outside)} trained tensors are not part of the adapter (the first: {outside[0]!r}), so its file "
-                "will not hold them. Name their modules in modules_to_save of the PEFT configuration.",
+                f"{len(outside)} trained tensors are not part of the adapter (the first: {outside[0]!r}) and will not "
+                "be saved with it. Add their modules to modules_to_save in the PEFT config.",
                 DiLoCoWarning,
                 stacklevel=3,
             )
@@ -386,7 +385,7 @@ def _stored(name: str, tensor: Tensor, gathering: Gathering, copies: Copies | No
         raise UnsupportedError(f"{name!r} is on the meta device and has no values. Load the weights before training.")
     if tensor.requires_grad and tensor.dtype not in (torch.float64, torch.float32, *LOW_PRECISION):
         raise UnsupportedError(
-            f"trainable {name!r} is {tensor.dtype}; float64, float32, bfloat16 and float16 can be synced."
+            f"Trainable parameter {name!r} is {tensor.dtype}. Use float64, float32, bfloat16 or float16."
         )
     if is_zero(tensor):
         return ZeroTensor(name, tensor, gathering)

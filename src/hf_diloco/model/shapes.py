@@ -27,9 +27,9 @@ def trained_shapes(model: str, lora_rank: int | None = None) -> dict[str, tuple[
     """
     if (number := _NUMBER.fullmatch(model)) and not Path(model).exists():
         if lora_rank is not None:
-            raise ConfigError(f"how large adapters are depends on the layers: give a config.json instead of {model}.")
+            raise ConfigError(f"Adapter size depends on the layers. Pass a config.json instead of {model}.")
         if (num_parameters := round(float(number[1]) * _UNITS[number[2].lower()])) < 1:
-            raise ConfigError(f"{model} is no number of parameters; give one as in 135M or 7B.")
+            raise ConfigError(f"{model} is not a valid parameter count. Use a value such as 135M or 7B.")
         return {"all": (num_parameters,)}
     with torch.device("meta"):
         built = _build(model)
@@ -40,13 +40,13 @@ def trained_shapes(model: str, lora_rank: int | None = None) -> dict[str, tuple[
 
 def _build(model: str) -> Any:
     if not Path(model).exists() and (model.startswith((".", "/", "~")) or model.endswith(".json")):
-        raise ConfigError(f"there is no {model}; give a directory with a config.json, or a number of parameters (7B).")
+        raise ConfigError(f"{model} does not exist. Pass a directory with a config.json, or a parameter count (7B).")
     try:
         config = transformers.AutoConfig.from_pretrained(model)
     except (OSError, ValueError) as error:
         reason = str(error).strip().partition("\n")[0]
         raise ConfigError(
-            f"{model!r} is no number of parameters (135M, 7B) and no model whose config.json can be read: {reason}"
+            f"{model!r} is neither a parameter count (135M, 7B) nor a model with a readable config.json: {reason}"
         ) from error
     for name in config.architectures or ():
         if kind := getattr(transformers, name, None):
@@ -58,5 +58,5 @@ def _with_adapters(model: Any, rank: int) -> Any:
     try:
         import peft
     except ImportError as error:
-        raise ConfigError("adapters need the package peft: pip install peft") from error
+        raise ConfigError("Adapters require PEFT: pip install peft") from error
     return peft.inject_adapter_in_model(peft.LoraConfig(r=rank, target_modules="all-linear"), model)

@@ -18,10 +18,7 @@ from hf_diloco.model.gathering import Gathering
 LOW_PRECISION = (torch.bfloat16, torch.float16)
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
 _SUMMED_AT_ONCE = 1 << 20  # values; summing makes an int64 copy
-_SUPPORTED = (
-    "A learner may hold its model whole in each process (one process, DDP), or in rows (FSDP2, DeepSpeed ZeRO); "
-    "docs/support.md lists what is supported."
-)
+_SUPPORTED = "Use a single process, DDP, FSDP2 or DeepSpeed ZeRO within a learner."
 
 
 class Rows(NamedTuple):
@@ -131,16 +128,14 @@ class ShardedTensor(Stored):
         first_replica = mesh.mesh[tuple(slice(None) if dim in sharded else 0 for dim in range(mesh.mesh.dim()))]
         holders = [gathering.rank_of(rank) for rank in first_replica.reshape(-1).tolist()]
         if -1 in holders:
-            raise UnsupportedError(
-                f"{name!r} is sharded over processes that are not known to be of this learner ({mesh}). {_SUPPORTED}"
-            )
+            raise UnsupportedError(f"{name!r} is sharded over processes outside this learner ({mesh}). {_SUPPORTED}")
         shards = _chunks(self.shape, len(holders))
         self.held = shards[position[sharded[0]] if sharded else 0]
         self.shipped = dict(zip(holders, shards, strict=True))
         if self._local().shape != (self.held.num_rows, *self.shape[1:]):
             raise UnsupportedError(
-                f"{name!r} of shape {self.shape}: this process holds {tuple(self._local().shape)} of it, where torch's "
-                f"rule for {tensor.placements} gives {self.held.num_rows} rows. {_SUPPORTED}"
+                f"{name!r} of shape {self.shape} has a local shard of shape {tuple(self._local().shape)}, but "
+                f"{tensor.placements} implies {self.held.num_rows} rows. {_SUPPORTED}"
             )
 
     def _local(self) -> Tensor:

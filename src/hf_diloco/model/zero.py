@@ -45,8 +45,8 @@ class ZeroTensor(Stored):
             )
         if self._is_stage_3 and tensor.requires_grad and not hasattr(tensor, "_z3_optimizer"):
             raise UnsupportedError(
-                f"{name!r} is partitioned by DeepSpeed, but no engine trains it yet. Start with the model that "
-                "deepspeed.initialize or accelerator.prepare gives back."
+                f"{name!r} is partitioned by DeepSpeed but has no engine yet. Pass the model returned by "
+                "deepspeed.initialize or accelerator.prepare."
             )
 
     @property
@@ -132,6 +132,6 @@ def check_masters(weights: Iterable[Tensor], keeper: object) -> None:
         return
     if any(weight.requires_grad and weight.dtype in LOW_PRECISION and not is_zero(weight) for weight in weights):
         raise UnsupportedError(
-            "DeepSpeed keeps the fp32 weights of this model in a place that cannot be reached; set "
-            "zero_optimization.stage to 1, 2 or 3 in its configuration."
+            "DeepSpeed does not expose its fp32 master weights without ZeRO. Set zero_optimization.stage to 1, 2 or "
+            "3 in the DeepSpeed config."
         )
