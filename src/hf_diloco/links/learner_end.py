@@ -18,7 +18,7 @@ from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.messages import Message
 from hf_diloco.errors import AuthenticationError, LearnerRefusedError, MessageError, UnsupportedError
 from hf_diloco.links.base import LinkDown, LinkEvent, LinkUp
-from hf_diloco.links.host.buffers import BufferPool
+from hf_diloco.links.host.buffers import LEARNER_MAX_FREE_BYTES, BufferPool
 from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.helper import Helper, require_linux
 from hf_diloco.links.host.loop import (
@@ -90,7 +90,7 @@ class RpcLearnerLink:
         with self._lock:
             if self._loop is not None or self._is_over:
                 return
-            self._loop, self._pool = Loop(), BufferPool()
+            self._loop, self._pool = Loop(), BufferPool(max_free_bytes=LEARNER_MAX_FREE_BYTES)
             self._start_zygote()
             self._loop.every(LOCAL_TICK_SECONDS, self._tick)
             self._loop.start(f"hf-diloco-link-{self.learner_id}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import itertools
+import math
 import mmap
 import os
 import threading
@@ -25,6 +26,7 @@ PIECE_BYTES = 8 << 20  # what one RPC call carries of a payload
 WINDOW = 4  # pieces that the courier may have under way, each way
 MAX_HELD_BYTES = 1 << 30  # above this, what comes in waits until the main process has released some
 MAX_PAYLOAD_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2  # no run with more fits on this host
+LEARNER_MAX_FREE_BYTES = 64 << 20  # a burst of large fragments must not stay in a learner's memory
 _GRAIN_BYTES = 1 << 16
 _MAX_FREE = 8  # as many as there may be open rounds
 
@@ -112,9 +114,11 @@ class BufferPool:
 
     Args:
         on_release: called whenever a region has become free, from any thread.
+        max_free_bytes: limit on the total size of the regions kept for reuse.
     """
 
-    def __init__(self, on_release: Callable[[], None] | None = None) -> None:
+    def __init__(self, on_release: Callable[[], None] | None = None, max_free_bytes: float = math.inf) -> None:
+        self._max_free_bytes = max_free_bytes
         self._lock = threading.Lock()
         self._on_release = on_release
         self.held_bytes = 0  # size of the regions that somebody still reads or writes
@@ -172,6 +176,8 @@ class BufferPool:
             self._free.append(buffer)
             excess = self._free if self._closed else self._free[:-_MAX_FREE]
             self._free = [] if self._closed else self._free[-_MAX_FREE:]
+            while sum(free.size for free in self._free) > self._max_free_bytes:
+                excess.append(self._free.pop(0))
         self._destroy(excess)
         if self._on_release:
             self._on_release()

@@ -22,6 +22,7 @@ from torch import Tensor
 
 from hf_diloco.errors import AuthenticationError, LearnerRefusedError, MessageError
 from hf_diloco.links.host.buffers import (
+    LEARNER_MAX_FREE_BYTES,
     MAX_HELD_BYTES,
     MAX_PAYLOAD_BYTES,
     PIECE_BYTES,
@@ -71,7 +72,7 @@ class Courier:
         self._address: str = args["host_name"]
         self._timeout = UNTOLD_TIMEOUT_SECONDS
         self._room = threading.Condition()
-        self._loop, self._pool = Loop(), BufferPool(self._has_room)
+        self._loop, self._pool = Loop(), BufferPool(self._has_room, max_free_bytes=LEARNER_MAX_FREE_BYTES)
         self._tells: deque[tuple[int, dict[str, Any]]] = deque()
         self._tell_there = threading.Semaphore(0)
         self._uploads: queue.SimpleQueue[_Upload] = queue.SimpleQueue()
