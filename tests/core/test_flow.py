@@ -76,3 +76,12 @@ def test_a_run_stored_without_the_cap_keeps_its_layout():
         stored = Terms.from_first(SyncerConfig(total_steps=1), 0, replace(make_hello("a"), shapes=SHAPES)).to_dict()
     del stored["hello"]["apply_lag_steps"]
     assert Terms.from_dict(stored).layout.num_fragments == 24
+
+
+def test_the_window_does_not_grow_while_every_learner_is_paused():
+    with large_model():
+        world = World(SyncerConfig(), [Speed(step_seconds=3.0)], total_steps=100)
+    world.at(20, lambda: world.hang(0, 100))
+    world.run_until(100)
+    assert not world.rounds.present(world.now)
+    assert sum(own.arrival is not None for own in world.learners[0].progress.fragments) == 2

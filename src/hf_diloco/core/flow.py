@@ -50,7 +50,8 @@ class Flow:
         It lets every syncer shard send at the same time.
         """
         config = self._config
-        slowdown = min(max(member.step_seconds / self._members.pace_seconds, 1.0), config.sync_every)
+        pace_setter = self._members.pace_setter or member
+        slowdown = min(max(member.step_seconds / pace_setter.step_seconds, 1.0), config.sync_every)
         num_steps = (config.overlap_steps + member.apply_lag_steps) * slowdown
         return max(
             round(num_steps * config.num_fragments / config.sync_every), self._min_window, config.syncer_shards, 2
