@@ -87,7 +87,9 @@ def main() -> int:
                 command = [__file__, options.csv, "--case", case, "--seed", str(seed), "--output-dir", directory]
                 with Run(command, num_learners=2, run_dir=Path(directory, "run")) as run:
                     results[case].append(accuracy(run.wait().model_dir, held_out))
-                    print(f"{case}, seed {seed}: {results[case][-1]:.3f}", *run.status().coverage, sep="\n  ", flush=True)
+                    print(
+                        f"{case}, seed {seed}: {results[case][-1]:.3f}", *run.status().coverage, sep="\n  ", flush=True
+                    )
     means = {case: statistics.mean(values) for case, values in results.items()}
     for case, mean in means.items():
         print(f"{case}: mean accuracy {mean:.3f}")

@@ -232,7 +232,7 @@ def test_gradients_accumulated_by_hand(start):
 def test_when_the_data_runs_out_it_waits_for_the_end_of_the_run(start):
     run = start(finish_wait_seconds=0.1)
     loop = Loop(run, total_steps=1000)
-    with pytest.warns(DiLoCoWarning, match=r"learner 0 has ended by itself at step 12 of 1000 .*max_steps=1000"):
+    with pytest.warns(DiLoCoWarning, match=r"Learner 0 ran out of .* at step 12 of 1000 .*max_steps=1000"):
         assert loop.train(12)
     assert run.over()
     assert loop.diloco.holds_global
@@ -253,7 +253,7 @@ def test_what_changes_the_model_before_the_block_ends_is_undone_and_said(start):
                 goes_on = diloco.step()
             loop.optimizer.step()  # one too many
 
-    with pytest.warns(DiLoCoWarning, match="tensors of the model had changed since"):
+    with pytest.warns(DiLoCoWarning, match="tensors of the model changed after"):
         train()
     assert run.over()
     assert loop.holds(run.model())
@@ -374,7 +374,7 @@ def test_without_a_syncer_nothing_happens_and_it_is_said_once(caplog, tmp_path):
         assert loop.train(20)
         assert loop.train(5)
     assert [record.message for record in caplog.records if record.name.startswith("hf_diloco")] == [
-        "hf-diloco is off: no syncer address (HF_DILOCO_SYNCER); training goes on without it."
+        "hf-diloco is off: no syncer address is set (HF_DILOCO_SYNCER). Training continues without it."
     ]
     assert loop.diloco.metrics() == {}
     assert loop.diloco.learner_id is None

@@ -113,12 +113,12 @@ def test_settings_of_the_wrong_type(given):
 @pytest.mark.parametrize(
     ("given", "error", "said"),
     [
-        ({"total_steps": "5000"}, TypeError, "total_steps must be a whole number of updates.*'5000'"),
+        ({"total_steps": "5000"}, TypeError, "total_steps must be an integer.*'5000'"),
         ({"total_steps": 2.5}, TypeError, r"not 2\.5"),
         ({"total_steps": 0}, ConfigError, "total_steps=0 is out of range"),
         ({"save_checkpoint": "dir"}, TypeError, "save_checkpoint must be a function, not 'dir'"),
         ({"plugin": "host:1"}, TypeError, "plugin must be a DiLoCoPlugin, not 'host:1'"),
-        ({"plugin": SyncerConfig()}, TypeError, "not a SyncerConfig.*at the syncer"),
+        ({"plugin": SyncerConfig()}, TypeError, "not a SyncerConfig.*on the syncer"),
         ({"scheduler": [0.1]}, TypeError, "scheduler must be a learning rate scheduler, not a list"),
     ],
 )
@@ -129,7 +129,7 @@ def test_a_loop(loop, given, error, said):
 
 def test_several_optimizers(loop):
     accelerator, model, optimizer = loop
-    with pytest.raises(TypeError, match=r"one optimizer, not a list.* Make one of all parameters"):
+    with pytest.raises(TypeError, match=r"one optimizer, not a list.* Create one for all parameters"):
         DiLoCo(accelerator, model, [optimizer, optimizer], plugin=plugin())
 
 
@@ -152,7 +152,7 @@ def test_the_order_of_a_loops_arguments(loop):
 def test_a_dataloader_that_was_not_prepared(loop):
     accelerator, model, optimizer = loop
     loader = DataLoader(make_data(8), batch_size=2, shuffle=True)
-    with pytest.raises(TypeError, match=r"as accelerator\.prepare gave it back, not a DataLoader"):
+    with pytest.raises(TypeError, match=r"returned by accelerator\.prepare, not a DataLoader"):
         DiLoCo(accelerator, model, optimizer, plugin=plugin(), dataloader=loader, link=object)
     prepared = accelerator.prepare(loader)
     for good in (prepared, skip_first_batches(prepared, 1)):
@@ -200,17 +200,17 @@ def test_the_optimizer_of_another_model(loop, tmp_path, scripted):
     accelerator, model, _ = loop
     other = torch.optim.SGD(make_model().parameters(), lr=0.1)
     wrong = DiLoCo(accelerator, model, accelerator.prepare(other), plugin=plugin(), total_steps=3, link=object)
-    with pytest.raises(ConfigError, match="none of the parameters of the optimizer"):
+    with pytest.raises(ConfigError, match="has none of the model's trainable parameters"):
         wrong.__enter__()
     args = TrainingArguments(str(tmp_path), use_cpu=True, max_steps=2, report_to="none", disable_tqdm=True)
     trainer = Trainer(
         make_model(), args, train_dataset=make_data(8), optimizers=(other, None), callbacks=[DiLoCoCallback(plugin())]
     )
-    with pytest.raises(ConfigError, match="none of the parameters of the optimizer"):
+    with pytest.raises(ConfigError, match="has none of the model's trainable parameters"):
         trainer.train()
 
 
-TWICE = r"this process is learner 2 of the run at localhost:29600 already.*one optimizer of all parameters"
+TWICE = r"already learner 2 of the run at localhost:29600.*one optimizer"
 
 
 def test_a_process_is_a_learner_only_once_at_a_time(loop, tmp_path, scripted):

@@ -55,7 +55,7 @@ def test_epochs_of_another_length_than_the_runs_are_warned_of(tmp_path, scripted
     options = {"max_steps": -1, "num_train_epochs": 1, "lr_scheduler_type": "cosine", **options}
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), **options)
     own = NUM_SAMPLES // 4 * options["num_train_epochs"]
-    message = rf"come to {own} steps, the run has {run_steps}\..*Set max_steps={run_steps} .*--total-steps"
+    message = rf"take {own} steps, but the run has {run_steps}\..*Set max_steps={run_steps} .*--total-steps"
     with pytest.warns(DiLoCoWarning, match=message) if is_warned else contextlib.nullcontext():
         trainer.train()
 

@@ -106,7 +106,7 @@ class MovesWeights(TrainerCallback):
 def test_what_changes_the_model_after_the_run_is_undone_and_said(run):
     run = run()
     trainer = run.trainer(0, MovesWeights(), max_steps=4, eval_strategy="steps", eval_steps=4)
-    with pytest.warns(DiLoCoWarning, match=r"^1 tensors .* had changed since the end of the run .*'lm_head.weight'"):
+    with pytest.warns(DiLoCoWarning, match=r"^1 tensors .* changed after the run ended .*'lm_head.weight'"):
         run.train(trainer)
     assert holds_the_runs_model(trainer, run)
 

@@ -38,7 +38,7 @@ def test_without_a_syncer_nothing_happens_and_it_is_said_once(tmp_path, scripted
         trainer = make_trainer(tmp_path, DiLoCoCallback())
         trainer.train()
     assert [record.message for record in caplog.records if "hf-diloco is off" in record.message] == [
-        "hf-diloco is off: no syncer address (HF_DILOCO_SYNCER); training goes on without it."
+        "hf-diloco is off: no syncer address is set (HF_DILOCO_SYNCER). Training continues without it."
     ]
     assert not scripted.instances
     assert trainer.args.output_dir == str(tmp_path / "out")
@@ -258,7 +258,7 @@ def test_early_stopping_leaves_and_keeps_the_local_model(tmp_path, scripted, cap
         eval_strategy="steps", eval_steps=2, save_strategy="steps", save_steps=2, load_best_model_at_end=True,
         metric_for_best_model="loss", learning_rate=0.0,
     )  # fmt: skip
-    ended_early = pytest.warns(DiLoCoWarning, match="ended early at this learner: what it had done is merged")
+    ended_early = pytest.warns(DiLoCoWarning, match=r"ended early at this learner\. Its steps are merged")
     with caplog.at_level(logging.INFO, "hf_diloco"), ended_early:
         trainer.train()
     steps = trainer.state.global_step
@@ -326,7 +326,7 @@ def test_a_step_without_an_update_does_not_count(tmp_path, scripted):
             optimizer._is_overflow = state.global_step == 1  # what step_was_skipped shows (fp16 overflow)
 
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), Skipped(), include_num_input_tokens_seen="non_padding")
-    with pytest.warns(DiLoCoWarning, match="ended by itself at step 5 of 6"):
+    with pytest.warns(DiLoCoWarning, match="ran out of epochs, steps or data at step 5 of 6"):
         trainer.train()
     assert len(scripted.instances[0].tokens) == 5
     assert sum(scripted.instances[0].tokens) < trainer.state.num_input_tokens_seen

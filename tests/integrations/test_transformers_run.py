@@ -122,7 +122,7 @@ class AtStart(TrainerCallback):
         self.values = {name: value.detach().clone() for name, value in model.named_parameters()}
 
 
-@pytest.mark.filterwarnings("ignore:the training of learner 0 has ended by itself")  # Trainer counts on from 3
+@pytest.mark.filterwarnings("ignore:Learner 0 ran out of")  # Trainer counts on from 3
 def test_a_run_begins_with_all_of_the_checkpoint_that_its_first_learner_resumes(run, tmp_path):
     before = make_trainer(tmp_path / "before", model=mixtral(0), max_steps=3, save_strategy="steps", save_steps=3)
     before.train()

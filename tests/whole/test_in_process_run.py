@@ -227,7 +227,7 @@ def test_a_learner_leaves_in_time_when_the_syncer_is_away(tmp_path: Path) -> Non
     [
         ({"model": lambda: make_model(width=9)}, r"'0\.bias' has shape \(8,\) in the run and \(9,\)"),
         ({"model": lambda: make_model(frozen=1.0)}, "frozen parameters or persistent buffers differ"),
-        ({"steps": 99}, r"wants to train 99 steps, the run has 60.*max_steps=60"),
+        ({"steps": 99}, r"set to train 99 steps, but the run has 60.*max_steps=60"),
     ],
 )
 def test_a_learner_that_does_not_fit_is_refused(tmp_path: Path, change: dict[str, Any], says: str) -> None:
@@ -336,7 +336,7 @@ def test_an_optimizer_that_undoes_what_is_merged_is_refused(tmp_path: Path) -> N
     undoes.join(DEADLINE_SECONDS)
     (error,) = world.failures
     assert isinstance(error, UnsupportedError)
-    assert "undoes what is merged" in str(error)
+    assert "undoes merged updates" in str(error)
     world.failures.clear()
     world.syncer.stop()
     world.join()

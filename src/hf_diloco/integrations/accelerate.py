@@ -33,53 +33,56 @@ logger = logging.getLogger(__name__)
 
 
 class DiLoCo:
-    """Makes an Accelerate loop one learner of a Decoupled DiLoCo run.
+    """Makes an Accelerate training loop one learner of a Decoupled DiLoCo run.
 
-    ::
+    Put the whole epoch loop inside the ``with`` block. Entering it waits for the run to start. The data, the learning
+    rate and the end of training then follow the run. The block can end in four ways:
 
-        with DiLoCo(accelerator, model, optimizer, scheduler) as diloco:
-            for batch in loader:
-                with accelerator.accumulate(model):
-                    accelerator.backward(model(**batch).loss)
-                    optimizer.step()
-                    scheduler.step()
-                    optimizer.zero_grad()
-                if not diloco.step():
-                    break
-        # here the model holds the global parameters
+    - The loop ends. The learner waits for the end of the run, and the model holds the global parameters.
+    - After :meth:`leave`, the other learners continue and the model keeps its local parameters.
+    - An exception closes the connection. Entering the block again rejoins the run.
+    - On SIGTERM, :meth:`step` sends the unmerged steps, calls ``save_checkpoint`` and raises ``SystemExit(0)``.
 
-    Entering waits until the run starts. The learning rate and the end of training follow the run's clock. What becomes
-    of the learner when the block is left:
+    To resume from a checkpoint, create this object, call ``accelerator.load_state``, then enter the block. Distributed
+    data resumes in place, so do not skip batches. Without a syncer address, the object does nothing.
 
-    - after :meth:`step` has returned False, or because the data ran out: it waits for the end of the run, and the model
-      holds the global parameters (:attr:`holds_global`);
-    - after :meth:`leave` (early stopping): it has left, the others go on, and the model keeps its local parameters;
-    - by an exception, Ctrl-C too: the link is closed. Another ``with`` joins again;
-    - by SIGTERM: at the next :meth:`step` after an update what it did is merged, it takes leave, ``save_checkpoint`` is
-      called, and ``SystemExit(0)`` raised.
-
-    It registers itself with ``accelerator.register_for_checkpointing``: make it before ``accelerator.load_state``, and
-    load before the ``with``. Without a syncer address it does nothing, and says so once; :meth:`step` is then True.
+    Example:
+        ```python
+        with DiLoCo(accelerator, model, optimizer, scheduler, dataloader=loader, num_epochs=3) as diloco:
+            for epoch in range(3):
+                for batch in loader:
+                    with accelerator.accumulate(model):
+                        loss = model(**batch).loss
+                        accelerator.backward(loss)
+                        optimizer.step()
+                        scheduler.step()
+                        optimizer.zero_grad()
+                    diloco.step(loss)
+        ```
 
     Args:
-        accelerator: Of this learner.
-        model: As prepared by it.
-        optimizer: As prepared by it. Its real updates are counted, however gradients are accumulated.
-        scheduler: If it goes by updates: it is made to follow the run. Leave it out if it goes by epochs.
-        plugin: Where the syncer is and who this learner is. Default: ``DiLoCoPlugin()``, that is, the environment.
-        total_steps: Updates that the script means to make. Default: what the run says.
-        dataloader: That of the training data, as prepared: it is shuffled in an order of this learner's own.
-        processing_class: Tokenizer or processor, to be saved with the global model.
-        save_checkpoint: Writes a checkpoint and returns its directory, as ``accelerator.save_state`` does; called when
-            this learner is told to stop.
-        evaluate: Gives the loss of ``model`` on an evaluation set. In a run with ``--eval-every``, :meth:`step` calls
-            it at one of the learners while the model holds the global parameters.
-        link: Makes the link to the syncer; for tests. Default: over the network, to ``plugin.syncer``.
+        accelerator: This learner's accelerator.
+        model: The prepared model.
+        optimizer: The prepared optimizer.
+        scheduler: A per-step learning-rate scheduler, built as for training alone. Omit a per-epoch scheduler.
+        plugin: The syncer's address and this learner's id. Defaults to the ``HF_DILOCO_*`` environment variables.
+        total_steps: The length of the run in optimizer steps. Defaults to the syncer's setting.
+        num_epochs: The length of the run in passes over ``dataloader`` by all learners together. Use it instead of
+            ``total_steps``.
+        dataloader: The prepared dataloader of the whole training set. Inside the block, it yields this learner's
+            batches, and none once the run has ended.
+        distribute_data: Whether the syncer distributes the training data. If False, each learner reads all of its own
+            dataset and counts its own epochs. Defaults to ``HF_DILOCO_DISTRIBUTE_DATA``, or True.
+        processing_class: The tokenizer or processor to save with the global model.
+        save_checkpoint: Called on preemption. Saves a checkpoint and returns its directory.
+        evaluate: Returns the evaluation loss of ``model``. With ``--eval-every``, one learner calls it while its model
+            holds the global parameters.
+        link: A factory for the connection to the syncer, for tests.
 
     Raises:
-        TypeError: an argument is of another kind.
-        ConfigError: a value is out of range.
-        UnsupportedError: this way of training cannot be served.
+        TypeError: An argument has the wrong type.
+        ConfigError: A value is out of range, or the arguments contradict each other.
+        UnsupportedError: The optimizer was not prepared for DeepSpeed.
     """
 
     def __init__(
@@ -119,15 +122,15 @@ class DiLoCo:
         self._resumed_at: int | None = None  # step of the checkpoint
         self._register()
         if not self._plugin.syncer:
-            logger.info("hf-diloco is off: no syncer address (HF_DILOCO_SYNCER); training goes on without it.")
+            logger.info("hf-diloco is off: no syncer address is set (HF_DILOCO_SYNCER). Training continues without it.")
             return
         if link is None:
             check_token(self._plugin)
         is_deepspeed = accelerator.distributed_type == DistributedType.DEEPSPEED
         if is_deepspeed and not isinstance(optimizer, AcceleratedOptimizer):
             raise UnsupportedError(
-                f"DiLoCo got an optimizer ({type(optimizer).__name__}) that does not know of DeepSpeed's steps. Pass "
-                "model, optimizer and scheduler as accelerator.prepare gave them back."
+                f"The optimizer ({type(optimizer).__name__}) was not prepared for DeepSpeed. Pass the model, "
+                "optimizer and scheduler returned by accelerator.prepare."
             )
 
     def __enter__(self) -> DiLoCo:
@@ -160,24 +163,23 @@ class DiLoCo:
         return self
 
     def step(self, loss: float | torch.Tensor | None = None) -> bool:
-        """Ship and apply what is due, if an update was made. Call it last in the loop, after each batch.
+        """Send and apply the fragments that are due. Call this after every batch, at the end of the loop body.
 
         Args:
-            loss: the training loss, for the syncer's table.
+            loss: The training loss, for the status display.
 
         Returns:
-            False when training should end: the run is over and the model holds the global parameters, or this learner
-            has left.
+            False if training should end, because the run is over or this learner has left.
 
         Raises:
-            DiLoCoError: there is a syncer, and this is before the ``with`` block.
+            DiLoCoError: It was called before the ``with`` block.
         """
         member = self._membership
         if member is None:
             if self._plugin.syncer:
                 raise DiLoCoError(
-                    "diloco.step() before the run was joined: nothing would be synced. Put the loop into the block "
-                    "`with DiLoCo(...) as diloco:`."
+                    "diloco.step() was called before the run was joined, so nothing would be synchronized. Put the "
+                    "training loop inside `with DiLoCo(...) as diloco:`."
                 )
             return True
         if member.has_ended or not self._is_open:
@@ -205,7 +207,11 @@ class DiLoCo:
         return goes_on
 
     def leave(self, reason: str = "training ended early at this learner") -> None:
-        """Early stopping: have merged what is not, and take leave. The others go on; the model keeps its values."""
+        """Stop this learner early, after its steps are merged. The other learners continue.
+
+        Args:
+            reason: Shown in the syncer's log.
+        """
         if self._membership is not None and self._is_open and not self._membership.has_ended:
             self._membership.leave(reason)
 
@@ -227,7 +233,7 @@ class DiLoCo:
 
     @property
     def learner_id(self) -> int | None:
-        """Number of this learner; None without a run."""
+        """This learner's id, or None outside a run."""
         return self._plugin.learner_id if self._plugin.syncer else None
 
     @property
@@ -237,33 +243,33 @@ class DiLoCo:
 
     @property
     def global_step(self) -> int:
-        """The run's step, as far as this learner knows; 0 without a run."""
+        """The run's step as known to this learner, or 0 outside a run."""
         return self._membership.learner.global_step if self._membership is not None else 0
 
     def metrics(self) -> dict[str, float]:
-        """How this learner is doing, for ``accelerator.log``; empty without a run.
-
-        See :func:`hf_diloco.learner.reporter.metrics`.
-        """
+        """Return this learner's ``diloco/*`` metrics for ``accelerator.log``. Empty outside a run."""
         return self._membership.learner.metrics() if self._membership is not None else {}
 
     # ----------------------------------------------------------------------------------------- accelerate's checkpoints
 
     def state_dict(self) -> dict[str, int]:
-        """What ``accelerator.save_state`` saves: the order of the data, and the run's step."""
+        """Return the data position and the run's step, for ``accelerator.save_state``."""
         feed = self._membership and self._membership.feed
         return {**(self._order or {}), "global_step": self.global_step, **({"position": feed.progress} if feed else {})}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        """Go on reading in the same order.
+        """Restore the state, for ``accelerator.load_state``.
+
+        Args:
+            state: The result of :meth:`state_dict`.
 
         Raises:
-            DiLoCoError: the learner has joined already, and the model holds what the syncer sent.
+            DiLoCoError: It was called inside the ``with`` block.
         """
         if self._is_open:
             raise DiLoCoError(
-                "accelerator.load_state inside `with DiLoCo(...)` would overwrite the parameters that the syncer sent. "
-                "Call it after DiLoCo(...) is made and before the `with`."
+                "accelerator.load_state inside `with DiLoCo(...)` would overwrite the global parameters. Call it "
+                "after creating DiLoCo(...) and before the `with` block."
             )
         self._order = {name: state[name] for name in ("seed", "from_step") if name in state} or None
         self._resumed_at = state.get("global_step", 0)
@@ -301,9 +307,9 @@ class DiLoCo:
         began_at, self._began_at = self._began_at, None
         if began_at is not None and num_steps(self._scheduler) == began_at:
             warnings.warn(
-                "the scheduler did not step with the first update. Call scheduler.step() once an update, before "
-                "diloco.step(), or the learning rate will not be that of the run's step. A scheduler that goes by "
-                "epochs cannot follow the run: leave it out of DiLoCo(...).",
+                "The scheduler did not step with the first update. Call scheduler.step() once per optimizer step, "
+                "before diloco.step(), so that the learning rate follows the run. Do not pass a per-epoch scheduler "
+                "to DiLoCo(...).",
                 DiLoCoWarning,
                 stacklevel=3,
             )

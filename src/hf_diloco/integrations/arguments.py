@@ -19,7 +19,7 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import ConfigError
 from hf_diloco.model.zero import is_zero
 
-_ORDER = "Give them in this order: DiLoCo(accelerator, model, optimizer, scheduler)."
+_ORDER = "Pass the arguments in this order: DiLoCo(accelerator, model, optimizer, scheduler)."
 
 
 def plugin_of(plugin: Any) -> DiLoCoPlugin:
@@ -30,8 +30,8 @@ def plugin_of(plugin: Any) -> DiLoCoPlugin:
     """
     if plugin is not None and not isinstance(plugin, DiLoCoPlugin):
         raise TypeError(
-            f"plugin must be a DiLoCoPlugin, not {_shown(plugin)}. Give DiLoCoPlugin(syncer='host:port', "
-            "learner_id=...), or nothing and set HF_DILOCO_SYNCER. What is the run's is set at the syncer."
+            f"plugin must be a DiLoCoPlugin, not {_shown(plugin)}. Pass DiLoCoPlugin(syncer='host:port', "
+            "learner_id=...), or omit it and set HF_DILOCO_SYNCER. Run settings are configured on the syncer."
         )
     return plugin or DiLoCoPlugin()
 
@@ -50,24 +50,25 @@ def check_loop(
         raise TypeError(f"model must be a torch.nn.Module, not {_shown(model)}. {_ORDER}")
     if isinstance(optimizer, list | tuple | dict):
         raise TypeError(
-            f"optimizer must be one optimizer, not {_shown(optimizer)}: its updates are counted. Make one of all "
-            "parameters; parts of the model may be groups of it, with settings of their own."
+            f"optimizer must be one optimizer, not {_shown(optimizer)}. Create one for all parameters, and use "
+            "parameter groups for different settings."
         )
     if not callable(getattr(optimizer, "step", None)) or not hasattr(optimizer, "param_groups"):
-        raise TypeError(f"optimizer must be one of torch's, as prepared, not {_shown(optimizer)}. {_ORDER}")
+        raise TypeError(f"optimizer must be a prepared torch optimizer, not {_shown(optimizer)}. {_ORDER}")
     is_optimizer = isinstance(scheduler, torch.optim.Optimizer | AcceleratedOptimizer)
     if scheduler is not None and (is_optimizer or not callable(getattr(scheduler, "step", None))):
         raise TypeError(f"scheduler must be a learning rate scheduler, not {_shown(scheduler)}. {_ORDER}")
     if isinstance(dataloader, DataLoader) and not isinstance(dataloader, DataLoaderStateMixin):
         # Its order may not reach the one that the loop reads.
         raise TypeError(
-            f"dataloader must be as accelerator.prepare gave it back, not {_shown(dataloader)} from before. Write "
-            "`dataloader = accelerator.prepare(dataloader)`, loop over that one, and give it here."
+            f"dataloader must be the one returned by accelerator.prepare, not {_shown(dataloader)} that is "
+            "unprepared. Write `dataloader = accelerator.prepare(dataloader)`, then pass and iterate over the "
+            "result."
         )
     if save_checkpoint is not None and not callable(save_checkpoint):
         raise TypeError(
-            f"save_checkpoint must be a function, not {_shown(save_checkpoint)}. Give "
-            "save_checkpoint=lambda: accelerator.save_state(directory)."
+            f"save_checkpoint must be a function, not {_shown(save_checkpoint)}. Pass save_checkpoint=lambda: "
+            "accelerator.save_state(directory)."
         )
 
 
@@ -83,10 +84,10 @@ def updates_of(total_steps: Any) -> int | None:
     try:
         number = operator.index(total_steps)
     except TypeError:
-        raise TypeError(f"total_steps must be a whole number of updates (int), not {_shown(total_steps)}.") from None
+        raise TypeError(f"total_steps must be an integer, not {_shown(total_steps)}.") from None
     if number < 1:
         raise ConfigError(
-            f"total_steps={number} is out of range; it must be at least 1. Leave it out to train as long as the run."
+            f"total_steps={number} is out of range; it must be at least 1. Omit it to use the run's length."
         )
     return number
 
@@ -133,9 +134,9 @@ def check_optimizer(optimizer: Any, trainable: Mapping[str, Tensor]) -> None:
     if any(id(tensor) in known for group in optimizer.param_groups for tensor in group["params"]):
         return
     raise ConfigError(
-        f"none of the parameters of the optimizer ({type(optimizer).__name__}) is a trainable one of the model: this "
-        "learner would contribute nothing. Make the optimizer from model.parameters() of this very model, and give "
-        "both as accelerator.prepare gave them back."
+        f"The optimizer ({type(optimizer).__name__}) has none of the model's trainable parameters, so this learner "
+        "would contribute nothing. Create it from model.parameters(), and pass both as returned by "
+        "accelerator.prepare."
     )
 
 

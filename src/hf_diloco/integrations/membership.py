@@ -247,9 +247,9 @@ class Membership:
         self._num_tokenless = 0 if tokens else self._num_tokenless + 1
         if self._num_tokenless == _STEPS_WITHOUT_TOKENS or (is_last and not self._num_tokens):
             raise UnsupportedError(
-                f"no tokens were counted in {self._num_tokenless} updates, and without tokens nothing is merged. Give "
-                "batches to the model itself (model(**batch)), not to a part or a method of it, and with gradients "
-                "enabled. What calls several parts goes into the forward method of one module around them."
+                f"Nothing can be merged, because no tokens were counted in {self._num_tokenless} updates. Call the "
+                "model itself (model(**batch)) with gradients enabled, not one of its submodules or methods. To "
+                "train several modules, wrap them in one whose forward method calls them."
             )
 
     @property
@@ -270,10 +270,9 @@ class Membership:
             )
         elif step < (1 - LENGTH_TOLERANCE) * total and self._ranks.rank == 0:
             warnings.warn(
-                f"the training of learner {self._plugin.learner_id} has ended by itself at step {step} of {total} (its "
-                "epochs, its steps or its data ran out). The run ends for the other learners, too, finish_wait_seconds "
-                f"after that. To train all steps, let the loop go on until the run ends it: max_steps={total} for "
-                "Trainer; around a loop of your own, another one over the epochs.",
+                f"Learner {self._plugin.learner_id} ran out of epochs, steps or data at step {step} of {total}. The "
+                f"other learners stop finish_wait_seconds later. To train all steps, set max_steps={total} for "
+                "Trainer, or put the whole epoch loop inside the `with DiLoCo(...)` block.",
                 DiLoCoWarning,
                 stacklevel=4,
             )
@@ -297,13 +296,13 @@ class Membership:
         if not changed:
             return
         message = (
-            f"{len(changed)} tensors of the model had changed since the end of the run (the first: {changed[0]!r}), by "
-            "a callback perhaps; they hold the run's values again. Change them when training is over."
+            f"{len(changed)} tensors of the model changed after the run ended (the first: {changed[0]!r}), possibly "
+            "in a callback, and were reset to the global parameters. Modify the model after training returns."
         )
         if best:
             message = (
                 "load_best_model_at_end: the model holds the run's global parameters, not this learner's best "
-                f"checkpoint ({best}), which is still there."
+                f"checkpoint ({best}), which remains on disk."
             )
         warnings.warn(message, DiLoCoWarning, stacklevel=3)
 
@@ -318,15 +317,17 @@ class Membership:
         """As told to stop: ship what is not merged, and take leave. Once."""
         if self.has_ended:
             return
-        reason = self.preemption.reason or "as another rank of this learner was"
+        reason = self.preemption.reason or "by another rank of this learner"
         logger.warning(
-            "%s told to stop (%s): has what it did merged (for at most %.0f s), saves, and ends",
-            self, reason, self._plugin.drain_seconds,
-        )  # fmt: skip
+            "%s told to stop (%s): merging its remaining steps for at most %.0f s, then saving and exiting",
+            self,
+            reason,
+            self._plugin.drain_seconds,
+        )
         try:
             self.leave(f"told to stop ({reason})", for_good=False)
         except DiLoCoError as error:  # whatever it is, there is still a checkpoint to save
-            logger.error("%s could not ship what is not merged: %s", self, error)
+            logger.error("%s could not send its unmerged steps: %s", self, error)
 
     def end(self) -> None:
         """Remove the hooks and close the link. Idempotent."""
@@ -361,9 +362,9 @@ def _check_alone(plugin: DiLoCoPlugin) -> None:
             other.end()
     else:
         raise ConfigError(
-            f"this process is learner {plugin.learner_id} of the run at {plugin.syncer} already, and a run merges one "
-            "model. Put several models into one module whose forward calls them, with one optimizer of all parameters. "
-            "Or start a syncer for each model, and give each its own: DiLoCoPlugin(syncer=...)."
+            f"This process is already learner {plugin.learner_id} of the run at {plugin.syncer}, and a run trains one "
+            "model. Wrap several models in one module with one optimizer, or start a syncer for each model and "
+            "select it with DiLoCoPlugin(syncer=...)."
         )
 
 

@@ -40,9 +40,9 @@ def warn_if_stuck(scheduler: Any, *, stacklevel: int) -> bool:
     if scheduler is None or num_steps(scheduler) is not None:
         return False
     warnings.warn(
-        f"the learning rate of {type(scheduler).__name__} follows this learner's own metrics and not the run's step: a "
-        "learner that joins late begins at its first value. Use linear, cosine, warmup_stable_decay or another "
-        "schedule of the step.",
+        f"The learning rate of {type(scheduler).__name__} follows this learner's own metrics, not the run's step, so "
+        "a learner that joins late starts at the initial rate. Use a step-based schedule such as linear, cosine or "
+        "warmup_stable_decay.",
         DiLoCoWarning,
         stacklevel=stacklevel + 1,
     )
@@ -54,11 +54,10 @@ def warn_of_length(own_steps: int, run_steps: int, *, stacklevel: int) -> None:
     if abs(own_steps - run_steps) <= LENGTH_TOLERANCE * run_steps:
         return
     warnings.warn(
-        f"the epochs of this learner come to {own_steps} steps, the run has {run_steps}. Its learning rate schedule is "
-        f"made for {own_steps}, so that at the same step its rate is not that of other learners, and it trains no "
-        f"longer than the shorter of both. Set max_steps={run_steps} in the training arguments of every learner; for "
-        "another length, begin a new run: start the syncer with --total-steps, and give every learner the same "
-        "max_steps.",
+        f"This learner's epochs take {own_steps} steps, but the run has {run_steps}. Its learning rate schedule "
+        "therefore differs from that of other learners, and it stops at the smaller number. Set "
+        f"max_steps={run_steps} on every learner. For another length, start a new run with --total-steps and the same "
+        "max_steps on every learner.",
         DiLoCoWarning,
         stacklevel=stacklevel + 1,
     )

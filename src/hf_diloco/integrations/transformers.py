@@ -42,32 +42,35 @@ class _ToldToStop(Exception):
 class DiLoCoCallback(TrainerCallback):
     """Makes a Trainer one learner of a Decoupled DiLoCo run.
 
-    ``Trainer(..., callbacks=[DiLoCoCallback()])`` is all a script needs. When training begins it waits until the run
-    starts, then trains on at its own pace; at step boundaries the callback ships and applies fragments. The learning
-    rate and the end of training follow the run's clock (``global_step`` of the learner), while Trainer's own
-    ``state.global_step`` goes on counting Trainer's own updates. When ``train()`` returns, the model holds the global
-    parameters, so ``trainer.evaluate()`` and ``trainer.save_model()`` after it are about the global model; evaluation
-    during training is about this learner's.
+    Give every learner the whole dataset. The syncer distributes it, so ``num_train_epochs`` counts passes of the whole
+    run. The learning rate and the end of training follow the run, while ``state.global_step`` counts this learner's own
+    steps. When ``train()`` returns, the model holds the global parameters. Evaluation during training uses the local
+    ones. Training logs gain ``diloco/*`` metrics, and evaluation logs gain ``eval_of_global_model``.
 
-    It adds metrics of the run to Trainer's training logs (:func:`hf_diloco.learner.reporter.metrics`), and to those of
-    an evaluation whether the model was the global one (``eval_of_global_model``).
+    ``args.output_dir`` becomes ``{output_dir}/learner-{id}`` and ``args.run_name`` gains the suffix ``-learner-{id}``.
+    The original name is the default group in Weights & Biases. What the script saves after training is also copied to
+    the original ``output_dir``. With ``push_to_hub``, one learner uploads the final model, but no checkpoints.
 
-    What it changes for this learner, because each learner is a world of its own: ``args.output_dir`` becomes
-    ``{output_dir}/learner-{id}``, ``args.run_name`` ends in ``-learner-{id}`` (what comes before is the group in
-    Weights & Biases, if ``WANDB_RUN_GROUP`` is not set), and the order of the data depends on the learner's id
-    as well as on ``args.data_seed`` (or ``args.seed``). What the script saves after training is also copied to the
-    original ``output_dir``. With ``push_to_hub``, one learner uploads the final model; checkpoints are not uploaded.
+    On SIGTERM, or when its ``accelerate launch`` exits, the learner sends its unmerged steps, saves a checkpoint and
+    raises ``SystemExit(0)``. A second SIGTERM at least 3 s later ends the process immediately.
 
-    While it trains, SIGTERM (and the end of an ``accelerate launch`` above it) makes this learner ship what it has,
-    take leave and save a Trainer checkpoint of the step it is at; then ``train()`` does not return, but raises
-    ``SystemExit(0)``, so that nothing of the script after it uses up the time that is left. A second SIGTERM, 3 s or
-    more after the first, ends the process at once. Ctrl-C is ``KeyboardInterrupt``, as ever.
+    Without a syncer address, the callback does nothing.
 
-    Without a syncer address it does nothing, and says so once.
+    Example:
+        ```python
+        trainer = Trainer(model=model, args=args, train_dataset=dataset, callbacks=[DiLoCoCallback()])
+        trainer.train()
+        ```
 
     Args:
-        plugin: Where the syncer is and who this learner is. Default: ``DiLoCoPlugin()``, that is, the environment.
-        link: Makes the link to the syncer; for tests. Default: over the network, to ``plugin.syncer``.
+        plugin: The syncer's address and this learner's id. Defaults to the ``HF_DILOCO_*`` environment variables.
+        distribute_data: Whether the syncer distributes the training data. If False, each learner reads all of its own
+            dataset and counts its own epochs. Defaults to ``HF_DILOCO_DISTRIBUTE_DATA``, or True.
+        link: A factory for the connection to the syncer, for tests.
+
+    Raises:
+        TypeError: An argument has the wrong type.
+        ConfigError: The auth token is missing or unreadable, or an environment variable is invalid.
     """
 
     def __init__(
@@ -90,19 +93,27 @@ class DiLoCoCallback(TrainerCallback):
         self._evaluates_global = False  # just now, in mid-training
         self._ended_with_global: bool | None = None  # what train() left in the model; None before it has ended
         if not self._plugin.syncer:
-            logger.info("hf-diloco is off: no syncer address (HF_DILOCO_SYNCER); training goes on without it.")
+            logger.info("hf-diloco is off: no syncer address is set (HF_DILOCO_SYNCER). Training continues without it.")
         elif link is None:
             check_token(self._plugin)
 
     def attach(self, trainer: Trainer) -> None:
-        """Add it to a Trainer that exists already."""
+        """Add this callback to an existing Trainer.
+
+        Args:
+            trainer: The Trainer, before ``train()`` is called.
+
+        Raises:
+            ConfigError: The Trainer already has another ``DiLoCoCallback``.
+            UnsupportedError: The Trainer would use ``nn.DataParallel``.
+        """
         put_first(trainer, self)
         self._prepare(trainer, trainer.args)
 
     # ------------------------------------------------------------------------------------------------ Trainer's events
 
     def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        """Refuse what cannot work, and give this learner its own directory and run name."""
+        """Validate the arguments, and give this learner its own output directory and run name."""
         self._prepare(trainer_above(), args)
 
     def on_train_begin(
@@ -168,7 +179,7 @@ class DiLoCoCallback(TrainerCallback):
         optimizer: Any = None,
         **kwargs: Any,
     ) -> None:
-        """Ship and apply what is due. Gradients are gone by now, and a checkpoint of this step is not yet written."""
+        """Send and apply the fragments that are due, before Trainer saves or evaluates this step."""
         member = self._membership
         if member is None or member.has_ended:
             return
@@ -192,14 +203,14 @@ class DiLoCoCallback(TrainerCallback):
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """No evaluation when there is no time for it."""
+        """Skip evaluation if the learner is being preempted."""
         if self._membership is not None and self._membership.told_to_stop:
             control.should_evaluate = False
 
     def on_prediction_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Cut an evaluation short when there is no time for it."""
+        """Abort evaluation if the learner is being preempted."""
         if self._membership is not None and self._membership.told_to_stop:
             if self._evaluates_global:  # the model is to have this learner's own values first
                 raise _ToldToStop
@@ -207,7 +218,7 @@ class DiLoCoCallback(TrainerCallback):
             self._end_preempted(nobody_knows=True)
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        """Remember that this step is on disk."""
+        """Record that this step has a checkpoint."""
         self._saved_at = state.global_step
 
     def on_log(
@@ -219,7 +230,7 @@ class DiLoCoCallback(TrainerCallback):
         logs: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        """Add to the logs what this learner knows of the run; remember the training loss, for the syncer's table."""
+        """Add the run's metrics to the logs, and keep the training loss for the status display."""
         member, logs = self._membership, {} if logs is None else logs
         is_evaluation = not logs.keys() & {"loss", "train_loss"} and any(name.endswith("_runtime") for name in logs)
         if member is None:
@@ -302,9 +313,9 @@ class DiLoCoCallback(TrainerCallback):
                 best = state.best_model_checkpoint if args.load_best_model_at_end else None
                 keeps = f"is its best checkpoint ({best})" if best else "keeps its local parameters"
                 warnings.warn(
-                    "training ended early at this learner: what it had done is merged, and the others go on. Its model "
-                    f"{keeps}. The global parameters are in the syncer's run directory when the run has ended "
-                    "(`model`), or by `hf-diloco export` before.",
+                    "training ended early at this learner. Its steps are merged and the other learners continue. Its "
+                    f"model {keeps}. The global model is written to `model` in the run directory when the run ends; "
+                    "use `hf-diloco export` to get it earlier.",
                     DiLoCoWarning,
                     stacklevel=3,
                 )
@@ -355,8 +366,8 @@ class DiLoCoCallback(TrainerCallback):
 def _check(args: TrainingArguments) -> None:
     if args.n_gpu > 1:
         raise UnsupportedError(
-            f"Trainer would spread this learner over {args.n_gpu} GPUs with nn.DataParallel. Start it through "
-            "`accelerate launch --num_processes 1`, or set CUDA_VISIBLE_DEVICES to one of them."
+            f"Trainer would spread this learner over {args.n_gpu} GPUs with nn.DataParallel, which is not supported. "
+            "Start it with `accelerate launch --num_processes 1`, or set CUDA_VISIBLE_DEVICES to one GPU."
         )
 
 
@@ -386,7 +397,7 @@ def _check_alone(trainer: Trainer | None) -> None:
     ours = [one for one in callbacks if isinstance(one, DiLoCoCallback) and one._plugin.syncer]
     if len(ours) > 1:
         raise ConfigError(
-            f"this Trainer has {len(ours)} DiLoCoCallbacks, and can be only one learner. Give it one: "
+            f"This Trainer has {len(ours)} DiLoCoCallbacks, but can only be one learner. Pass a single one: "
             "callbacks=[DiLoCoCallback()]."
         )
 

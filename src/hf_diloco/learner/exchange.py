@@ -149,14 +149,20 @@ class Exchange:
         for one in settled:
             logger.debug(
                 "[learner %d] holds version (%d, %d) of fragment %d",
-                self._learner_id, *one.version, one.fragment_index,
-            )  # fmt: skip
+                self._learner_id,
+                *one.version,
+                one.fragment_index,
+            )
         overwritten = [one.overwritten_steps for one in settled if one.overwritten_steps]
         if overwritten and self._carries:  # else it is what always happens
             logger.warning(
-                "[learner %d] in %d of %d fragments up to %d steps that were not merged give way to the global value",
-                self._learner_id, len(overwritten), len(self.fragments), max(overwritten),
-            )  # fmt: skip
+                "[learner %d] the global parameters replaced local progress in %d of %d fragments (up to %d unmerged "
+                "steps)",
+                self._learner_id,
+                len(overwritten),
+                len(self.fragments),
+                max(overwritten),
+            )
         for action in actions:
             self._perform(action)
 
@@ -232,7 +238,7 @@ class Exchange:
         with self._changed:
             if isinstance(event, LinkUp):
                 if self.progress.ever_linked:
-                    logger.warning("[learner %d] the link is up again", self._learner_id)
+                    logger.warning("[learner %d] reconnected to the syncer", self._learner_id)
                 if self.data is not None:
                     self.data.cursor.link_up()
                 hello = self.progress.link_up()
@@ -243,7 +249,9 @@ class Exchange:
             else:
                 if self.progress.linked:
                     logger.warning(
-                        "[learner %d] the link is down: %s; training goes on", self._learner_id, event.reason
+                        "[learner %d] disconnected from the syncer: %s; training continues",
+                        self._learner_id,
+                        event.reason,
                     )
                 self.progress.link_down(time.monotonic())
             self._changed.notify_all()
@@ -254,13 +262,15 @@ class Exchange:
         elif isinstance(message, ms.Released) and payload is not None:
             self.final_buffers = payload.numpy().tobytes()
         elif isinstance(message, ms.Refused):
-            self._fail(LearnerRefusedError(f"the syncer refused learner {self._learner_id}: {message.reason}"))
+            self._fail(LearnerRefusedError(f"The syncer rejected learner {self._learner_id}: {message.reason}"))
         elif isinstance(message, ms.UpdateRefused):
             logger.error(
-                "[learner %d] the syncer refused an update of fragment %d: %s%s",
-                self._learner_id, message.fragment_index, message.reason,
-                "; training goes on from the global parameters" if message.start_over else "",
-            )  # fmt: skip
+                "[learner %d] the syncer rejected an update of fragment %d: %s%s",
+                self._learner_id,
+                message.fragment_index,
+                message.reason,
+                "; training continues from the global parameters" if message.start_over else "",
+            )
         elif isinstance(message, ms.Welcome) and not self.fragments:
             self.fragments = FragmentLayout.build(self._shapes, message.num_fragments).fragments
         with self._changed:
@@ -271,7 +281,7 @@ class Exchange:
             self._changed.notify_all()
         if isinstance(action, Arrival):
             if payload is None:
-                raise MessageError(f"the syncer published fragment {action.publication.fragment_index} without value")
+                raise MessageError(f"The syncer sent fragment {action.publication.fragment_index} without a payload.")
             self._bytes_received += payload.numel()
             self._arrive(action, *self._decode(action, payload))
         elif action is not None:
@@ -317,9 +327,11 @@ class Exchange:
         value, correction = decoded(arrival, payload, size, carries=self._carries)
         if value is None:
             logger.error(
-                "[learner %d] fragment %d of outer step %d has the wrong digest; asking for the full value",
-                self._learner_id, message.fragment_index, message.version.outer_step,
-            )  # fmt: skip
+                "[learner %d] fragment %d of outer step %d has the wrong digest; requesting the full fragment",
+                self._learner_id,
+                message.fragment_index,
+                message.version.outer_step,
+            )
         on_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
         if correction is not None and on_gpu:
             correction = correction.pin_memory()  # or the thread that trains would have to, before a GPU can fetch it

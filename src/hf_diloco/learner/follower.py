@@ -81,8 +81,8 @@ class Follower(Rank):
     def _check(self, word: Word) -> None:
         if word is Word.FAILED:
             raise DiLoCoError(
-                f"rank 0 of learner {self.learner_id} failed, and with it this process (rank {self._ranks.rank}). The "
-                "log of rank 0 says why."
+                f"Rank {self._ranks.rank} is stopping because rank 0 of learner {self.learner_id} failed. See the log "
+                "of rank 0 for the cause."
             )
 
     def _settle(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:

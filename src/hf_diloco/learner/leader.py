@@ -122,7 +122,7 @@ class Leader(Rank):
             AuthenticationError: the token is wrong.
             LearnerRefusedError: the syncer refused this learner.
         """
-        logger.info("[learner %d] looking for the syncer at %s", self.learner_id, self._plugin.syncer)
+        logger.info("[learner %d] connecting to the syncer at %s", self.learner_id, self._plugin.syncer)
         self._interrupted = interrupted
         exchange = self._exchange
         self._patience = Patience(
@@ -285,10 +285,9 @@ class Leader(Rank):
         if self._undone.judge(seen):
             name = type(self._optimizer).__name__ if self._optimizer is not None else "the optimizer"
             raise UnsupportedError(
-                f"{name} undoes what is merged: after each step the weights are where they had been before. It keeps a "
-                "copy of them that cannot be found, and writes it back. Load the model with dtype=torch.float32 and "
-                "train with bf16=True, which needs no copies; or take an optimizer that keeps them in "
-                "optimizer.state[parameter]."
+                f"{name} undoes merged updates: each step restores the weights from a copy that hf-diloco cannot "
+                "find. Load the model with dtype=torch.float32 and train with bf16=True, or use an optimizer that "
+                "keeps its copies in optimizer.state[parameter]."
             )
 
     def _until(self, ended: Callable[[], Word]) -> Word:
@@ -331,13 +330,13 @@ class Leader(Rank):
             the model then keeps its local values.
         """
         self._interrupted = interrupted
-        logger.info("[learner %d · step %d] done; waiting for the final values", self.learner_id, self.global_step)
+        logger.info("[learner %d · step %d] done; waiting for the final parameters", self.learner_id, self.global_step)
         if self._until(self._waits_for_release) is Word.GIVE_UP:
             return False
         self.restore()
         self._parameters.load_buffers(self._ranks.share(self._exchange.final_buffers))
         check_healed(self._exchange, self._parameters)
-        logger.info("[learner %d · step %d] the model holds the global values", self.learner_id, self.global_step)
+        logger.info("[learner %d · step %d] the model holds the global parameters", self.learner_id, self.global_step)
         self._say_goodbye(ms.Goodbye(reason="the run is over"))
         return True
 
@@ -356,8 +355,9 @@ class Leader(Rank):
         away_seconds = 0.0 if progress.linked else time.monotonic() - progress.down_since
         if away_seconds > self._plugin.lost_timeout_seconds:
             warnings.warn(
-                f"the syncer at {self._plugin.syncer} was away for {away_seconds:.0f} s: the model keeps this "
-                "learner's own values. The global ones can be had with `hf-diloco export` on the syncer's machine.",
+                f"The syncer at {self._plugin.syncer} was unreachable for {away_seconds:.0f} s, so the model keeps "
+                "this learner's local parameters. Run `hf-diloco export` on the syncer's machine to get the global "
+                "model.",
                 DiLoCoWarning,
                 stacklevel=4,
             )
@@ -396,7 +396,7 @@ class Leader(Rank):
         if left := progress.unmerged_steps():
             logger.warning("[learner %d] leaves with %d steps that were not merged", self.learner_id, left)
         else:
-            logger.info("[learner %d] all it has done is merged", self.learner_id)
+            logger.info("[learner %d] all steps are merged", self.learner_id)
 
     def _say_goodbye(self, goodbye: ms.Goodbye) -> None:
         self._exchange.send(self._exchange.progress.report())  # what became of the last tokens

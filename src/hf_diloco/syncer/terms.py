@@ -39,9 +39,9 @@ class Terms:
         total_steps = config.total_steps or hello.total_steps
         if total_steps is None:
             raise ConfigError(
-                "neither the syncer nor the learner says how long the run is. Say it in one of these ways: "
-                "DiLoCo(..., total_steps=...) in an Accelerate loop; max_steps in the TrainingArguments; "
-                "--total-steps for `hf-diloco launch` or `hf-diloco syncer`."
+                "The length of the run is not set. Use DiLoCo(..., total_steps=...) or num_epochs in an Accelerate "
+                "loop, max_steps in TrainingArguments, or --total-steps for `hf-diloco launch` or `hf-diloco "
+                "syncer`."
             )
         layout = layout_of(config, dict(hello.shapes))
         resolved = dataclasses.replace(
@@ -117,7 +117,7 @@ class Terms:
             )
         difference = first_difference(dict(ours.shapes), dict(hello.shapes))
         if difference:
-            return f"its model has another layout than that of {who}: {difference}. Load the same model everywhere."
+            return f"its model has a different layout from that of {who}: {difference}. Load the same model everywhere."
         if hello.constants_digest != ours.constants_digest:
             return (
                 f"this learner's frozen parameters or persistent buffers differ from those of {who} (digest "
@@ -127,9 +127,9 @@ class Terms:
         is_by_steps = not hello.steps_from_epochs and self.num_epochs is None
         if is_by_steps and hello.total_steps not in (None, self.config.total_steps):
             return (
-                f"this learner wants to train {hello.total_steps} steps, the run has {self.config.total_steps}. Set "
-                f"max_steps={self.config.total_steps} in its training arguments (--max_steps), or begin a new run: "
-                f"start the syncer with --total-steps {hello.total_steps} and another --run-dir."
+                f"this learner is set to train {hello.total_steps} steps, but the run has {self.config.total_steps}. "
+                f"Set max_steps={self.config.total_steps} in its training arguments (--max_steps), or start a new run "
+                f"with --total-steps {hello.total_steps} and another --run-dir."
             )
         if None not in (hello.num_shards, self.config.num_shards) and hello.num_shards != self.config.num_shards:
             return (
@@ -165,7 +165,7 @@ def fragments_misfit(config: SyncerConfig, hello: Hello) -> str | None:
 def undivided_data(first: int, second: int) -> str:
     """What these learners are told, which both read their data without ``shard_dataset``."""
     return (
-        f"learners {first} and {second} have joined without shard_dataset. If they read the same training data, the "
-        "second adds little: give each its own shard with train_dataset=shard_dataset(dataset) in the training script, "
-        "and HF_DILOCO_NUM_SHARDS at least the number of learners. If you have divided the data yourself, all is well."
+        f"The data of learners {first} and {second} is neither distributed nor sharded. If they have the same "
+        "dataset, they repeat each other's work: use train_dataset=shard_dataset(dataset) with HF_DILOCO_NUM_SHARDS "
+        "set to the number of learners, or pass dataloader= to DiLoCo. Ignore this if you split the data yourself."
     )
