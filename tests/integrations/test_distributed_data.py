@@ -3,13 +3,16 @@
 import itertools
 import random
 from collections import Counter
+from types import SimpleNamespace
 
 import datasets
 import pytest
 import torch
 from accelerate import Accelerator
+from tokenizers import Tokenizer, models
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
-from trainers import Recorder, make_trainer
+from trainers import Recorder, make_model, make_trainer
+from transformers import PreTrainedTokenizerFast
 
 from hf_diloco import DiLoCo, DiLoCoCallback, DiLoCoPlugin
 from hf_diloco.data.fingerprint import stream_fingerprint, table_fingerprint
@@ -167,6 +170,47 @@ def test_an_empty_stream_is_an_error_before_joining(run):
         learner(run(), 0, stream(6).filter(lambda row: False), max_steps=2).train()
 
 
+@pytest.mark.long
+@pytest.mark.filterwarnings("default")  # TRL's own
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_data_is_distributed_after_trl_has_packed_it(run, is_stream):
+    from trl import SFTConfig, SFTTrainer
+
+    run, trainers = run(expected_learners=2), []
+    words = Tokenizer(models.WordLevel({"<pad>": 0, "<unk>": 1, "<eos>": 2}, unk_token="<unk>"))
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=words, pad_token="<pad>", eos_token="<eos>")
+    data = table(63).skip(3)
+    for who in range(2):
+        arguments = SFTConfig(
+            output_dir=str(run.path / "out"),
+            num_train_epochs=1,
+            max_steps=3 if is_stream else -1,
+            per_device_train_batch_size=2,
+            use_cpu=True,
+            bf16=False,
+            report_to="none",
+            save_strategy="no",
+            packing=True,
+            packing_strategy="wrapped",
+            max_length=3,
+        )
+        recorder = Recorder()
+        trainer = SFTTrainer(
+            model=make_model(),
+            args=arguments,
+            train_dataset=data.to_iterable_dataset() if is_stream else data,
+            processing_class=tokenizer,
+            callbacks=[DiLoCoCallback(**connection(run, who)), recorder],
+        )
+        trainer.recorder = recorder
+        trainers.append(trainer)
+    run.train(*trainers)
+    tokens = reads(*trainers)
+    assert set(tokens.values()) == {1}
+    assert coverage(run) == [(len(tokens) / 3, 0, None) if is_stream else (20, 0, 0)]
+    assert is_stream or len(tokens) == 60
+
+
 class Loop:
     """The Accelerate recipe."""
 
@@ -230,6 +274,7 @@ def test_a_fingerprint_follows_content_and_ignores_location_and_augmentation(tmp
     assert len({table_fingerprint(one) for one in (data, table(101), data.shuffle(seed=0))}) == 3
     first, second, other = (table_fingerprint(Augmented(labels)) for labels in ("abc", "abc", "abd"))
     assert first == second != other
+    assert len({table_fingerprint([SimpleNamespace(texts=[text])]) for text in "aab"}) == 2
     assert torch.equal(state, torch.get_rng_state())
 
 

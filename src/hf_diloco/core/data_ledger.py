@@ -231,7 +231,7 @@ class DataLedger:
                 self._taken.clear()
 
     def _active(self, dataset: str) -> dict[int, Reader]:
-        learner_ids = sorted(self._readers.keys() - self._expired)
+        learner_ids = (who for who in self._datasets[dataset].learner_ids if who not in self._expired)
         return {who: self._readers[who] for who in learner_ids if self._readers[who].dataset == dataset}
 
     def _taken_of(self, dataset: str) -> SpanSet:

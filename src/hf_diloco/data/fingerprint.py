@@ -79,7 +79,17 @@ def _content(value: Any) -> bytes:
         return b"[" + b",".join(map(_content, value)) + b"]"
     if is_dataclass(value):
         return _content([getattr(value, field.name) for field in fields(value)])
-    return bytes(value.tobytes()) if hasattr(value, "tobytes") else type(value).__name__.encode()
+    if hasattr(value, "tobytes"):  # images and NumPy scalars
+        return bytes(value.tobytes())
+    attributes = getattr(value, "__dict__", {}).items()
+    return _content({name: item for name, item in attributes if _is_plain(item)})
+
+
+def _is_plain(value: Any) -> bool:
+    """Whether an attribute is data. Other objects may refer back to their owner or describe the machine."""
+    if isinstance(value, list | tuple):
+        return all(map(_is_plain, value))
+    return isinstance(value, str | int | float | torch.Tensor | np.ndarray)
 
 
 def _combine(size: int, digests: Mapping[str, bytes]) -> str:

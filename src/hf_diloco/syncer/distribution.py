@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
@@ -20,6 +21,8 @@ from hf_diloco.syncer.terms import Terms
 
 logger = logging.getLogger(__name__)
 
+_ESTIMATE_EVERY_SECONDS = 0.5  # an estimate visits every learner
+
 
 class Distribution:
     """Distributes the data of one run, if its first learner asked for that.
@@ -31,6 +34,7 @@ class Distribution:
     def __init__(self, terms: Terms, links: SyncerLinks, tape: Tape) -> None:
         self._terms, self._links, self._tape = terms, links, tape
         self._ledger = DataLedger(terms.config)
+        self._estimated_at = -math.inf
         self._unsharded: dict[str, int] = {}  # the first learner of each dataset that is not from shard_dataset
         tape.on_merge = self._merged
 
@@ -122,7 +126,9 @@ class Distribution:
         if isinstance(message, ms.DataRequest):
             lease = self._ledger.lease(learner_id, message, rounds.members, now)
             message = replace(message, is_waiting=message.is_waiting and not lease.spans)
-            if message.steps and self._terms.num_epochs is not None:
+            is_due = lease.is_scarce or now >= self._estimated_at + _ESTIMATE_EVERY_SECONDS
+            if is_due and message.steps and self._terms.num_epochs is not None:
+                self._estimated_at = now
                 self._estimate_length(rounds, message.global_step)
         is_new = (num_known, held, num_unmerged) != (reader.num_records, tuple(reader.held), len(reader.unmerged))
         if is_new or message.epoch_ends:

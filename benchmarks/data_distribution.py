@@ -1,0 +1,120 @@
+"""Cost of data distribution: CPU time per step, and the ledger's size and resume time for large datasets.
+
+    python benchmarks/data_distribution.py
+
+The step is that of a Llama with 3.5 M parameters on one CPU thread, in a real run of two learners. The measured cost
+covers leases, reports and loading the batches. Exits with 1 if it exceeds 1 % of a step, or if ten times as many
+examples double the ledger's size or resume time.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import tempfile
+import time
+import timeit
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from hf_diloco import Run, SyncerConfig
+from hf_diloco.core.data_ledger import DataLedger, DataState
+from hf_diloco.core.data_records import DataSpec, StepData
+from hf_diloco.core.members import Member
+from hf_diloco.core.messages import DataReport, DataRequest
+from hf_diloco.data.orders import epoch_order
+
+NUM_LEARNERS, STEP_SIZE, STEPS_BETWEEN_KILLS = 8, 4096, 100
+CONFIG = SyncerConfig()
+MEMBERS = {who: Member(who, "", []) for who in range(NUM_LEARNERS)}
+REQUEST = DataRequest(first_record=0, number=0, num_wanted=STEP_SIZE)
+
+
+def train(directory: Path) -> None:
+    """Train as one learner, and write the CPU seconds of distribution and of the steps."""
+    import torch
+    from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
+
+    from hf_diloco import DiLoCoCallback
+    from hf_diloco.core.data_cursor import DataCursor
+    from hf_diloco.learner.data_client import DataClient
+    from hf_diloco.learner.feed import DataFeed
+
+    seconds = {"data": 0.0, "steps": 0.0}
+
+    def timed(function: Callable[..., Any], kind: str) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            started = time.thread_time()
+            result = function(*args, **kwargs)
+            seconds[kind] += time.thread_time() - started
+            return result
+
+        return call
+
+    methods = {DataFeed: ("commit", "next_batch", "_allot"), DataClient: ("report",), DataCursor: ("receive",)}
+    for owner, names in methods.items():
+        for name in names:
+            setattr(owner, name, timed(getattr(owner, name), "data"))
+    Trainer.training_step = timed(Trainer.training_step, "steps")
+    torch.set_num_threads(1)
+    torch.manual_seed(0)
+    data = [{"input_ids": row, "labels": row} for row in torch.randint(0, 256, (320, 128))]
+    config = LlamaConfig(
+        vocab_size=256, hidden_size=256, intermediate_size=768, num_hidden_layers=4, num_attention_heads=4
+    )
+    arguments = TrainingArguments(
+        str(directory), num_train_epochs=1, per_device_train_batch_size=4, use_cpu=True, save_strategy="no"
+    )
+    trainer = Trainer(LlamaForCausalLM(config), arguments, train_dataset=data, callbacks=[DiLoCoCallback()])
+    trainer.train()
+    (directory / f"{os.getpid()}.seconds").write_text(json.dumps([*seconds.values(), trainer.state.global_step]))
+
+
+def half_an_epoch(spec: DataSpec) -> bytes:
+    """Lease, read and merge half of the examples, with regular kills. Returns the stored ledger."""
+    ledger = DataLedger(CONFIG)
+    for who in MEMBERS:
+        ledger.join(who, "first", spec)
+    for turn in range(spec.epoch_size // 2 // STEP_SIZE):
+        who = turn % NUM_LEARNERS
+        if turn % (STEPS_BETWEEN_KILLS + 1) == 0:
+            ledger.join(who, str(turn), spec)
+        reader = ledger.state.readers[who]
+        step = StepData(reader.num_records + 1, ledger.lease(who, REQUEST, MEMBERS, 0.0).spans)
+        ledger.record(who, DataReport(first_record=reader.num_records, steps=(step,)))
+        fragment = step.step % CONFIG.num_fragments
+        ledger.merged(who, reader.incarnation, fragment, step.step, step.step - reader.merged_until[fragment])
+    return msgspec.json.encode(ledger.state)
+
+
+def resume(stored: bytes, spec: DataSpec) -> list[int]:
+    """Load the ledger, lease a step to a new process, and return the indices of its examples."""
+    ledger = DataLedger(CONFIG, msgspec.json.decode(stored, type=DataState))
+    order = epoch_order(ledger.join(0, "resumed", spec).spec, 0, spec.epoch_size)
+    return [order(position) for span in ledger.lease(0, REQUEST, MEMBERS, 0.0).spans for position in range(*span)]
+
+
+def main() -> int:
+    results = []
+    for size in (10**7, 10**8):
+        spec = DataSpec("data", "random", size, STEP_SIZE, num_epochs=1)
+        stored = half_an_epoch(spec)
+        seconds = min(timeit.repeat(partial(resume, stored, spec), timer=time.process_time, number=1, repeat=5))
+        results.append((len(stored), seconds))
+        print(f"{size:,} examples: ledger {len(stored):,} bytes, resume to the first batch {seconds * 1e3:.1f} ms")
+    with tempfile.TemporaryDirectory() as directory:
+        with Run([__file__, directory], num_learners=2, gpus_per_learner=0, run_dir=Path(directory, "run")) as run:
+            run.wait()
+        learners = [json.loads(path.read_text()) for path in Path(directory).glob("*.seconds")]
+    data, steps, count = map(sum, zip(*learners, strict=True))
+    print(f"distribution {data / count * 1e3:.2f} ms of a step of {steps / count * 1e3:.0f} ms: {data / steps:.2%}")
+    return int(data > 0.01 * steps or any(large > 2 * small for small, large in zip(*results, strict=True)))
+
+
+if __name__ == "__main__":
+    sys.exit(train(Path(sys.argv[1])) if sys.argv[1:] else main())
