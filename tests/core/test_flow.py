@@ -85,3 +85,4 @@ def test_the_window_does_not_grow_while_every_learner_is_paused():
     world.run_until(100)
     assert not world.rounds.present(world.now)
     assert sum(own.arrival is not None for own in world.learners[0].progress.fragments) == 2
+    assert world.rounds._flow.window(world.rounds.members[0]) == 2
