@@ -3,6 +3,8 @@
 import pytest
 from trainers import Run
 
+from hf_diloco.syncer.disk.saved_run import latest_run
+
 pytestmark = pytest.mark.fast
 
 
@@ -13,3 +15,5 @@ def test_trainer_saves_at_the_interval_of_the_run(tmp_path):
     finally:
         run.end()
     assert sorted(path.name for path in tmp_path.glob("out/learner-0/checkpoint-*")) == ["checkpoint-4", "checkpoint-8"]
+    (coverage,) = latest_run(run.directory).facts.coverage
+    assert coverage.num_trained == run.directory.load_status().coverage[0].num_trained > 0

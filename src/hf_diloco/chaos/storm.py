@@ -98,11 +98,11 @@ class Storm:
             time.sleep(_WEATHER_SECONDS)
         with contextlib.suppress(psutil.NoSuchProcess):  # it ended just now
             one.hit = self._victims(fault)
+        lasts = f" for {fault.seconds:.0f} s" if fault.kind in ("stop", "disk_full", *NETWORK_KINDS) else ""
+        self._say(f"Fault: {fault}{lasts}")
         for process in one.hit:
             with contextlib.suppress(psutil.NoSuchProcess):
                 self._hit(process, fault)
-        lasts = f" for {fault.seconds:.0f} s" if fault.kind in ("stop", "disk_full", *NETWORK_KINDS) else ""
-        self._say(f"Fault: {fault}{lasts}")
         return one
 
     def _hit(self, process: psutil.Process, fault: Fault) -> None:

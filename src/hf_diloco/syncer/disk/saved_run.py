@@ -144,7 +144,7 @@ class SavedRun:
         """
         try:
             checkpoint = replace(checkpoint, meta=upgrade_metadata(checkpoint.meta))
-            facts = msgspec.convert(checkpoint.meta.get("facts"), Facts)
+            facts = msgspec.convert(checkpoint.meta.get("facts"), Facts, str_keys=True)
         except (msgspec.ValidationError, KeyError, TypeError) as error:
             raise DiLoCoError(f"The checkpoint {checkpoint.path} has invalid metadata: {error}.") from None
         return cls(checkpoint, Terms.from_dict(checkpoint.meta["terms"]), facts)
