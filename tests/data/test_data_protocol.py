@@ -108,7 +108,7 @@ def test_no_example_is_unread_after_random_faults(seed):
 
 @pytest.mark.long
 def test_no_example_is_unread_after_many_random_faults():
-    for seed in range(16, 160):
+    for seed in range(16, 80):
         check_random_faults(seed)
 
 

@@ -302,11 +302,12 @@ def test_training_again_after(start, error):
 
 @pytest.mark.parametrize(("accumulate", "batch"), [(1, 8), (2, 15)], ids=["at an update", "before the update"])
 @pytest.mark.parametrize("distributes", [True, False])
-def test_preempted_saved_and_resumed(start, tmp_path, accumulate, batch, distributes, caplog, monkeypatch):
-    monkeypatch.setenv("HF_DILOCO_DISTRIBUTE_DATA", str(distributes))
+def test_preempted_saved_and_resumed(start, tmp_path, accumulate, batch, distributes, caplog):
     run = start(total_steps=40)
     checkpoint = str(tmp_path / "checkpoint")
-    loop = Loop(run, max_steps=40, own_order=True, checkpoint=checkpoint, accumulate=accumulate)
+    loop = Loop(
+        run, max_steps=40, own_order=True, checkpoint=checkpoint, accumulate=accumulate, distribute_data=distributes
+    )
 
     def preempt(loop):
         if len(loop.batches) == batch:
@@ -324,7 +325,7 @@ def test_preempted_saved_and_resumed(start, tmp_path, accumulate, batch, distrib
     assert run.lines("leave")[0]["reason"] == "told to stop (SIGTERM)"
     assert run.account()["tokens_merged"] == pytest.approx(loop.num_tokens, abs=1), "it was merged before it left"
 
-    again = Loop(run, max_steps=40, own_order=True, accumulate=accumulate)
+    again = Loop(run, max_steps=40, own_order=True, accumulate=accumulate, distribute_data=distributes)
     again.accelerator.load_state(checkpoint)
     with caplog.at_level("INFO", "hf_diloco"):
         assert not again.train(100)

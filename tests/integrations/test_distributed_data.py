@@ -51,11 +51,11 @@ def connection(run, learner_id):
     }
 
 
-def learner(run, learner_id, data, distribute_data=None, **arguments):
+def learner(run, learner_id, data, **arguments):
     """A Trainer with a ``recorder``; a plain one if ``learner_id`` is None."""
     callbacks = [Recorder()]
     if learner_id is not None:
-        callbacks.insert(0, DiLoCoCallback(**connection(run, learner_id), distribute_data=distribute_data))
+        callbacks.insert(0, DiLoCoCallback(**connection(run, learner_id)))
     trainer = make_trainer(run.path, *callbacks, model=Model(), **{"max_steps": -1, "num_train_epochs": 2, **arguments})
     trainer.train_dataset, trainer.eval_dataset, trainer.recorder = data, table(4), callbacks[-1]
     return trainer
@@ -148,9 +148,10 @@ def test_a_callback_that_is_added_later_distributes_the_data(run):
     assert reads(*trainers) == dict.fromkeys(range(40), 2)
 
 
-def test_distribution_can_be_turned_off_and_the_status_has_a_loss_without_logging(run):
+def test_distribution_can_be_turned_off_and_the_status_has_a_loss_without_logging(run, monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_DISTRIBUTE_DATA", "0")
     run = run()
-    trainer = learner(run, 0, table(8), distribute_data=False, logging_steps=500, max_steps=1)
+    trainer = learner(run, 0, table(8), logging_steps=500, max_steps=1)
     run.train(trainer)
     assert coverage(run) == run.lines("data") == []
     assert run.syncer.status()["learners"][0]["loss"] == trainer.state.log_history[-1]["train_loss"]
@@ -226,13 +227,16 @@ class Loop:
         with self.diloco:
             for epoch in range(3):
                 for batch in self.loader:
-                    self.epochs[epoch] += batch["input_ids"].flatten().tolist()
-                    with self.accelerator.accumulate(self.model):
-                        loss = self.model(**batch)["loss"]
-                        self.accelerator.backward(loss)
-                        self.optimizer.step()
-                        self.optimizer.zero_grad()
-                    self.diloco.step(loss)
+                    self.epochs[epoch] += self.train_on(batch)
+
+    def train_on(self, batch):
+        with self.accelerator.accumulate(self.model):
+            loss = self.model(**batch)["loss"]
+            self.accelerator.backward(loss)
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+        self.diloco.step(loss)
+        return batch["input_ids"].flatten().tolist()
 
 
 @pytest.mark.parametrize(
@@ -246,6 +250,31 @@ def test_an_epoch_loop_trains_all_its_epochs(run, make, length):
     assert coverage(run) == [(54, 0, 0)]
     assert loop.diloco.holds_global
     assert len(list(loop.loader)) == 5, "the dataloader is its own again"
+
+
+@pytest.mark.parametrize("by_hand", [False, True])
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_a_loop_that_skips_batches_on_resume_loses_no_data(run, tmp_path, monkeypatch, by_hand, is_sharded):
+    monkeypatch.setattr("hf_diloco.integrations.accelerate.num_shards_of", lambda plugin: 1 if is_sharded else None)
+    read = []
+
+    def train(loop, first, stop):
+        with loop.diloco:
+            skip = loop.accelerator.skip_first_batches
+            rest = itertools.islice(loop.loader, first, None) if by_hand else skip(loop.loader, first)
+            for batch in itertools.islice(rest, stop - first):
+                read.extend(loop.train_on(batch))
+            loop.accelerator.save_state(tmp_path / "state")
+            loop.diloco.leave()
+
+    for first, stop in [(0, 4), (4, 10)]:
+        part = run(f"from {first}")
+        loop = Loop(part, 0, table(40), accumulation=2, total_steps=1000)
+        if first:
+            loop.accelerator.load_state(tmp_path / "state")
+        part.train(SimpleNamespace(train=train), loop=loop, first=first, stop=stop)
+    assert sorted(read) == list(range(40))
+    assert coverage(part) == ([] if is_sharded else [(40, 0, 0)])
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from accelerate.data_loader import (
     IterableDatasetShard,
     SeedableRandomSampler,
 )
-from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler
+from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler, SubsetRandomSampler
 
 from hf_diloco.core.data_records import DataSpec, Order
 from hf_diloco.data.fingerprint import stream_fingerprint, table_fingerprint
@@ -100,6 +100,8 @@ def _table_spec(dataset: Any, batches: BatchSampler, batch_size: int, batches_pe
 def _order_of(sampler: Any) -> Order | None:
     kind = type(sampler)
     if kind in (RandomSampler, SeedableRandomSampler) and not sampler.replacement:
+        return "random"
+    if kind is SubsetRandomSampler and isinstance(sampler.indices, range) and sampler.indices == range(len(sampler)):
         return "random"
     # By name, because an Accelerate loop need not import Transformers.
     if (kind.__module__, kind.__name__) == ("transformers.trainer_pt_utils", "LengthGroupedSampler"):

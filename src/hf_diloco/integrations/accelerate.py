@@ -18,7 +18,7 @@ from torch import nn
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.readers import Source
-from hf_diloco.data.sharding import data_seed
+from hf_diloco.data.sharding import data_seed, num_shards_of
 from hf_diloco.data.sources import source_of
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.arguments import check_loop, epochs_of, plugin_of, updates_of
@@ -44,7 +44,7 @@ class DiLoCo:
     - On SIGTERM, :meth:`step` sends the unmerged steps, calls ``save_checkpoint`` and raises ``SystemExit(0)``.
 
     To resume from a checkpoint, create this object, call ``accelerator.load_state``, then enter the block. Distributed
-    data resumes in place, so do not skip batches. Without a syncer address, the object does nothing.
+    data resumes in place without skipping batches. Without a syncer address, the object does nothing.
 
     Example:
         ```python
@@ -72,7 +72,8 @@ class DiLoCo:
         dataloader: The prepared dataloader of the whole training set. Inside the block, it yields this learner's
             batches, and none once the run has ended.
         distribute_data: Whether the syncer distributes the training data. If False, each learner reads all of its own
-            dataset and counts its own epochs. Defaults to ``HF_DILOCO_DISTRIBUTE_DATA``, or True.
+            dataset and counts its own epochs. Defaults to ``HF_DILOCO_DISTRIBUTE_DATA``, or True. With
+            ``shard_dataset`` and no ``num_epochs``, it defaults to False.
         processing_class: The tokenizer or processor to save with the global model.
         save_checkpoint: Called on preemption. Saves a checkpoint and returns its directory.
         evaluate: Returns the evaluation loss of ``model``. With ``--eval-every``, one learner calls it while its model
@@ -109,7 +110,9 @@ class DiLoCo:
         self._num_epochs = epochs_of(num_epochs, total_steps, dataloader)
         if self._num_epochs is not None:
             self._total_steps = self._num_epochs * math.ceil(len(dataloader) / accelerator.gradient_accumulation_steps)
-        self._distributes = wants_distribution(distribute_data) and dataloader is not None
+        # A loop that shards its data and counts steps may track its position in ways that cannot be redirected.
+        manages_data = num_shards_of(self._plugin) is not None and num_epochs is None and distribute_data is None
+        self._distributes = wants_distribution(distribute_data) and dataloader is not None and not manages_data
         self._data: LoopData | None = None
         self._position: int | None = None  # in the distributed data, at the checkpoint
         self._dataloader, self._processing_class = dataloader, processing_class
@@ -159,7 +162,7 @@ class DiLoCo:
             member.end()
             raise
         self._membership, self._is_open, self._num_updates = member, True, 0
-        self._data = LoopData(self._dataloader, member) if member.feed else None
+        self._data = LoopData(self._accelerator, self._dataloader, member) if member.feed else None
         return self
 
     def step(self, loss: float | torch.Tensor | None = None) -> bool:
@@ -189,10 +192,10 @@ class DiLoCo:
         if loss is not None and math.isfinite(loss):
             self._loss = float(loss)
         num_updates, self._num_updates = self._num_updates, 0
+        if self._data is not None:
+            self._data.after_batch(has_stepped=num_updates > 0)
         if num_updates:
             self._check_scheduler()
-            if self._data is not None:
-                self._data.check_in_use()
         elif self._accelerator.sync_gradients and getattr(self._optimizer, "step_was_skipped", False):
             member.step(was_skipped=True)
         goes_on = True
