@@ -4,7 +4,7 @@ BIN := .venv/bin
 STAMP := .venv/.up-to-date
 RUN := $(BIN)/python -m
 
-.PHONY: venv demo test test-all test-gpu test-installs test-slurm wheel lint clean
+.PHONY: venv demo test test-all test-gpu test-ray test-installs test-slurm wheel lint clean
 
 venv: $(STAMP)
 
@@ -39,6 +39,10 @@ test-installs: $(STAMP)  ## train with the committed code on conda-forge's Pytho
 
 test-slurm: $(STAMP)  ## run examples/cluster/slurm on a private three-node Slurm; requires root
 	PATH="$(abspath $(BIN)):$$PATH" bash tests/platforms/check_slurm.sh
+
+test-ray: $(STAMP)  ## Ray clusters in network namespaces, with a Hub model; needs root
+	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,ray]'
+	$(RUN) pytest tests/launcher/test_ray.py tests/launcher/ray_scenarios.py
 
 wheel: $(STAMP)  ## dist/*.whl, for pip install
 	$(BIN)/hatchling build -t wheel

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from hf_diloco.integrations.accelerate import DiLoCo
     from hf_diloco.integrations.checkpoints import last_checkpoint
     from hf_diloco.integrations.transformers import DiLoCoCallback
+    from hf_diloco.launcher.ray.backend import RayBackend
     from hf_diloco.launcher.run import Run
     from hf_diloco.launcher.supervisor import RunResult
 
@@ -28,6 +29,7 @@ _HOMES = {
     "DiLoCo": "hf_diloco.integrations.accelerate",
     "DiLoCoCallback": "hf_diloco.integrations.transformers",
     "DiLoCoPlugin": "hf_diloco.config",
+    "RayBackend": "hf_diloco.launcher.ray.backend",
     "Run": "hf_diloco.launcher.run",
     "RunResult": "hf_diloco.launcher.supervisor",
     "SyncerConfig": "hf_diloco.core.settings",
@@ -41,6 +43,7 @@ __all__ = [
     "DiLoCoCallback",
     "DiLoCoError",
     "DiLoCoPlugin",
+    "RayBackend",
     "Run",
     "RunResult",
     "SyncerConfig",

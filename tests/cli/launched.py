@@ -77,10 +77,7 @@ def main() -> None:
     )  # fmt: skip
     wait_at("join")
     model = (Normalized if "--batch-norm" in sys.argv else LlamaForCausalLM)(config)
-    if "--unedited" in sys.argv:
-        Trainer(model, args, train_dataset=data, callbacks=[Pace()]).train()
-    else:
-        Trainer(model, args, train_dataset=shard_dataset(data), callbacks=[Pace(), DiLoCoCallback()]).train()
+    Trainer(model, args, train_dataset=shard_dataset(data), callbacks=[Pace(), DiLoCoCallback()]).train()
 
 
 if __name__ == "__main__":

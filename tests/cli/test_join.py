@@ -80,7 +80,7 @@ def test_ids_are_distinct_and_survive_restarts(start, tmp_path):
 @pytest.mark.long
 def test_the_printed_command_trains_an_unedited_script(start, tmp_path):
     syncer, join = start_syncer(start)
-    learner = start(*join, TRAIN, "--steps", 12, "--unedited")
+    learner = start(*join, TRAIN.with_name("unedited.py"), 8)
     assert learner.wait() == 0, learner.tail()
     assert syncer.wait() == 0, syncer.tail()
     assert "attached DiLoCoCallback" in learner.log.read_text()

@@ -13,10 +13,13 @@ from rich.console import Console
 from hf_diloco.cli import options
 from hf_diloco.cli.signals import on_stop_signal
 from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.ray.backend import RayBackend
 from hf_diloco.launcher.run import Run
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.formatting import shorter
+
+_RAY = "Ray cluster"
 
 
 @options.with_settings
@@ -55,7 +58,7 @@ def launch(
             rich_help_panel=options.LEARNERS,
         ),
     ] = None,
-    max_restarts: Annotated[int | None, options.max_restarts_option("0")] = None,
+    max_restarts: Annotated[int | None, options.max_restarts_option(f"0, or {DEFAULT_MAX_RESTARTS} on Ray")] = None,
     shutdown_seconds: options.ShutdownSeconds = 30.0,
     no_attach: options.NoAttach = False,
     env: Annotated[
@@ -66,11 +69,58 @@ def launch(
             rich_help_panel=options.LEARNERS,
         ),
     ] = None,
+    backend: Annotated[
+        str,
+        typer.Option(
+            metavar="local|ray",
+            help="Run learners on this machine, or on the Ray cluster that it belongs to.",
+            rich_help_panel=_RAY,
+        ),
+    ] = "local",
+    ray_address: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            show_default="RAY_ADDRESS, or detected",
+            help="Address of the Ray head node.",
+            rich_help_panel=_RAY,
+        ),
+    ] = None,
+    nodes_per_learner: Annotated[
+        int,
+        typer.Option(metavar="N", min=1, help="Divide each learner's GPUs among N nodes.", rich_help_panel=_RAY),
+    ] = 1,
+    cpus_per_learner: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            show_default="1 per process",
+            help="CPUs to reserve for each learner.",
+            rich_help_panel=_RAY,
+        ),
+    ] = None,
+    wait_for_resources: Annotated[
+        bool,
+        typer.Option(
+            "--wait-for-resources",
+            help="Wait for new nodes if a learner fits on no current ones. Use this with autoscaling.",
+            rich_help_panel=_RAY,
+        ),
+    ] = False,
+    no_upload: Annotated[
+        bool,
+        typer.Option(
+            "--no-upload",
+            help="Do not upload the working directory, because the nodes already have it.",
+            rich_help_panel=_RAY,
+        ),
+    ] = False,
     listen: Annotated[
         str | None,
         typer.Option(
             metavar="HOST:PORT",
-            show_default="127.0.0.1:0",
+            show_default="127.0.0.1:0, or this node's address on Ray",
             help="Address that the syncer listens on. Use 0.0.0.0:29600 to let other machines join.",
             rich_help_panel=options.NETWORK,
         ),
@@ -94,12 +144,27 @@ def launch(
             "--num-learners is required. Put it before the script: hf-diloco launch --num-learners 2 "
             f"{shlex.join(options.script_words(script, None, module))} ..."
         )
+    if backend not in ("local", "ray"):
+        raise ConfigError(f"--backend {backend!r} is not supported. Use local or ray.")
+    ray = RayBackend(
+        address=ray_address,
+        nodes_per_learner=nodes_per_learner,
+        cpus_per_learner=cpus_per_learner,
+        wait_for_resources=wait_for_resources,
+        upload=not no_upload,
+    )
+    if backend != "ray" and ray != RayBackend():
+        raise ConfigError(
+            "--ray-address, --nodes-per-learner, --cpus-per-learner, --wait-for-resources and --no-upload require "
+            "--backend ray."
+        )
     run = Run(
         command,
         num_learners=num_learners,
         run_dir=run_dir,
         config=settings,
         resume=resume,
+        backend=ray if backend == "ray" else None,
         accelerate_config=accelerate_config or (),
         nproc_per_learner=nproc_per_learner,
         gpus_per_learner=gpus_per_learner,

@@ -50,11 +50,13 @@ class Run:
         config: A `SyncerConfig`, of which the non-default fields are used, or a dict of its fields.
             `expected_learners` and `num_shards` default to `num_learners`.
         resume: Resume the run in `run_dir` with its stored settings.
+        backend: A `RayBackend` to train on a Ray cluster. By default, all processes run on this machine.
         accelerate_config: An Accelerate config file, or one per learner. The last applies to the remaining learners.
         nproc_per_learner: Processes per learner. Defaults to `gpus_per_learner`, the config file's number, or 1.
         gpus_per_learner: GPUs per learner, with one process on each. 0 selects the CPU. By default, GPUs are used if
             there are any.
-        max_restarts: Maximum number of consecutive restarts of each learner without a merge in between. Defaults to 0.
+        max_restarts: Maximum number of consecutive restarts of each learner without a merge in between. Defaults to
+            0, or 10 on Ray.
         shutdown_seconds: Time that stopping learners get to send their updates and save before they are killed.
         attach: Add `DiLoCoCallback` to the script's `Trainer` if it has none.
         env: Additional environment variables for the learners.
@@ -78,6 +80,7 @@ class Run:
         run_dir: StrPath | None = None,
         config: SyncerConfig | Mapping[str, Any] | None = None,
         resume: bool = False,
+        backend: Backend | None = None,
         accelerate_config: StrPath | Sequence[StrPath] = (),
         nproc_per_learner: int | None = None,
         gpus_per_learner: int | None = None,
@@ -109,7 +112,7 @@ class Run:
             listen=listen,
             environment={name: str(value) for name, value in (env or {}).items()},
         )
-        self._backend: Backend = LocalBackend()
+        self._backend: Backend = backend or LocalBackend()
         self._settings = _explicit_settings(config)
         self._resume = resume
         self._syncer_options = {"advertise": advertise, "report_to": report_to, "metrics_port": metrics_port}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import datetime
 import itertools
+import re
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -85,6 +86,7 @@ class Supervisor(abc.ABC):
         self._listen = listen
         self._num_stop_requests = 0
         self._startup_logs: list[LogFollower] = []
+        self._runner_messages: set[str] = set()
 
     @abc.abstractmethod
     def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> Process:
@@ -243,11 +245,13 @@ class Supervisor(abc.ABC):
             self.reporter.message(text, learner.style)
 
     def _report_attachment(self) -> None:
+        """Show once what the learners' runners log before the first merge."""
         output = b"\n".join(log.read() for log in self._startup_logs).decode(errors="replace")
-        _, found, rest = output.partition(ATTACHED)
-        if found:
-            self.reporter.message(found + rest.partition("\n")[0])
-        if found or self.notices.merged:
+        for line in re.findall(r"hf-diloco: [^\r\n]*", output):
+            if line not in self._runner_messages:
+                self._runner_messages.add(line)
+                self.reporter.message(line, "" if line.startswith(ATTACHED) else "yellow")
+        if self.notices.merged:
             self._startup_logs.clear()
 
     def _report_notices(self) -> None:

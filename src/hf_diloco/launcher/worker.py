@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Protocol
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.processes.child import KILLED, meaning
+from hf_diloco.processes.child import KILLED, NODE_LOST, meaning
 from hf_diloco.processes.output import LogTail
 from hf_diloco.processes.target import NOT_ATTACHABLE
 
@@ -155,13 +155,13 @@ class Worker:
 
     def _handle_failure(self, code: int) -> str:
         policy, tail = self._policy, self.process.tail()
-        was_killed = 128 < code <= 128 + signal.SIGRTMAX
+        was_killed = code == NODE_LOST or 128 < code <= 128 + signal.SIGRTMAX
         delay = None
         if was_killed or not (self._only_after_signals or code == NOT_ATTACHABLE):
             before, self._merged_before = self._merged_before, self._last_merged()
             delay = policy.delay(was_merged=self._merged_before != before, error=None if was_killed else tail.error)
         failed = f"{self.name} failed ({meaning(code)}{', possibly out of memory' if code == KILLED else ''})."
-        details = f"See {tail.log}" if code == KILLED else self._describe(tail, is_final=delay is None)
+        details = f"See {tail.log}" if code in (KILLED, NODE_LOST) else self._describe(tail, is_final=delay is None)
         if delay == 0:
             return f"{failed} {details}\n{self._restart()}"
         if delay is not None:

@@ -17,6 +17,7 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes.output import LogTail, size_of
 
 KILLED = 128 + signal.SIGKILL
+NODE_LOST = -1  # replaces the exit code of a remote process that can no longer report one
 
 
 class Leash:
@@ -177,6 +178,8 @@ def _kill(guard: subprocess.Popen[bytes]) -> None:
 
 def meaning(code: int) -> str:
     """Describe an exit code; 128 + n stands for signal n."""
+    if code == NODE_LOST:
+        return "its node or actor was lost"
     try:
         return f"exit code {code}" if code <= 128 else f"killed by {signal.Signals(code - 128).name}"
     except ValueError:

@@ -1,0 +1,1 @@
+"""The Ray backend. `backend` and `resources` can be imported without Ray."""

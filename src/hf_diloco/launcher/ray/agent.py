@@ -1,0 +1,116 @@
+"""The Ray actor that runs a learner or a syncer shard on one node."""
+
+from __future__ import annotations
+
+import enum
+import os
+import socket
+import sys
+import tempfile
+from pathlib import Path
+
+import psutil
+import ray
+
+from hf_diloco.launcher.commands import Launcher, clean_environment, read_accelerate_config, syncer_environment
+from hf_diloco.launcher.ray.resources import LearnerSpec
+from hf_diloco.processes.child import Child
+from hf_diloco.processes.output import LogFollower
+
+Endpoint = tuple[str, int]
+
+
+class Request(enum.IntEnum):
+    """The state that the driver wants a command to be in."""
+
+    RUN = 0
+    STOP = 1
+    KILL = 2
+
+
+class Agent:
+    """Runs one command as a child process, which stops when this actor exits.
+
+    Args:
+        grace_seconds: Time from SIGTERM to SIGKILL.
+    """
+
+    def __init__(self, grace_seconds: float) -> None:
+        self._grace_seconds = grace_seconds
+        self._host = ray.util.get_node_ip_address()
+        # Anonymous files need no cleanup, even if the actor is killed.
+        self._log_file = tempfile.TemporaryFile()  # noqa: SIM115
+        self._config_file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
+        self._log = _path_of(self._log_file.fileno())
+        self._output = LogFollower(self._log)
+        self._child: Child | None = None
+
+    def endpoint(self) -> Endpoint:
+        """Return this node's address and a free port on it."""
+        with socket.socket(socket.AF_INET6 if ":" in self._host else socket.AF_INET) as sock:
+            sock.bind((self._host, 0))
+            return self._host, sock.getsockname()[1]
+
+    def start_learner(
+        self,
+        spec: LearnerSpec,
+        script: list[str],
+        environment: dict[str, str],
+        working_directory: Path | None,
+        node_rank: int,
+        main: Endpoint,
+    ) -> None:
+        """Start this node's ranks of a learner. `main` is the rendezvous address of all its nodes."""
+        config_file = None
+        if spec.config is not None:
+            self._config_file.write(spec.config.encode())
+            config_file = _path_of(self._config_file.fileno())
+        launcher = Launcher(
+            config_file=config_file,
+            num_processes=spec.num_processes,
+            one_process_kind=read_accelerate_config(config_file).starts_one_process,
+            gpus=(),
+        )
+        num_threads = max(1, int(spec.bundle["CPU"]) * spec.num_nodes // spec.num_processes)
+        defaults = clean_environment() | {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(num_threads)}
+        if "GPU" not in spec.bundle:  # otherwise Ray has selected the devices
+            defaults |= launcher.environment
+        options = []
+        if spec.num_nodes > 1:
+            options += ["--num_machines", str(spec.num_nodes), "--machine_rank", str(node_rank), "--same_network"]
+            options += ["--main_process_ip", main[0], "--main_process_port", str(main[1]), "--rdzv_backend", "static"]
+            options += ["--deepspeed_multinode_launcher", "standard"]
+            for name, addresses in psutil.net_if_addrs().items():
+                if any(address.address == self._host for address in addresses):
+                    defaults.setdefault("GLOO_SOCKET_IFNAME", name)  # the host name may resolve to loopback
+        self._start(launcher.command(script, options), defaults | environment, working_directory)
+
+    def start_shard(self, arguments: list[str], environment: dict[str, str]) -> None:
+        """Start a syncer shard with these Python arguments."""
+        self._start(arguments, syncer_environment() | environment, None)
+
+    def _start(self, arguments: list[str], environment: dict[str, str], working_directory: Path | None) -> None:
+        self._child = Child(
+            f"The process on {self._host}",
+            [sys.executable, *arguments],
+            self._log,
+            environment,
+            grace_seconds=self._grace_seconds,
+            working_directory=working_directory,
+        )
+
+    def poll(self, request: Request) -> tuple[int | None, bytes]:
+        """Apply a request. Return the exit code, or None, and the output since the last call."""
+        assert self._child is not None
+        if request >= Request.STOP:
+            self._child.stop()
+        if request == Request.KILL:
+            self._child.stop_immediately()
+        code = self._child.poll()
+        if code is not None:
+            self._child.kill()
+        return code, self._output.read()
+
+
+def _path_of(descriptor: int) -> Path:
+    return Path(f"/proc/{os.getpid()}/fd/{descriptor}")

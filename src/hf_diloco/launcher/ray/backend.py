@@ -1,0 +1,57 @@
+"""The public options of the Ray backend."""
+
+from __future__ import annotations
+
+import importlib.util
+from dataclasses import dataclass
+
+from hf_diloco.config import split_address
+from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.backend import LaunchPlan, require_count
+from hf_diloco.launcher.instructions import is_loopback
+from hf_diloco.launcher.supervisor import Supervisor
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+
+
+@dataclass(frozen=True, kw_only=True)
+class RayBackend:
+    """Runs learners and syncer shards on an existing Ray cluster. Pass it as `Run(..., backend=RayBackend())`.
+
+    Start the run on a node of the cluster, usually the head node. That node runs the syncer and holds the run
+    directory, which must be on persistent storage to survive it. hf-diloco must be installed on every node. Learners
+    start as resources become available, and move to other nodes if theirs fail.
+
+    If you have called `ray.init()`, the run uses that connection and its runtime environment.
+
+    Args:
+        address: The cluster's `host:port`. Defaults to `RAY_ADDRESS`, or the cluster that this node belongs to.
+        nodes_per_learner: Number of nodes that each learner's processes are divided among.
+        cpus_per_learner: CPUs to reserve for each learner. Defaults to one per process.
+        wait_for_resources: Wait for new nodes, as on an autoscaling cluster, if a learner fits on no current ones.
+        upload: Upload the working directory to the nodes. Turn this off if it has the same path on all nodes, or
+            under `ray job submit --working-dir`.
+
+    Raises:
+        ConfigError: A value is out of range.
+    """
+
+    address: str | None = None
+    nodes_per_learner: int = 1
+    cpus_per_learner: int | None = None
+    wait_for_resources: bool = False
+    upload: bool = True
+
+    def __post_init__(self) -> None:
+        require_count("nodes_per_learner", self.nodes_per_learner, 1)
+        if self.cpus_per_learner is not None:
+            require_count("cpus_per_learner", self.cpus_per_learner, self.nodes_per_learner)
+
+    def supervisor(self, directory: RunDirectory, plan: LaunchPlan) -> Supervisor:
+        """Connect to the cluster and check that the learners fit on it. Called by `Run`."""
+        if plan.listen and is_loopback(split_address(plan.listen, any_port=True)[0]):
+            raise ConfigError(f"Other Ray nodes cannot reach --listen {plan.listen}. Omit it, or use 0.0.0.0:29600.")
+        if importlib.util.find_spec("ray") is None:
+            raise ConfigError("The Ray backend requires Ray. Install hf-diloco's `ray` extra, or run: pip install ray")
+        from hf_diloco.launcher.ray.run import RayRun
+
+        return RayRun(directory, plan, self)

@@ -1,0 +1,86 @@
+"""Connects this process to a Ray cluster and uploads the working directory."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+import signal
+import socket
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import ray
+
+from hf_diloco.config import split_address
+from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.instructions import TOKEN_COPY
+from hf_diloco.launcher.ray.backend import RayBackend
+
+_CONNECT_SECONDS = 10.0
+_REMEDY = "Run this command on a node of a running cluster (`ray start --head`), and check --ray-address."
+
+_lock = threading.Lock()
+_num_users = 0  # Ray allows one connection per process, so concurrent runs share it
+
+
+@contextlib.contextmanager
+def connected(backend: RayBackend, run_dir: Path) -> Iterator[None]:
+    """Keep a connection to the cluster. A connection that the user opened is left open.
+
+    Raises:
+        ConfigError: The cluster is unreachable, or the working directory cannot be uploaded.
+    """
+    global _num_users
+    with _lock:
+        is_ours = _num_users > 0 or not ray.is_initialized()
+        if not ray.is_initialized():
+            _connect(backend, run_dir)
+        _num_users += is_ours
+    try:
+        yield
+    finally:
+        with _lock:
+            _num_users -= is_ours
+            if is_ours and not _num_users:
+                ray.shutdown()
+
+
+def _connect(backend: RayBackend, run_dir: Path) -> None:
+    address = backend.address or os.environ.get("RAY_ADDRESS") or "auto"  # "auto" never starts a new cluster
+    if "://" in address:
+        raise ConfigError(f"The Ray address {address} is not supported; use the head node's host:port. {_REMEDY}")
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        if address != "auto":  # Ray itself would retry for minutes
+            socket.create_connection(split_address(address, name="--ray-address"), _CONNECT_SECONDS).close()
+        runtime_env = _upload(run_dir) if backend.upload else None
+        ray.init(address, runtime_env=runtime_env, log_to_driver=False, logging_level=logging.WARNING)
+    except ConfigError:
+        raise
+    except (ray.exceptions.RuntimeEnvSetupError, ValueError) as error:
+        ray.shutdown()
+        raise ConfigError(
+            f"Cannot upload {Path.cwd()} to the Ray cluster: {error}\nList large files in .rayignore, or pass "
+            "--no-upload if the nodes already have the directory."
+        ) from error
+    except (OSError, RuntimeError, ray.exceptions.RayError) as error:
+        ray.shutdown()
+        raise ConfigError(f"Cannot connect to the Ray cluster at {address}: {error}\n{_REMEDY}") from error
+    finally:
+        if handler is not None and signal.getsignal(signal.SIGTERM) is not handler:
+            signal.signal(signal.SIGTERM, handler)  # Ray's handler would exit without a graceful stop
+
+
+def _upload(run_dir: Path) -> dict[str, Any]:
+    """Return a runtime environment with the working directory, without run directories and their auth tokens."""
+    root = Path.cwd()
+    if run_dir.resolve() == root:
+        raise ConfigError("--run-dir is the working directory, which is uploaded to all nodes. Use a subdirectory.")
+    run_dirs = {root / "runs", run_dir.resolve(), *(tape.parent for tape in root.glob("*/tape.jsonl"))}
+    relative = sorted(str(path.relative_to(root)) for path in run_dirs if path.is_relative_to(root))
+    patterns = ["/" + re.sub(r"([][*?\\])", r"\\\1", path) + "/" for path in relative]
+    return {"working_dir": str(root), "excludes": [".git", ".venv", TOKEN_COPY, *patterns]}

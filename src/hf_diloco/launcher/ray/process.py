@@ -1,0 +1,168 @@
+"""The driver's handle on a command that runs on one or more Ray nodes."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import ray
+
+from hf_diloco.launcher.ray.agent import Agent, Endpoint, Request
+from hf_diloco.launcher.ray.placement import Placement
+from hf_diloco.launcher.worker import Process
+from hf_diloco.processes.child import KILLED, NODE_LOST
+from hf_diloco.processes.output import LogTail, size_of
+
+_POLL_SECONDS = 0.5
+# By default, an exiting actor kills its direct child. That is the guard, which would then leave the ranks running.
+_AGENT_ENVIRONMENT = {"env_vars": {"RAY_kill_child_processes_on_worker_exit": "false"}}
+
+
+class _Abandoned(Exception):
+    """The driver stopped waiting for the actors."""
+
+
+class RayProcess(Process):
+    """Runs a command in Ray actors and copies its output to a local log. A thread does all waiting.
+
+    Args:
+        name: Name used in messages.
+        log: The local log.
+        placement: Where the actors may run.
+        start: Called with each actor, its node rank and the first node's endpoint. Returns the remote start call.
+        grace_seconds: Time from `stop` to SIGKILL.
+        report: Receives a message for each placement, from the thread.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        log: Path,
+        placement: Placement,
+        start: Callable[[Any, int, Endpoint], Any],
+        *,
+        grace_seconds: float,
+        report: Callable[[str], None],
+    ) -> None:
+        self.name = name
+        self.log = log
+        self.grace_seconds = grace_seconds
+        self._placement = placement
+        self._start = start
+        self._report = report
+        self._request = Request.RUN
+        self._abandoned = threading.Event()
+        self._exit_code: int | None = None
+        self.restart()
+
+    def restart(self) -> None:
+        """Start the command as soon as Ray has resources for it."""
+        self._exit_code = None
+        self._log_offset = size_of(self.log)
+        self._thread = threading.Thread(target=self._run, name=self.name, daemon=True)
+        self._thread.start()
+
+    def poll(self) -> int | None:
+        """Return the exit code of the first node that failed, 0 if none did, or None while the command runs."""
+        return None if self._thread.is_alive() else self._exit_code
+
+    def tail(self) -> LogTail:
+        """Return the end of the output since the last start."""
+        return LogTail.read(self.log, self._log_offset)
+
+    def stop(self) -> None:
+        """Begin a graceful shutdown, and release the resources after it."""
+        self._request = max(self._request, Request.STOP)
+        self._release_if_done()
+
+    def stop_immediately(self) -> None:
+        """End the grace period."""
+        self._request = Request.KILL
+
+    def wait(self, timeout_seconds: float) -> bool:
+        """Wait for the exit. Return False on timeout."""
+        self._thread.join(timeout_seconds)
+        return not self._thread.is_alive()
+
+    def kill(self) -> None:
+        """Stop waiting for unresponsive nodes, and kill the actors."""
+        self._abandoned.set()
+
+    def _release_if_done(self) -> None:
+        if self._request >= Request.STOP and self._exit_code is not None:
+            with contextlib.suppress(ray.exceptions.RayError):  # the cluster may be gone
+                self._placement.release()
+
+    def _run(self) -> None:
+        agents: list[Any] = []
+        try:
+            code = self._run_on(agents)
+        except _Abandoned:
+            code = KILLED
+        except Exception as error:
+            self._write(traceback.format_exc().encode())
+            is_lost = isinstance(error, ray.exceptions.RayActorError) and not error.actor_init_failed
+            code = NODE_LOST if is_lost else 1
+        _kill(agents)
+        self._exit_code = code
+        self._release_if_done()
+
+    def _place(self, agents: list[Any], num_retries: int = 2) -> list[Endpoint]:
+        """Fill `agents` with new actors, and wait until all are running."""
+        for options in self._placement.actor_options():
+            actor = ray.remote(Agent).options(runtime_env=_AGENT_ENVIRONMENT, **options)
+            agents.append(actor.remote(self.grace_seconds))
+        try:
+            return [self._get(agent.endpoint.remote(), lambda: self._request != Request.RUN) for agent in agents]
+        except ray.exceptions.RayActorError:
+            # Ray reports a lost actor before its lost node, and may place the replacement on that node.
+            if not num_retries:
+                raise
+            _kill(agents)
+            return self._place(agents, num_retries - 1)
+
+    def _run_on(self, agents: list[Any]) -> int:
+        try:
+            endpoints = self._place(agents)
+        except _Abandoned:
+            return 0  # stopped while waiting for resources
+        hosts = [host for host, _ in endpoints]
+        self._placement.remember(hosts)
+        for call in [self._start(agent, rank, endpoints[0]) for rank, agent in enumerate(agents)]:
+            self._get(call, self._abandoned.is_set)
+        self._report(f"{self.name} is running on {', '.join(hosts)}.")
+        running, failure = list(agents), 0
+        while running:
+            if self._abandoned.wait(_POLL_SECONDS):
+                raise _Abandoned
+            request = Request.KILL if failure else self._request  # the other ranks would hang in a collective
+            for agent, call in [(agent, agent.poll.remote(request)) for agent in running]:
+                try:
+                    code, output = self._get(call, self._abandoned.is_set)
+                except (ray.exceptions.RayActorError, ray.exceptions.OutOfMemoryError) as error:
+                    code, output = NODE_LOST, f"\n{error}\n".encode()
+                self._write(output)
+                if code is not None:
+                    running.remove(agent)
+                    failure = failure or code
+        return failure
+
+    def _get(self, call: Any, gives_up: Callable[[], bool]) -> Any:
+        while not gives_up():
+            with contextlib.suppress(ray.exceptions.GetTimeoutError):
+                return ray.get(call, timeout=_POLL_SECONDS)
+        raise _Abandoned
+
+    def _write(self, output: bytes) -> None:
+        with contextlib.suppress(OSError), self.log.open("ab") as log:  # a full disk must not end training
+            log.write(output)
+
+
+def _kill(agents: list[Any]) -> None:
+    while agents:
+        with contextlib.suppress(ray.exceptions.RayError):
+            ray.kill(agents.pop())

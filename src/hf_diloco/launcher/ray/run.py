@@ -1,0 +1,118 @@
+"""Supervises a run whose learners and syncer shards are placed by Ray."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import queue
+from pathlib import Path
+from typing import Any
+
+import ray
+
+from hf_diloco.config import read_secret_file
+from hf_diloco.launcher.backend import LaunchPlan
+from hf_diloco.launcher.commands import CLI, shard_arguments
+from hf_diloco.launcher.instructions import dial_address
+from hf_diloco.launcher.ray.agent import Endpoint
+from hf_diloco.launcher.ray.backend import RayBackend
+from hf_diloco.launcher.ray.connection import connected
+from hf_diloco.launcher.ray.placement import LearnerPlacement, ShardPlacement
+from hf_diloco.launcher.ray.process import RayProcess
+from hf_diloco.launcher.ray.resources import count_fitting, learner_specs, require_feasible
+from hf_diloco.launcher.supervisor import SYNCER_GRACE_SECONDS, Supervisor
+from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
+from hf_diloco.links.port.handshake import join_address
+from hf_diloco.processes.target import Target
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+
+
+class RayRun(Supervisor):
+    """A run on a Ray cluster. The syncer stays on this node, so its address never changes.
+
+    Raises:
+        ConfigError: The cluster is unreachable or cannot offer a learner's resources.
+    """
+
+    def __init__(self, directory: RunDirectory, plan: LaunchPlan, backend: RayBackend) -> None:
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(connected(backend, directory.path))
+            nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
+            self._specs = learner_specs(plan, backend, has_gpus=any(node.get("GPU") for node in nodes))
+            if not backend.wait_for_resources:
+                require_feasible(self._specs, nodes)
+            self._connection = stack.pop_all()
+        self._host = ray.util.get_node_ip_address()
+        super().__init__(
+            directory,
+            plan.num_learners,
+            grace_seconds=plan.grace_seconds,
+            max_restarts=DEFAULT_MAX_RESTARTS if plan.max_restarts is None else plan.max_restarts,
+            listen=plan.listen or join_address(self._host, 0),
+        )
+        self.num_startable_learners = count_fitting(self._specs, nodes, ray.available_resources())
+        is_uploaded = bool(ray.get_runtime_context().runtime_env.get("working_dir"))
+        self._working_directory = None if is_uploaded else Path.cwd()
+        self._script = _relative_to_working_directory(plan.script)
+        self._environment = plan.environment
+        self._placements: queue.SimpleQueue[str] = queue.SimpleQueue()
+
+    def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> RayProcess:
+        """Request a placement group, and start the learner when it is ready."""
+        spec = self._specs[learner_id]
+        address = dial_address(environment["HF_DILOCO_SYNCER"], self._host)
+        environment = self._environment | environment | self._token() | {"HF_DILOCO_SYNCER": address}
+
+        def start(agent: Any, node_rank: int, main: Endpoint) -> Any:
+            return agent.start_learner.remote(spec, self._script, environment, self._working_directory, node_rank, main)
+
+        name, placement = f"Learner {learner_id}", LearnerPlacement(spec)
+        return RayProcess(name, log, placement, start, grace_seconds=self._grace_seconds, report=self._placements.put)
+
+    def start_shard(self, index: int, log: Path, address: str) -> RayProcess:
+        """Start a syncer shard. It stores its files under the run directory's path on its own node."""
+
+        def start(agent: Any, _node_rank: int, node: Endpoint) -> Any:
+            arguments = shard_arguments(dial_address(address, self._host), index, self.directory.path, node[0])
+            return agent.start_shard.remote([*CLI, *arguments], self._token())
+
+        name, placement = f"Syncer shard {index}", ShardPlacement(index, self.directory.path)
+        return RayProcess(name, log, placement, start, grace_seconds=SYNCER_GRACE_SECONDS, report=self._placements.put)
+
+    def describe_learners(self) -> str:
+        """Return a message on the requested resources."""
+        lines = [f"Requesting {' or '.join(dict.fromkeys(map(str, self._specs)))} from Ray for each learner."]
+        if self.num_startable_learners < len(self._specs):
+            lines.append(
+                f"The cluster has room for {self.num_startable_learners} of {len(self._specs)} learners. The rest "
+                "start when resources become available."
+            )
+        if self._working_directory is None:
+            lines.append(
+                "Learners run in a temporary copy of the working directory. To keep their own checkpoints, use an "
+                "absolute output_dir on shared storage."
+            )
+        return "\n".join(lines)
+
+    def check(self) -> None:
+        """Also report where Ray has placed processes."""
+        while not self._placements.empty():
+            self.reporter.message(self._placements.get())
+        super().check()
+
+    def stop_all(self) -> None:
+        """Stop all processes and disconnect from the cluster."""
+        with self._connection:
+            super().stop_all()
+
+    def _token(self) -> dict[str, str]:
+        """Sent as a call argument, because Ray's dashboard and logs show runtime environments."""
+        return {"HF_DILOCO_TOKEN": read_secret_file(self.directory.token)}
+
+
+def _relative_to_working_directory(script: list[str]) -> list[str]:
+    """Make the script's own path valid in the uploaded copy. Its arguments stay unchanged."""
+    index = len(script) - len(Target.parse(script).arguments) - 1
+    if not Path(script[index]).is_relative_to(Path.cwd()):
+        return script
+    return [*script[:index], os.path.relpath(script[index]), *script[index + 1 :]]

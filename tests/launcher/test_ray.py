@@ -1,0 +1,70 @@
+"""The Ray backend. `make test-ray` also runs the longer tests in ray_scenarios.py."""
+
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+
+from hf_diloco import RayBackend, Run
+from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.ray.resources import count_fitting, learner_specs, require_feasible
+
+TRAIN = Path(__file__).parents[1] / "cli" / "unedited.py"
+NODES = [{"CPU": 4}, *[{"CPU": 64, "GPU": 8}] * 3]
+
+
+def specs(nodes_per_learner=1, **arguments):
+    plan = Run(TRAIN, num_learners=8, **arguments)._plan
+    return learner_specs(plan, RayBackend(nodes_per_learner=nodes_per_learner), has_gpus=True)
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(
+    ("arguments", "bundle", "num_fitting"),
+    [
+        ({}, {"CPU": 1, "GPU": 1}, 8),
+        ({"gpus_per_learner": 0, "nproc_per_learner": 32}, {"CPU": 32}, 6),
+        ({"gpus_per_learner": 5}, {"CPU": 5, "GPU": 5}, 3),
+        ({"gpus_per_learner": 16, "nodes_per_learner": 2}, {"CPU": 8, "GPU": 8}, 1),
+    ],
+)
+def test_resources_of_a_learner(arguments, bundle, num_fitting):
+    assert specs(**arguments)[0].bundle == bundle
+    assert count_fitting(specs(**arguments), NODES) == num_fitting
+
+
+@pytest.mark.fast
+def test_other_jobs_reduce_the_room():
+    assert count_fitting(specs(gpus_per_learner=8), NODES, {"CPU": 100, "GPU": 9}) == 1
+
+
+@pytest.mark.fast
+def test_impossible_requests_are_rejected_with_the_numbers():
+    with pytest.raises(ConfigError, match=r"needs 1 x \(16 GPU, 16 CPU\).* 3 x \(8 GPU, 64 CPU\)"):
+        require_feasible(specs(gpus_per_learner=16), NODES)
+    with pytest.raises(ConfigError, match="8 processes cannot be divided evenly among 3 nodes"):
+        specs(3, gpus_per_learner=8)
+
+
+@pytest.mark.distributed
+@pytest.mark.long
+@pytest.mark.alone
+def test_a_node_is_replaced_and_ctrl_c_leaves_nothing(cluster):
+    head, doomed = cluster.add_node(), cluster.add_node()
+    shutil.copy(TRAIN, cluster.project / "train.py")
+    cluster.launch("--num-learners", 2, "--num-fragments", 4, "train.py", 100_000)
+    cluster.merges_on(head, doomed)
+    doomed.kill()
+    added = cluster.add_node()
+    cluster.merges_on(head, added)
+    assert added.processes("train.py")
+    cluster.signal(signal.SIGINT)
+    assert cluster.wait() == 1
+    cluster.assert_nothing_left()
+    assert "failed (its node or actor was lost)" in cluster.output
+    assert "attached DiLoCoCallback" in cluster.output
+    assert all(f"Learner {number} exited (exit code 0)." in cluster.output for number in (0, 1))
+    assert (cluster.directory.model / "model.safetensors").exists()
+    (uploaded,) = added.disk.glob("ray/session_2*/runtime_resources/working_dir_files/*/train.py")
+    assert not (uploaded.parent / "run").exists(), "the run directory holds the auth token"
