@@ -1,11 +1,13 @@
-"""Does a syncer bear a large model within the memory that `hf-diloco plan` foretells? No model is loaded or trained.
+"""Measure the syncer's peak memory with a large model. No model is loaded or trained.
 
     python benchmarks/large_model.py [--model 1B] [--learners 4]
 
-The syncer is the real one, with its checkpoints, journal and tape; the learners are scripted: they answer at once, with
-updates of random values. They join, every fragment is merged three times, and the syncer is stopped; another process
-goes on from its run directory, learners without the model join, every fragment is merged once more, and the model is
-written. Prints the largest memory of each process beside the plan's; exit code 1 if one is above it.
+The syncer is real, including checkpoints, journal, tape and export. The learners are scripted in the same process and
+answer with random updates, so the buffers of network connections are not included. They join, each fragment is merged
+about twice, and the syncer stops. A second process resumes the run, merges once more and exports the model.
+
+Exits with code 1 if a process exceeds 13 bytes per parameter. Below a billion parameters, Python and the working
+buffers are still allowed 1 GB.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from torch import Tensor
 import hf_diloco
 from hf_diloco import SyncerConfig
 from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import encode
+from hf_diloco.core.codec import encode, encoded_size
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.links.base import LinkEvent, LinkUp, Received
 from hf_diloco.model.shapes import trained_shapes
@@ -47,7 +49,7 @@ class ScriptedLearners:
         self._shapes, self._everybody, self._merges_left = shapes, range(num_learners), num_merges
         self._events: deque[LinkEvent] = deque()
         self._held: dict[tuple[int, int], ms.Version] = {}  # by learner and fragment
-        self._updates: dict[int, Tensor] = {}  # encoded, by number of values
+        self._payload = _EMPTY  # shared by all updates
         self._step, self._waits_for = 0, set(self._everybody)
         self.syncer: Syncer | None = None
 
@@ -89,13 +91,14 @@ class ScriptedLearners:
 
     def _update(self, who: int, ask: ms.Ask) -> None:
         size = self._layout.fragments[ask.fragment_index].num_parameters
-        if size not in self._updates:
-            self._updates[size] = encode(torch.randn(size) * 1e-3, self._format)
+        if not self._payload.numel():
+            largest = max(fragment.num_parameters for fragment in self._layout.fragments)
+            self._payload = encode(torch.randn(largest).mul_(1e-3), self._format)
         update = ms.Update(
             round=ask.round, fragment_index=ask.fragment_index, update_id=f"{who}/{ask.round.number}", steps=24,
             tokens=24_000 + who, anchor=self._held[who, ask.fragment_index], wire_format=self._format, held_seconds=0.0,
         )  # fmt: skip
-        self._say(who, update, self._updates[size])
+        self._say(who, update, self._payload[: encoded_size(size, self._format)])
 
     def _done(self, who: int) -> None:
         """All take the next step when all have the last merge."""
@@ -149,20 +152,22 @@ def main() -> None:
     if options.be_syncer:
         be_syncer(Path(options.be_syncer[0]), options.model, options.learners, int(options.be_syncer[1]))
         return
-    planned = Needs(trained_shapes(options.model), _config(options.learners), options.learners).memory
+    needs = Needs(trained_shapes(options.model), _config(options.learners), options.learners)
+    num_parameters = needs.layout.num_parameters
     largest = 0
     with tempfile.TemporaryDirectory() as path:
-        for name, turns in (("joined, merged, saved, written", 3), ("gone on, merged, saved, written", 1)):
+        for name, turns in (("new run", 2), ("resumed", 1)):
             command = [sys.executable, __file__, "--model", options.model, "--learners", str(options.learners)]
             began = time.monotonic()
             output = subprocess.run([*command, "--be-syncer", path, str(turns)], check=True, stdout=subprocess.PIPE)
             merges, memory = json.loads(output.stdout.splitlines()[-1])
             largest = max(largest, memory)
             print(
-                f"{name}: {merges} merges, {time.monotonic() - began:.0f} s, {memory / 1e9:.2f} GB "
-                f"({planned / 1e9:.2f} planned)", flush=True,
-            )  # fmt: skip
-    sys.exit(largest > planned)
+                f"{name}: {merges} merges, {time.monotonic() - began:.0f} s, peak {memory / 1e9:.2f} GB, "
+                f"{memory / num_parameters:.2f} bytes per parameter (plan: {needs.memory / 1e9:.2f} GB)",
+                flush=True,
+            )
+    sys.exit(largest > 12 * num_parameters + max(num_parameters, 10**9))
 
 
 if __name__ == "__main__":

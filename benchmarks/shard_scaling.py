@@ -1,0 +1,164 @@
+"""Measure how merge traffic scales with the number of syncer shards when each syncer host's bandwidth is capped.
+
+    python benchmarks/shard_scaling.py [--shards 1 4] [--bandwidth-mbps 8] [--seconds 40]
+
+Each shard is a real process with its own directory and network namespace, limited by `tc` in both directions. Learners
+use the real protocol over TLS, but perturb their parameters instead of training, and step faster than the syncer can
+merge. The default bandwidth is low so that the network, not the CPU, is the limit on a small machine.
+
+Requires `ip`, `tc`, `unshare`, `nsenter` and permission to create namespaces. The namespaces have no outside route.
+Exits with code 1 if N shards carry less than 0.8 N times the traffic of one, or a shard holds more than 1.2 / N of the
+state.
+"""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from hf_diloco.chaos.network import isolate
+
+ADDRESS = "10.77.0.1:29600"
+NUM_FRAGMENTS = 24
+START_TIMEOUT_SECONDS = 900
+
+
+def execute(command: str) -> None:
+    subprocess.run(command.split(), check=True)
+
+
+@contextmanager
+def capped_host(index: int, bandwidth_mbps: float) -> Iterator[list[str]]:
+    """Create a namespace on the bridge and yield the command prefix that runs a program in it."""
+    holder = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
+    with subprocess.Popen(holder, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        inside, device = f"nsenter --target {process.pid} --net", f"host{index}"
+        cap = f"root tbf rate {bandwidth_mbps}mbit burst 16kb latency 20ms"
+        execute(f"ip link add {device} type veth peer name eth0 netns {process.pid}")
+        execute(f"ip link set {device} master switch up")
+        execute(f"tc qdisc add dev {device} {cap}")
+        execute(f"{inside} ip address add 10.77.0.{index + 1}/24 dev eth0")
+        execute(f"{inside} ip link set lo up")
+        execute(f"{inside} ip link set eth0 up")
+        execute(f"{inside} tc qdisc add dev eth0 {cap}")
+        yield inside.split()
+        execute(f"ip link delete {device}")
+
+
+def learn(learner_id: int, token: Path, num_parameters: int, done: threading.Event) -> None:
+    import torch
+
+    from hf_diloco import DiLoCoPlugin
+    from hf_diloco.learner.leader import Leader
+    from hf_diloco.model.parameters import ModelParameters
+
+    torch.set_num_threads(1)
+    model = torch.nn.ParameterList(torch.zeros(num_parameters // NUM_FRAGMENTS) for _ in range(NUM_FRAGMENTS))
+    plugin = DiLoCoPlugin(
+        syncer=ADDRESS, learner_id=learner_id, token_file=str(token), join_timeout_seconds=START_TIMEOUT_SECONDS
+    )
+    learner = Leader(ModelParameters(model), plugin, total_steps=10**9, num_shards=None)
+    try:
+        learner.join(interrupted=done.is_set)
+        while not done.wait(0.05):
+            for parameter in model:
+                parameter.data[:16] += 1e-3 * torch.randn(16)
+            learner.step(tokens=1)
+    finally:
+        learner.close()
+
+
+def measure(num_shards: int, options: argparse.Namespace) -> tuple[float, float]:
+    """Return the merge traffic in bytes per second, both directions together, and the largest share of the state."""
+    from hf_diloco.syncer.disk import events
+    from hf_diloco.syncer.disk.checkpoint import checkpoint_paths
+    from hf_diloco.syncer.disk.tape import read_events
+
+    with ExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        directories = [root / f"host-{index}" for index in range(num_shards)]
+        token, tape = directories[0] / "token", directories[0] / "tape.jsonl"
+        log = stack.enter_context((root / "log").open("w"))
+        processes, learners = [], []
+
+        def start(index: int, words: str, *paths: object) -> None:
+            prefix = stack.enter_context(capped_host(index, options.bandwidth_mbps))
+            command = [*prefix, sys.executable, "-m", "hf_diloco.cli.main", *words.split(), *map(str, paths)]
+            processes.append(stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log)))
+            stack.callback(processes[-1].kill)
+
+        def wait_until(condition: Callable[[], bool]) -> None:
+            deadline = time.monotonic() + START_TIMEOUT_SECONDS
+            while not condition():
+                for learner in learners:
+                    if learner.done():
+                        learner.result()
+                if time.monotonic() > deadline or any(process.poll() is not None for process in processes):
+                    sys.exit(f"The syncer failed or stalled:\n{(root / 'log').read_text()[-4000:]}")
+                time.sleep(1)
+
+        def merges() -> list[events.Round]:
+            return [event for event in read_events(tape) if isinstance(event, events.Round)]
+
+        start(
+            0,
+            f"syncer --listen {ADDRESS} --syncer-shards {num_shards} --num-fragments {NUM_FRAGMENTS} --sync-every 24 "
+            f"--expected-learners {options.learners} --min-quorum {options.learners} --link-timeout-seconds 60 "
+            f"--checkpoint-every-seconds {options.seconds / 3} --run-dir",
+            directories[0],
+        )
+        wait_until(tape.exists)
+        for index in range(1, num_shards):
+            start(index, f"shard {ADDRESS} --index {index} --shard-dir", directories[index], "--token-file", token)
+        pool, done = stack.enter_context(ThreadPoolExecutor(options.learners)), threading.Event()
+        stack.callback(done.set)
+        learners += [
+            pool.submit(learn, who, token, int(options.millions * 1e6), done) for who in range(options.learners)
+        ]
+        wait_until(lambda: len({merge.fragment_index for merge in merges()}) == NUM_FRAGMENTS)
+        num_warm_up, started_at = len(merges()), time.monotonic()
+        time.sleep(options.seconds)
+        measured, seconds = merges()[num_warm_up:], time.monotonic() - started_at
+        traffic = sum(merge.bytes_received + merge.bytes_published * options.learners for merge in measured)
+        latest = [checkpoint_paths(directory / "checkpoints")[-1] for directory in directories]
+        sizes = [sum(file.stat().st_size for file in path.glob("fragment-*")) for path in latest]
+        return traffic / seconds, max(sizes) / sum(sizes)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--shards", type=int, nargs="+", default=[1, 4], help="The first is the baseline.")
+    parser.add_argument("--bandwidth-mbps", type=float, default=8.0, help="Per syncer host and direction.")
+    parser.add_argument("--millions", type=float, default=4.8, help="Parameters of the model.")
+    parser.add_argument("--learners", type=int, default=2)
+    parser.add_argument("--seconds", type=float, default=40.0, help="Length of each measurement.")
+    options = parser.parse_args()
+    isolate()  # before torch is imported: a process with threads cannot enter a user namespace
+    execute("ip link add switch type bridge")
+    execute("ip address add 10.77.0.254/24 dev switch")
+    execute("ip link set switch up")
+    baseline, has_failed = 0.0, False
+    for num_shards in options.shards:
+        rate, share = measure(num_shards, options)
+        baseline = baseline or rate
+        utilization = 8 * rate / (2e6 * options.bandwidth_mbps * num_shards)
+        print(
+            f"--syncer-shards {num_shards}: {8 * rate / 1e6:.1f} Mbit/s of merge traffic ({utilization:.0%} of the "
+            f"caps), {rate / baseline:.2f} times the baseline; largest share of the state {share:.3f}",
+            flush=True,
+        )
+        has_failed |= rate / baseline < 0.8 * num_shards / options.shards[0] or share > 1.2 / num_shards
+    sys.exit(has_failed)
+
+
+if __name__ == "__main__":
+    main()

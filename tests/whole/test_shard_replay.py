@@ -1,0 +1,79 @@
+"""The number of syncer shards does not change a single bit of the result."""
+
+from __future__ import annotations
+
+import copy
+import threading
+
+import pytest
+import torch
+from in_process_world import make_model, parameters
+from sharded_world import ShardedWorld
+from simulate import test_replay
+
+from hf_diloco.core import shard_messages as sm
+from hf_diloco.core.shards import fragments_of, owner_of
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.journal import Journal
+from hf_diloco.syncer.disk.saved_run import run_of_step
+from hf_diloco.syncer.disk.tape import read_events, read_tape
+from hf_diloco.syncer.shards.owner import FragmentOwner
+from hf_diloco.syncer.state import GlobalState
+
+pytestmark = pytest.mark.long
+
+SETTINGS = {"expected_learners": 2, "num_fragments": 8, "sync_every": 8, "outer_momentum": 0.5}
+
+
+def start_learners(world, **options):
+    model = make_model()  # once: threads share the seed
+    for learner_id in (0, 1):
+        world.start_learner(learner_id, model=copy.deepcopy(model), pace_seconds=0.02, **options)
+
+
+@pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
+def test_a_tape_of_four_shards_replays_on_one(tmp_path, monkeypatch, on_arrival):
+    """The restarted shard loses its momentum since the last checkpoint, and so must the replay."""
+    monkeypatch.setattr(test_replay, "STEPS", 100_000)
+    world, enough = ShardedWorld(tmp_path, syncer_shards=4, on_arrival=on_arrival, **SETTINGS), threading.Event()
+    start_learners(world, steps=test_replay.STEPS, until=enough)
+    world.await_merges(times=2)
+    world.kill_shards(2)
+    world.start_shards()
+    world.await_merges(times=2)
+    enough.set()
+    world.join()
+    again, threads = test_replay.replay(read_tape(world.directory.tape))
+    found = again.state.tensors()
+    assert all(torch.equal(found[name], value) for name, value in world.syncer.model()[0].items())
+    assert torch.equal(parameters(threads.models[0]), parameters(world.models[0]))
+
+
+def test_the_merges_of_one_shard_replay_on_four(tmp_path, monkeypatch):
+    received, receive = {}, FragmentOwner.receive
+
+    def record(self, learner_id, update, payload, *rest):
+        received[update.update_id] = learner_id, update, payload.clone()
+        return receive(self, learner_id, update, payload, *rest)
+
+    monkeypatch.setattr(FragmentOwner, "receive", record)
+    world = ShardedWorld(tmp_path, syncer_shards=1, keep_checkpoints=1000, **SETTINGS)
+    start_learners(world, steps=40)
+    world.join()
+
+    initial, owners = run_of_step(world.directory, 0), []
+    for shard_index in range(4):
+        state = GlobalState(initial.terms.layout, initial.terms.config, owned=fragments_of(shard_index, 4, 8))
+        for index in state.owned:
+            state.load_fragment(index, initial.fragment(index))
+        owners.append(FragmentOwner(state, Journal(tmp_path, tape=None)))
+    merges = [event for event in read_events(world.directory.tape) if isinstance(event, events.Round)]
+    assert len(merges) >= 8
+    for merge in merges:
+        owner = owners[owner_of(merge.fragment_index, 4)]
+        for one in merge.participants:
+            ticket = owner.receive(*received[one.update_id]).ticket
+            owner.handle(sm.unpack(sm.pack(sm.AddUpdate(ticket, one.weight, stale_anchor=False))))
+        updates = {one.learner_id: one.update_id for one in merge.participants}
+        owner.handle(sm.Merge(merge.round, merge.fragment_index, merge.version, updates))
+        assert [report.digest for report in owner.poll()] == [merge.digest]
