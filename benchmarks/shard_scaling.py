@@ -4,7 +4,7 @@
 
 Each shard is a real process with its own directory and network namespace, limited by `tc` in both directions. Learners
 use the real protocol over TLS, but perturb their parameters instead of training, and step faster than the syncer can
-merge. The default bandwidth is low so that the network, not the CPU, is the limit on a small machine.
+merge. The default bandwidth is low so that the network, not the CPU, is the limit on a small, idle machine.
 
 Requires `ip`, `tc`, `unshare`, `nsenter` and permission to create namespaces. The namespaces have no outside route.
 Exits with code 1 if N shards carry less than 0.8 N times the traffic of one, or a shard holds more than 1.2 / N of the
@@ -36,22 +36,26 @@ def execute(command: str) -> None:
 
 
 @contextmanager
-def capped_host(index: int, bandwidth_mbps: float) -> Iterator[list[str]]:
+def host(index: int) -> Iterator[list[str]]:
     """Create a namespace on the bridge and yield the command prefix that runs a program in it."""
     holder = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
     with subprocess.Popen(holder, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         process.stdout.readline()
         inside, device = f"nsenter --target {process.pid} --net", f"host{index}"
-        cap = f"root tbf rate {bandwidth_mbps}mbit burst 16kb latency 20ms"
         execute(f"ip link add {device} type veth peer name eth0 netns {process.pid}")
         execute(f"ip link set {device} master switch up")
-        execute(f"tc qdisc add dev {device} {cap}")
         execute(f"{inside} ip address add 10.77.0.{index + 1}/24 dev eth0")
         execute(f"{inside} ip link set lo up")
         execute(f"{inside} ip link set eth0 up")
-        execute(f"{inside} tc qdisc add dev eth0 {cap}")
         yield inside.split()
         execute(f"ip link delete {device}")
+
+
+def cap(index: int, pid: int, bandwidth_mbps: float) -> None:
+    """Limit both directions of the host that a process runs on."""
+    limit = f"root tbf rate {bandwidth_mbps}mbit burst 16kb latency 20ms"
+    execute(f"tc qdisc add dev host{index} {limit}")
+    execute(f"nsenter --target {pid} --net tc qdisc add dev eth0 {limit}")
 
 
 def learn(learner_id: int, token: Path, num_parameters: int, done: threading.Event) -> None:
@@ -91,7 +95,7 @@ def measure(num_shards: int, options: argparse.Namespace) -> tuple[float, float]
         processes, learners = [], []
 
         def start(index: int, words: str, *paths: object) -> None:
-            prefix = stack.enter_context(capped_host(index, options.bandwidth_mbps))
+            prefix = stack.enter_context(host(index))
             command = [*prefix, sys.executable, "-m", "hf_diloco.cli.main", *words.split(), *map(str, paths)]
             processes.append(stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log)))
             stack.callback(processes[-1].kill)
@@ -125,6 +129,9 @@ def measure(num_shards: int, options: argparse.Namespace) -> tuple[float, float]
             pool.submit(learn, who, token, int(options.millions * 1e6), done) for who in range(options.learners)
         ]
         wait_until(lambda: len({merge.fragment_index for merge in merges()}) == NUM_FRAGMENTS)
+        for index, process in enumerate(processes):
+            cap(index, process.pid, options.bandwidth_mbps)
+        time.sleep(options.seconds / 4)  # to reach a steady state
         num_warm_up, started_at = len(merges()), time.monotonic()
         time.sleep(options.seconds)
         measured, seconds = merges()[num_warm_up:], time.monotonic() - started_at

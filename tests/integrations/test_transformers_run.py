@@ -69,7 +69,7 @@ def test_the_global_model_is_evaluated_while_the_run_goes_on(run, monkeypatch, o
         with published(learner):
             values = [(fragment, learner._value(index)) for index, fragment in enumerate(learner._fragments)]
             same.append(all(learner._parameters.holds(*pair) for pair in values))
-            same.append(run.syncer.status()["learners"][0]["note"] == "evaluates the global model")
+            same.append(run.syncer.status()["learners"][0]["note"] == "evaluating the global model")
             yield
         getattr(optimizer, "train", lambda: None)()
         same.append(all(torch.allclose(*pair, rtol=1e-5, atol=1e-7) for pair in zip(before, weights, strict=True)))

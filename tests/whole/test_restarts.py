@@ -250,7 +250,7 @@ def test_a_syncer_that_lost_its_checkpoints_refuses_learners_in_training(tmp_pat
             threading.Event().wait(0.005)
             learner.step(tokens=1)
 
-    with pytest.raises(LearnerRefusedError, match="no checkpoint to go on from"):
+    with pytest.raises(LearnerRefusedError, match="no checkpoint to resume from"):
         train_on()
     learner.close()
     world.syncer.stop()
@@ -268,8 +268,8 @@ def test_what_somebody_has_deleted_of_a_run_is_missed(tmp_path: Path, what: str)
     assert world.directory.has_run
     world.restart_syncer()
     warning = wait_until(lambda: world.tape("warning"), "a warning")[0]["text"]
-    assert ("what was merged after the checkpoint of step 0 is lost" if missing == world.directory.tape else
-            "the run begins anew") in warning  # fmt: skip
+    assert ("The merges after the checkpoint of step 0 are lost" if missing == world.directory.tape else
+            "the run restarts from scratch") in warning  # fmt: skip
     (refused,) = wait_until(lambda: world.failures, "the learner, which holds newer values, to be refused")
     assert isinstance(refused, LearnerRefusedError)
     world.syncer.stop()
@@ -283,7 +283,7 @@ def test_an_older_copy_of_the_run_directory_refuses_learners_that_hold_newer_val
     refused: list[LearnerRefusedError] = []
 
     def train_on() -> None:
-        with pytest.raises(LearnerRefusedError, match=r"knows nothing: it is at step \d+\. Start the learner") as error:
+        with pytest.raises(LearnerRefusedError, match=r"is only at step \d+\. Restart the learner") as error:
             train(world, 0, steps=100_000)
         refused.append(error.value)
 

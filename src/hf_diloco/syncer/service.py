@@ -1,4 +1,4 @@
-"""The syncer: serves links, lets learners in, and keeps one :class:`~hf_diloco.syncer.run.Run` going."""
+"""The syncer's event loop: admits learners and drives one :class:`~hf_diloco.syncer.run.Run`."""
 
 from __future__ import annotations
 
@@ -43,17 +43,17 @@ _CLOSE_DRAIN_SECONDS = 5.0
 
 
 class Syncer:
-    """One run's syncer. ``run`` blocks until the run is over, or ``stop`` was called.
+    """The syncer of one run. With several shards, this is the coordinator and shard 0.
 
     Args:
-        config: the run's settings.
-        links: the ends of all links; opened and closed by ``run``.
-        run_directory: where the tape, the checkpoints and the model go; a run that is there already is gone on with.
-        go_back_to: outer step of a checkpoint, to go on from that instead of from the newest values.
+        config: The run's settings.
+        links: The connections to learners and shards. :meth:`run` opens and closes them.
+        run_directory: Holds the tape, the checkpoints and the model. A run that exists there is resumed.
+        go_back_to: The step of a checkpoint to roll back to.
 
     Raises:
-        DiLoCoError: the run that is there cannot be gone on with.
-        ConfigError: there is no such checkpoint to go back to.
+        ConfigError: That checkpoint does not exist, the number of shards cannot change, or memory is too small.
+        DiLoCoError: The existing run cannot be resumed.
     """
 
     def __init__(
@@ -69,26 +69,26 @@ class Syncer:
         self._directory = run_directory
         self._stopping = threading.Event()
         self._start = time.monotonic()
-        self._goes_back = go_back_to is not None
+        self._rolls_back = go_back_to is not None
         self._saved = latest_run(run_directory) if go_back_to is None else run_of_step(run_directory, go_back_to)
         self._history: History | None = None  # since the checkpoint; read once, a tape can be long
-        self._missing = ""  # what people must know if somebody has deleted a part of the run
+        self._missing = ""  # a warning about deleted parts of the run
         if self._saved is None:
             earlier = traces(run_directory.tape)
             before, self.has_ended = earlier.incarnation, False
             if earlier.merges:
                 self._missing = (
-                    f"{run_directory.checkpoints} is empty, though the event tape knows of {len(earlier.merges):,} "
-                    "merges: the run begins anew. To go on with the old one, bring a checkpoint back from a copy."
+                    f"{run_directory.checkpoints} is empty, but the event tape has {len(earlier.merges):,} merges, so "
+                    "the run restarts from scratch. To resume it instead, restore a checkpoint from a backup."
                 )
         else:
             if not run_directory.has_tape:
                 self._missing = (
-                    f"{run_directory.tape} is gone: what was merged after the checkpoint of step "
-                    f"{self._saved.facts.outer_step:,} is lost, and trained again."
+                    f"{run_directory.tape} is missing. The merges after the checkpoint of step "
+                    f"{self._saved.facts.outer_step:,} are lost, and those steps will be trained again."
                 )
             self._history = self._saved.history(run_directory.tape)
-            if self._goes_back:
+            if self._rolls_back:
                 self._history.forget()
             before, self.has_ended = self._history.incarnation, self._history.finished
             if not self.has_ended:
@@ -101,14 +101,14 @@ class Syncer:
         self._run: Run | None = None  # once the first learner has said hello
 
     def run(self, leave_model: Callable[[], None] | None = None) -> None:
-        """Serve learners until the run is over; then every learner has the final values, and the model is written.
+        """Serve learners until the run finishes or :meth:`stop` is called, then export the model.
 
         Args:
             leave_model: Called after the export, before the syncer waits ``linger_seconds`` for late learners.
 
         Raises:
-            ConfigError: the settings do not fit the model that the first learner has.
-            DiLoCoError: the address cannot be listened on, or the run directory cannot be written.
+            ConfigError: The first learner's model does not fit the settings or this host.
+            DiLoCoError: The address is unavailable, or the run directory cannot be written.
         """
         backup = self._directory.upgrade()
         least_bytes = self._saved.facts.tape_bytes if self._saved is not None else 0
@@ -158,30 +158,36 @@ class Syncer:
             self._tape.close()
 
     def stop(self) -> None:
-        """End ``run`` soon: it writes the values it has and returns. May be called from a signal handler."""
+        """Make :meth:`run` save a checkpoint and return soon. Safe in a signal handler."""
         self._stopping.set()
 
     @property
     def has_model(self) -> bool:
-        """The run directory holds the values that this run ended with, as a checkpoint and, after ``run``, a model."""
+        """Whether the last parameters are saved as a checkpoint and, once :meth:`run` returns, as a model."""
         return self._run is not None and self._run.saved
 
     def model(self) -> tuple[dict[str, Tensor], dict[str, Tensor], dict[str, bytes]]:
-        """Published parameters, constants and files, as :func:`hf_diloco.syncer.export.export_model` wants them."""
+        """Return the parameters, constants and files for :func:`hf_diloco.syncer.export.export_model`."""
         assert self._run is not None, "there is no model before the first learner has joined"
-        return dict(self._run.published()), self._run.supply.constants, self._run.supply.files
+        return dict(self._run.checkpointer.published()), self._run.supply.constants, self._run.supply.files
 
     def _export(self) -> None:
         assert self._run is not None
         ledger = self._run.ledger
         facts = run_facts(
-            self._run.terms.config, ledger.accounts.values(), outer_step=self._run.outer_step,
-            num_merges=ledger.num_merges, num_participants=ledger.num_participants, coverage=self._run.data.coverage(),
-        )  # fmt: skip
+            self._run.terms.config,
+            ledger.accounts.values(),
+            outer_step=self._run.outer_step,
+            num_merges=ledger.num_merges,
+            num_participants=ledger.num_participants,
+            coverage=self._run.data.coverage(),
+        )
         self._run.close()
         self._run.state.release_optimizer()
         supply = self._run.supply
-        if notice := export_model(self._run.published(), supply.constants, supply.files, self._directory.model, facts):
+        if notice := export_model(
+            self._run.checkpointer.published(), supply.constants, supply.files, self._directory.model, facts
+        ):
             self._tape.warn(notice)
 
     def _is_over(self) -> bool:
@@ -204,7 +210,7 @@ class Syncer:
                 self._run.tick()
             if self._run is not None:
                 self._run.poll()
-                self._run.look_after_checkpoints(time.monotonic())
+                self._run.poll_checkpoints(time.monotonic())
 
     def _on_link_event(self, event: LinkEvent) -> None:
         if isinstance(event, Received):
@@ -214,47 +220,46 @@ class Syncer:
                 elif self._run is not None:
                     self._run.take(event.learner_id, event.message, event.payload)
             except MessageError as error:
-                self._refuse(event.learner_id, str(error))
+                self._reject(event.learner_id, str(error))
                 self._links.drop(event.learner_id, str(error))
             except DiLoCoError:
                 raise
-            except Exception as error:  # one learner's message must not end the run of all
-                logger.exception("[syncer] a message of learner %d could not be handled", event.learner_id)
+            except Exception as error:  # one learner's message must not end the run
+                logger.exception("[syncer] Failed to handle a message from learner %d.", event.learner_id)
                 self._links.drop(event.learner_id, f"the syncer could not handle a message: {error!r}")
             finally:
                 event.release()
         elif isinstance(event, LinkDown) and self._run is not None:
             self._run.leave(event.learner_id, ms.Goodbye(reason=event.reason, for_good=False))
             if not self._run.supply.complete and not any(other.linked for other in self._run.rounds.members.values()):
-                self._run = None  # nobody is bound by what a first learner said that is gone
+                self._run = None  # the next learner sets the terms
 
     def _on_hello(self, learner_id: int, hello: ms.Hello) -> None:
         if self._run is None:
             if any(version.incarnation for version in hello.held):
-                self._refuse(
+                self._reject(
                     learner_id,
-                    f"this learner has trained to step {hello.global_step}, but the run directory of this syncer holds "
-                    "no checkpoint to go on from. Start the syncer with the --run-dir of that run; or restart the "
-                    "learner, which then begins this run with its model.",
+                    f"This learner has trained to step {hello.global_step}, but the syncer has no checkpoint to resume "
+                    "from. Start the syncer with that run's --run-dir, or restart the learner to begin a new run.",
                 )
                 return
             if misfit := fragments_misfit(self.config, hello):
-                self._refuse(learner_id, misfit)
-                raise ConfigError(misfit)  # no learner can mend that
+                self._reject(learner_id, misfit)
+                raise ConfigError(misfit)  # only the syncer's settings can fix this
             self._check_capacity(learner_id, hello)
             try:
                 self._run = self._begin(Terms.from_first(self.config, learner_id, hello))
             except ConfigError as error:
-                self._refuse(learner_id, str(error))
+                self._reject(learner_id, str(error))
                 return
         if objection := self._run.terms.objection(hello) or self._run.data.objection(learner_id, hello):
-            self._refuse(learner_id, objection)
+            self._reject(learner_id, objection)
         elif not self._run.knows(hello.held):
-            self._refuse(
+            self._reject(
                 learner_id,
-                f"this learner holds values of step {max(version.outer_step for version in hello.held)} of which the "
-                f"run directory of this syncer knows nothing: it is at step {self._run.outer_step}. Start the learner "
-                "again: it then goes on from there. Or start the syncer with the --run-dir of those values.",
+                f"This learner has parameters from step {max(version.outer_step for version in hello.held)}, but the "
+                f"syncer's run is only at step {self._run.outer_step}. Restart the learner to continue from there, or "
+                "start the syncer with the --run-dir that has the newer parameters.",
             )
         else:
             self._run.join(learner_id, hello)
@@ -267,15 +272,16 @@ class Syncer:
         try:
             check_capacity(layout, self.config, COORDINATOR, self._directory.path)
         except ConfigError as error:
-            self._refuse(learner_id, str(error))
+            self._reject(learner_id, str(error))
             raise
 
     def _begin(self, terms: Terms) -> Run:
         if terms.lowered_from:
             logger.info(
-                "[syncer] num_fragments lowered from %d to %d, all that this model allows",
-                terms.lowered_from, terms.config.num_fragments,
-            )  # fmt: skip
+                "[syncer] Lowered num_fragments from %d to %d, the maximum for this model.",
+                terms.lowered_from,
+                terms.config.num_fragments,
+            )
         self._tape.record(
             events.Layout(
                 fingerprint=terms.layout.fingerprint,
@@ -289,7 +295,7 @@ class Syncer:
         return Run(terms, self._links, self._tape, self._directory, incarnation=self._incarnation, shards=self._shards)
 
     def _resume(self, saved: SavedRun, history: History) -> Run:
-        if self._goes_back:
+        if self._rolls_back:
             put_newer_aside(self._directory, saved.checkpoint.outer_step)
         changed = {name: getattr(self.config, name) for name in MAY_CHANGE}
         saved.terms.config = dataclasses.replace(saved.terms.config, **changed)
@@ -305,13 +311,13 @@ class Syncer:
         run.tick()
         return run
 
-    def _refuse(self, learner_id: int, reason: str) -> None:
-        logger.warning("[syncer] learner %d refused: %s", learner_id, reason)
+    def _reject(self, learner_id: int, reason: str) -> None:
+        logger.warning("[syncer] Rejected learner %d: %s", learner_id, reason)
         self._tape.record(events.Refusal(learner_id=learner_id, reason=reason))
         self._links.send([learner_id], ms.Refused(reason=reason))
 
     def status(self) -> dict[str, Any]:
-        """What ``status.json`` says, once a second: the run at a glance; see :meth:`Run.status`."""
+        """Return the run's status, as written to ``status.json`` every second."""
         now = time.monotonic()
         if self._run is None:
             config = self.config

@@ -186,7 +186,7 @@ class Updates:
         self._command(action.fragment_index, sm.Commit(action.fragment_index))
         self._ledger.add_merge(collected.participants)
         logger.info(
-            "[syncer · step %d] fragment %d merged from learners %s",
+            "[syncer · step %d] Merged fragment %d from learners %s.",
             self._outer_step(),
             action.fragment_index,
             self._ledger.last_participants,

@@ -1,4 +1,4 @@
-"""Checkpoints that are whole or not there: written aside, flushed, moved into place, and checked when read.
+"""Atomic checkpoints: written to a temporary directory, synced, renamed, and verified when read.
 
 A checkpoint is a directory ``step-00000123``::
 
@@ -186,12 +186,12 @@ def load_checkpoint(path: Path) -> Checkpoint:
 
 
 def latest_checkpoint(directory: Path) -> Checkpoint | None:
-    """The newest whole checkpoint; None when there is none at all.
+    """Return the latest intact checkpoint, or ``None`` if the directory has no checkpoints.
 
-    A broken one is passed over with a :class:`DiLoCoWarning` that names the broken file.
+    A damaged one is skipped with a :class:`DiLoCoWarning` that names the broken file.
 
     Raises:
-        DiLoCoError: there are some, and each is broken.
+        DiLoCoError: Every checkpoint is damaged.
     """
     last_error: DiLoCoError | None = None
     paths = checkpoint_paths(directory)

@@ -1,11 +1,10 @@
-"""The journal: what each merge published, on disk before anybody is told of the merge.
+"""The journal: the difference that each merge published, synced to disk before any learner receives it.
 
-With the newest checkpoint and the tape it gives back exactly the values that learners hold. A file holds nothing but
-the encoded differences, one behind the other; the tape's line of each merge says where its own lies, how long it is,
-and which digest the value has that comes of it. So what a power cut or a careless copy has torn is noticed.
+A file contains only the encoded differences. The tape records the location, length and resulting digest of each, so a
+torn write is detected. Together with the latest checkpoint they restore exactly the parameters that learners hold.
 
-A new file begins with each checkpoint and has its name. Those of the last two checkpoints are kept: should the newest
-prove broken, nothing is lost either.
+Each checkpoint starts a new file of the same name. The files of the last two checkpoints are kept, so nothing is lost
+if the latest checkpoint is damaged.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Checkpoints while the run goes on: written by a thread of their own, so that no merge waits for a disk."""
+"""Writes the coordinator's checkpoints in a background thread."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Saver:
         return self._thread is not None
 
     def is_due(self, now: float) -> bool:
-        """It is time; or the journal has grown to the size of a checkpoint."""
+        """Return whether an interval has passed or the journal has grown to the size of a checkpoint."""
         return (
             now >= self.due_at
             or self._has_passed_save_every()
@@ -72,7 +72,7 @@ class Saver:
         return step // every > self._last_step // every
 
     def begin(self, facts: Facts, remote: Remote = dict) -> None:
-        """Start to write one; not while another is being written."""
+        """Start writing a checkpoint. No other may be in progress."""
         assert self._thread is None
         self._last_step = facts.outer_step
         self._journal.begin(facts.outer_step)
@@ -82,10 +82,10 @@ class Saver:
         self._thread.start()
 
     def result(self, *, wait: bool = False) -> Path | None:
-        """The checkpoint that was begun, once it is on disk.
+        """Return the path of the background checkpoint once it is on disk.
 
         Raises:
-            DiLoCoError: it could not be written; earlier ones are as they were. It is tried again soon.
+            DiLoCoError: It could not be written. Earlier checkpoints are intact, and a retry is due soon.
         """
         if self._thread is None:
             return None
@@ -107,10 +107,10 @@ class Saver:
         return result
 
     def write_now(self, facts: Facts, tape: Tape, remote: Remote = dict) -> Path:
-        """Write one and wait for it, as at the end of the run. A full disk holds the syncer up until there is room.
+        """Write a checkpoint and wait for it. If the disk is full, retry until there is space.
 
         Raises:
-            DiLoCoError: it could not be written, and the run is to be stopped.
+            DiLoCoError: It could not be written and the syncer is stopping.
         """
         with contextlib.suppress(DiLoCoError):  # what is under way is superseded
             self.result(wait=True)

@@ -169,7 +169,7 @@ class RemoteShards:
             finally:
                 event.release()
         elif isinstance(event, LinkDown) and index in self._peers:
-            self._lose(self._peers[index], event.reason)
+            self._lose(self._peers[index], event.reason.replace("learner", "shard"))  # links know only learners
         return None
 
     def _warn_of_missing(self) -> None:

@@ -1,0 +1,127 @@
+"""Coordinates the checkpoints of all syncer shards, and collects their fragments when a run stops."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from torch import Tensor
+
+from hf_diloco.core.coverage import Coverage
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.checkpoint import load_tensors
+from hf_diloco.syncer.disk.fragment_files import RemoteFragment, fragment_path
+from hf_diloco.syncer.disk.saved_run import Facts
+from hf_diloco.syncer.disk.saver import Saver
+from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.syncer.published import PublishedTensors
+from hf_diloco.syncer.shards.remote import RemoteShards
+from hf_diloco.syncer.state import GlobalState
+
+_POLL_SECONDS = 0.05  # for the thread that writes a checkpoint
+_COLLECT_RETRY_SECONDS = 10.0
+
+
+class Checkpointer:
+    """Starts checkpoints on every shard and records them on the tape. Use it from the syncer's thread.
+
+    Args:
+        saver: Writes the coordinator's checkpoints.
+        shards: The other shards.
+        state: The coordinator's fragments.
+        tape: The event tape.
+        facts: Returns the run's current metadata.
+    """
+
+    def __init__(
+        self, saver: Saver, shards: RemoteShards, state: GlobalState, tape: Tape, facts: Callable[[], Facts]
+    ) -> None:
+        self._saver, self._shards, self._state, self._tape, self._facts = saver, shards, state, tape, facts
+        self._coverage: tuple[Coverage, ...] = ()  # of the checkpoint in progress
+
+    @property
+    def _is_busy(self) -> bool:
+        return self._saver.is_writing or self._shards.is_saving
+
+    def wake_at(self, now: float, *, may_begin: bool) -> float:
+        """Return when :meth:`poll` or :meth:`begin_if_due` should be called next."""
+        if self._is_busy:
+            return now + _POLL_SECONDS
+        return self._saver.due_at if may_begin else math.inf
+
+    def begin(self) -> None:
+        """Start a background checkpoint."""
+        facts = self._facts()
+        self._coverage = facts.coverage
+        self._saver.begin(facts, self._shards.save(self._state, facts).result)
+
+    def begin_if_due(self, now: float) -> None:
+        """Start a background checkpoint if one is due and none is in progress."""
+        if not self._is_busy and self._saver.is_due(now):
+            self.begin()
+
+    def poll(self) -> bool:
+        """Return whether a background checkpoint has completed since the last call.
+
+        Raises:
+            DiLoCoError: It could not be written. It will be due again soon.
+        """
+        if (path := self._saver.result()) is not None:
+            self._record(path, self._coverage, durable=False)
+        return path is not None
+
+    def collect(self, wait: Callable[[Callable[[], bool]], None]) -> dict[int, RemoteFragment] | None:
+        """Finish the background checkpoint and download the other shards' fragments. No merge may be in flight.
+
+        Args:
+            wait: Handles the shards' messages until the given condition holds.
+
+        Returns:
+            The remote fragments, or ``None`` if the syncer was stopped and a shard could not deliver its own.
+        """
+        shards, stopping, retry_at = self._shards, self._tape.stopping, 0.0
+        wait(lambda: not shards.is_saving)
+        with contextlib.suppress(DiLoCoError):  # the next checkpoint supersedes it
+            shards.checkpoint = self._saver.result(wait=True) or shards.checkpoint
+
+        def may_try() -> bool:
+            return stopping.is_set() or (shards.all_serving and time.monotonic() >= retry_at)
+
+        while True:
+            wait(may_try)
+            if shards.all_serving:
+                collected = shards.save(self._state, self._facts(), collect=True)
+                wait(collected.done)
+                if all(fragment.path for fragment in collected.result().values()):
+                    return collected.result()
+            if stopping.is_set():
+                self._tape.warn(
+                    "No model was exported, because not every syncer shard could deliver its fragments. All merges "
+                    "are on disk: resume the run with the same --syncer-shards."
+                )
+                return None
+            retry_at = time.monotonic() + _COLLECT_RETRY_SECONDS
+
+    def write_complete(self, remote: dict[int, RemoteFragment]) -> None:
+        """Write a checkpoint of the whole model, with the result of :meth:`collect`, and wait for it."""
+        facts = self._facts()
+        self._record(self._saver.write_now(facts, self._tape, lambda: remote), facts.coverage, durable=True)
+
+    def published(self) -> PublishedTensors:
+        """Return the published parameters by name. With several shards, call :meth:`write_complete` first."""
+
+        def read(index: int) -> Tensor:
+            if index not in self._state.remote:
+                return self._state.published[index]
+            assert self._shards.checkpoint is not None
+            return load_tensors(fragment_path(self._shards.checkpoint, index))["published"]
+
+        return PublishedTensors(self._state.layout, read)
+
+    def _record(self, path: Path, coverage: tuple[Coverage, ...], *, durable: bool) -> None:
+        self._shards.checkpoint = path
+        self._tape.record(events.Checkpoint(path=f"{path.parent.name}/{path.name}", coverage=coverage), durable=durable)

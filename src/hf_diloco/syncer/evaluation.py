@@ -1,0 +1,59 @@
+"""Schedules evaluations of the global model (``--eval-every``) and records their results."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+
+from hf_diloco.core import messages as ms
+from hf_diloco.core.rounds import Rounds
+from hf_diloco.links.base import SyncerLinks
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.saved_run import Evaluation
+from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.syncer.ledger import Ledger
+
+logger = logging.getLogger(__name__)
+
+
+class EvaluationSchedule:
+    """Asks one learner at a time to evaluate the global model, starting after ``outer_step``."""
+
+    def __init__(self, rounds: Rounds, links: SyncerLinks, tape: Tape, ledger: Ledger, outer_step: int) -> None:
+        self.evaluator: int | None = None  # the learner that is evaluating
+        self._rounds, self._links, self._tape, self._ledger = rounds, links, tape, ledger
+        self._last_step: float = outer_step  # infinite if the learners cannot evaluate
+
+    def request_if_due(self, outer_step: int) -> None:
+        """Ask the available learner with the lowest id, unless an evaluation is running."""
+        every = self._rounds.config.eval_every
+        if every is None or self.evaluator is not None or self._rounds.phase != "training":
+            return
+        if outer_step // every > self._last_step // every and (present := self._rounds.present(time.monotonic())):
+            self.evaluator = min(member.learner_id for member in present)
+            self._last_step = outer_step
+            best = self._ledger.best_evaluation
+            self._links.send([self.evaluator], ms.Evaluate(best_score=best and best.score))
+
+    def forget(self, learner_id: int) -> None:
+        """Stop waiting for a learner whose answer may have been lost with its connection."""
+        if self.evaluator == learner_id:
+            self.evaluator = None
+
+    def record(self, learner_id: int, message: ms.Evaluated, outer_step: int) -> None:
+        """Take a learner's result."""
+        self.evaluator = None
+        self._last_step = outer_step  # lets the learner train for a while before the next evaluation
+        if message.loss is None or message.score is None:
+            self._last_step = math.inf
+            self._tape.warn(
+                f"--eval-every is set, but learner {learner_id} has nothing to evaluate on. Pass eval_dataset to "
+                "Trainer, or an `evaluate` function to DiLoCo.",
+                [learner_id],
+            )
+            return
+        logger.info("[syncer · step %d] Evaluation loss: %.4f", message.outer_step, message.loss)
+        evaluation = Evaluation(message.outer_step, message.loss, message.score)
+        self._tape.record(events.Evaluation(learner_id=learner_id, **evaluation._asdict()))
+        self._ledger.evaluations.append(evaluation)

@@ -1,0 +1,87 @@
+"""Restores the global parameters on every shard when the coordinator restarts."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import NamedTuple
+
+from hf_diloco.core.rounds import Recovered
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.saved_run import History, SavedRun
+from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.syncer.shards.remote import RemoteShards
+from hf_diloco.syncer.state import GlobalState
+
+logger = logging.getLogger(__name__)
+
+
+class Recovery(NamedTuple):
+    """The result of :func:`recover`."""
+
+    protocol: Recovered  # the state that `Rounds` resumes from
+    merges: list[events.Round]  # since the checkpoint, and part of the restored parameters
+    lost_until: int  # step of the last merge that could not be restored; 0 if there is none
+
+    def norms(self) -> list[list[float]]:
+        """Return the norms per inner step of the updates in :attr:`merges`, by fragment."""
+        norms: list[list[float]] = [[] for _ in self.protocol.held]
+        for merge in self.merges:
+            norms[merge.fragment_index] += [update.norm / update.steps for update in merge.participants]
+        return norms
+
+
+def recover(
+    saved: SavedRun,
+    history: History,
+    journal: Path,
+    *,
+    state: GlobalState,
+    shards: RemoteShards,
+    tape: Tape,
+    incarnation: int,
+) -> Recovery:
+    """Restore the last published parameters and give them versions of the new incarnation. Waits for all shards.
+
+    Raises:
+        DiLoCoError: The checkpoint cannot be read, or the syncer was stopped while it waited for a shard.
+    """
+    merges, lost = saved.restore(state, history, journal)
+    shards.checkpoint = saved.checkpoint.path
+    checkpointed, lost_by_shards = shards.resume(saved.terms, state)
+    merges = [merge for merge in merges if merge.version <= state.versions[merge.fragment_index]]
+    lost += lost_by_shards
+    protocol = Recovered(
+        held=list(state.versions),
+        merged=[dict(merged) for merged in state.merged],
+        known_learners=history.known_learners,
+        gone_learners=history.gone_learners,
+        started=history.started,
+        ended=history.ended,
+    )
+    fragments = [
+        events.RecoveredFragment(
+            adopted=state.versions[index], digest=state.digests[index], checkpoint=checkpointed.get(index, version)
+        )
+        for index, version in enumerate(saved.versions)
+    ]
+    assert saved.terms.config.total_steps is not None
+    step = min(max(version.outer_step for version in state.versions), saved.terms.config.total_steps)
+    tape.record(
+        events.Recovered(
+            incarnation=incarnation, outer_step=step, fragments=fragments, merges=len(merges), merges_lost=len(lost)
+        ),
+        durable=True,  # the new versions must be on the tape before any learner holds them
+    )
+    for index in range(state.layout.num_fragments):
+        state.stamp(index, incarnation)
+    shards.serve_resumed()
+    logger.info("[syncer · step %d] Resumed from %s and %d later merges.", step, saved.checkpoint.path, len(merges))
+    if lost:
+        tokens = sum(update.tokens for merge in lost for update in merge.participants) / state.layout.num_fragments
+        tape.warn(
+            f"Lost {len(lost)} merges ({tokens:,.0f} tokens) because their journal entries are missing or damaged. "
+            "This happens after a power failure, or if the directory was copied during the run. The run resumes from "
+            f"step {step} without them."
+        )
+    return Recovery(protocol, merges, max((merge.version.outer_step for merge in lost), default=0))
