@@ -25,7 +25,7 @@ from hf_diloco import DiLoCoCallback, Run, shard_dataset
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 CASES = ("shuffled", "sorted", "sorted-shard_dataset")
-NUM_TRAIN, NUM_TEST, MAX_LENGTH = 1024, 1000, 32
+NUM_TEST, MAX_LENGTH = 1000, 32
 
 
 def load_rows(path: Path) -> Dataset:
@@ -39,7 +39,7 @@ def load_rows(path: Path) -> Dataset:
 def train(options: argparse.Namespace) -> None:
     set_seed(options.seed)
     tokenizer = AutoTokenizer.from_pretrained(MODEL)
-    data = load_rows(options.csv).select(range(NUM_TRAIN))
+    data = load_rows(options.csv).select(range(options.num_train))
     data = data.map(lambda rows: tokenizer(rows["text"], truncation=True, max_length=MAX_LENGTH), batched=True)
     data = data if options.case == "shuffled" else data.sort("label")
     model = AutoModelForSequenceClassification.from_pretrained(MODEL, num_labels=2)
@@ -72,6 +72,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("csv", type=Path)
     parser.add_argument("--num-seeds", type=int, default=3)
+    parser.add_argument("--num-train", type=int, default=3000, help="Training examples. Fewer are faster and noisier.")
     parser.add_argument("--case", choices=CASES, help=argparse.SUPPRESS)
     parser.add_argument("--seed", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--output-dir", help=argparse.SUPPRESS)
@@ -79,12 +80,13 @@ def main() -> int:
     if options.case:
         train(options)
         return 0
-    held_out = load_rows(options.csv).select(range(NUM_TRAIN, NUM_TRAIN + NUM_TEST))
+    held_out = load_rows(options.csv).select(range(options.num_train, options.num_train + NUM_TEST))
     results: dict[str, list[float]] = {case: [] for case in CASES}
     for seed in range(options.num_seeds):
         for case in CASES:
             with tempfile.TemporaryDirectory() as directory:
                 command = [__file__, options.csv, "--case", case, "--seed", str(seed), "--output-dir", directory]
+                command += ["--num-train", str(options.num_train)]
                 with Run(command, num_learners=2, run_dir=Path(directory, "run")) as run:
                     results[case].append(accuracy(run.wait().model_dir, held_out))
                     print(

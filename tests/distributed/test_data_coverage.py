@@ -30,7 +30,7 @@ def finish(run, *learners):
 
 @pytest.mark.parametrize("kind", ["table", "stream"])
 def test_learners_with_different_ranks_workers_and_accumulation_share_the_epochs(start_run, kind):
-    run = start_run(**SETTINGS)
+    run = start_run(**SETTINGS | {"sync_every": 16, "link_timeout_seconds": 60})  # no step is discarded
     first = run.start_learner(0, launcher=TWO_RANKS, kind=kind, accumulation=7, step_seconds=0.02)
     second = run.start_learner(1, kind=kind, num_workers=2, accumulation=2, step_seconds=0.02)
     assert finish(run, first, second) == (0, 0)

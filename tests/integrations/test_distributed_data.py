@@ -107,7 +107,7 @@ def test_a_step_with_fewer_batches_than_trainer_asks_for_has_their_gradient(run)
 
 @pytest.mark.parametrize(("size", "strategy"), [(50, "random"), (50, "group_by_length"), (1, "random")])
 def test_learners_share_the_epochs(run, size, strategy):
-    run = run(expected_learners=3)
+    run = run(expected_learners=3, min_quorum=3)  # no update is late, so no step is discarded and repeated
     arguments = {"train_sampling_strategy": strategy, "eval_strategy": "epoch"}
     trainers = [learner(run, who, table(size), seed=who, **arguments) for who in range(3)]
     run.train(*trainers)
@@ -140,7 +140,7 @@ def test_a_new_run_continues_the_epoch_of_a_checkpoint(run):
 
 
 def test_a_callback_that_is_added_later_distributes_the_data(run):
-    run = run(expected_learners=2)
+    run = run(expected_learners=2, min_quorum=2)
     trainers = [learner(run, None, table(40)) for _ in range(2)]
     for who, trainer in enumerate(trainers):
         trainer.add_callback(DiLoCoCallback(**connection(run, who)))

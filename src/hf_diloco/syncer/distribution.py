@@ -125,7 +125,7 @@ class Distribution:
         lease = None
         if isinstance(message, ms.DataRequest):
             lease = self._ledger.lease(learner_id, message, rounds.members, now)
-            message = replace(message, is_waiting=message.is_waiting and not lease.spans)
+            message = replace(message, is_waiting=message.is_waiting and not lease.spans and not lease.is_complete)
             is_due = lease.is_scarce or now >= self._estimated_at + _ESTIMATE_EVERY_SECONDS
             if is_due and message.steps and self._terms.num_epochs is not None:
                 self._estimated_at = now
