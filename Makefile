@@ -47,6 +47,12 @@ test-ray: $(STAMP)  ## Ray clusters in network namespaces, with a Hub model; nee
 wheel: $(STAMP)  ## dist/*.whl, for pip install
 	$(BIN)/hatchling build -t wheel
 
+.PHONY: docs
+docs: $(STAMP)  ## regenerate the reference pages and build the manual into site/
+	$(RUN) pip install --quiet -c constraints.txt -e '.[docs]'
+	$(BIN)/python docs/tools/reference.py
+	$(RUN) mkdocs build
+
 lint: $(STAMP)
 	$(RUN) ruff check .
 	$(RUN) ruff format --check .

@@ -1,29 +1,122 @@
-"""What the documents say of the code."""
+"""The documentation refers only to things that exist. `make docs` also checks link anchors."""
 
 from __future__ import annotations
 
+import ast
 import dataclasses
+import functools
+import pkgutil
+import re
 from pathlib import Path
 
 import pytest
+import typer
 
-from hf_diloco import DiLoCoPlugin
+from hf_diloco import DiLoCoPlugin, SyncerConfig
+from hf_diloco.cli.app import make_app
 
 pytestmark = pytest.mark.fast
 
-DOCS = Path(__file__).parent.parent / "docs"
+ROOT = Path(__file__).parents[1]
+SOURCE = ROOT / "src" / "hf_diloco"
+PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/*.md"))]
+VARIABLES = {f"HF_DILOCO_{field.name.upper()}" for field in dataclasses.fields(DiLoCoPlugin)}
+RETIRED = (
+    "anew|foret[eo]l[ld]|nobody|somebody|everybody|whoever|data sets?|thin lines?|go(?:es)? on|takes? leave|for good|"
+    "called off|told to stop|the screen|same bits|strangers?|storms?|door|couriers?|gateways?|zygote"
+)
 
 
-def test_every_setting_of_a_learner_is_documented():
-    operations = (DOCS / "operations.md").read_text()
-    names = [f"HF_DILOCO_{field.name.upper()}" for field in dataclasses.fields(DiLoCoPlugin)]
-    assert not [name for name in names if name not in operations]
+def found(pattern: str) -> list[tuple[Path, str]]:
+    matches = [(page, match) for page in PAGES for match in re.findall(pattern, page.read_text(encoding="utf-8"))]
+    assert matches
+    return matches
 
 
-@pytest.mark.parametrize("name", ["README.md", "docs/accelerate.md"])
-def test_a_loop_as_documented_says_how_long_the_run_is(name):
-    """It is started by ``hf-diloco launch`` without further options."""
-    lines = (DOCS.parent / name).read_text().splitlines()
-    loops = [line for line in lines if line.startswith("+with DiLoCo(")]
-    assert loops
-    assert all("total_steps=" in line for line in loops)
+@functools.cache
+def source_strings() -> str:
+    """Return the package's string literals, one per line."""
+    strings = []
+    for path in SOURCE.rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.JoinedStr):
+                strings.append("".join(part.value if isinstance(part, ast.Constant) else "{}" for part in node.values))
+            elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+                strings.append(node.value)
+    return "\n".join(strings)
+
+
+@functools.cache
+def options() -> dict[str, dict]:
+    commands = typer.main.get_command(make_app()).commands
+    return {name: {flag: param for param in one.params for flag in param.opts} for name, one in commands.items()}
+
+
+def test_links_resolve():
+    links = found(r'(?:\]\(|src="|srcset=")(?!https?:)([^)#"]+)')
+    assert [(page.name, link) for page, link in links if not (page.parent / link).exists()] == []
+
+
+def test_the_readme_links_every_page():
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    assert [page.name for page in PAGES[1:] if f"]({page.relative_to(ROOT)}" not in readme] == []
+
+
+def test_paths_exist():
+    paths = found(r"[` ]((?:benchmarks|docs|examples|src|tests)/[\w./-]*[\w/])") + found(r"`(\w+/[\w/]+\.py)`")
+    assert [path for _, path in paths if not (ROOT / path).exists() and not (SOURCE / path).exists()] == []
+
+
+def test_make_targets_exist():
+    makefile = (ROOT / "Makefile").read_text()
+    assert [target for _, target in found(r"`make ([\w-]+)") if f"\n{target}:" not in makefile] == []
+
+
+def test_dotted_names_resolve():
+    for _, name in found(r"`(hf_diloco(?:\.\w+)+)"):
+        assert pkgutil.resolve_name(name) is not None
+
+
+def test_flags_exist():
+    known = {flag for flags in options().values() for flag in flags}
+    for script in ROOT.glob("benchmarks/*.py"):
+        known.update(re.findall(r'"(--[\w-]+)"', script.read_text(encoding="utf-8")))
+    assert [(page.name, flag) for page, flag in found(r"`(--[\w-]+)") if flag not in known] == []
+
+
+def test_commands_accept_their_flags():
+    for page, call in found(r"`hf-diloco (\w[^`]*)`") + found(r"\nhf-diloco (\w[^\n#]* --[^\n#]*)"):
+        name, *words = re.split(r"\S+\.py|\btrl\b|\baccelerate launch| -- ", call)[0].split()
+        flags = {word for word in words if word.startswith("--")}
+        assert flags <= {"--help", *options()[name]}, f"{page.name}: {call}"
+
+
+def test_benchmarks_accept_their_flags():
+    for _, call in found(r"python (benchmarks/\w+\.py[^`\n#]*)"):
+        script, *words = call.partition(" -- ")[0].split()
+        source = (ROOT / script).read_text(encoding="utf-8")
+        assert [word for word in words if word.startswith("--") and f'"{word}"' not in source] == [], call
+
+
+def test_environment_variables_exist():
+    assert [name for _, name in found(r"HF_DILOCO_\w+") if name not in VARIABLES and name not in source_strings()] == []
+
+
+def test_every_setting_is_documented():
+    page = (ROOT / "docs" / "settings.md").read_text(encoding="utf-8")
+    names = [*VARIABLES, *(field.name for field in dataclasses.fields(SyncerConfig))]
+    assert [name for name in names if f"`{name}`" not in page] == [], "Run `make docs`."
+
+
+def test_quoted_messages_exist():
+    messages = re.findall(r"\n\| `([^`]+)`", (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8"))
+    assert messages
+    patterns = {message: ".+".join(map(re.escape, message.split("..."))) for message in messages}
+    assert [text for text, pattern in patterns.items() if not re.search(pattern, source_strings(), re.I)] == []
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_retired_words_do_not_return(page):
+    """Code, fault names such as kill:door and terms that are being defined in italics are exempt."""
+    prose = re.sub(r"```.*?```|`[^`]*`|\*\w+\*|\w+:\w+", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
+    assert re.findall(rf"\b(?:{RETIRED})\b", prose, re.I) == []

@@ -1,27 +1,14 @@
-"""What can go wrong, as types.
-
-DiLoCoError
-├── ConfigError                 a setting is wrong (also a ValueError)
-├── NoTrainableParametersError  the model has nothing to train (also a ValueError)
-├── UnsupportedError            this platform, model wrapper or torch release cannot be served
-├── JoinError                   this learner could not become part of the run
-│   ├── SyncerUnreachableError  nobody answers at the syncer's address (also a ConnectionError)
-│   ├── AuthenticationError     the token is wrong (also a PermissionError)
-│   └── LearnerRefusedError     the syncer refused: other layout, base model, total steps, id in use, ...
-└── MessageError                bytes from a peer do not form a valid message
-
-DiLoCoWarning                   something is probably not what you meant (a UserWarning)
-"""
+"""Exceptions and warnings. Catch `DiLoCoError` to handle any of the exceptions."""
 
 from __future__ import annotations
 
 
 class DiLoCoError(Exception):
-    """Base class of every error that hf-diloco raises on purpose."""
+    """Base class of all hf-diloco exceptions."""
 
 
 class ConfigError(DiLoCoError, ValueError):
-    """A setting is out of range or contradicts another one."""
+    """A setting is invalid or conflicts with another setting."""
 
 
 class NoTrainableParametersError(DiLoCoError, ValueError):
@@ -29,28 +16,28 @@ class NoTrainableParametersError(DiLoCoError, ValueError):
 
 
 class UnsupportedError(DiLoCoError):
-    """This platform, model wrapper or torch release cannot be served; the message says what can."""
+    """The platform, model, optimizer or PyTorch version is not supported."""
 
 
 class JoinError(DiLoCoError):
-    """This learner could not become part of the run."""
+    """The learner could not join the run."""
 
 
 class SyncerUnreachableError(JoinError, ConnectionError):
-    """Nobody answered at the syncer's address for as long as we tried."""
+    """The syncer did not respond before the timeout."""
 
 
 class AuthenticationError(JoinError, PermissionError):
-    """The token of this learner is not the token of the run, or the answer did not come from its syncer."""
+    """The auth token is wrong, or the server's certificate does not match it."""
 
 
 class LearnerRefusedError(JoinError):
-    """The syncer refused this learner; the message names the first difference and the remedy."""
+    """The syncer rejected the learner, for example because its model, run length or version differs."""
 
 
 class MessageError(DiLoCoError):
-    """Bytes from a peer do not form a valid message."""
+    """A peer sent an invalid message."""
 
 
 class DiLoCoWarning(UserWarning):
-    """Something is probably not what the user meant."""
+    """Training can continue, but the setup is probably not what you intended."""

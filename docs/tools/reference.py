@@ -1,0 +1,112 @@
+"""Generate the settings, CLI and metrics pages from the source. `make docs` runs this script."""
+
+import dataclasses
+import inspect
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import typer
+
+from hf_diloco import DiLoCoPlugin, SyncerConfig
+from hf_diloco.cli.app import make_app
+from hf_diloco.cli.options import as_flags
+from hf_diloco.core.progress import Progress
+from hf_diloco.core.settings import MAY_CHANGE, PRESETS
+from hf_diloco.monitoring.metrics import METRICS
+from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
+
+DOCS = Path(__file__).parents[1]
+NOTICE = "<!-- Generated from the source by `make docs`. Do not edit. -->"
+APP: Any = typer.main.get_command(make_app())
+SETTINGS = {field.name: field for field in dataclasses.fields(SyncerConfig)}
+
+
+def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "\n".join(
+        "| " + " | ".join(" ".join(cell.split()).replace("|", r"\|").replace("<", "&lt;") for cell in row) + " |"
+        for row in [header, ["---"] * len(header), *rows]
+    )
+
+
+def _code(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def _settings() -> Iterator[str]:
+    flags = {param.name: param.opts for param in APP.commands["syncer"].params}
+    yield "# Settings and defaults"
+    yield "## Run settings"
+    yield (
+        "Pass these to `hf-diloco launch` or `hf-diloco syncer`, or use the fields of `SyncerConfig` in Python. With "
+        "`launch`, `--expected-learners` and `--data-shards` default to `--num-learners`."
+    )
+    yield _table(
+        ["Flag and field", "Default", "Can change on resume", "Description"],
+        (
+            [_code([*flags[name], name]), str(field.default), "yes" * (name in MAY_CHANGE), field.metadata["help"]]
+            for name, field in SETTINGS.items()
+        ),
+    )
+    yield "## Presets"
+    yield _table(
+        ["Preset", "Settings"], ([f"`{name}`", f"`{' '.join(as_flags(values))}`"] for name, values in PRESETS.items())
+    )
+    yield "## Learner settings"
+    yield "Set the environment variable, or pass the argument to `DiLoCoPlugin`. The argument takes precedence."
+    yield _table(
+        ["Environment variable", "Argument", "Default", "Description"],
+        (
+            [f"`HF_DILOCO_{field.name.upper()}`", f"`{field.name}`", str(field.default), field.metadata["help"]]
+            for field in dataclasses.fields(DiLoCoPlugin)
+        ),
+    )
+    yield (
+        "See also [`HF_DILOCO_DISTRIBUTE_DATA`](data.md#training-without-distribution) and "
+        "[`HF_DILOCO_LOG_LEVEL`](monitoring.md#logs)."
+    )
+
+
+def _option(param: Any) -> list[str]:
+    names = [param.metavar or param.name.upper()] if param.param_type_name == "argument" else param.opts
+    if isinstance(param.show_default, str):
+        default = param.show_default
+    else:
+        default = "" if param.default is None or param.default is False else str(param.default)
+    return [_code(names), "required" if param.required else default, param.help or ""]
+
+
+def _cli() -> Iterator[str]:
+    yield "# Command line"
+    yield inspect.cleandoc(APP.help)
+    for name, command in APP.commands.items():
+        params = [param for param in command.params if not param.hidden]
+        yield f"## hf-diloco {name}"
+        yield inspect.cleandoc(command.help).replace("\b", "")
+        if SETTINGS.keys() <= {param.name for param in params}:
+            params = [param for param in params if param.name not in SETTINGS]
+            yield "This command also accepts the [run settings](settings.md#run-settings)."
+        yield _table(["Argument or option", "Default", "Description"], map(_option, params))
+
+
+def _metrics() -> Iterator[str]:
+    yield "# Metrics"
+    yield "## Learner metrics"
+    yield "These appear in Trainer's logs and in `DiLoCo.metrics()`."
+    yield (inspect.getdoc(Progress.metrics) or "").partition("\n\n")[2].replace("``", "`")
+    yield (
+        "`diloco/bytes_sent` and `diloco/bytes_received` count the payloads of the process. In evaluation logs, "
+        "`eval_of_global_model` is 1 for the global model and 0 for the learner's local one."
+    )
+    yield "## Run metrics"
+    yield "`--metrics-port` serves these to Prometheus. `--report-to` logs them without the prefix."
+    yield _table(["Metric", "Description"], ([f"`hf_diloco_{name}`", text] for name, text in METRICS.items()))
+    yield "## Status keys"
+    yield f"`hf-diloco status --json` and `Run.status()` have these keys: {_code(Status.__struct_fields__)}."
+    yield f"Each entry of `learners` has these: {_code(LearnerStatus.__struct_fields__)}."
+
+
+if __name__ == "__main__":
+    for page, blocks in {"settings": _settings(), "cli": _cli(), "metrics": _metrics()}.items():
+        title, *body = blocks
+        (DOCS / f"{page}.md").write_text("\n\n".join([title, NOTICE, *body]) + "\n", encoding="utf-8")

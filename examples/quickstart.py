@@ -1,0 +1,53 @@
+"""Fine-tune a Hub model to tell comments from code in Python's standard library.
+
+This is an ordinary Trainer script. It does not import hf-diloco, because the launcher adds the callback:
+
+    hf-diloco launch --num-learners 2 examples/quickstart.py
+"""
+
+import argparse
+import sysconfig
+from pathlib import Path
+
+from datasets import Dataset
+from transformers import AutoModelForSequenceClassification, AutoTokenizer, Trainer, TrainingArguments, set_seed
+
+MODEL = "sentence-transformers/all-MiniLM-L6-v2"
+EXAMPLES_PER_LABEL = 400
+
+
+def load_lines() -> Dataset:
+    lines = []
+    for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")):
+        lines += [line.strip() for line in path.read_text(encoding="utf-8").splitlines()]
+    code = [line for line in lines if " = " in line and "#" not in line]
+    comments = [line[2:] for line in lines if line.startswith("# ") and len(line) > 30]
+    return Dataset.from_list(
+        [
+            {"text": text, "label": label}
+            for label, texts in enumerate([code, comments])
+            for text in texts[::10][:EXAMPLES_PER_LABEL]
+        ]
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--epochs", type=int, default=1)
+    parser.add_argument("--output_dir", default="runs/classifier")
+    options = parser.parse_args()
+
+    set_seed(42)
+    tokenizer = AutoTokenizer.from_pretrained(MODEL)
+    model = AutoModelForSequenceClassification.from_pretrained(MODEL, id2label={0: "code", 1: "comment"})
+    dataset = load_lines().map(lambda batch: tokenizer(batch["text"], truncation=True, max_length=16), batched=True)
+    args = TrainingArguments(
+        options.output_dir, num_train_epochs=options.epochs, per_device_train_batch_size=16, learning_rate=1e-4
+    )
+    trainer = Trainer(model=model, args=args, train_dataset=dataset, processing_class=tokenizer)
+    trainer.train()
+    trainer.save_model()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,48 @@
+site_name: hf-diloco
+strict: true
+use_directory_urls: false
+theme:
+  name: material
+  font: false
+  features: [navigation.sections, content.code.copy]
+hooks: [docs/tools/hooks.py]
+exclude_docs: /tools/
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+markdown_extensions:
+  - pymdownx.superfences
+  - toc: {permalink: true}
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [src]
+          options:
+            filters: ["!^_"]
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_heading: true
+            show_source: false
+            docstring_options: {warn_missing_types: false}
+nav:
+  - Get started: [Overview: README.md, quickstart.md, support.md]
+  - Guides:
+      - trainer.md
+      - accelerate.md
+      - data.md
+      - launch.md
+      - recovery.md
+      - monitoring.md
+      - tuning.md
+      - plan.md
+      - shards.md
+      - simulate.md
+      - chaos.md
+      - troubleshooting.md
+  - Concepts: [architecture.md, algorithm.md, security.md]
+  - Results: [quality.md, benchmarks.md]
+  - Reference: [settings.md, cli.md, api.md, metrics.md, tape.md]
+  - Project: [CHANGELOG.md, CONTRIBUTING.md]
