@@ -21,7 +21,7 @@ plugins:
         python:
           paths: [src]
           options:
-            filters: ["!^_"]
+            filters: ["!^_", "!^on_"]
             merge_init_into_class: true
             separate_signature: true
             show_root_heading: true

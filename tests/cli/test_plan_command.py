@@ -42,7 +42,28 @@ def test_a_slow_line_gets_the_settings_that_it_carries(hf_diloco):
 def test_an_interval_that_the_lines_do_not_carry_is_called_that(hf_diloco):
     code, out, _ = hf_diloco("plan", "7B", "--line-mbit", 1, "--sync-every", 24)
     assert code == 0
-    assert "times as rarely as asked for" in out
+    assert "times less frequent than requested" in out
+
+
+def test_a_short_run_shows_its_early_merges(hf_diloco):
+    assert "first 60 steps" in hf_diloco("plan", "1M", "--total-steps", 60)[1]
+    assert "first 60 steps" not in hf_diloco("plan", "1M", "--total-steps", 60, "--sync-every", 24)[1]
+
+
+def test_a_preset_is_kept(hf_diloco):
+    out = hf_diloco("plan", "1M", "--preset", "low-bandwidth", "--bandwidth-mbps", 50)[1]
+    assert "steps in int4" in out
+    assert "launch --num-learners 2 --preset low-bandwidth train.py" in out
+
+
+@pytest.mark.parametrize(
+    "config", [{"model_type": "llama", "hidden_size": 1000}, {**LLAMA, "vocab_size": -1}, {"model_type": "vit"}, [1]]
+)
+def test_an_unusable_config_is_a_usage_error(hf_diloco, model, config):
+    (model / "config.json").write_text(json.dumps(config))
+    code, _, error = hf_diloco("plan", model)
+    assert code == 2
+    assert "config.json" in error
 
 
 @pytest.mark.parametrize(
@@ -51,6 +72,8 @@ def test_an_interval_that_the_lines_do_not_carry_is_called_that(hf_diloco):
         (("no/such/place",), "config.json"),
         (("./no-such-place",), "./no-such-place does not exist"),
         (("7B", "--lora-rank", 8), "config.json"),
+        (("7B", "--step-seconds", "nan"), "finite"),
+        (("7B", "--syncer-memory-gb", 1), "Even with 29 syncer shards"),
         (("7B", "--wire-format", "int3"), "int4"),
     ],
 )

@@ -1,6 +1,8 @@
-"""What `hf-diloco plan` foretells, against the code that it is about, and against the paper."""
+"""The estimates of `hf-diloco plan`, compared with the protocol, the syncer and the paper."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 import pytest
 import torch
@@ -9,6 +11,8 @@ from hf_diloco import SyncerConfig
 from hf_diloco.core.messages import Version
 from hf_diloco.simulate.cluster import ELASTIC
 from hf_diloco.simulate.plan import Machines, Needs, Site, goodput, recommended
+from hf_diloco.simulate.taped_run import Counted
+from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 from hf_diloco.syncer.disk.checkpoint import save_checkpoint
 from hf_diloco.syncer.state import GlobalState
 
@@ -27,10 +31,49 @@ def test_memory_and_disk_are_those_of_a_syncer(tmp_path, num_learners, on_arriva
     for fragment in needs.layout.fragments:
         updates = dict.fromkeys(range(num_learners), "a")
         state.merge(fragment.index, torch.ones(fragment.num_parameters), Version(1, 1), updates)
-    assert needs.state == pytest.approx(state.size_bytes, rel=0.01)
+    # Without a journal to read it from, the state also keeps the last difference of each fragment.
+    assert needs.state + needs.merges == pytest.approx(state.size_bytes, rel=0.01)
     groups = ((f"fragment-{index}", state.save_fragment(index).tensors) for index in range(5))
     files = save_checkpoint(tmp_path, 1, groups, {}, {}).iterdir()
     assert needs.checkpoint == pytest.approx(sum(path.stat().st_size for path in files if path.is_file()), rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("num_steps", "settings"),
+    [(60, {}), (500, {"num_fragments": 3}), (60, {"sync_every": 24}), (10, {"sync_every": 100})],
+)
+def test_the_number_of_merges_matches_the_protocol(num_steps, settings):
+    config = SyncerConfig(total_steps=num_steps, expected_learners=2, **settings)
+    models = [Counted(config.num_fragments) for _ in range(2)]
+    run = VirtualRun(config, models, [Speed(step_seconds=1.0)] * 2)
+    run.run()
+    site = Site(num_learners=2, step_seconds=1, learner_mbit=1000, syncer_mbit=1000)
+    estimate = Needs(models[0].shapes, config, 2).num_merges(site, num_steps)
+    assert estimate == pytest.approx(run.participants.total(), rel=0.1)
+
+
+def test_early_merges_stay_within_the_bandwidth():
+    needs = Needs({"all": (10**7,)}, SyncerConfig(), 2)
+    site = Site(num_learners=2, step_seconds=1, learner_mbit=16, syncer_mbit=1000)
+    assert needs.traffic(max(needs.early_merges(site))) == pytest.approx(2e6)
+
+
+@pytest.mark.parametrize("memory_bytes", [32e9, 256e9])
+def test_the_fewest_shards_that_fit_in_memory_are_recommended(memory_bytes):
+    shapes = {"all": (70 * 10**9,)}
+    site = Site(num_learners=2, step_seconds=1, learner_mbit=1e9, syncer_mbit=1e9, syncer_memory_bytes=memory_bytes)
+    config = recommended(shapes, {}, site)
+    fewer = replace(config, syncer_shards=config.syncer_shards - 1)
+    assert 12 * 70e9 / config.syncer_shards < Needs(shapes, config, 2).memory <= memory_bytes
+    assert Needs(shapes, fewer, 2).memory > memory_bytes
+
+
+def test_shards_relieve_the_network_of_the_syncer():
+    shapes = {"all": (7 * 10**9,)}
+    site = Site(num_learners=8, step_seconds=2, learner_mbit=1000, syncer_mbit=1000)
+    sharded, single = recommended(shapes, {}, site), recommended(shapes, {"syncer_shards": 1}, site)
+    assert (sharded.syncer_shards, sharded.sync_every) == (8, 32)
+    assert (single.syncer_shards, single.sync_every) == (1, 232)
 
 
 # Millions of chips, and the goodput of one learner of 1,024-chip slices: table 1 of arXiv 2604.21428.

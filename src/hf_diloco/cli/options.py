@@ -34,7 +34,11 @@ _PANELS = {
     ),
     "Syncer checkpoints": ("checkpoint_every_seconds", "keep_checkpoints"),
 }
-_ALIASES = {"num_shards": "--data-shards", "link_timeout_seconds": "--heartbeat-timeout-seconds"}
+_ALIASES = {
+    "line_gbits": "--bandwidth-gbps",
+    "num_shards": "--data-shards",
+    "link_timeout_seconds": "--heartbeat-timeout-seconds",
+}
 _DEFAULT_TO_NUM_LEARNERS = ("expected_learners", "num_shards")  # in commands that start the learners
 
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import math
+import statistics
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -9,17 +12,21 @@ from rich.console import Console
 from rich.table import Table
 
 from hf_diloco.cli.options import as_flags, with_settings
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.errors import ConfigError
 
 if TYPE_CHECKING:
     from hf_diloco.simulate.plan import Needs, Site
 
-_GIGABYTE = 1e9
-_COUNTED = "within 10 %"
-_AT_MOST = "at most; within 10 % for small models"
-_AT_LEAST = "at least: what the lines allow"
-_ROUGH = "roughly: from failures that others have published"
-_FAR_APART = 10  # times the default H
-_AS_GOOD = 0.95  # of our goodput: then data-parallel training, which learns more from each token, is the better choice
+_LONG_SYNC_EVERY = 240
+_COMPARABLE_GOODPUT = 0.95
+_EXAMPLE_NUM_STEPS = 10_000
+
+
+def _positive(param: typer.CallbackParam, value: float | None) -> float | None:
+    if value is not None and not 1e-6 <= value < math.inf:
+        raise ConfigError(f"{param.opts[0]} must be a finite number of at least 1e-6, not {value:g}.")
+    return value
 
 
 @with_settings
@@ -27,32 +34,43 @@ def plan(
     model: Annotated[
         str,
         typer.Argument(
-            metavar="MODEL",
-            help="A directory with a config.json, such a file, a name on the hub, or how many parameters (135M, 7B).",
+            metavar="MODEL", help="A Hub model, a model directory, a config.json, or a parameter count (135M, 7B)."
         ),
     ],
     settings: dict[str, Any],
-    num_learners: Annotated[
-        int, typer.Option("--num-learners", "--learners", min=1, help="How many are to train.")
-    ] = 2,
-    step_seconds: Annotated[float, typer.Option(min=1e-6, help="How long an inner step takes.")] = 1.0,
+    num_learners: Annotated[int, typer.Option("--num-learners", "--learners", min=1, help="Number of learners.")] = 2,
+    step_seconds: Annotated[float, typer.Option(callback=_positive, help="Duration of one training step.")] = 1.0,
     line_mbit: Annotated[
-        float, typer.Option(min=1e-6, help="Mbit/s of each learner's line to the syncer, in its slower direction.")
+        float,
+        typer.Option(
+            "--bandwidth-mbps",
+            "--line-mbit",
+            callback=_positive,
+            help="Bandwidth of each learner in Mbit/s, in its slower direction.",
+        ),
     ] = 1000.0,
     syncer_line_mbit: Annotated[
-        float | None, typer.Option(min=1e-6, show_default="as --line-mbit", help="The same of the syncer's line.")
+        float | None,
+        typer.Option(
+            "--syncer-bandwidth-mbps",
+            "--syncer-line-mbit",
+            callback=_positive,
+            show_default="--bandwidth-mbps",
+            help="Bandwidth of each syncer host in Mbit/s.",
+        ),
     ] = None,
-    spot: Annotated[
-        bool, typer.Option("--spot", help="The machines are spot instances, taken away at any time.")
-    ] = False,
+    syncer_memory_gb: Annotated[float, typer.Option(callback=_positive, help="Memory of each syncer host.")] = 128.0,
+    nproc_per_learner: Annotated[int, typer.Option(min=1, help="Processes per learner.")] = 1,
+    spot: Annotated[bool, typer.Option("--spot", help="Assume that learners run on spot instances.")] = False,
     lora_rank: Annotated[
         int | None,
         typer.Option(min=1, show_default=False, help="Train LoRA adapters of this rank, on all linear layers."),
     ] = None,
 ) -> None:
-    """Say what a run would need and get, before anything starts: network, memory, disk, goodput, settings.
+    """Estimate a run's bandwidth, memory, disk use and goodput.
 
-    Settings of the run that are not given are chosen so that the lines carry them.
+    The wire format, the number of syncer shards and the merge interval are chosen to fit the hardware, unless you set
+    them. Pass --total-steps for the totals of your run.
     """
     from hf_diloco.model.shapes import trained_shapes  # these load torch, which takes seconds
     from hf_diloco.simulate.cluster import DECOUPLED, ELASTIC
@@ -64,72 +82,95 @@ def plan(
         learner_mbit=line_mbit,
         syncer_mbit=syncer_line_mbit or line_mbit,
         machines=SPOT if spot else OWNED,
+        syncer_memory_bytes=syncer_memory_gb * 1e9,
     )
     shapes = trained_shapes(model, lora_rank)
-    needs = Needs(shapes, recommended(shapes, settings, site), num_learners)
+    needs = Needs(shapes, recommended(shapes, settings, site, nproc_per_learner), num_learners, nproc_per_learner)
     goodputs = goodput(needs, site, DECOUPLED), goodput(needs, site, ELASTIC)
-    console = Console(highlight=False, soft_wrap=True)
-    console.print(
-        f"{needs.layout.num_parameters:,} trained parameters, {num_learners} learners, {step_seconds:g} s a step, "
-        f"lines of {line_mbit:,g} Mbit/s, {'spot instances' if spot else 'machines that stay'}"
-    )
-    console.print(_table(needs, site, goodputs), _advice(needs, site, settings, goodputs), sep="\n")
-
-
-def _table(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Table:
-    mbit = needs.mbit(site.step_seconds)
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for column in ("", "", "how sure"):
-        table.add_column(column)
-    for row in (
-        ("network of a learner", f"{_figures(mbit)} Mbit/s up, as much down", _COUNTED),
-        ("network of the syncer", f"{_figures(mbit * site.num_learners)} Mbit/s in, as much out", _COUNTED),
-        ("to join", f"{_figures(needs.join / _GIGABYTE)} GB up for the first, down for who is late", _COUNTED),
-        ("memory of the syncer", f"{_figures(needs.memory / _GIGABYTE)} GB", _AT_MOST),
-        ("disk of the syncer", f"{_figures(needs.disk(site.step_seconds) / _GIGABYTE)} GB", _COUNTED),
-        ("first merge", f"{needs.seconds_to_first_merge(site):,.0f} s after the first learner is there", _AT_LEAST),
-        ("goodput", f"{goodputs[0]:.1%} of the time that machines are there", _ROUGH),
-        ("  data-parallel, elastic", f"{goodputs[1]:.1%} on these machines and lines", _ROUGH),
-    ):
+    table = Table(box=None, pad_edge=False, show_header=False)
+    for row in _rows(needs, site, goodputs):
         table.add_row(*row)
-    return table
+    typer.echo(
+        f"Estimates for {needs.layout.num_parameters:,} trained parameters, {num_learners} learners, "
+        f"{step_seconds:g} s per step, {line_mbit:,g} Mbit/s{', spot instances' if spot else ''}\n"
+    )
+    Console(highlight=False).print(table)
+    typer.echo("\n" + _recommendation(needs, settings, nproc_per_learner))
+    for note in _notes(needs, site, goodputs):
+        typer.echo(note)
+
+
+def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[tuple[str, str]]:
+    is_sharded = needs.config.syncer_shards > 1
+    syncer = "a syncer shard" if is_sharded else "the syncer"
+    num_steps = needs.config.total_steps or _EXAMPLE_NUM_STEPS
+    mbit = needs.mbit(site.step_seconds)
+    early = needs.early_merges(site)[:num_steps]
+    for name, rate in (("a learner", mbit), (syncer, mbit * site.num_learners * needs.shard_fraction)):
+        yield f"network of {name}", f"{_figures(rate)} Mbit/s each way in steady state"
+        if early:
+            factor = needs.traffic(statistics.fmean(early)) / needs.per_step
+            yield f"  first {len(early):,} steps", f"up to {_figures(rate * factor)} Mbit/s on average"
+    total = needs.traffic(needs.num_merges(site, num_steps))
+    yield f"traffic of {num_steps:,} steps", f"up to {_size(total)} per learner each way"
+    yield "joining", f"{_size(needs.join)} for the first learner and each late one"
+    yield "memory of a learner", f"{_size(needs.learner_memory)} of extra host memory on rank 0"
+    if needs.config.eval_every:
+        yield "disk of a learner", f"{_size(needs.join)} in TMPDIR for --eval-every"
+    yield f"memory of {syncer}", _size(needs.memory)
+    yield f"disk of {syncer}", _size(needs.shard_disk(site.step_seconds))
+    if is_sharded:
+        yield "  coordinator", _size(needs.disk(site.step_seconds))
+    journal, checkpoints = needs.disk_bytes_per_second(site.step_seconds)
+    yield "  steady write rate", f"{_size(journal)}/s journal, {_size(checkpoints)}/s checkpoints"
+    yield "  event tape", f"{_size(needs.tape(site, num_steps))} more after {num_steps:,} steps"
+    yield "first merge", f"after at least {needs.seconds_to_first_merge(site):,.0f} s"
+    yield "goodput", f"{goodputs[0]:.1%}, simulated with published failure rates"
+    yield "  elastic data-parallel", f"{goodputs[1]:.1%}"
 
 
 def _figures(value: float) -> str:
-    """Three of them, or all before the point."""
-    return f"{value:,.3g}" if value < 1000 else f"{value:,.0f}"
+    """Format with three significant digits, but without rounding the integer part."""
+    return f"{value:.3g}" if value < 100 else f"{value:,.0f}"
 
 
-def _advice(needs: Needs, site: Site, given: dict[str, Any], goodputs: tuple[float, float]) -> str:
-    """The settings that go with these numbers."""
+def _size(size_bytes: float) -> str:
+    return f"{_figures(size_bytes / 1e9)} GB" if size_bytes >= 1e9 else f"{_figures(size_bytes / 1e6)} MB"
+
+
+def _recommendation(needs: Needs, given: dict[str, Any], num_ranks: int) -> str:
+    config, implied = needs.config, SyncerConfig(preset=needs.config.preset)
+    chosen = {
+        name: getattr(config, name)
+        for name in ("sync_every", "num_fragments", "syncer_shards", "wire_format")
+        if getattr(config, name) != getattr(implied, name)
+    }
+    ranks = {"nproc_per_learner": num_ranks} if num_ranks > 1 else {}
+    flags = as_flags({"num_learners": needs.num_learners, **ranks, **chosen, **given})
+    return (
+        f"Recommended: {needs.layout.num_fragments} fragments, each merged every {config.sync_every} steps in "
+        f"{config.wire_format}.\n  hf-diloco launch {' '.join(flags)} train.py"
+    )
+
+
+def _notes(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[str]:
     config = needs.config
-    chosen = {name: getattr(config, name) for name in ("sync_every", "wire_format")}
-    flags = {**{name: value for name, value in chosen.items() if value != _default(name)}, **given}
-    lines = [
-        f"Recommended for M = {site.num_learners} learners: H = {config.sync_every}, P = {needs.layout.num_fragments}, "
-        f"K = {config.min_quorum}, {config.wire_format} on the wire:",
-        " ".join(["  hf-diloco launch --num-learners", str(site.num_learners), *as_flags(flags), "train.py"]),
-    ]
-    if (excess := needs.mbit(site.step_seconds) / site.mbit_for_each) > 1:
-        lines.append(
-            f"But these lines have only {_figures(site.mbit_for_each)} Mbit/s for each learner: merges would come "
-            f"{_figures(excess)} times as rarely as asked for. Leave --sync-every away to have it chosen."
+    if config.syncer_shards > 1:
+        yield "Each syncer shard needs its own host (docs/shards.md). Pass --syncer-shards 1 to plan for a single host."
+    if needs.memory > site.syncer_memory_bytes:
+        yield (
+            f"The syncer does not fit in {_size(site.syncer_memory_bytes)} per host. Raise --syncer-memory-gb, or omit "
+            "--syncer-shards."
         )
-    if config.sync_every > _FAR_APART * _default("sync_every"):
-        minutes = config.sync_every * site.step_seconds / 60
-        lines.append(
-            f"But these lines allow a merge of each fragment only every {_figures(minutes)} minutes, and it has not "
-            "been measured what that does to the model. Faster lines or LoRA (--lora-rank) bring the merges closer."
+    if (excess := needs.mbit(site.step_seconds) / needs.available_mbit(site)) > 1:
+        yield (
+            f"With {_figures(needs.available_mbit(site))} Mbit/s per learner, merges will be {_figures(excess)} times "
+            "less frequent than requested. Omit --sync-every and --preset to get an interval that fits."
         )
-    if site.num_learners > 1 and goodputs[1] >= _AS_GOOD * goodputs[0]:
-        lines.append(
-            "But these lines and machines carry data-parallel training as well, which makes the better model of the "
-            "same tokens (docs/quality.md): one learner, on all machines."
+    if config.sync_every > _LONG_SYNC_EVERY:
+        yield (
+            f"Model quality has not been measured with {config.sync_every:,} steps between merges. More bandwidth or "
+            "LoRA (--lora-rank) allows a shorter interval."
         )
-    return "\n".join(lines)
-
-
-def _default(name: str) -> Any:
-    from hf_diloco.core.settings import SyncerConfig
-
-    return getattr(SyncerConfig(), name)
+    if site.num_learners > 1 and goodputs[1] >= _COMPARABLE_GOODPUT * goodputs[0]:
+        yield "Data-parallel training reaches a similar goodput on this hardware and is simpler to operate."

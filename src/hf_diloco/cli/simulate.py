@@ -7,6 +7,7 @@ import importlib.util
 import itertools
 import json
 import math
+import shlex
 import statistics
 import sys
 import textwrap
@@ -28,6 +29,7 @@ from hf_diloco.simulate.cluster import DECOUPLED, METHODS, Cluster
 Row = dict[str, Any]
 _HEADER_WIDTH = 9  # of a column: that of a result
 _MATTER_TO_OTHERS = {
+    "preset",
     "sync_every",
     "num_fragments",
     "overlap_steps",
@@ -35,45 +37,47 @@ _MATTER_TO_OTHERS = {
 }  # to streaming or synchronous DiLoCo
 
 
-@with_flags(
-    Cluster, "given", "The cluster (several values, as in 1,2,4: each is simulated, with each of the others)", str
-)
+@with_flags(Cluster, "given", "Cluster", str)
 @with_settings
 def simulate(
     given: dict[str, str],
     settings: dict[str, Any],
-    methods: Annotated[str, typer.Option(metavar="METHOD,...", help="How it is trained.")] = ",".join(METHODS),
-    days: Annotated[float, typer.Option(min=0.01, help="How long, in virtual time.")] = 30.0,
-    num_seeds: Annotated[int, typer.Option(min=1, help="How often, each time with other failures.")] = 3,
+    methods: Annotated[str, typer.Option(metavar="METHOD,...", help="Training methods to compare.")] = ",".join(
+        METHODS
+    ),
+    days: Annotated[float, typer.Option(min=0.01, help="Simulated duration.")] = 30.0,
+    num_seeds: Annotated[int, typer.Option(min=1, help="Number of repetitions with different failures.")] = 3,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, one line for each row.")] = False,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV.")] = False,
     tape: Annotated[
         Path | None,
-        typer.Option(metavar="RUN_DIR", help="Simulate each message, too, and write an event tape for `report`."),
+        typer.Option(metavar="RUN_DIR", help="Also simulate the protocol, and write an event tape for `report`."),
     ] = None,
-    plot: Annotated[Path | None, typer.Option(metavar="FILE", help="Draw it, too, as an HTML file.")] = None,
+    plot: Annotated[Path | None, typer.Option(metavar="FILE", help="Write a plot to this HTML file.")] = None,
 ) -> None:
-    """Foretell how much of a cluster does useful work, up to millions of chips, and beside other ways to train.
+    """Estimate cluster goodput under failures and compare training methods.
 
-    Goodput is the share of all chips' time that is spent on steps, uptime the share of the time in which anybody makes
-    steps. What follows ± is the standard error of the mean over the seeds.
+    Cluster options accept comma-separated values, as in --num-learners 2,4. Every combination is simulated.
+
+    Goodput is useful training throughput as a fraction of what the same machines achieve without failures or waiting.
+    Uptime is the fraction of time in which any learner trains. Results are the mean ± standard error over the seeds.
     """
     _check_output(plot, as_json and as_csv)
     wanted = [method.strip() for method in methods.split(",")]
     if unknown := sorted(set(wanted) - set(METHODS)):
-        raise ConfigError(f"there is no method {unknown[0]!r}. Known are {', '.join(METHODS)}.")
+        raise ConfigError(f"Unknown method {unknown[0]!r}. Choose from {', '.join(METHODS)}.")
     values = {name: [_parse(name, value) for value in text.split(",")] for name, text in given.items()}
     if tape is None and (unused := sorted(settings.keys() - _MATTER_TO_OTHERS)):
-        raise ConfigError(f"--{unused[0].replace('_', '-')} makes no difference without --tape.")
+        raise ConfigError(f"--{unused[0].replace('_', '-')} has no effect without --tape. Add --tape or omit it.")
     clusters = [dict(zip(values, chosen, strict=True)) for chosen in itertools.product(*values.values())]
     varied = [name for name, several in values.items() if len(several) > 1]
     if tape is not None and varied:
-        raise ConfigError(f"--tape is for one cluster, and you gave several values for {varied[0]}.")
+        raise ConfigError(f"--tape simulates one cluster. Pass a single value for {varied[0]}.")
     if tape is not None and DECOUPLED not in wanted:
-        raise ConfigError(f"--tape is for {DECOUPLED}, which is not among your --methods.")
+        raise ConfigError(f"--tape requires {DECOUPLED}. Add it to --methods.")
     cells = [({name: one[name] for name in varied}, Cluster(**one), how) for one in clusters for how in wanted]
     if "line_gbits" in given and all(one.num_sites == 1 and not one.num_scavenged_learners for _, one, _ in cells):
-        raise ConfigError("--line-gbits makes no difference within one site: give --num-sites, too.")
+        raise ConfigError("--bandwidth-gbps has no effect within one site. Also pass --num-sites.")
     config = SyncerConfig(**{"expected_learners": settings.get("min_quorum", 1), **settings})
     if tape is not None:
         _write_tape(cells[0][1], settings, tape)
@@ -93,11 +97,11 @@ def simulate(
 def _check_output(plot: Path | None, is_twofold: bool) -> None:
     """Before anything is simulated."""
     if is_twofold:
-        raise ConfigError("--json and --csv: choose one.")
+        raise ConfigError("Pass either --json or --csv, not both.")
     if plot is not None and importlib.util.find_spec("plotly") is None:
         raise ConfigError("--plot needs plotly, which is not installed: pip install 'hf-diloco[report]'")
     if plot is not None and (plot.is_dir() or not plot.parent.is_dir()):
-        raise ConfigError(f"--plot {plot}: give a file, in a directory that is there.")
+        raise ConfigError(f"--plot {plot} must be a file in an existing directory.")
 
 
 def _write_tape(cluster: Cluster, settings: Row, run_dir: Path) -> None:
@@ -109,17 +113,17 @@ def _write_tape(cluster: Cluster, settings: Row, run_dir: Path) -> None:
     config = SyncerConfig(**{"total_steps": 1000, "expected_learners": cluster.num_learners, **settings})
     path = RunDirectory(run_dir).tape
     with Progress(console=Console(stderr=True), transient=True) as progress:
-        task = progress.add_task("Outer steps", total=config.total_steps)
+        task = progress.add_task("Global steps", total=config.total_steps)
         for outer_step in run_on_tape(cluster, config, path):
             progress.update(task, completed=outer_step)
     story = Story().read(iterate_tape(path))
     participants = statistics.fmean(merge.num_participants for merge in story.merges)
     staleness = statistics.fmean(story.arrivals[1::2])
     typer.echo(
-        f"On the tape: {config.total_steps:,} steps, with {len(story.merges):,} merges of {participants:.1f} "
-        "learners each; a learner has a merge "
-        f"{staleness:.1f} outer steps later; {story.tokens.merged / sum(story.tokens):.1%} of the tokens trained are "
-        f"merged. `hf-diloco report {run_dir}` draws it.",
+        f"Simulated {config.total_steps:,} steps and {len(story.merges):,} merges. On average, a merge has "
+        f"{participants:.1f} learners and is applied {staleness:.1f} steps later. "
+        f"{story.tokens.merged / sum(story.tokens):.1%} of the tokens trained are merged.\n"
+        f"To view the run: hf-diloco report {shlex.quote(str(run_dir))}",
         err=True,
     )
 
@@ -205,4 +209,4 @@ def _draw(rows: Sequence[Row], varied: Sequence[str], path: Path) -> None:
     try:
         figure.write_html(path)
     except OSError as error:
-        raise DiLoCoError(f"the plot cannot be written: {error}. Give another place with --plot.") from error
+        raise DiLoCoError(f"Cannot write the plot: {error}. Choose another path for --plot.") from error

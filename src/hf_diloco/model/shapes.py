@@ -32,9 +32,17 @@ def trained_shapes(model: str, lora_rank: int | None = None) -> dict[str, tuple[
             raise ConfigError(f"{model} is not a valid parameter count. Use a value such as 135M or 7B.")
         return {"all": (num_parameters,)}
     with torch.device("meta"):
-        built = _build(model)
-        if lora_rank is not None:
-            built = _with_adapters(built, lora_rank)
+        try:
+            built = _build(model)
+            if lora_rank is not None:
+                built = _with_adapters(built, lora_rank)
+        except ConfigError:
+            raise
+        except Exception as error:  # model code fails in many ways on an inconsistent configuration
+            reason = str(error).strip().partition("\n")[0].rstrip(".")
+            raise ConfigError(
+                f"Cannot build the model {model!r}: {reason}. Fix its config.json, or pass a parameter count (7B)."
+            ) from error
     return {name: tuple(tensor.shape) for name, tensor in built.named_parameters() if tensor.requires_grad}
 
 
@@ -43,8 +51,8 @@ def _build(model: str) -> Any:
         raise ConfigError(f"{model} does not exist. Pass a directory with a config.json, or a parameter count (7B).")
     try:
         config = transformers.AutoConfig.from_pretrained(model)
-    except (OSError, ValueError) as error:
-        reason = str(error).strip().partition("\n")[0]
+    except Exception as error:  # the validators of a configuration raise many types
+        reason = " ".join(str(error).split("\n\n")[0].split())
         raise ConfigError(
             f"{model!r} is neither a parameter count (135M, 7B) nor a model with a readable config.json: {reason}"
         ) from error

@@ -1,4 +1,4 @@
-"""What trains, how it fails, and the lines between its sites."""
+"""The description of a simulated cluster."""
 
 from __future__ import annotations
 
@@ -23,42 +23,36 @@ def _setting(default: Any, help: str) -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class Cluster:
-    """Machines, how they fail, and the lines between them.
+    """A cluster's machines, failure rates and network.
 
     Raises:
         ConfigError: a value is out of range, or there are more learners than slices.
     """
 
-    num_chips: int = _setting(16384, "Accelerators of all learners together.")
-    chips_per_slice: int = _setting(
-        8,
-        "Accelerators that fail and come back together: a node, or a slice of a pod. Chips that fill none idle.",
-    )
-    num_learners: int = _setting(8, "Learners (M) that the slices are dealt to.")
+    num_chips: int = _setting(16384, "Total number of accelerators.")
+    chips_per_slice: int = _setting(8, "Accelerators that fail together, such as a node. Leftover chips are unused.")
+    num_learners: int = _setting(8, "Number of learners (M) that share the slices.")
     step_seconds: tuple[float, ...] = _setting(
-        (1.0,), "Inner step of each learner, as in 1:1.2; fewer than learners are repeated."
+        (1.0,), "Step time of each learner, as in 1:1.2. A shorter list is repeated."
     )
-    hours_between_slowdowns: float = _setting(
-        math.inf, "Mean time until a learner is slow for a while, from heat or a bad cable; default: never ..."
-    )
-    slowdown: float = _setting(1.5, "... when its steps take so many times as long ...")
-    slowdown_seconds: float = _setting(600.0, "... for so long on average.")
+    hours_between_slowdowns: float = _setting(math.inf, "Mean time between temporary slowdowns of a learner.")
+    slowdown: float = _setting(1.5, "Factor by which a slowdown lengthens a step.")
+    slowdown_seconds: float = _setting(600.0, "Mean duration of a slowdown.")
     chip_hours_between_failures: float = _setting(
-        50_700, "Mean time between two interruptions of one accelerator. Default: Llama 3 on 16,384 H100."
+        50_700, "Mean time between failures of one accelerator. The default is from Llama 3 on 16,384 H100s."
     )
     elastic: bool = _setting(
-        False,
-        "A learner that has lost a slice trains on with those left; else it starts again, with another in its place.",
+        False, "Whether a learner continues without a failed slice, instead of restarting with a spare."
     )
-    away_seconds: float = _setting(600.0, "Mean time until a slice that failed is back.")
-    shrink_seconds: float = _setting(30.0, "How long an elastic learner stands still when it has lost slices ...")
-    grow_seconds: float = _setting(30.0, "... and when it gets some back.")
-    restart_seconds: float = _setting(300.0, "How long one that is not elastic stands still after a failure.")
-    num_scavenged_learners: int = _setting(0, "Learners that come and go once a day, all together ...")
-    scavenged_hours: float = _setting(12.0, "... and are here for so long.")
-    num_sites: int = _setting(1, "Sites over which the learners are spread. Each scavenged learner is one more.")
-    line_gbits: float = _setting(math.inf, "Gbit/s of the line of each site.")
-    num_parameters: float = _setting(8e9, "Parameters of the model; they matter to the lines only.")
+    away_seconds: float = _setting(600.0, "Mean time to repair a slice.")
+    shrink_seconds: float = _setting(30.0, "Pause of an elastic learner after it loses slices.")
+    grow_seconds: float = _setting(30.0, "Pause of an elastic learner after it regains slices.")
+    restart_seconds: float = _setting(300.0, "Time to restart a non-elastic learner.")
+    num_scavenged_learners: int = _setting(0, "Additional learners that are available for part of each day.")
+    scavenged_hours: float = _setting(12.0, "Hours per day that the additional learners are available.")
+    num_sites: int = _setting(1, "Number of sites that host the learners. Each scavenged learner adds one.")
+    line_gbits: float = _setting(math.inf, "Bandwidth of each site in Gbit/s.")
+    num_parameters: float = _setting(8e9, "Number of model parameters. It affects only the network traffic.")
 
     def __post_init__(self) -> None:
         for name in ("num_chips", "chips_per_slice", "num_learners", "num_sites"):
@@ -77,14 +71,14 @@ class Cluster:
         seconds_between_failures = 3600 * self.chip_hours_between_failures / self.num_chips
         if seconds_between_failures < _FEWEST_STEPS_BETWEEN_FAILURES * min(self.step_seconds):
             raise ConfigError(
-                f"chip_hours_between_failures={self.chip_hours_between_failures:g} is a failure every "
-                f"{seconds_between_failures:.2g} s with {self.num_chips:,} chips: nothing would be trained. It is the "
+                f"chip_hours_between_failures={self.chip_hours_between_failures:g} means a failure every "
+                f"{seconds_between_failures:.2g} s with {self.num_chips:,} chips, so no step completes. Pass the "
                 "time between two failures of one chip, in hours."
             )
         if self.num_learners > self.num_slices:
             raise ConfigError(
                 f"num_learners={self.num_learners}, but {self.num_chips:,} chips in slices of {self.chips_per_slice:,} "
-                f"are {self.num_slices} slices, and each learner needs one. Take fewer learners or smaller slices."
+                f"are {self.num_slices} slices, and each learner needs one. Use fewer learners or smaller slices."
             )
 
     @property

@@ -1,8 +1,7 @@
-"""What a run needs and what it gets, worked out before anything starts.
+"""Estimates of a run's bandwidth, memory, disk use and goodput, and the settings that fit a site.
 
-Bytes, memory and disk are those of the code that will take them: one merge of a small fragment is made here, and what
-it holds, sends and writes is scaled up. Goodput is a closed formula of how long machines stay and how long they are
-away; it counts only the time in which they are there.
+The fragment layout, merge schedule and flow control are those of a real run. `benchmarks/plan.py` compares the
+estimates with measurements.
 """
 
 from __future__ import annotations
@@ -12,32 +11,36 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-import torch
-
 from hf_diloco.core.codec import encoded_size
-from hf_diloco.core.messages import Version
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.flow import Flow
+from hf_diloco.core.members import Member, Members
+from hf_diloco.core.open_rounds import DueFragments
+from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_implied_settings
+from hf_diloco.core.shards import COORDINATOR, fragments_of
+from hf_diloco.errors import ConfigError
 from hf_diloco.simulate.cluster import ELASTIC, Cluster
 from hf_diloco.simulate.cluster_run import measure
 from hf_diloco.syncer.disk.saver import JOURNAL_BYTES_A_PARAMETER
-from hf_diloco.syncer.state import GlobalState
+from hf_diloco.syncer.shards.capacity import checkpoint_bytes_per_parameter, state_bytes_per_parameter
 from hf_diloco.syncer.terms import layout_of
 
-_SAMPLE = 1 << 14  # values in the small fragment
-_FORMATS = ("bf16", "int8", "int4")  # the finest that the lines carry is recommended
-_LINE_SHARE = 0.5  # of a line that merges may take: the rest is for who joins, and for others
-_RECONFIGURE_SECONDS = 12.0  # all stand still when one leaves, or comes back: what fits arXiv 2604.21428, table 1
-_FAILURES = 1000  # that are simulated for the goodput
-_JOURNALS = 3  # those of the last two checkpoints, and of the one that is being written
-# Besides its state a syncer holds what links and merges work with, and what the allocator keeps of that: as measured by
-# benchmarks/plan.py, in copies of the model. With billions of parameters it is less.
-_WORKING_COPIES = 2
-_PROCESSES_BYTES = 400 * 10**6  # Python and torch, without a model
+_FORMATS = ("bf16", "int8", "int4")  # in order of preference
+_BANDWIDTH_FRACTION = 0.5  # the rest is left for joining learners and other traffic
+_RECONFIGURE_SECONDS = 12.0  # of elastic data-parallel training; fitted to arXiv 2604.21428, Table 1
+_NUM_SIMULATED_FAILURES = 1000
+_NUM_JOURNALS = 3  # those of the last two checkpoints and of the one being written
+_MULTI_RANK_LAG_STEPS = 3
+# Calibrated with benchmarks/plan.py and benchmarks/learner_memory.py.
+_SYNCER_PROCESS_BYTES = 400 * 10**6
+_LEARNER_PROCESS_BYTES = 460 * 10**6
+_TAPE_BYTES_PER_MERGE = 400
+_TAPE_BYTES_PER_UPDATE = 420
+_TAPE_BYTES_PER_LEARNER_STEP = 150
 
 
 @dataclass(frozen=True, kw_only=True)
 class Machines:
-    """How long one stays on average, and how long it is then away."""
+    """Mean time to failure and mean time to recovery of one machine."""
 
     up_seconds: float
     away_seconds: float
@@ -52,110 +55,218 @@ SPOT = Machines(up_seconds=2.2 * 3600, away_seconds=1.8 * 3600)
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
-    """Where a run takes place. Lines: Mbit/s, in the slower of their two directions."""
+    """The hardware of a run. Bandwidths are in Mbit/s per host, in the slower direction."""
 
     num_learners: int
     step_seconds: float
     learner_mbit: float
     syncer_mbit: float
     machines: Machines = OWNED
+    syncer_memory_bytes: float = math.inf  # per host
 
     @property
     def mbit_for_each(self) -> float:
-        """What one learner has of the lines when all send at once."""
+        """The bandwidth per learner when all send to one syncer host."""
         return min(self.learner_mbit, self.syncer_mbit / self.num_learners)
 
     def seconds(self, size_bytes: float) -> float:
-        """That each learner needs to send or get so much."""
+        """Return the time that every learner needs to exchange this much with one syncer host."""
         return size_bytes * 8 / (self.mbit_for_each * 1e6)
 
 
 class Needs:
-    """What a run takes. All sizes are in bytes.
+    """The resources of a run, in bytes. Traffic is per learner and direction.
 
     Args:
-        shapes: of the trained tensors, by name.
-        config: the run's settings.
-        num_learners: that are merged.
+        shapes: The shapes of the trainable tensors, by name.
+        config: The run's settings.
+        num_learners: The number of learners.
+        num_ranks: The number of processes per learner.
+
+    Raises:
+        ConfigError: The model is too small for the number of fragments or syncer shards.
     """
 
-    def __init__(self, shapes: Mapping[str, Sequence[int]], config: SyncerConfig, num_learners: int) -> None:
-        self.layout, self.config = layout_of(config, shapes), config
+    def __init__(
+        self, shapes: Mapping[str, Sequence[int]], config: SyncerConfig, num_learners: int, num_ranks: int = 1
+    ) -> None:
+        self.layout, self.config, self.num_learners = layout_of(config, shapes), config, num_learners
+        self._num_fragments = self.layout.num_fragments
+        self._resolved = replace(
+            config, num_fragments=self._num_fragments, expected_learners=num_learners, min_quorum=1
+        )
         sizes = [fragment.num_parameters for fragment in self.layout.fragments]
         self.join = sum(encoded_size(size, "fp32") for size in sizes)
-        self.merges = sum(encoded_size(size, config.wire_format) for size in sizes)  # of each fragment one
-        sample = _after_a_merge(config, num_learners)
-        scale = self.layout.num_parameters / _SAMPLE
-        self.state = round(sample.size_bytes * scale)
-        self.checkpoint = round(sum(tensor.nbytes for tensor in sample.save_fragment(0).tensors.values()) * scale)
+        self.merges = sum(encoded_size(size, config.wire_format) for size in sizes)  # one of each fragment
+        self.state = sum(sizes) * state_bytes_per_parameter(self._resolved)
+        self.checkpoint = sum(sizes) * checkpoint_bytes_per_parameter(self._resolved)
+        num_owned = len(fragments_of(COORDINATOR, config.syncer_shards, self._num_fragments))
+        self.shard_fraction = num_owned / self._num_fragments  # of the largest shard
+
+        members = Members(self._resolved)
+        lag_steps = _MULTI_RANK_LAG_STEPS if num_ranks > 1 else 0
+        members.present = [Member(learner_id=0, incarnation="", fragments=[], apply_lag_steps=lag_steps)]
+        flow = Flow(self._resolved, members)
+        flow.set_model(shapes.values())
+        self._window = min(flow.window(members.present[0]), self._num_fragments)
+        # A learner answers at one step boundary and applies the merge at the next.
+        self._protocol_merges_per_step = min(self._window, flow.max_open_rounds(), len(sizes) / (2 + lag_steps))
+        self._open_fraction = min(math.ceil(flow.max_open_rounds() / config.syncer_shards), num_owned) / len(sizes)
+
+    @property
+    def network_buffers(self) -> int:
+        """The part of `memory` that holds the updates and the result of each open round."""
+        return round(self._open_fraction * (self.num_learners + 1) * self.merges)
 
     @property
     def memory(self) -> int:
-        """Of all processes of the syncer at most."""
-        return self.state + _WORKING_COPIES * self.join + _PROCESSES_BYTES
+        """The peak memory of the largest syncer shard, including its RPC processes."""
+        merging = self._open_fraction * (self.join + self.merges)
+        return round(self.shard_fraction * self.state + merging) + self.network_buffers + _SYNCER_PROCESS_BYTES
+
+    @property
+    def learner_memory(self) -> int:
+        """The peak host memory added to rank 0: the anchor, the fragments in transit and the RPC processes."""
+        received = (2 * self._window + 2) * self.join
+        sent = min(2 * self._window, self._num_fragments) * self.merges
+        return self.join + (received + sent) // self._num_fragments + _LEARNER_PROCESS_BYTES
 
     @property
     def per_step(self) -> float:
-        """Payloads of one learner in an inner step; as much goes up as comes down."""
+        """The traffic of one step after the early merges."""
         return self.merges / self.config.sync_every
 
     def mbit(self, step_seconds: float) -> float:
-        """The same in Mbit/s."""
+        """Return `per_step` in Mbit/s."""
         return self.per_step * 8 / 1e6 / step_seconds
 
-    def disk(self, step_seconds: float) -> float:
-        """Of the syncer at most: checkpoints, one more while it is written, and what has been merged since.
+    def available_mbit(self, site: Site) -> float:
+        """Return the bandwidth per learner if each syncer shard has its own host."""
+        return replace(site, syncer_mbit=site.syncer_mbit / self.shard_fraction).mbit_for_each
 
-        At the end all fragments are merged at once.
-        """
-        since = self.per_step * self.config.checkpoint_every_seconds / step_seconds
-        journal = min(since, JOURNAL_BYTES_A_PARAMETER * self.layout.num_parameters)
-        return (self.config.keep_checkpoints + 1) * self.checkpoint + _JOURNALS * journal + self.merges
+    def early_merges(self, site: Site) -> list[float]:
+        """Return the number of fragment merges in each of the first steps, until the interval reaches H."""
+        due, limit = DueFragments(self._resolved), self._max_merges_per_step(site)
+        counts: list[float] = []
+        while True:
+            due.advance(len(counts), len(counts) + 1)
+            if due.interval == self.config.sync_every:
+                return counts
+            counts.append(min(self._num_fragments / due.interval, limit))
+
+    def num_merges(self, site: Site, num_steps: int) -> float:
+        """Return the number of fragment merges in a run, including the early and the final ones."""
+        early = self.early_merges(site)[: num_steps - 1]
+        steady = min(self._num_fragments / self.config.sync_every, self._max_merges_per_step(site))
+        return sum(early) + (num_steps - 1 - len(early)) * steady + self._num_fragments
+
+    def _max_merges_per_step(self, site: Site) -> float:
+        bytes_per_step = self.available_mbit(site) * 1e6 / 8 * site.step_seconds
+        return min(self._protocol_merges_per_step, bytes_per_step / self.traffic(1))
+
+    def traffic(self, num_merges: float) -> float:
+        """Return the traffic of this many fragment merges."""
+        return num_merges * self.merges / self._num_fragments
+
+    def tape(self, site: Site, num_steps: int) -> float:
+        """Return the size of a run's event tape."""
+        per_merge = _TAPE_BYTES_PER_MERGE + self.num_learners * _TAPE_BYTES_PER_UPDATE
+        data_reports = num_steps * self.num_learners * _TAPE_BYTES_PER_LEARNER_STEP
+        return self.num_merges(site, num_steps) * per_merge + data_reports
+
+    def shard_disk(self, step_seconds: float) -> float:
+        """Return the peak size of the largest shard's checkpoints and journals, including the final merges."""
+        num_kept = self.config.keep_checkpoints * (2 if self.config.save_every else 1)
+        journals = _NUM_JOURNALS * self._steps_per_checkpoint(step_seconds) * self.per_step + self.merges
+        return self.shard_fraction * ((num_kept + 1) * self.checkpoint + journals)
+
+    def disk(self, step_seconds: float) -> float:
+        """Return the coordinator's peak disk use. At the end, it collects all fragments and exports the model."""
+        collected = self.checkpoint + self.join if self.config.syncer_shards > 1 else 0
+        return self.shard_disk(step_seconds) + collected
+
+    def disk_bytes_per_second(self, step_seconds: float) -> tuple[float, float]:
+        """Return the mean write rates of the largest shard's journal and checkpoints."""
+        scale = self.shard_fraction / step_seconds
+        return scale * self.per_step, scale * self.checkpoint / self._steps_per_checkpoint(step_seconds)
+
+    def _steps_per_checkpoint(self, step_seconds: float) -> float:
+        until_journal_is_full = JOURNAL_BYTES_A_PARAMETER * self.layout.num_parameters / self.per_step
+        return min(self.config.checkpoint_every_seconds / step_seconds, until_journal_is_full)
 
     def seconds_to_first_merge(self, site: Site) -> float:
-        """From the first learner's link on: it sends the model, which the others have; a step; a fragment."""
-        supply = self.join * 8 / (min(site.learner_mbit, site.syncer_mbit) * 1e6)
-        exchange = 2 * site.seconds(self.merges / self.layout.num_fragments)
-        return supply + site.step_seconds + exchange
+        """Return the time for the initial upload, one step and the round trip of one fragment."""
+        upload = self.join * 8 / (min(site.learner_mbit, site.syncer_mbit) * 1e6)
+        return upload + site.step_seconds + 2 * site.seconds(self.traffic(1))
 
 
-def _after_a_merge(config: SyncerConfig, num_learners: int) -> GlobalState:
-    """The syncer's state of a small model, once everything in it is there."""
-    state = GlobalState(layout_of(replace(config, num_fragments=1), {"all": (_SAMPLE,)}), config)
-    state.merge(0, torch.ones(_SAMPLE), Version(1, 1), dict.fromkeys(range(num_learners), ""))
-    return state
+def recommended(
+    shapes: Mapping[str, Sequence[int]], given: Mapping[str, Any], site: Site, num_ranks: int = 1
+) -> SyncerConfig:
+    """Choose the settings that are not given.
 
+    The syncer gets enough shards to fit in memory. To fit the network, updates are compressed first. Then shards are
+    added until the learners' own bandwidth is the limit, and finally H grows.
 
-def recommended(shapes: Mapping[str, Sequence[int]], given: Mapping[str, Any], site: Site) -> SyncerConfig:
-    """The run's settings: those given; else the finest wire format that the lines carry, and H larger if none is."""
-    for wire_format in _FORMATS:
-        settings: dict[str, Any] = {"expected_learners": site.num_learners, "wire_format": wire_format, **given}
-        config = SyncerConfig(**settings)
-        needs = Needs(shapes, config, site.num_learners)
-        excess = needs.mbit(site.step_seconds) / (_LINE_SHARE * site.mbit_for_each)
-        if excess <= 1:
-            return config
-    return config if "sync_every" in given else replace(config, sync_every=math.ceil(config.sync_every * excess))
+    Raises:
+        ConfigError: A setting is invalid, or the syncer does not fit in memory with any number of shards.
+    """
+    given = {"expected_learners": site.num_learners, **with_implied_settings(given)}
+    base = SyncerConfig(**given)
+    num_fragments = layout_of(base, shapes).num_fragments
+    most_shards = min(num_fragments, MAX_SYNCER_SHARDS)
+    useful_shards = min(site.num_learners * site.learner_mbit / site.syncer_mbit, most_shards)
+
+    def needs_with(**chosen: Any) -> Needs:
+        if chosen["syncer_shards"] > base.num_fragments:
+            chosen["num_fragments"] = num_fragments
+        return Needs(shapes, SyncerConfig(**{**chosen, **given}), site.num_learners, num_ranks)
+
+    is_fixed = "syncer_shards" in given
+    for num_shards in [base.syncer_shards] if is_fixed else range(1, most_shards + 1):
+        for wire_format in _FORMATS:
+            needs = needs_with(syncer_shards=num_shards, wire_format=wire_format)
+            excess = needs.mbit(site.step_seconds) / (_BANDWIDTH_FRACTION * needs.available_mbit(site))
+            if excess <= 1:
+                break
+        if excess > 1:
+            if not is_fixed and num_shards < useful_shards:
+                continue
+            sync_every = math.ceil(base.sync_every * excess)
+            needs = needs_with(syncer_shards=num_shards, wire_format=wire_format, sync_every=sync_every)
+        if is_fixed or needs.memory <= site.syncer_memory_bytes:
+            return needs.config
+    raise ConfigError(
+        f"Even with {most_shards} syncer shards, each needs {needs.memory / 1e9:,.1f} GB of memory, but a host has "
+        f"{site.syncer_memory_bytes / 1e9:,g} GB. Raise --syncer-memory-gb or --num-fragments."
+    )
 
 
 def goodput(needs: Needs, site: Site, method: str) -> float:
-    """Share of the time in which the learners' machines are there that enters the model, by simulation.
+    """Simulate the useful throughput as a fraction of that without failures or waiting, while machines are available.
 
     Args:
-        needs: of the run.
-        site: its machines and lines.
-        method: decoupled: a learner that goes loses what was not merged (half of H on average), and gets the model when
-            it is back. Elastic data-parallel, at best: all stand still for a moment whenever one leaves or comes back.
+        needs: The run's resources.
+        site: Its hardware.
+        method: With decoupled DiLoCo, a failed learner loses its unmerged steps and downloads the model again. With
+            elastic data-parallel training, all machines pause whenever one leaves or returns.
     """
     up_seconds, away_seconds = site.machines.up_seconds, site.machines.away_seconds
     unmerged_seconds = (needs.config.sync_every / 2 + needs.config.overlap_steps) * site.step_seconds
     cluster = Cluster(
-        num_chips=site.num_learners, chips_per_slice=1, num_learners=site.num_learners,
-        step_seconds=(site.step_seconds,), chip_hours_between_failures=up_seconds / 3600, away_seconds=away_seconds,
-        restart_seconds=unmerged_seconds + site.seconds(needs.join),
-        shrink_seconds=_RECONFIGURE_SECONDS, grow_seconds=_RECONFIGURE_SECONDS,
-        num_sites=site.num_learners, line_gbits=site.learner_mbit / 1e3, num_parameters=needs.layout.num_parameters,
-    )  # fmt: skip
-    days = _FAILURES * up_seconds / 86400 / site.num_learners
+        num_chips=site.num_learners,
+        chips_per_slice=1,
+        num_learners=site.num_learners,
+        step_seconds=(site.step_seconds,),
+        chip_hours_between_failures=up_seconds / 3600,
+        away_seconds=away_seconds,
+        restart_seconds=unmerged_seconds + needs.join * 8 / (needs.available_mbit(site) * 1e6),
+        shrink_seconds=_RECONFIGURE_SECONDS,
+        grow_seconds=_RECONFIGURE_SECONDS,
+        num_sites=site.num_learners,
+        line_gbits=site.learner_mbit / 1e3,
+        num_parameters=needs.layout.num_parameters,
+    )
+    days = _NUM_SIMULATED_FAILURES * up_seconds / 86400 / site.num_learners
     simulated = measure(cluster, method, needs.config, days=days)["goodput_percent"] / 100
     return simulated * (1 + away_seconds / up_seconds) if method == ELASTIC else simulated
