@@ -33,7 +33,7 @@ from hf_diloco.syncer.disk.status_file import NO_SYNCER, OVER, LearnerStatus, St
 
 _PLAIN_EVERY_SECONDS = 5.0
 _COLORS = {"training": "green", "finished": "cyan", "disconnected": "red", "left": "dim", "idle": "yellow"}
-_WIDTH = 80  # columns, at most
+_WIDTH = 100  # columns, at most
 _MOST_ROWS = 14  # fits a terminal of 24 lines
 _MOST_DATASETS = 4
 _NO_SYNCER_HINT = "Learners keep training and are merged when the syncer restarts. Last status:"

@@ -66,7 +66,7 @@ def _unavailable_shards(status: Status) -> str:
 
 def coverage_lines(status: Status) -> list[str]:
     """Return one line per dataset with the examples trained, repeated and unread."""
-    return [f"data: {dataset}" for dataset in status.coverage]
+    return [f"data: {dataset}" for dataset in sorted(status.coverage, key=lambda one: one.learner_ids)]
 
 
 def few_merges(status: Status) -> str:

@@ -63,7 +63,7 @@ def _coverage(datasets: Sequence[Coverage]) -> str:
     if not datasets:
         return ""
     rows = [_row(("dataset", "learners"), ("examples per epoch", "trained", "repeated", "unread"), "th")]
-    for one in datasets:
+    for one in sorted(datasets, key=lambda one: one.learner_ids):
         counts = (one.num_examples, one.num_trained, one.num_repeated, one.num_unread)
         texts = (one.dataset[:12], ", ".join(map(str, one.learner_ids)))
         rows.append(_row(texts, ["unknown" if count is None else f"{count:,}" for count in counts]))

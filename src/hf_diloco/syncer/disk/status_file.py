@@ -70,7 +70,7 @@ class Status(Struct, kw_only=True):
     effective_sync_every: Annotated[float | None, _help("Measured steps between two merges of a fragment.")] = None
     num_shards: Annotated[int | None, _help("Data shards for shard_dataset.")] = None
     num_fragments: Annotated[int | None, _help("Fragments that the model is split into.")] = None
-    syncer_shards: Annotated[int | None, _help("Processes that the syncer is split into.")] = None
+    syncer_shards: Annotated[int, _help("Processes that the syncer is split into.")] = 1
     unavailable_shards: list[int] = field(default_factory=list)  # disconnected or restoring; their fragments wait
     model_bytes: Annotated[int | None, _help("Size of the trainable parameters in fp32.")] = None
     learners_needed: Annotated[int | None, _help("Learners needed to start or merge, while waiting.")] = None
