@@ -1,105 +1,140 @@
-"""What a merge costs the syncer, and a learner in the background, beside copying as many values in memory.
+"""Measure the CPU time of a merge, in units of one copy of the fragment in memory.
 
-    python benchmarks/merge_rate.py [--millions 9.1] [--learners 4] [--wire-format bf16] [--threads 2]
+    python benchmarks/merge_rate.py [--against 2546aff] [--millions 9.1] [--width 4096] [--wire-format bf16]
 
-At the syncer the updates' way through its own code, without links: decoded, judged, summed up, the outer step, encoded,
-the digest; what journal and tape wait for the disk is said apart. At the learner an update is encoded, and the next
-publication decoded, checked and made ready for the model. Medians. Work is given in time of the processor, which hardly
-depends on what else a machine does.
+The syncer decodes, checks and accumulates the updates, takes the outer step, then encodes and hashes the result. A
+learner encodes one update, then decodes and verifies the result. Network and disk are not included. Each variant runs
+in its own process, and the processes take turns, so that all see the same machine load. Figures are medians.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import statistics
+import subprocess
+import sys
 import tempfile
-import threading
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import torch
 
 from hf_diloco import SyncerConfig
 from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import decode, digest, encode
+from hf_diloco.core.codec import decode, decoded_slabs, digest, encode
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.open_rounds import MergeRound
 from hf_diloco.core.own_fragment import Arrival, Shipped
 from hf_diloco.learner.exchange import decoded
-from hf_diloco.syncer.disk.journal import Journal
-from hf_diloco.syncer.disk.tape import Tape, read_tape
-from hf_diloco.syncer.ledger import Ledger
 from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.updates import Updates
+
+ROOT = Path(__file__).resolve().parents[1]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--millions", type=float, default=9.1, help="values of the fragment")
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--millions", type=float, default=9.1, help="parameters in the fragment")
+    parser.add_argument("--width", type=int, default=4096, help="columns of each matrix")
     parser.add_argument("--learners", type=int, default=4)
     parser.add_argument("--wire-format", default="bf16")
-    parser.add_argument("--threads", type=int, default=torch.get_num_threads(), help="of torch's own operations")
-    parser.add_argument("--merges", type=int, default=9)
+    parser.add_argument("--threads", type=int, default=1)
+    parser.add_argument("--merges", type=int, default=15)
+    parser.add_argument("--against", metavar="COMMIT", help="also measure this commit, with the rda rule")
+    parser.add_argument("--worker", metavar="RULE", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    torch.set_num_threads(options.threads)
-    width = 1024
-    shapes = {f"layer{index}": (round(options.millions * 1e6 / width / 8), width) for index in range(8)}
-    layout = FragmentLayout.build(shapes, 1)
-    size = layout.num_parameters
-    payloads = [encode(torch.randn(size) * 1e-3, options.wire_format) for _ in range(options.learners)]
+    if options.worker:
+        serve(options)
+        return
+    variants = {rule: (ROOT, rule) for rule in ("rda", "orthogonal")}
     with tempfile.TemporaryDirectory() as directory:
-        tape = Tape(Path(directory) / "tape.jsonl", threading.Event())
-        journal = Journal(Path(directory) / "journal", tape)
-        journal.begin(0)
-        state = GlobalState(layout, SyncerConfig(wire_format=options.wire_format))
-        updates = Updates(state, None, tape, journal, Ledger(1), lambda: 0)
-        merges = [
-            timed(lambda number=number: merge(updates, payloads, options.wire_format, number))
-            for number in range(1, options.merges + 1)
-        ]
-        tape.close()
-        rounds = [line for line in read_tape(Path(directory) / "tape.jsonl") if line["kind"] == "round"]
-    disk = statistics.median(line["journal_seconds"] for line in rounds)
-    source, target = torch.randn(size), torch.empty(size)
-    copies = [timed(lambda: target.copy_(source)) for _ in range(options.merges)]
-    work = background(source, options.wire_format)
-    learner = [timed(work) for _ in range(options.merges)]
-    (wall, cpu), (_, copied), (_, spent) = (median(taken) for taken in (merges, copies, learner))
-    print(
-        f"{size / 1e6:.1f} M values, {options.learners} learners, {options.wire_format}, {options.threads} threads\n"
-        f"merge: {1e3 * cpu:.0f} ms of a core, {cpu / copied:.0f} times copying the fragment once; "
-        f"{1e3 * wall:.0f} ms by the clock, {1e3 * disk:.0f} of them to have it on disk\n"
-        f"learner: {1e9 * spent / size:.1f} ns a value, {spent / copied:.1f} times copying it"
-    )
+        if options.against:
+            archive = subprocess.check_output(["git", "archive", options.against, "src"], cwd=ROOT)
+            subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
+            variants = {options.against: (Path(directory), "rda"), **variants}
+        seconds = measure(variants, options.merges)
+    copy = statistics.median(copied for _, _, copied in seconds.values())
+    first = next(iter(seconds))
+    print(f"{options.millions} M parameters, {options.learners} learners, one copy takes {1e3 * copy:.1f} ms")
+    for name, (merged, learner, _) in seconds.items():
+        print(
+            f"{name:>10}: merge {1e3 * merged:.0f} ms, {merged / copy:.1f} copies, "
+            f"{merged / seconds[first][0]:.2f} times {first}; learner {learner / copy:.1f} copies"
+        )
 
 
-def timed(action: Callable[[], object]) -> tuple[float, float]:
-    """Seconds by the clock, and of the processor."""
-    began, spent = time.perf_counter(), time.process_time()
+def measure(variants: dict[str, tuple[Path, str]], num_merges: int) -> dict[str, list[float]]:
+    """Return each variant's CPU seconds for a merge, for a learner's work and for a copy."""
+    samples: dict[str, list[list[float]]] = {name: [] for name in variants}
+    with ExitStack() as stack:
+        workers = {}
+        for name, (tree, rule) in variants.items():
+            command = [sys.executable, __file__, *sys.argv[1:], "--worker", rule]
+            env = os.environ | {"PYTHONPATH": str(tree / "src")}
+            worker = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+            workers[name] = stack.enter_context(worker)
+        for _ in range(1 + num_merges):  # the first merge allocates buffers
+            for name, worker in workers.items():
+                print(file=worker.stdin, flush=True)
+                if not (line := worker.stdout.readline()):
+                    raise SystemExit(f"The process that measures {name} failed.")
+                samples[name].append([float(word) for word in line.split()])
+    return {name: [*map(statistics.median, zip(*rows[1:], strict=True))] for name, rows in samples.items()}
+
+
+def serve(options: argparse.Namespace) -> None:
+    """Print one measurement for each line of standard input."""
+    torch.set_num_threads(options.threads)
+    shape = (max(1, round(options.millions * 1e6 / options.width / 2)), options.width)
+    layout = FragmentLayout.build({"first": shape, "second": shape}, 1)
+    size, wire_format = layout.num_parameters, options.wire_format
+    state = GlobalState(layout, SyncerConfig(wire_format=wire_format, merge=options.worker))
+    payloads = [encode(torch.randn(size) * 1e-3, wire_format) for _ in range(options.learners)]
+    source, room = torch.randn(size), torch.empty(size)
+    state.set_initial(0, source)
+
+    def merge() -> None:
+        accumulator = state.new_accumulator(0, room)
+        for payload in payloads:
+            accumulator.add(partial(decoded_slabs, payload, wire_format, size), 1.0)
+        state.merge(0, accumulator.result(), ms.Version(1, 1), dict.fromkeys(range(options.learners), "update"))
+
+    actions = (merge, background(source, wire_format), partial(room.copy_, source))
+    for _ in sys.stdin:
+        print(*map(cpu_seconds, actions), flush=True)
+
+
+def cpu_seconds(action: Callable[[], object]) -> float:
+    started = time.process_time()
     action()
-    return time.perf_counter() - began, time.process_time() - spent
-
-
-def median(taken: list[tuple[float, float]]) -> tuple[float, float]:
-    """Without the first, which makes the buffers."""
-    wall, cpu = zip(*taken[1:], strict=True)
-    return statistics.median(wall), statistics.median(cpu)
+    return time.process_time() - started
 
 
 def background(anchor: torch.Tensor, wire_format: str) -> Callable[[], object]:
     """What a learner does besides training for one update and one publication."""
     live, first = anchor * 1.001, ms.Version(1, 0)
     update = ms.Update(
-        round=ms.RoundId(1, 1), fragment_index=0, update_id="a/1.1", steps=24, tokens=24_000, anchor=first,
-        wire_format=wire_format, held_seconds=0.0,
-    )  # fmt: skip
+        round=ms.RoundId(1, 1),
+        fragment_index=0,
+        update_id="a/1.1",
+        steps=24,
+        tokens=24_000,
+        anchor=first,
+        wire_format=wire_format,
+        held_seconds=0.0,
+    )
     payload = encode(anchor, wire_format, minus=live)
     publication = ms.Publication(
-        fragment_index=0, version=ms.Version(1, 1), base=first, merged_updates=(), closed_round=None,
+        fragment_index=0,
+        version=ms.Version(1, 1),
+        base=first,
+        merged_updates=(),
+        closed_round=None,
         wire_format=wire_format,
         digest=digest(decode(payload, wire_format, anchor.shape).add_(anchor)),
-    )  # fmt: skip
+    )
 
     def work() -> None:
         encode(anchor, wire_format, minus=live)
@@ -107,24 +142,6 @@ def background(anchor: torch.Tensor, wire_format: str) -> Callable[[], object]:
         assert value is not None
 
     return work
-
-
-def merge(updates: Updates, payloads: list[torch.Tensor], wire_format: str, number: int) -> None:
-    round_id = ms.RoundId(1, number)
-    for learner_id, payload in enumerate(payloads):
-        update = ms.Update(
-            round=round_id, fragment_index=0, update_id=f"a{learner_id}/{number}", steps=24, tokens=24_000,
-            anchor=ms.Version(1, number - 1), wire_format=wire_format, held_seconds=0.0,
-        )  # fmt: skip
-        updates.arrive(learner_id, update, payload)
-        updates.accept(stale_anchor=False)
-    participants = tuple((learner_id, f"a{learner_id}/{number}") for learner_id in range(len(payloads)))
-    updates.merge(
-        MergeRound(
-            round=round_id, fragment_index=0, version=ms.Version(1, number), participants=participants,
-            num_asked=len(payloads), quorum_seconds=0.0, grace_seconds=0.0,
-        )
-    )  # fmt: skip
 
 
 if __name__ == "__main__":

@@ -82,7 +82,7 @@ def _batches(matrix: Tensor) -> Iterator[Tensor]:
 
 
 def _equalize_(blocks: Tensor, rounding_error: float) -> None:
-    source = blocks.clone()  # compact, and aligned alike in every run: BLAS rounding depends on the alignment
+    source = blocks.clone()  # compact, even for the columns of a tall matrix
     gram = torch.bmm(source, source.mT)
     mean_square = gram.diagonal(dim1=1, dim2=2).mean(1)[:, None, None]
     # A block that is zero, or whose squares leave the range of fp32, is multiplied by the identity.
@@ -98,7 +98,7 @@ def _equalize_(blocks: Tensor, rounding_error: float) -> None:
     level = (weights * squares).sum(1, keepdim=True) / weights.sum(1, keepdim=True)
     gains = (squares.lerp(level, weights) / squares).sqrt_()
     mixing = torch.bmm(directions * gains[:, None], directions.mT)
-    if blocks.stride(2) == 1:
-        blocks.copy_(torch.bmm(mixing, source))
+    if blocks.is_contiguous():
+        torch.bmm(mixing, source, out=blocks)
     else:  # avoids a transposing copy
         blocks.mT.copy_(torch.bmm(source.mT, mixing.mT))
