@@ -153,7 +153,7 @@ def _watch(directory: RunDirectory, display: Display, tracking: Tracking | None,
             continue
         if not told:
             told = True
-            display.message(join_instructions(status.address, directory, status.syncer_shards))
+            display.message(join_instructions(status.address, directory, status.syncer_shards or 1))
         display.update(status)
         if tracking:
             tracking.log(status)

@@ -70,6 +70,7 @@ class JoinedLearner:
         self._grace_seconds = grace_seconds
         self._num_stop_requests = 0
         self._status = Status()
+        self._status_at = time.monotonic()
 
     def request_stop(self) -> None:
         """Make `run` stop gracefully; a second request ends the grace period. Safe in signal handlers."""
@@ -130,6 +131,7 @@ class JoinedLearner:
         if not status:
             raise ConnectionError("it is still starting")
         self._status = as_status(status)
+        self._status_at = time.monotonic()
 
     def _request_id(self, owner: str) -> None:
         self._learner_id = request_learner_id(
@@ -138,6 +140,10 @@ class JoinedLearner:
 
     def _run_is_over(self) -> bool:
         return self._status.state == "finished"
+
+    def _syncer_is_gone(self) -> bool:
+        silent_seconds = time.monotonic() - self._status_at - _STATUS_EVERY_SECONDS
+        return silent_seconds > max(self._connection.join_timeout_seconds, _REQUEST_SECONDS)
 
     def _tokens_merged(self) -> float:
         return sum(row.tokens_merged for row in self._status.learners if row.learner_id == self._learner_id)
@@ -163,6 +169,9 @@ class JoinedLearner:
                 echo(output.read())
                 if text:
                     reporter.message(text, worker.style)
+                if worker.awaits_restart and self._syncer_is_gone():
+                    worker.disable_restarts()
+                    reporter.message("Not restarting: the syncer no longer responds. The run may have ended.", "red")
         finally:
             done.set()
             for text in stop_workers([worker], lambda: self._num_stop_requests, lambda: echo(output.read())):

@@ -23,9 +23,15 @@ class Reporter(Protocol):
         """Report the final status."""
 
 
-class LogReporter(Reporter):
+class LogReporter:
     """Sends messages to the `hf_diloco.launcher` logger and ignores status updates."""
 
     def message(self, text: str, style: str = "") -> None:
         """Log an event."""
         logger.log({"red": logging.ERROR, "yellow": logging.WARNING}.get(style, logging.INFO), "%s", text)
+
+    def update(self, status: Status) -> None:
+        """Ignore the status, which `Run.watch` provides."""
+
+    def end(self, status: Status) -> None:
+        """Ignore the final status."""

@@ -161,7 +161,7 @@ class Supervisor(abc.ABC):
                 return status.address
             code = child.poll()
             if code == 0:
-                self.reporter.message(child.tail().lines[-1])
+                self.reporter.message("\n".join(child.tail().lines))
                 return None
             if code is not None:
                 raise DiLoCoError(f"The syncer failed to start. {child.tail()}")

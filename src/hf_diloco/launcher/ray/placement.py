@@ -24,7 +24,7 @@ class Placement(Protocol):
         """Return reserved resources to the cluster."""
 
 
-class LearnerPlacement(Placement):
+class LearnerPlacement:
     """A placement group, which keeps a learner's nodes across restarts. Ray replaces the nodes that fail."""
 
     def __init__(self, spec: LearnerSpec) -> None:
@@ -37,12 +37,15 @@ class LearnerPlacement(Placement):
         strategies = [PlacementGroupSchedulingStrategy(self._group, index) for index in range(self._spec.num_nodes)]
         return [{**resources, "scheduling_strategy": strategy} for strategy in strategies]
 
+    def remember(self, hosts: list[str]) -> None:
+        """Do nothing: the placement group keeps the nodes."""
+
     def release(self) -> None:
         """Remove the placement group."""
         ray.util.remove_placement_group(self._group)
 
 
-class ShardPlacement(Placement):
+class ShardPlacement:
     """Gives shards distinct nodes, and returns a restarted or resumed shard to the node that has its files.
 
     A shard reserves no CPU, so learners that fill the cluster cannot block its restart.
@@ -69,6 +72,9 @@ class ShardPlacement(Placement):
         """Record the shard's node. An earlier node stays preferred, because it may hold the only copy."""
         if hosts[0] not in self._hosts():
             self._record.write_text("\n".join([*self._hosts(), hosts[0]]), encoding="utf-8")
+
+    def release(self) -> None:
+        """Do nothing: a shard reserves no resources."""
 
     def _hosts(self) -> list[str]:
         return self._record.read_text(encoding="utf-8").split() if self._record.exists() else []

@@ -13,7 +13,6 @@ import ray
 
 from hf_diloco.launcher.ray.agent import Agent, Endpoint, Request
 from hf_diloco.launcher.ray.placement import Placement
-from hf_diloco.launcher.worker import Process
 from hf_diloco.processes.child import KILLED, NODE_LOST
 from hf_diloco.processes.output import LogTail, size_of
 
@@ -26,7 +25,7 @@ class _Abandoned(Exception):
     """The driver stopped waiting for the actors."""
 
 
-class RayProcess(Process):
+class RayProcess:
     """Runs a command in Ray actors and copies its output to a local log. A thread does all waiting.
 
     Args:
@@ -58,6 +57,9 @@ class RayProcess(Process):
         self._abandoned = threading.Event()
         self._exit_code: int | None = None
         self.restart()
+
+    def prepare_restart(self) -> None:
+        """Do nothing: the next start may be on another node."""
 
     def restart(self) -> None:
         """Start the command as soon as Ray has resources for it."""
