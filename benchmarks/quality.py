@@ -40,7 +40,7 @@ TABLES = {
         "Llama 0.1 M, 4 learners, all with Muon": replace(SMALL, muon=True),
         "distilgpt2, full, 2 learners": Setup("fine-tuning", 2),
         "distilgpt2, LoRA, 2 learners": Setup("lora", 2),
-        "MiniLM classifier, 2 learners": Setup("classifier", 2),
+        "MiniLM classifier, 2 learners": Setup("classifier", 2, {"merge": "orthogonal"}),
     },
     "faults": {
         "Step times 1:1:2:4": replace(SMALL, step_seconds=(1, 1, 2, 4)),
@@ -97,7 +97,7 @@ class Results:
 def columns(table: str, setup: Setup) -> dict[str, Setup]:
     """Return the setups of a table row by heading. The first is the baseline."""
     baseline = {"Data-parallel": replace(setup, data_parallel=True)} if table == "tasks" else {}
-    return baseline | {"`--merge rda`": replace(setup, settings=setup.settings | RDA), "Default": setup}
+    return baseline | {"`--merge rda`": replace(setup, settings=setup.settings | RDA), "Orthogonal": setup}
 
 
 def loss_cell(results: Results, setup: Setup) -> str:
@@ -142,7 +142,7 @@ def tables(results: Results) -> dict[str, str]:
             compared = columns(table, setup)
             cells = {heading: loss_cell(results, one) for heading, one in compared.items()}
             heading, baseline = next(iter(compared.items()))
-            change = {f"Default vs. {heading.lower()}": change_cell(results, setup, baseline)}
+            change = {f"Orthogonal vs. {heading.lower()}": change_cell(results, setup, baseline)}
             rows[table].append({"Run": label} | cells | change)
     for setup in TRAFFIC:
         runs = results.best(setup)

@@ -266,7 +266,9 @@ def test_a_refused_update_leaves_no_trace(name, bad):
 
 
 def test_wrong_use_of_the_accumulator():
-    with pytest.raises(ValueError, match="merge must be one of orthogonal, rda, rda-per-tensor, average, got 'median'"):
+    with pytest.raises(
+        ValueError, match="merge must be one of auto, orthogonal, rda, rda-per-tensor, average, got 'median'"
+    ):
         MergeAccumulator(FRAGMENT, "median")
     accumulator = MergeAccumulator(FRAGMENT, "rda")
     with pytest.raises(ValueError, match="update of fragment 0 must be 67 values, got 3"):

@@ -89,10 +89,19 @@ def test_the_result_does_not_depend_on_the_number_of_threads():
 
 
 @pytest.mark.parametrize(
-    ("settings", "num_learners", "is_orthogonal"), [({}, 2, True), ({}, 1, False), ({"merge": "rda"}, 2, False)]
+    ("settings", "num_learners", "head", "is_orthogonal"),
+    [
+        ({}, 2, "lm_head", True),
+        ({}, 1, "lm_head", False),
+        ({"merge": "rda"}, 2, "lm_head", False),
+        ({}, 2, "classifier", False),
+        ({}, 2, "base_model.model.score.modules_to_save.default", False),
+        ({"merge": "orthogonal"}, 2, "classifier", True),
+    ],
 )
-def test_the_default_outer_step_of_several_learners_is_orthogonalized(settings, num_learners, is_orthogonal):
+def test_which_outer_steps_are_orthogonalized(settings, num_learners, head, is_orthogonal):
     update, value = random(8, 20), torch.zeros(160)
-    optimizer = OuterOptimizer.for_fragment(value, fragment_of(update), SyncerConfig(**settings))
+    layout = FragmentLayout.build({"a.weight": update.shape, f"{head}.weight": update.shape}, 2)
+    optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, SyncerConfig(**settings))
     optimizer.step({"value": update.flatten().clone()}, num_learners)
     assert torch.allclose(-value.view(8, 20), by_svd(update) if is_orthogonal else update, atol=1e-4)

@@ -16,12 +16,12 @@ pytestmark = pytest.mark.fast
 @pytest.mark.parametrize(
     ("given", "rule"),
     [
-        ({}, "orthogonal"),
+        ({}, "auto"),
         ({"merge": "rda"}, "rda"),
         ({"outer_lr": 1.0}, "rda"),
         ({"outer_momentum": 0.0}, "rda"),
         ({"outer_lr": 0.5, "merge": "orthogonal"}, "orthogonal"),
-        ({"preset": "low-bandwidth"}, "orthogonal"),
+        ({"preset": "low-bandwidth"}, "auto"),
         ({"preset": "paper", "outer_lr": 0.5}, "rda-per-tensor"),
     ],
 )

@@ -102,7 +102,7 @@ class MergeAccumulator:
 
     Args:
         fragment: Whose updates these are.
-        merge: The merge rule. "orthogonal" accumulates like "rda" and differs in the outer step.
+        merge: The merge rule. "auto" and "orthogonal" accumulate like "rda" and differ in the outer step.
         room: fp32, at least as long as the fragment, to sum up in; default: new memory.
 
     Raises:

@@ -12,7 +12,8 @@ cost per parameter does not depend on the width of the layer.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 import torch
@@ -26,6 +27,16 @@ _MIN_STACKED_SIDE = 16  # a 3-D tensor with a shorter side is a convolution kern
 # Upper estimates of each wire format's rounding error, relative to the norm of a row.
 _ROUNDING_ERRORS = {"fp32": 0.0, "bf16": 0.003, "int8": 0.015, "int4": 0.25}
 _MIN_FLOOR = 0.01  # relative to a block's root mean square singular value; covers the fp32 rounding of Y Yᵀ
+# The names of task heads in Transformers, PEFT, timm and torchvision.
+_TASK_HEAD = re.compile(r"(^|\.)(classifier|classification_head|score|qa_outputs)\.|^(timm_model\.)?(head|fc)\.")
+
+
+def is_orthogonalized(merge: str, parameter_names: Iterable[str]) -> bool:
+    """Return whether a merge rule orthogonalizes the updates of a model with these trainable parameters.
+
+    `auto` excludes classifiers, whose loss falls more slowly with orthogonalized updates (see docs/quality.md).
+    """
+    return merge == "orthogonal" or (merge == "auto" and not any(map(_TASK_HEAD.search, parameter_names)))
 
 
 def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str) -> None:

@@ -26,9 +26,9 @@ import torch
 from torch import Tensor
 
 from hf_diloco.core.codec import slabs
-from hf_diloco.core.fragments import Fragment
+from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.merge import squared_norm
-from hf_diloco.core.orthogonalize import orthogonalize_
+from hf_diloco.core.orthogonalize import is_orthogonalized, orthogonalize_
 from hf_diloco.core.settings import SyncerConfig
 
 
@@ -59,13 +59,15 @@ class OuterOptimizer:
         self._orthogonalize: Callable[[Tensor], None] | None = None
 
     @classmethod
-    def for_fragment(cls, value: Tensor, fragment: Fragment, config: SyncerConfig) -> OuterOptimizer:
+    def for_fragment(
+        cls, value: Tensor, fragment: Fragment, layout: FragmentLayout, config: SyncerConfig
+    ) -> OuterOptimizer:
         """Return a run's optimizer for a fragment's flat parameters, which it names "value".
 
         With the `orthogonal` merge rule, a step overwrites the pseudogradient instead of allocating memory.
         """
         optimizer = cls({"value": value}, lr=config.outer_lr, momentum=config.outer_momentum)
-        if config.merge == "orthogonal":
+        if is_orthogonalized(config.merge, layout.shapes):
             optimizer._orthogonalize = partial(orthogonalize_, fragment=fragment, wire_format=config.wire_format)
         return optimizer
 

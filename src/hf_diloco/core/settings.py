@@ -38,7 +38,7 @@ class _DefaultRate(float):
     """Marks a setting that was not given, so that a preset may replace it."""
 
 
-MERGE_RULES = ("orthogonal", "rda", "rda-per-tensor", "average")
+MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average")
 PRESETS: dict[str, dict[str, Any]] = {
     "low-bandwidth": {"sync_every": 100, "wire_format": "int4"},
     # The paper does not publish its outer learning rate and momentum; these are DiLoCo's.
@@ -99,10 +99,10 @@ class SyncerConfig:
         "longer often misses merges.",
     )
     merge: str = _setting(
-        _DefaultText("orthogonal"),
-        "Merge rule: rda (radial-directional average of each row), orthogonal (rda, then an orthogonalized outer "
-        "step), rda-per-tensor (as in the paper) or average. If an outer optimizer setting is given, the default is "
-        "rda.",
+        _DefaultText("auto"),
+        "Merge rule: rda (radial-directional average of each row), orthogonal (rda, then orthogonalized), "
+        "rda-per-tensor (as in the paper), average, or auto (rda for a model with a classification head, otherwise "
+        "orthogonal). If an outer optimizer setting is given, the default is rda.",
     )
     on_arrival: str = _setting(
         _DefaultText("carry"),

@@ -85,7 +85,7 @@ class GlobalState:
         # The encoded step from the previous published value to the current one, or a function that reads it from disk.
         self._differences: list[Tensor | Callable[[], Tensor | None] | None] = [None] * len(sizes)
         self._outer = [
-            OuterOptimizer.for_fragment(value, fragment, config)
+            OuterOptimizer.for_fragment(value, fragment, layout, config)
             for value, fragment in zip(self.values, layout.fragments, strict=True)
         ]
 
