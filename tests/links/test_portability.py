@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 from links_world import TOKEN, port_of
@@ -66,3 +67,9 @@ def test_a_learner_of_the_first_release_is_reported_once_with_both_versions(capf
                 )
         assert syncer.receive(0.0) is None
     assert capfd.readouterr().err.count(f"hf-diloco 0.1.0 (protocol 1), but this syncer has hf-diloco {version}") == 1
+
+
+def test_all_process_groups_choose_a_reachable_interface():
+    """A group created without new_gloo_group binds to loopback on many machines, which fails only across nodes."""
+    sources = Path(hf_diloco.__file__).parent.rglob("*.py")
+    assert [path.name for path in sources if "new_group(" in path.read_text(encoding="utf-8")] == ["groups.py"]

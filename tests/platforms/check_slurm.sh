@@ -21,7 +21,7 @@ export SLURM_CONF=$work/slurm.conf RUN_DIR=$work/run OMP_NUM_THREADS=1 HF_HUB_OF
 wait_for() { # DESCRIPTION COMMAND...
     local deadline=$((SECONDS + 600))
     until "${@:2}" &> /dev/null; do
-        if [ $SECONDS -gt $deadline ] || grep -sP 'exited with code (?!(0|75)$)' diloco-learner-*.log; then
+        if [ $SECONDS -gt $deadline ] || grep -siP 'exited with (exit )?code (?!(0|75)$)' diloco-learner-*.log; then
             tail -n 30 ./*.log
             echo "FAILED: $1" >&2
             exit 1

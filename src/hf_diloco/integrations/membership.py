@@ -30,6 +30,7 @@ from hf_diloco.integrations.schedules import LENGTH_TOLERANCE, follow
 from hf_diloco.learner.agreement import ranks_of_this_learner
 from hf_diloco.learner.feed import DataFeed
 from hf_diloco.learner.follower import Follower
+from hf_diloco.learner.groups import new_gloo_group
 from hf_diloco.learner.joining import has_ended
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.preemption import Preemption
@@ -111,7 +112,7 @@ class Membership:
         self._files, self._has_stepped = dict(files), False
         self.feed: DataFeed | None = None  # after joining a run that distributes data
         # A group of its own, so that positions never queue behind a fragment.
-        self._data_group = dist.new_group(backend="gloo") if source and self._ranks.size > 1 else None
+        self._data_group = new_gloo_group() if source and self._ranks.size > 1 else None
         self._source = source and agree_on_source(source, plugin, self._data_group)
         self.learner: Leader | Follower
         if self._ranks.rank == 0:
