@@ -88,7 +88,7 @@ def _is_split_by_files(stage: Any) -> bool:
     return type(stage).__name__ in _FILE_READERS
 
 
-class _ShardStage(_BaseExamplesIterable):
+class _ShardStage(_BaseExamplesIterable):  # type: ignore[misc]
     """Keeps one shard of each part of a source. A part is a file, or the whole source if that is positional.
 
     Epochs, ranks and workers reorder and split the parts. They never reach the source, so every example has the same
@@ -105,7 +105,7 @@ class _ShardStage(_BaseExamplesIterable):
 
     @property
     def is_typed(self) -> bool:
-        return self._source.is_typed
+        return bool(self._source.is_typed)
 
     @property
     def features(self) -> datasets.Features | None:
