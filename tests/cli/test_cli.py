@@ -216,7 +216,7 @@ def test_export_of_no_run_is_wrong_use(hf_diloco, tmp_path):
     (tmp_path / "data").mkdir()
     code, _, err = hf_diloco("export", tmp_path / "data", tmp_path / "out")
     assert code == 2
-    assert "is no run directory: it has no event tape (tape.jsonl)" in " ".join(err.split())
+    assert "is not a run directory: it has no event tape (tape.jsonl)" in " ".join(err.split())
 
 
 @pytest.mark.filterwarnings("ignore:the architecture")
@@ -226,7 +226,7 @@ def test_export_takes_the_newest_or_the_one_named(hf_diloco, tmp_path):
         checkpoint(directory, step)
     code, out, _ = hf_diloco("export", tmp_path / "run", tmp_path / "out")
     assert code == 0
-    assert "outer step 9" in out
+    assert "at step 9" in out
     assert exported(tmp_path / "out") == 9
     assert hf_diloco("export", tmp_path / "run", tmp_path / "seven", "--checkpoint", 7)[0] == 0
     assert exported(tmp_path / "seven") == 7
@@ -264,7 +264,7 @@ def test_export_replaces_nothing_but_an_exported_model(hf_diloco, tmp_path):
     for out in (directory.path, directory.checkpoints, directory.path / "new", tmp_path / "box"):
         code, _, err = hf_diloco("export", directory.path, out, "--force")
         assert code == 2, out
-        assert "is, holds or lies in the run directory" in err
+        assert "overlaps the run directory" in err
     assert hf_diloco("export", directory.path, directory.model)[0] == 0
     (tmp_path / "mine" / "sub").mkdir(parents=True)
     code, _, err = hf_diloco("export", directory.path, tmp_path / "mine", "--force")

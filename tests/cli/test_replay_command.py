@@ -31,7 +31,7 @@ def test_the_same_bits_come_of_it(launch, tmp_path):
     command = [sys.executable, "-m", "hf_diloco.cli.main", "replay", tmp_path / "run", "--run-dir", "run", "--", TRAIN]
     process = Process([*command, *WORDS], again / "output.txt", directory=again)
     assert process.wait() == 0, process.tail()
-    assert "came to the same bits" in process.tail()
+    assert "are bitwise identical" in process.tail()
     expected, found = (load_file(path / "run" / "model" / "model.safetensors") for path in (tmp_path, again))
     assert expected.keys() == found.keys()
     assert all(expected[name].equal(found[name]) for name in expected)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +12,7 @@ from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 _MODEL_SUFFIXES = (".json", ".jinja", ".md", ".model", ".safetensors", ".txt")
+_MODEL_DIRECTORY = re.compile(r"(\w+_)?\d+_[A-Z]\w+|additional_chat_templates")  # such as 1_Pooling
 
 
 def export(
@@ -18,14 +20,14 @@ def export(
     out: Annotated[Path, typer.Argument(metavar="OUT", help="Directory to write the model to.")],
     checkpoint: Annotated[
         int | None,
-        typer.Option(metavar="STEP", min=0, help="Outer step of the checkpoint. Default: the newest whole one."),
+        typer.Option(metavar="STEP", min=0, help="Global step of the checkpoint. Default: the newest complete one."),
     ] = None,
-    force: Annotated[bool, typer.Option("--force", help="Replace OUT if it is there and not empty.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Replace an earlier export in OUT.")] = False,
 ) -> None:
-    """Write the global model of a run as `from_pretrained` loads it (of a PEFT run: the adapter), in fp32."""
+    """Export the global model of a run in fp32, ready for `from_pretrained`. A PEFT run exports its adapter."""
     directory = RunDirectory(run_dir, create=False)
     if out.exists() and not out.is_dir():
-        raise ConfigError(f"{out} is a file; give a directory.")
+        raise ConfigError(f"{out} is a file. Specify a directory.")
     _refuse_to_lose(directory, out, force)
 
     from hf_diloco.syncer.disk.saved_run import latest_run, run_of_step
@@ -34,20 +36,24 @@ def export(
 
     found = latest_run(directory) if checkpoint is None else run_of_step(directory, checkpoint)
     if found is None and not directory.has_run:
-        raise ConfigError(f"{directory.path} is no run directory: it has no event tape ({directory.tape.name}).")
+        raise ConfigError(f"{directory.path} is not a run directory: it has no event tape ({directory.tape.name}).")
     if found is None:
         raise DiLoCoError(
-            f"the run directory {directory.path} holds no checkpoint yet: the syncer writes the first one when a "
+            f"The run directory {directory.path} holds no checkpoint yet. The syncer writes the first one when a "
             "learner has joined."
         )
     outer_step = found.facts.outer_step
     facts = run_facts(
-        found.terms.config, [Account(**values) for values in found.facts.accounts], outer_step=outer_step,
-        num_merges=found.facts.num_merges, num_participants=found.facts.num_participants,
-    )  # fmt: skip
+        found.terms.config,
+        [Account(**values) for values in found.facts.accounts],
+        outer_step=outer_step,
+        num_merges=found.facts.num_merges,
+        num_participants=found.facts.num_participants,
+        coverage=found.facts.coverage,
+    )
     if notice := export_model(found.lazy_tensors(), found.constants, found.checkpoint.files, out, facts):
         typer.echo(f"Warning: {notice}", err=True)
-    typer.echo(f"The model of outer step {outer_step} is in {out}")
+    typer.echo(f"Exported the model at step {outer_step} to {out}")
 
 
 def _refuse_to_lose(directory: RunDirectory, out: Path, force: bool) -> None:
@@ -55,12 +61,16 @@ def _refuse_to_lose(directory: RunDirectory, out: Path, force: bool) -> None:
     target = out.resolve()
     own = target == directory.model.resolve()
     if not own and (target == directory.path or target in directory.path.parents or directory.path in target.parents):
-        raise ConfigError(f"{out} is, holds or lies in the run directory {directory.path}; give another directory.")
+        raise ConfigError(f"{out} overlaps the run directory {directory.path}. Choose another directory.")
     if not out.is_dir() or not any(out.iterdir()):
         return
     if not force:
-        raise ConfigError(f"{out} is not empty. Give another directory, or --force to replace a model in it.")
-    foreign = [path.name for path in out.iterdir() if path.is_dir() or path.suffix not in _MODEL_SUFFIXES]
+        raise ConfigError(f"{out} is not empty. Choose another directory, or pass --force to replace an export.")
+    foreign = [str(path.relative_to(out)) for path in out.rglob("*") if not _belongs_to_model(path)]
     if foreign or not (out / "README.md").exists() or "hf-diloco" not in (out / "README.md").read_text():
         what = f"holds {sorted(foreign)[0]}" if foreign else "was not written by hf-diloco"
-        raise ConfigError(f"{out} {what}: --force replaces exported models only. Give another directory.")
+        raise ConfigError(f"{out} {what}: --force replaces exported models only. Choose another directory.")
+
+
+def _belongs_to_model(path: Path) -> bool:
+    return bool(_MODEL_DIRECTORY.fullmatch(path.name)) if path.is_dir() else path.suffix in _MODEL_SUFFIXES

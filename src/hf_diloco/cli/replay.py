@@ -30,22 +30,23 @@ _KILL_SECONDS = 30.0
 
 
 def replay(
-    recorded: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="Run directory whose event tape is followed.")],
+    recorded: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="Directory of the run to reproduce.")],
     script: Script,
     script_args: ScriptArgs = None,
     run_dir: RunDir = None,
     accelerate_config: AccelerateConfig = None,
     module: Module = False,
 ) -> None:
-    """Train again on this machine, exactly as the event tape of a run says: `hf-diloco replay RUN_DIR -- train.py ...`.
+    """Reproduce a run on this machine from its event tape: `hf-diloco replay RUN_DIR -- train.py ...`.
 
-    Who was merged when, with which steps, who died and who came late is as it was, so the same model comes of it, to
-    the same bits. The first merge that differs is named, and the exit code is 1.
+    Merges, failures and late joins happen as recorded, so the model is bitwise identical. If a merge differs, the
+    command reports it and exits with code 1. Trainer's output_dir is redirected to `outputs` in the new run directory,
+    and Trainer uploads nothing to the Hub.
     """
     words = training_command(script_words(script, script_args, module))
     source = RunDirectory(recorded, create=False)
     if not source.has_run:
-        raise ConfigError(f"{recorded} is no run directory: it has no event tape ({source.tape.name}).")
+        raise ConfigError(f"{recorded} is not a run directory: it has no event tape ({source.tape.name}).")
 
     from hf_diloco.links.syncer_end import RpcSyncerLinks  # these load torch, which takes seconds
     from hf_diloco.simulate.recording import Recording
@@ -55,11 +56,11 @@ def replay(
     recording = Recording(read_tape(source.tape))
     launchers = plan_launchers(max(recording.lives) + 1, accelerate_config or [], None, names_of_gpus())
     if any(launcher.num_processes > 1 for launcher in launchers):
-        raise ConfigError("a replay needs learners of one process each; --accelerate-config says otherwise.")
+        raise ConfigError("Replay supports one process per learner. Set num_processes to 1 in --accelerate-config.")
     console = Console(highlight=False, soft_wrap=True)
     directory = RunDirectory(run_dir or new_run_dir())
     if directory.has_run:
-        raise ConfigError(f"{directory.path} holds a run, whose model would be lost; choose another --run-dir.")
+        raise ConfigError(f"{directory.path} already holds a run. To keep its model, choose another --run-dir.")
     directory.claim()
     links = RpcSyncerLinks("127.0.0.1", 0, directory.read_or_make_token(tls=False))
     learners = _Learners(links, directory, launchers, words, recording.config.num_shards)
@@ -69,10 +70,10 @@ def replay(
         again.run()
         learners.wait()
     export_model(again.state.tensors(), again.supply.constants, again.supply.files, directory.model)
-    came = "were done as simulated" if recording.is_simulated else "came to the same bits"
+    came = "followed the simulation" if recording.is_simulated else "are bitwise identical"
     console.print(
         f"All {len(recording.merges):,} merges {came}"
-        f"{'' if recording.is_whole else f'; there {recording.ends}'}. The model is in {shorter(directory.model)}"
+        f"{'' if recording.is_whole else f'; after them, {recording.ends}'}. The model is in {shorter(directory.model)}"
     )
 
 

@@ -56,7 +56,7 @@ def save_without_weights(model: Any, root: Path, save_config: Callable[[Any, Pat
 
     with ExitStack() as stack:
         for name, module in list(model.named_modules())[1:]:
-            methods = {}
+            methods: dict[str, Any] = {}
             if hasattr(type(module), "save_pretrained"):
                 methods["save_pretrained"] = partial(save_pretrained, name, module)
             elif hasattr(type(module), "save"):

@@ -1,0 +1,11 @@
+"""Every kind of unedited script. Too slow for CI: run it with `make test-scripts`."""
+
+import pytest
+from unedited import OUTPUTS, check_survives_a_kill
+
+pytestmark = [pytest.mark.distributed, pytest.mark.long, pytest.mark.alone]
+
+
+@pytest.mark.parametrize("kind", OUTPUTS)
+def test_a_script_survives_a_kill_and_both_models_give_the_same_outputs(kind, tmp_path, hub_environment):
+    check_survives_a_kill(kind, tmp_path, hub_environment)
