@@ -76,6 +76,17 @@ make_trainer(Path(), max_steps=3).train()
     assert ATTACHED not in log
 
 
+def test_a_callback_in_a_branch_that_is_not_taken_does_not_count(start):
+    body = """
+if "--diloco" not in sys.argv:
+    make_trainer(Path()).train()
+else:
+    make_trainer(Path(), DiLoCoCallback()).train()
+"""
+    _, log = start(body)
+    assert "joined for [6]" in log
+
+
 def test_an_optimizer_may_run_before_the_trainer(start):
     code, log = start(STEP + "Trainer = make_trainer\nTrainer(Path()).train()")
     assert code == 0, log

@@ -68,7 +68,7 @@ def replay(
         task = progress.add_task("Merges", total=len(recording.merges))
         again = Replay(recording, links, learners, lambda: progress.advance(task))
         again.run()
-        learners.wait()
+        learners.wait(console)
     export_model(again.state.tensors(), again.supply.constants, again.supply.files, directory.model)
     came = "followed the simulation" if recording.is_simulated else "are bitwise identical"
     console.print(
@@ -126,11 +126,11 @@ class _Learners:
         code = child.poll()
         return None if code is None else f"It ended with {meaning(code)}. {child.tail()}"
 
-    def wait(self) -> None:
+    def wait(self, console: Console) -> None:
         """Until those that came to the end of the run have evaluated and saved what they want."""
         for child in self._children.values():
             while not child.wait(_KILL_SECONDS):
-                pass
+                console.print(f"{child.name} is still running its script. See {child.log}", markup=False)
 
     def __enter__(self) -> _Learners:
         return self

@@ -73,7 +73,12 @@ class _Hooks:
             return
         self._has_checked_loop = True
         if source.uses_hf_diloco() or (source.uses_trainer() and not _is_inside_trainer()):
-            print("hf-diloco: the script is training before it has joined the run.", file=sys.stderr, flush=True)
+            print(
+                "hf-diloco: this training stage is not synchronized, because the script may join the run later. "
+                "To synchronize it, give its Trainer a DiLoCoCallback or wrap its loop in DiLoCo.",
+                file=sys.stderr,
+                flush=True,
+            )
             return
         reject(
             "cannot attach DiLoCoCallback, because the script trains in its own loop instead of Trainer.train(). Wrap "

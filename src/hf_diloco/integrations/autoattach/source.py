@@ -11,6 +11,7 @@ import functools
 import sys
 import traceback
 import warnings
+from collections.abc import Iterator
 from pathlib import Path
 
 _INTEGRATIONS = {"DiLoCo", "DiLoCoCallback"}
@@ -28,8 +29,12 @@ def uses_trainer() -> bool:
 
 
 def joins_later() -> bool:
-    """Whether a calling file creates a ``DiLoCoCallback`` or a ``DiLoCo`` below the line that it is executing."""
-    return any(name in _INTEGRATIONS and line > current for path, current in _callers() for name, line in _calls(path))
+    """Whether a calling file can still reach a ``DiLoCoCallback`` or a ``DiLoCo`` below its current line."""
+    return any(
+        _name(call) in _INTEGRATIONS and call.lineno > line
+        for path, line in _callers()
+        for call in _calls(_parse(path), line)
+    )
 
 
 def _callers() -> list[tuple[str, int]]:
@@ -52,17 +57,32 @@ def _called_names() -> set[str]:
         path = getattr(module, "__dict__", {}).get("__file__")
         if isinstance(path, str) and path.startswith(sys.path[0]) and "/lib/python" not in path and _is_program(name):
             paths.add(path)
-    return {name for path in paths for name, _ in _calls(path)}
+    return {_name(call) for path in paths for call in _calls(_parse(path))}
 
 
 @functools.cache
-def _calls(path: str) -> list[tuple[str, int]]:
-    """Name and line of each call in a source file."""
+def _parse(path: str) -> ast.Module:
+    """Syntax tree of a source file, which is empty if the source is unavailable."""
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # Python reported them when it compiled the file
-            tree = ast.parse(Path(path).read_bytes())
+            return ast.parse(Path(path).read_bytes())
     except (OSError, SyntaxError, ValueError):
-        return []
-    functions = [node.func for node in ast.walk(tree) if isinstance(node, ast.Call)]
-    return [(getattr(function, "id", getattr(function, "attr", "")), function.lineno) for function in functions]
+        return ast.parse("")
+
+
+def _calls(tree: ast.AST, current_line: int = 0) -> Iterator[ast.Call]:
+    """The calls in a tree, except those in an ``else`` whose ``if`` branch holds the current line."""
+    pending = [tree]
+    while pending:
+        node = pending.pop()
+        if isinstance(node, ast.Call):
+            yield node
+        if isinstance(node, ast.If) and node.body[0].lineno <= current_line <= (node.body[-1].end_lineno or 0):
+            pending += node.body
+        else:
+            pending += ast.iter_child_nodes(node)
+
+
+def _name(call: ast.Call) -> str:
+    return getattr(call.func, "id", getattr(call.func, "attr", ""))
