@@ -1,6 +1,6 @@
 """Measure how merge traffic scales with the number of syncer shards when each syncer host's bandwidth is capped.
 
-    python benchmarks/shard_scaling.py [--shards 1 4] [--bandwidth-mbps 8] [--seconds 40]
+    python benchmarks/shard_scaling.py [--shards 1 4] [--bandwidth-mbps 2] [--seconds 60]
 
 Each shard is a real process with its own directory and network namespace, limited by `tc` in both directions. Learners
 use the real protocol over TLS, but perturb their parameters instead of training, and step faster than the syncer can
@@ -144,10 +144,10 @@ def measure(num_shards: int, options: argparse.Namespace) -> tuple[float, float]
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shards", type=int, nargs="+", default=[1, 4], help="The first is the baseline.")
-    parser.add_argument("--bandwidth-mbps", type=float, default=8.0, help="Per syncer host and direction.")
+    parser.add_argument("--bandwidth-mbps", type=float, default=2.0, help="Per syncer host and direction.")
     parser.add_argument("--millions", type=float, default=4.8, help="Parameters of the model.")
     parser.add_argument("--learners", type=int, default=2)
-    parser.add_argument("--seconds", type=float, default=40.0, help="Length of each measurement.")
+    parser.add_argument("--seconds", type=float, default=60.0, help="Length of each measurement.")
     options = parser.parse_args()
     isolate()  # before torch is imported: a process with threads cannot enter a user namespace
     execute("ip link add switch type bridge")
