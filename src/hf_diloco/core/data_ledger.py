@@ -108,7 +108,9 @@ class DataLedger:
             self._readers[learner_id] = Reader(incarnation, spec.dataset, spec.step_size, merged_until)
         if reader and reader.dataset != spec.dataset:
             previous = self._datasets[reader.dataset]
-            if not previous.trained and previous.learner_ids == [learner_id]:
+            if not previous.trained:  # for example, the script failed on its first batch and the data was fixed
+                previous.learner_ids.remove(learner_id)
+            if not previous.learner_ids:
                 del self._datasets[reader.dataset]
         self._expired.discard(learner_id)
         self._taken.clear()
