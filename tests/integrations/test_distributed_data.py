@@ -318,3 +318,11 @@ def test_a_stream_that_can_be_read_once_is_left_untouched():
     data = Once()
     assert stream_fingerprint(data) is None
     assert list(data) == [0, 1, 2, 3, 4]
+
+
+def test_trainer_logs_the_requested_number_of_epochs(run, monkeypatch):
+    lines = []
+    monkeypatch.setattr("transformers.trainer.logger.info", lambda text, *args: lines.append(text.strip()))
+    run = run()
+    run.train(learner(run, 0, table(8), num_train_epochs=2))
+    assert "Num Epochs = 2" in lines

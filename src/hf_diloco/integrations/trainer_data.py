@@ -41,6 +41,15 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
     return replace(source, spec=spec, warmup_steps=int(args.warmup_steps))
 
 
+class _UnboundedEpochs(int):
+    """No bound for Trainer's epoch loop, but the requested number in the summary that Trainer logs."""
+
+    requested: int
+
+    def __format__(self, spec: str) -> str:
+        return format(self.requested, spec)
+
+
 class OpenEpochs:
     """Lifts the bound on Trainer's epoch loop, which is fixed before ``on_train_begin``.
 
@@ -53,8 +62,10 @@ class OpenEpochs:
         MethodHook(trainer, "set_initial_training_values", self._initial_values)
 
     def _initial_values(self, original: Callable[..., tuple[Any, ...]], *args: Any, **kwargs: Any) -> tuple[Any, ...]:
-        self.num_epochs, *others = original(*args, **kwargs)
-        return sys.maxsize if self.num_epochs else 0, *others
+        requested, *others = original(*args, **kwargs)
+        bound = _UnboundedEpochs(sys.maxsize if requested else 0)
+        self.num_epochs = bound.requested = requested
+        return bound, *others
 
 
 class _NoBatch(dict[str, Any]):
