@@ -3,8 +3,10 @@ PYTHON ?= python3
 BIN := .venv/bin
 STAMP := .venv/.up-to-date
 RUN := $(BIN)/python -m
+# Tests start hundreds of processes, and each would compile the sources again.
+unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: venv demo test test-all test-scripts test-gpu test-ray test-installs test-slurm wheel lint clean
+.PHONY: venv demo test test-all test-scripts test-gpu test-ray test-installs test-slurm wheel docs lint clean
 
 venv: $(STAMP)
 
@@ -18,7 +20,7 @@ $(STAMP): pyproject.toml constraints.txt
 demo: $(STAMP)  ## a syncer and two learners train a small model; under 5 minutes on 2 cores
 	$(BIN)/python examples/demo.py
 
-test: $(STAMP)  ## under 15 minutes
+test: $(STAMP)  ## the quick tests
 	$(RUN) pytest -m "not long" -n 2 --dist worksteal
 
 test-all: $(STAMP)  ## what is too long for `make test`
@@ -50,7 +52,6 @@ test-ray: $(STAMP)  ## Ray clusters in network namespaces, with a Hub model; nee
 wheel: $(STAMP)  ## dist/*.whl, for pip install
 	$(BIN)/hatchling build -t wheel
 
-.PHONY: docs
 docs: $(STAMP)  ## regenerate the reference pages and build the manual into site/
 	$(RUN) pip install --quiet -c constraints.txt -e '.[docs]'
 	$(BIN)/python docs/tools/reference.py
