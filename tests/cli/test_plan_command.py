@@ -1,6 +1,8 @@
 """`hf-diloco plan`, from a model to numbers."""
 
 import json
+import re
+from pathlib import Path
 
 import pytest
 
@@ -82,3 +84,11 @@ def test_wrong_use_is_said(hf_diloco, monkeypatch, words, said):
     code, _, error = hf_diloco("plan", *words)
     assert code == 2
     assert said in error
+
+
+@pytest.mark.parametrize(("column", "size"), [(2, "7B"), (3, "70B")])
+def test_the_documented_layouts_are_current(hf_diloco, column, size):
+    page = (Path(__file__).parents[2] / "docs" / "plan.md").read_text(encoding="utf-8")
+    out = hf_diloco(*re.search(rf"hf-diloco (plan {size} .*)", page)[1].split())[1]
+    rows = re.search(r"--:\|\n(.+?)\n\n", page, re.DOTALL)[1].splitlines()
+    assert [cell for row in rows if (cell := row.split("|")[column].strip(" `")) not in out] == []

@@ -124,7 +124,7 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
     journal, checkpoints = needs.disk_bytes_per_second(site.step_seconds)
     yield "  steady write rate", f"{_size(journal)}/s journal, {_size(checkpoints)}/s checkpoints"
     yield "  event tape", f"{_size(needs.tape(site, num_steps))} more after {num_steps:,} steps"
-    yield "first merge", f"after at least {needs.seconds_to_first_merge(site):,.0f} s"
+    yield "first merge", f"after at least {_figures(needs.seconds_to_first_merge(site))} s"
     yield "goodput", f"{goodputs[0]:.1%}, simulated with published failure rates"
     yield "  elastic data-parallel", f"{goodputs[1]:.1%}"
 

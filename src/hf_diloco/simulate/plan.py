@@ -32,10 +32,10 @@ _NUM_JOURNALS = 3  # those of the last two checkpoints and of the one being writ
 _MULTI_RANK_LAG_STEPS = 3
 # Calibrated with benchmarks/plan.py and benchmarks/learner_memory.py.
 _SYNCER_PROCESS_BYTES = 400 * 10**6
-_LEARNER_PROCESS_BYTES = 460 * 10**6
-_TAPE_BYTES_PER_MERGE = 400
-_TAPE_BYTES_PER_UPDATE = 420
-_TAPE_BYTES_PER_LEARNER_STEP = 150
+_LEARNER_PROCESS_BYTES = 460 * 10**6  # per syncer shard
+_TAPE_BYTES_PER_MERGE = 350
+_TAPE_BYTES_PER_UPDATE = 390
+_TAPE_BYTES_PER_LEARNER_STEP = 220
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,7 +121,7 @@ class Needs:
     @property
     def memory(self) -> int:
         """The peak memory of the largest syncer shard, including its RPC processes."""
-        merging = self._open_fraction * (self.join + self.merges)
+        merging = self._open_fraction * self.join + self.traffic(1)
         return round(self.shard_fraction * self.state + merging) + self.network_buffers + _SYNCER_PROCESS_BYTES
 
     @property
@@ -129,7 +129,8 @@ class Needs:
         """The peak host memory added to rank 0: the anchor, the fragments in transit and the RPC processes."""
         received = (2 * self._window + 2) * self.join
         sent = min(2 * self._window, self._num_fragments) * self.merges
-        return self.join + (received + sent) // self._num_fragments + _LEARNER_PROCESS_BYTES
+        processes = self.config.syncer_shards * _LEARNER_PROCESS_BYTES
+        return self.join + (received + sent) // self._num_fragments + processes
 
     @property
     def per_step(self) -> float:
