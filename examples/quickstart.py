@@ -42,7 +42,7 @@ def main() -> None:
     model = AutoModelForSequenceClassification.from_pretrained(MODEL, id2label={0: "code", 1: "comment"})
     dataset = load_lines().map(lambda batch: tokenizer(batch["text"], truncation=True, max_length=16), batched=True)
     args = TrainingArguments(
-        options.output_dir, num_train_epochs=options.epochs, per_device_train_batch_size=16, learning_rate=1e-4
+        options.output_dir, num_train_epochs=options.epochs, per_device_train_batch_size=16, learning_rate=3e-4
     )
     trainer = Trainer(model=model, args=args, train_dataset=dataset, processing_class=tokenizer)
     trainer.train()
