@@ -6,6 +6,7 @@ import functools
 import json
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -67,7 +68,7 @@ def newest_checkpoint(directory: Path, *, written_after_ns: int = -1) -> str | N
 @functools.cache
 def redirect_get_last_checkpoint(trainer_utils: Any) -> None:
     """Make Transformers' ``get_last_checkpoint(output_dir)`` prefer this learner's newest complete checkpoint."""
-    original = trainer_utils.get_last_checkpoint
+    original: Callable[..., str | None] = trainer_utils.get_last_checkpoint
 
     @functools.wraps(original)
     def get_last_checkpoint(folder: str | os.PathLike[str]) -> str | None:
