@@ -74,7 +74,7 @@ def test_learners_get_their_own_gpus_and_end_with_the_driver(cluster, number):
     (cluster.project / "idle.py").write_text("import time; time.sleep(1000)")
     cluster.launch("--num-learners", 3, "--gpus-per-learner", 1, "--env", "NOTE=a b", "--no-attach", "-m", "idle")
     cluster.until(lambda: cluster.output.count("is running on") == 2, "two learners")
-    environments = [process.environ() for process in head.processes("runner")]
+    environments = [process.environ() for process in head.processes("processes.guard 120")]
     assert {(one["CUDA_VISIBLE_DEVICES"], one["NOTE"]) for one in environments} == {("0", "a b"), ("1", "a b")}
     cluster.signal(number)
     assert cluster.wait() == (1 if number == signal.SIGTERM else -number)
