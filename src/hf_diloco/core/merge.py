@@ -170,7 +170,9 @@ class MergeAccumulator:
         """
         if self._is_per_tensor or any(piece.averaged for piece in self._fragment.slices):
             norms, pieces = norms.clone(), self._fragment.slices
-            for piece, rows in zip(pieces, norms.split([_num_rows(piece.shape) for piece in pieces]), strict=True):
+            for piece, rows in zip(
+                pieces, torch.split(norms, [_num_rows(piece.shape) for piece in pieces]), strict=True
+            ):
                 if piece.averaged or (self._is_per_tensor and piece.is_embedding):
                     rows.fill_(of_embeddings)
                 elif self._is_per_tensor:

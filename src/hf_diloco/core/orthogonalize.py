@@ -86,7 +86,7 @@ def _batches(matrix: Tensor) -> Iterator[Tensor]:
     wide = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
     num_blocks, num_left = divmod(wide.shape[0], _BLOCK_ROWS)
     if num_blocks:
-        blocks = wide[: num_blocks * _BLOCK_ROWS].unflatten(0, (num_blocks, _BLOCK_ROWS))
+        blocks = wide[: num_blocks * _BLOCK_ROWS].view(num_blocks, _BLOCK_ROWS, -1)
         yield from blocks.split(max(1, _BATCH_VALUES // (_BLOCK_ROWS * wide.shape[1])))
     if num_left > 1:
         yield wide[None, -num_left:]
