@@ -154,6 +154,7 @@ def main() -> None:
         return
     needs = Needs(trained_shapes(options.model), _config(options.learners), options.learners)
     num_parameters = needs.layout.num_parameters
+    planned = needs.memory - needs.network_memory
     largest = 0
     with tempfile.TemporaryDirectory() as path:
         for name, turns in (("new run", 2), ("resumed", 1)):
@@ -164,7 +165,7 @@ def main() -> None:
             largest = max(largest, memory)
             print(
                 f"{name}: {merges} merges, {time.monotonic() - began:.0f} s, peak {memory / 1e9:.2f} GB, "
-                f"{memory / num_parameters:.2f} bytes per parameter (plan: {needs.memory / 1e9:.2f} GB)",
+                f"{memory / num_parameters:.2f} bytes per parameter (plan: {planned / 1e9:.2f} GB)",
                 flush=True,
             )
     sys.exit(largest > 12 * num_parameters + max(num_parameters, 10**9))

@@ -32,8 +32,10 @@ _NUM_JOURNALS = 3  # those of the last two checkpoints and of the one being writ
 _MULTI_RANK_LAG_STEPS = 3
 # Calibrated with benchmarks/plan.py and benchmarks/learner_memory.py.
 _SYNCER_PROCESS_BYTES = 400 * 10**6
+_SYNCER_RPC_BYTES = 200 * 10**6
 _LEARNER_PROCESS_BYTES = 460 * 10**6  # per syncer shard
 _TAPE_BYTES_PER_MERGE = 350
+_TAPE_BYTES_PER_DOWNLOAD = 160
 _TAPE_BYTES_PER_UPDATE = 390
 _TAPE_BYTES_PER_LEARNER_STEP = 220
 
@@ -114,15 +116,15 @@ class Needs:
         self._open_fraction = min(math.ceil(flow.max_open_rounds() / config.syncer_shards), num_owned) / len(sizes)
 
     @property
-    def network_buffers(self) -> int:
-        """The part of `memory` that holds the updates and the result of each open round."""
-        return round(self._open_fraction * (self.num_learners + 1) * self.merges)
+    def network_memory(self) -> int:
+        """The part of `memory` for the RPC processes and for the payloads of the open rounds."""
+        return round(self._open_fraction * (self.num_learners + 1) * self.merges) + _SYNCER_RPC_BYTES
 
     @property
     def memory(self) -> int:
         """The peak memory of the largest syncer shard, including its RPC processes."""
         merging = self._open_fraction * self.join + self.traffic(1)
-        return round(self.shard_fraction * self.state + merging) + self.network_buffers + _SYNCER_PROCESS_BYTES
+        return round(self.shard_fraction * self.state + merging) + self.network_memory + _SYNCER_PROCESS_BYTES
 
     @property
     def learner_memory(self) -> int:
@@ -173,7 +175,8 @@ class Needs:
         """Return the size of a run's event tape."""
         per_merge = _TAPE_BYTES_PER_MERGE + self.num_learners * _TAPE_BYTES_PER_UPDATE
         data_reports = num_steps * self.num_learners * _TAPE_BYTES_PER_LEARNER_STEP
-        return self.num_merges(site, num_steps) * per_merge + data_reports
+        joins = self.num_learners * self._num_fragments * _TAPE_BYTES_PER_DOWNLOAD
+        return joins + self.num_merges(site, num_steps) * per_merge + data_reports
 
     def shard_disk(self, step_seconds: float) -> float:
         """Return the peak size of the largest shard's checkpoints and journals, including the final merges."""
