@@ -67,8 +67,11 @@ def _resume_hint(run_dir: Path, status: Status) -> str:
     silence = ""
     if status.written_at is not None:
         silence = f"The syncer last reported {time.time() - status.written_at:,.0f} s ago. "
-    command = f"hf-diloco launch --resume --run-dir {shlex.quote(str(run_dir))}"
-    return f"{silence}To resume, run `{command}` with the same options and script."
+    option = f"--run-dir {shlex.quote(str(run_dir))}"
+    return (
+        f"{silence}To resume, run `hf-diloco launch --resume {option}` with the same options and script. If you "
+        f"started the syncer separately, run `hf-diloco syncer {option}` with the same options instead."
+    )
 
 
 def statuses(run: str, *, watch: bool, every_seconds: float) -> Iterator[dict[str, Any]]:

@@ -191,7 +191,10 @@ class Distribution:
     def _warn_of_new_dataset(self, learner_id: int, spec: DataSpec, *, is_shard: bool) -> None:
         if change := self._change(learner_id, spec):
             self._tape.warn(f"{change} The new one is read from its start.", [learner_id])
-        elif not is_shard and learner_id not in self._unsharded.values():
+            return
+        if replaced := self._ledger.state.readers.get(learner_id):  # before anything was trained on it
+            self._unsharded.pop(replaced.dataset, None)
+        if not is_shard and learner_id not in self._unsharded.values():
             self._unsharded[spec.dataset] = learner_id
             if len(self._unsharded) == 2:
                 first, second = sorted(self._unsharded.values())

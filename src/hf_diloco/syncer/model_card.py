@@ -8,7 +8,7 @@ from typing import Any
 
 from hf_diloco.core.coverage import Coverage
 from hf_diloco.core.model_notes import ModelNotes
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.settings import DefaultNumber, SyncerConfig
 from hf_diloco.syncer.ledger import Account
 
 
@@ -39,13 +39,14 @@ def run_facts(
     lost = sum(item.tokens_lost for item in accounts)
     mean = f", with {num_participants / num_merges:.2f} learners on average" if num_merges else ""
     momentum = "chosen automatically" if config.outer_momentum is None else config.outer_momentum
+    early = " (more often early in the run)" if isinstance(config.sync_every, DefaultNumber) else ""
     return {
         "learners": f"{len(accounts)}",
         "outer steps": f"{outer_step:,} of {config.total_steps:,}" if config.total_steps else f"{outer_step:,}",
         "tokens merged": f"{merged:,} of {trained:,} trained" + (f"; {lost:,} lost before merging" if lost else ""),
         **{f"dataset {number}" if len(coverage) > 1 else "data": str(one) for number, one in enumerate(coverage, 1)},
         "merges": f"{num_merges:,}{mean}",
-        "fragments": f"{config.num_fragments}, each synchronized every {config.sync_every} steps",
+        "fragments": f"{config.num_fragments}, each synchronized every {config.sync_every} steps{early}",
         "outer optimizer": f"SGD, learning rate {config.outer_lr}, Nesterov momentum {momentum}",
         "merge rule": {"rda": "radial-directional average"}.get(config.merge, config.merge),
         "on arrival": config.on_arrival,
