@@ -1,5 +1,7 @@
 """The exported model behaves like the one that save_model() writes, through the loader that a user would call."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 import transformers
@@ -44,6 +46,26 @@ def test_configuration_changes_during_training_are_exported(run):
     assert exported.model.config.problem_type == "multi_label_classification"
     scores = [{row["label"]: row["score"] for row in classify("a", top_k=None)} for classify in (saved, exported)]
     assert scores[1] == pytest.approx(scores[0], abs=1e-6)
+
+
+class FailsOnFirstBatch(TrainerCallback):
+    def on_step_begin(self, args, state, control, **kwargs):
+        raise KeyError("label")
+
+
+@pytest.mark.fast
+def test_the_configuration_of_a_script_that_never_trained_is_replaced(run):
+    run = run(expected_learners=1)
+    broken, fixed = run.trainer(0, FailsOnFirstBatch()), run.trainer(0)
+    broken.model.config.attempt, fixed.model.config.attempt = "broken", "fixed"
+
+    def one_after_the_other():
+        with pytest.raises(KeyError):
+            broken.train()
+        fixed.train()
+
+    run.train(SimpleNamespace(train=one_after_the_other))
+    assert transformers.AutoConfig.from_pretrained(run.directory.model).attempt == "fixed"
 
 
 @pytest.mark.fast

@@ -109,7 +109,9 @@ class Membership:
         self._parameters = parameters
         check_optimizer(self._optimizer, parameters.trainable)
         files = model_files(parameters, processing_class)
-        self._files, self._has_stepped = dict(files), False
+        # Starts empty: the syncer's files may come from an earlier version of the script that never trained.
+        self._files: dict[str, bytes] = {}
+        self._has_stepped = False
         self.feed: DataFeed | None = None  # after joining a run that distributes data
         # A group of its own, so that positions never queue behind a fragment.
         self._data_group = new_gloo_group() if source and self._ranks.size > 1 else None
@@ -237,8 +239,10 @@ class Membership:
             self.learner.tell_evaluation(*(found or (None, None)))
 
     def _update_files(self) -> None:
-        """Send the syncer the configuration files that training has changed."""
-        if isinstance(self.learner, Leader) and (changed := changed_files(self._parameters, self._files)):
+        """Send the syncer all configuration files after the first step, and later those that have changed."""
+        if not self._has_stepped or not isinstance(self.learner, Leader):
+            return
+        if changed := changed_files(self._parameters, self._files):
             self._files.update(changed)
             self.learner.update_files(changed)
 
