@@ -31,8 +31,9 @@ _PANELS = {
         "total_steps",
         "num_shards",
         "finish_wait_seconds",
+        "linger_seconds",
     ),
-    "Syncer checkpoints": ("checkpoint_every_seconds", "keep_checkpoints"),
+    "Syncer checkpoints": ("checkpoint_every_seconds", "keep_checkpoints", "save_every"),
 }
 _ALIASES = {
     "line_gbits": "--bandwidth-gbps",

@@ -29,6 +29,7 @@ class Coverage:
     def __str__(self) -> str:
         epochs = f" ({self.num_trained / self.num_examples:.2f} epochs)" if self.num_examples else ""
         unread = "" if self.num_unread is None else f", {self.num_unread:,} unread"
+        unread += " or unmerged" if self.num_unread else ""
         ids = ", ".join(map(str, self.learner_ids))
         readers = f"shared by learners {ids}" if len(self.learner_ids) > 1 else f"read only by learner {ids}"
         return f"{self.num_trained:,} examples trained{epochs}, {self.num_repeated:,} repeated{unread}; {readers}"

@@ -113,10 +113,10 @@ class SyncerConfig:
     outer_momentum: float | None = _setting(
         None,
         "Nesterov momentum of the outer optimizer; 0 for none. Default: 1 - 1/sqrt(M) for a merge of M learners, which "
-        "turns its step but does not lengthen it.",
+        "changes the direction of the outer step but not its length.",
     )
     wire_format: str = _setting(
-        _DefaultText("bf16"), "Format of updates and publications on the wire: fp32, bf16, int8 or int4."
+        _DefaultText("bf16"), "Compression of transferred updates, both ways: fp32, bf16, int8 or int4."
     )
     total_steps: int | None = _setting(
         None, "Global step at which the run ends. Default: taken from the first learner's script."

@@ -107,8 +107,8 @@ class Distribution:
         plan = self._ledger.join(learner_id, hello.incarnation, spec)
         self._tape.record(events.DataJoin(learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan))
         others = [who for who in self._ledger.state.datasets[spec.dataset].learner_ids if who != learner_id]
-        case = f"shares with learners {others}" if others else "is so far the only reader of"
-        logger.info("[syncer] Learner %d %s the dataset (%s).", learner_id, case, _describe(spec))
+        case = f"shares its dataset with learners {others}" if others else "is so far the only reader of its dataset"
+        logger.info("[syncer] Learner %d %s (%s).", learner_id, case, _describe(spec))
         return plan
 
     def take(self, learner_id: int, message: ms.DataReport, rounds: Rounds, now: float) -> ms.DataReport:
