@@ -25,7 +25,9 @@ def test_nobody_answers(tmp_path: Path) -> None:
         plugin = DiLoCoPlugin(syncer=address, learner_id=0, token="secret", join_timeout_seconds=1.0)
         arguments = TrainingArguments(str(tmp_path), max_steps=2, use_cpu=True, report_to="none", disable_tqdm=True)
         trainer = Trainer(model(0, 16), arguments, train_dataset=dataset(0), callbacks=[DiLoCoCallback(plugin)])
-        said = rf"no syncer answered at {address} for 1 s \(last: .+\)\. Check that .* is running, that the address"
+        said = (
+            rf"no syncer answered at {address} for 1 s \(last error: .+\)\. Check that .* is running, that the address"
+        )
         with pytest.raises(SyncerUnreachableError, match=said):
             trainer.train()
 

@@ -88,7 +88,8 @@ def test_a_run_of_one_learner_equals_plain_training(run, make, arguments):
     plain = learner(run, None, make(42), **arguments)
     plain.train()
     alone = learner(run, 0, make(42), **arguments)
-    run.train(alone)
+    run.thread.start()
+    alone.train()  # on the main thread: DataLoader workers that another thread forks can crash inside os.fork
     assert batches(alone) == batches(plain)
     assert alone.recorder.rates == plain.recorder.rates
     torch.testing.assert_close(alone.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)

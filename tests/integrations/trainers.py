@@ -141,7 +141,7 @@ class Run:
         with self.hub._changed:
             for link in self.hub._ends:
                 error = DiLoCoError("the test is over")
-                link._inbox.put(LinkDown(link.learner_id, str(error), fatal=error))
+                link._arrivals.put(LinkDown(link.learner_id, str(error), fatal=error))
         for thread in (*self.threads, self.thread):
             if thread.ident is not None:
                 thread.join(30)
