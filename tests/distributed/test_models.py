@@ -127,6 +127,8 @@ def check_bytes(run: Run, saved: SavedRun) -> None:
     assert status["bytes_sent"] == sent
 
     files = sum(path.stat().st_size for path in (saved.checkpoint.path / "files").iterdir())
+    # Both learners also send the configuration after their first step and at the end.
+    files += 4 * (saved.checkpoint.path / "files" / "adapter_config.json").stat().st_size
     merged = sum(len(line["participants"]) * bf16[line["fragment_index"]] for line in run.rounds())
     num_late = sum(row["updates_late"] for row in run.accounts().values())
     assert 0 <= status["bytes_received"] - (sum(full) + files + merged) <= num_late * max(bf16)

@@ -41,7 +41,7 @@ def test_two_learners(tmp_path):
     command = (sys.executable, "-m", "hf_diloco.cli.main", "launch", "--num-learners", "2", "--run-dir", "run")
     settings = ("--num-fragments", "6", "--sync-every", "6")
     printed = run(tmp_path, *command, *settings, str(SCRIPT), "--output_dir", "out", *SHORT, "--max_steps", "60")
-    assert "outer step 60 of 60" in printed
+    assert "global step 60 of 60" in printed
     model = load_file(tmp_path / "run" / "model" / "model.safetensors")
     for learner_id in (0, 1):
         out = tmp_path / "out" / f"learner-{learner_id}"
