@@ -87,7 +87,7 @@ def _batches(matrix: Tensor) -> Iterator[Tensor]:
     num_blocks, num_left = divmod(wide.shape[0], _BLOCK_ROWS)
     if num_blocks:
         blocks = wide[: num_blocks * _BLOCK_ROWS].view(num_blocks, _BLOCK_ROWS, -1)
-        yield from blocks.split(max(1, _BATCH_VALUES // (_BLOCK_ROWS * wide.shape[1])))
+        yield from torch.split(blocks, max(1, _BATCH_VALUES // (_BLOCK_ROWS * wide.shape[1])))
     if num_left > 1:
         yield wide[None, -num_left:]
 
