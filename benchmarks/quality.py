@@ -28,6 +28,7 @@ from quality_tasks import TASKS
 PAGE = Path(__file__).parents[1] / "docs" / "quality.md"
 RDA = {"merge": "rda"}
 SMALL = Setup("llama-0.1m")
+CLASSIFIER = Setup("classifier", 2)
 
 # Each row is run with these settings and with --merge rda, and compared with data-parallel training.
 TABLES = {
@@ -37,10 +38,11 @@ TABLES = {
         "Llama 0.9 M, 8 learners": Setup("llama-1m", 8),
         "Llama 5.4 M, 4 learners": Setup("llama-5m", 4),
         "Llama 0.1 M, 4 learners": SMALL,
+        "Llama 0.1 M, 8 learners": replace(SMALL, num_learners=8),
         "Llama 0.1 M, 4 learners, all with Muon": replace(SMALL, muon=True),
         "distilgpt2, full, 2 learners": Setup("fine-tuning", 2),
         "distilgpt2, LoRA, 2 learners": Setup("lora", 2),
-        "MiniLM classifier, 2 learners": Setup("classifier", 2, {"merge": "orthogonal"}),
+        "MiniLM classifier, 2 learners": CLASSIFIER,
     },
     "faults": {
         "Step times 1:1:2:4": replace(SMALL, step_seconds=(1, 1, 2, 4)),
@@ -97,13 +99,15 @@ class Results:
 def columns(table: str, setup: Setup) -> dict[str, Setup]:
     """Return the setups of a table row by heading. The first is the baseline."""
     baseline = {"Data-parallel": replace(setup, data_parallel=True)} if table == "tasks" else {}
-    return baseline | {"`--merge rda`": replace(setup, settings=setup.settings | RDA), "Orthogonal": setup}
+    rda = replace(setup, settings=setup.settings | RDA)
+    default = rda if setup == CLASSIFIER else setup  # --merge auto selects rda for it
+    return baseline | {"`--merge rda`": rda, "Default": default}
 
 
 def loss_cell(results: Results, setup: Setup) -> str:
     """Format the mean loss, its standard error, the learning rate (* if not bracketed) and the number of seeds."""
     if not (runs := results.best(setup)):
-        return "not measured"
+        return "-"
     losses = [run.loss for run in runs]
     text, notes = f"{statistics.mean(losses):.3f}", f"{runs[0].lr:g}" + ("\\*" if results.untried_rates(setup) else "")
     if len(runs) > 1:
@@ -130,27 +134,32 @@ def megabytes(run: Result) -> float:
 
 
 def markdown(rows: list[dict[str, str]]) -> str:
+    if not rows:
+        return ""
     lines = [list(rows[0]), ["---"] + ["--:"] * (len(rows[0]) - 1), *(row.values() for row in rows)]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def tables(results: Results) -> dict[str, str]:
-    """Return each table as Markdown."""
+    """Return each table as Markdown, without the rows that have no result."""
     rows: dict[str, list[dict[str, str]]] = {name: [] for name in (*TABLES, "traffic")}
     for table, setups in TABLES.items():
         for label, setup in setups.items():
             compared = columns(table, setup)
+            if not results.best(compared["Default"]):
+                continue
             cells = {heading: loss_cell(results, one) for heading, one in compared.items()}
             heading, baseline = next(iter(compared.items()))
-            change = {f"Orthogonal vs. {heading.lower()}": change_cell(results, setup, baseline)}
+            change = {f"Default vs. {heading.lower()}": change_cell(results, compared["Default"], baseline)}
             rows[table].append({"Run": label} | cells | change)
     for setup in TRAFFIC:
-        runs = results.best(setup)
+        if not (runs := results.best(setup)):
+            continue
         rows["traffic"].append(
             {
                 "Settings": f"`{flags(setup)}`" if setup.settings else "Default",
                 "Loss": loss_cell(results, setup),
-                "Traffic": f"{megabytes(runs[0]):,.1f} MB" if runs else "",
+                "Traffic": f"{megabytes(runs[0]):,.1f} MB",
             }
         )
     return {table: markdown(of_table) for table, of_table in rows.items()}
@@ -176,7 +185,8 @@ def plot(results: Results, path: Path) -> None:
 def run_missing(results: Results, pattern: str, rates: list[float] | None, seeds: list[int]) -> None:
     """Measure the matching setups breadth first, so that an interrupted command leaves comparable results."""
     setups = [one for table, rows in TABLES.items() for row in rows.values() for one in columns(table, row).values()]
-    setups = [setup for setup in setups + TRAFFIC if re.search(pattern, setup.name)]
+    setups += [*TRAFFIC, replace(CLASSIFIER, settings={"merge": "orthogonal"})]
+    setups = [setup for setup in setups if re.search(pattern, setup.name)]
     if not setups:
         raise SystemExit(f"No setup matches --only {pattern!r}. Names look like {TRAFFIC[0].name!r}.")
     while not rates and any(map(results.untried_rates, setups)):
