@@ -149,6 +149,14 @@ class Distribution:
         """The coverage of each dataset; empty if the run does not distribute data."""
         return self._ledger.coverage()
 
+    def end_at(self, global_step: int) -> None:
+        """Replace the estimated length of a run that completed its epochs.
+
+        The estimate follows the fastest learner, but with a quorum above 1 the clock follows a slower one.
+        """
+        if self._terms.num_epochs is not None and not any(one.num_unread for one in self.coverage()):
+            self._terms.config = replace(self._terms.config, total_steps=max(global_step, 1))
+
     def warn_if_unread(self) -> None:
         """At the end of the run, warn of epochs that are incomplete, or of unread data beside a second epoch."""
         coverage = self.coverage()

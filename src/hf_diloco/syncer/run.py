@@ -402,6 +402,7 @@ class Run:
         if self.rounds.phase == "saving":
             self.state.settle()
             self.ledger.end()
+            self.data.end_at(self.outer_step)
             self.data.warn_if_unread()
         if warning := self.supply.settle({who: row.tokens_trained for who, row in self.ledger.accounts.items()}):
             self._tape.warn(warning)
