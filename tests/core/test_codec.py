@@ -38,6 +38,8 @@ def largest_error(values, wire_format):
     if wire_format == "bf16":
         return values.abs().double() * 2**-8 + 2.0**-134
     largest = largest_of_block(values)
+    if wire_format == "int2":  # the sign is kept, and neither magnitude exceeds the largest
+        return largest + 2.0**-126
     if wire_format == "int8":  # half a step; the step itself is rounded to 8 bits
         return largest / 254 * (1 + 2**-7) + 2.0**-126
     scale = largest * (1 + 2**-8)  # int4: half way to the next level, which is at most a third of the value away
@@ -66,10 +68,13 @@ def test_shapes_and_sizes(wire_format, shape):
     assert data.shape == (encoded_size(tensor.numel(), wire_format),)
     got = decode(data, wire_format, shape)
     assert got.shape == shape
-    assert (got - tensor).norm() <= {"fp32": 0, "bf16": 0.004, "int8": 0.02, "int4": 0.35}[wire_format] * tensor.norm()
+    allowed = {"fp32": 0, "bf16": 0.004, "int8": 0.02, "int4": 0.35, "int2": 0.5}[wire_format]
+    assert (got - tensor).norm() <= allowed * tensor.norm()
 
 
-@pytest.mark.parametrize(("wire_format", "bits"), [("fp32", 32), ("bf16", 16), ("int8", 8.125), ("int4", 4.125)])
+@pytest.mark.parametrize(
+    ("wire_format", "bits"), [("fp32", 32), ("bf16", 16), ("int8", 8.125), ("int4", 4.125), ("int2", 2.25)]
+)
 def test_bits_a_value(wire_format, bits):
     assert encoded_size(128_000, wire_format) * 8 == 128_000 * bits
     assert encoded_size(0, wire_format) == 0
@@ -117,13 +122,38 @@ def test_zeros_are_zero_bytes(wire_format):
     assert not encode(torch.zeros(300), wire_format).any()
 
 
+def test_int2_is_as_accurate_as_the_best_fixed_quantizer_of_normal_values():
+    values = normal(128 * 1000)
+    assert (roundtrip(values, "int2") - values).square().mean() < 0.1175  # Lloyd-Max with four levels
+
+
+def test_int2_does_not_move_untrained_rows():
+    update = normal(40 * 48).view(40, 48)
+    update[::3] = 0
+    got = roundtrip(update, "int2")
+    assert not got[::3].any()
+    assert (got - update).norm() < 0.5 * update.norm()
+
+
+def test_int2_does_not_spread_an_outlier_over_its_block():
+    values = normal(128)
+    values[5] = 2.0**20
+    assert (roundtrip(values, "int2") - values).abs().max() < 3
+
+
+@pytest.mark.parametrize("power", [0, 1, 3, 9])
+def test_the_int2_error_is_shorter_than_the_block_for_light_and_heavy_tails(power):
+    blocks = normal(128 * 500).view(-1, 128) ** power
+    assert ((roundtrip(blocks, "int2") - blocks).norm(dim=1) < 0.7 * blocks.norm(dim=1)).all()
+
+
 def test_the_largest_values_stay_finite():
     for value in (FP32_MAX, -FP32_MAX):
         for wire_format, tolerance in (("fp32", 0), ("bf16", 2**-8), ("int8", 1e-4), ("int4", 2**-8)):
             assert roundtrip(torch.tensor([value]), wire_format).item() == pytest.approx(value, rel=tolerance)
 
 
-@pytest.mark.parametrize("wire_format", ["int8", "int4"])
+@pytest.mark.parametrize("wire_format", ["int8", "int4", "int2"])
 def test_blocks_do_not_disturb_each_other(wire_format):
     small, large = normal(128, 1, 1e-12), normal(128, 2, 1e12)
     got = roundtrip(torch.cat([small, large]), wire_format)
@@ -193,8 +223,8 @@ def test_nan_and_infinity_are_never_made_finite(bad, where):
     for wire_format in ("fp32", "bf16"):
         assert torch.equal(roundtrip(tensor, wire_format)[where], tensor[where]) or math.isnan(bad)
         assert not roundtrip(tensor, wire_format)[where].isfinite()
-    for wire_format in ("int8", "int4"):
-        with pytest.raises(ValueError, match="int8 and int4 cannot carry NaN or infinity"):
+    for wire_format in ("int8", "int4", "int2"):
+        with pytest.raises(ValueError, match="int8, int4 and int2 cannot carry NaN or infinity"):
             encode(tensor, wire_format)
 
 
@@ -219,14 +249,14 @@ def test_wrong_data_and_formats_are_refused():
         decode(torch.zeros(4), "fp32", (1,))
     with pytest.raises(MessageError, match=r"got shape \(2, 2\) of torch.uint8"):
         decode(torch.zeros(2, 2, dtype=torch.uint8), "fp32", (1,))
-    with pytest.raises(MessageError, match="unknown wire format 'int2'; known are fp32, bf16, int8, int4"):
-        decode(torch.zeros(4, dtype=torch.uint8), "int2", (1,))
-    for call in (lambda: encode(torch.zeros(1), "int2"), lambda: encoded_size(1, "int2")):
-        with pytest.raises(ConfigError, match="wire_format must be one of fp32, bf16, int8, int4, got 'int2'"):
+    with pytest.raises(MessageError, match="unknown wire format 'int3'; known are fp32, bf16, int8, int4, int2"):
+        decode(torch.zeros(4, dtype=torch.uint8), "int3", (1,))
+    for call in (lambda: encode(torch.zeros(1), "int3"), lambda: encoded_size(1, "int3")):
+        with pytest.raises(ConfigError, match="wire_format must be one of fp32, bf16, int8, int4, int2, got 'int3'"):
             call()
 
 
-@pytest.mark.parametrize("wire_format", ["int8", "int4"])
+@pytest.mark.parametrize("wire_format", ["int8", "int4", "int2"])
 @pytest.mark.parametrize("scale", [math.nan, math.inf, -1.0])
 def test_a_scale_that_no_encoder_makes_is_refused(wire_format, scale):
     data = encode(torch.ones(128), wire_format)
@@ -241,6 +271,7 @@ def test_the_bytes_are_pinned():
     assert encode(tensor, "bf16").tolist() == [128, 63, 0, 191, 154, 62, 0, 0, 128, 191, 36, 60]
     assert encode(tensor, "int8")[:8].tolist() == [1, 60, 127, 192, 38, 0, 129, 1]
     assert encode(tensor, "int4")[:5].tolist() == [128, 63, 231, 5, 31]
+    assert encode(torch.tensor([1.0, -0.25, 0.25, -1.0] * 32), "int2").tolist() == [128, 62, 128, 63] + [201] * 32
 
 
 def test_digest():

@@ -7,8 +7,11 @@ import torch
 from hf_diloco.core.codec import slabs
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.merge import MergeAccumulator
-from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
+from hf_diloco.core.outer import OuterOptimizer
+from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict, minimal_settings
 from hf_diloco.errors import ConfigError
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
 
@@ -22,6 +25,9 @@ pytestmark = pytest.mark.fast
         ({"outer_momentum": 0.0}, "rda"),
         ({"outer_lr": 0.5, "merge": "orthogonal"}, "orthogonal"),
         ({"preset": "low-bandwidth"}, "auto"),
+        ({"preset": "low-bandwidth", "outer_lr": 0.5}, "rda"),
+        ({"preset": "low-bandwidth", "outer_lr": 0.5, "merge": "auto", "outer_boost": 1}, "auto"),
+        ({"preset": "low-bandwidth", "wire_format": "bf16", "outer_boost": 0}, "auto"),
         ({"preset": "paper", "outer_lr": 0.5}, "rda-per-tensor"),
     ],
 )
@@ -29,11 +35,47 @@ def test_the_merge_rule_follows_from_explicit_settings_and_is_stored(given, rule
     config = SyncerConfig(**given)
     assert config.merge == rule
     assert config_from_dict(json.loads(json.dumps(config_to_dict(config)))) == config
+    assert config_from_dict(minimal_settings(config)) == config
+
+
+@pytest.mark.parametrize(
+    ("given", "num_learners", "length"),
+    [
+        ({}, 4, 1.0),
+        ({"preset": "low-bandwidth"}, 1, 1.0),
+        ({"preset": "low-bandwidth"}, 4, 1.5),
+        ({"preset": "low-bandwidth"}, 100, 1.9),
+        ({"preset": "low-bandwidth", "outer_lr": 0.5}, 4, 0.5),
+        ({"outer_boost": 2, "outer_lr": 0.4}, 4, 0.8),
+    ],
+)
+def test_the_length_of_the_outer_step(given, num_learners, length):
+    layout, value = FragmentLayout.build({"bias": (3,)}, 1), torch.zeros(3)
+    optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, SyncerConfig(**given))
+    optimizer.step({"value": torch.ones(3)}, num_learners)
+    assert value.tolist() == pytest.approx([-length] * 3)
+
+
+@pytest.mark.parametrize("boost", [-0.1, float("inf"), float("nan")])
+def test_an_invalid_boost_is_rejected(boost):
+    with pytest.raises(ConfigError, match=r"outer_boost=.* is out of range"):
+        SyncerConfig(outer_boost=boost)
+
+
+def test_a_stored_run_keeps_the_values_that_its_preset_had(tmp_path):
+    stored = config_to_dict(SyncerConfig(preset="low-bandwidth", sync_every=100, wire_format="int4"))
+    del stored["outer_boost"]
+    directory = RunDirectory(tmp_path)
+    directory.config.write_text(json.dumps(stored))
+    started = events.to_line(events.Values(learner_id=0, digests=[]))
+    directory.tape.write_text(json.dumps({"at": 0.0, **started}) + "\n")
+    resumed = config_from_dict(directory.settings_of_run(minimal_settings(SyncerConfig(preset="low-bandwidth"))))
+    assert (resumed.sync_every, resumed.wire_format, resumed.outer_boost, resumed.merge) == (100, "int4", 0, "auto")
 
 
 def test_an_explicit_setting_overrides_the_preset_even_if_it_equals_the_default():
     config = SyncerConfig(preset="low-bandwidth", wire_format="bf16")
-    assert (config.sync_every, config.wire_format) == (100, "bf16")
+    assert (config.sync_every, config.wire_format) == (40, "bf16")
 
 
 def test_an_unknown_preset_is_rejected():

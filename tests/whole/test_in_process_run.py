@@ -29,7 +29,7 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
-@pytest.mark.parametrize("wire_format", ["fp32", "bf16", "int8", "int4"])
+@pytest.mark.parametrize("wire_format", ["fp32", "bf16", "int8", "int4", "int2"])
 def test_a_run_ends_with_the_same_values_everywhere(tmp_path: Path, wire_format: str, on_arrival: str) -> None:
     # 4 H is more than the steps of the run: nothing is given up, however late a thread is on a busy machine.
     world = World(

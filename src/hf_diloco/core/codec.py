@@ -6,6 +6,7 @@
 | bf16 | 16     | no blocks; rounded to the nearest |
 | int8 | 8.125  | step (bf16), then one signed byte a value: value = step · byte |
 | int4 | 4.125  | scale (bf16), then 64 bytes of two values each: value = scale · level |
+| int2 | 2.25   | a small and a large magnitude (bf16), then 32 bytes of four values each: value = ±magnitude |
 
 The levels of int4 are E3M0, a sign and three bits of exponent: 0, ±2^-6, ±2^-5, … ±1 (Streaming DiLoCo, arXiv
 2501.18512, section 2.3; Decoupled DiLoCo, arXiv 2604.21428, table 10: it costs no quality). Step and scale are bf16
@@ -59,7 +60,7 @@ def encode(tensor: Tensor, wire_format: str, *, minus: Tensor | None = None) -> 
 
     Args:
         tensor: Any shape, floating point. Never changed; the result does not share its memory.
-        wire_format: "fp32", "bf16", "int8" or "int4".
+        wire_format: "fp32", "bf16", "int8", "int4" or "int2".
         minus: Of the same shape: what is encoded is the difference to it, which needs no memory.
 
     Returns:
@@ -67,7 +68,7 @@ def encode(tensor: Tensor, wire_format: str, *, minus: Tensor | None = None) -> 
 
     Raises:
         ConfigError: unknown ``wire_format``.
-        ValueError: NaN or infinity, with int8 and int4.
+        ValueError: NaN or infinity, with an integer format.
     """
     flat = tensor.detach().reshape(-1)
     data = torch.empty(encoded_size(len(flat), wire_format), dtype=torch.uint8, device=flat.device)
@@ -85,7 +86,7 @@ def encode(tensor: Tensor, wire_format: str, *, minus: Tensor | None = None) -> 
 def encode_slab(values: Tensor, wire_format: str, out: Tensor) -> None:
     """:func:`encode` one of the :func:`slabs` into its place among :func:`encoded_slabs`."""
     if wire_format in _ROW_BYTES:
-        {"int8": _encode_int8, "int4": _encode_int4}[wire_format](_blocks(values), out)
+        {"int8": _encode_int8, "int4": _encode_int4, "int2": _encode_int2}[wire_format](_blocks(values), out)
     else:
         out.copy_(_within_bf16(values.to(torch.float32)) if wire_format == "bf16" else values)
 
@@ -93,7 +94,7 @@ def encode_slab(values: Tensor, wire_format: str, out: Tensor) -> None:
 def decode_slab(encoded: Tensor, wire_format: str, out: Tensor) -> Tensor:
     """The other way round. Returns ``out``, which is fp32."""
     if wire_format in _ROW_BYTES:
-        _write(out, encoded, {"int8": _decode_int8, "int4": _decode_int4}[wire_format])
+        _write(out, encoded, {"int8": _decode_int8, "int4": _decode_int4, "int2": _decode_int2}[wire_format])
         return out
     return out.copy_(encoded)
 
@@ -204,7 +205,7 @@ def _largest(blocks: Tensor) -> Tensor:
     """Largest absolute value of each block, (number of blocks, 1)."""
     largest = blocks.abs().amax(dim=1, keepdim=True)
     if not torch.isfinite(largest).all():
-        raise ValueError("int8 and int4 cannot carry NaN or infinity; has the training diverged?")
+        raise ValueError("int8, int4 and int2 cannot carry NaN or infinity; has the training diverged?")
     return largest
 
 
@@ -263,3 +264,38 @@ def _decode_int4(rows: Tensor, out: Tensor) -> None:
     codes = rows[:, _SCALE_BYTES:].to(torch.int32).view(-1)
     levels = _INT4_PAIRS.to(rows.device).index_select(0, codes).view(torch.float32).view(out.shape)
     torch.mul(levels, _read_scale(rows, _BF16_MAX), out=out)
+
+
+def _encode_int2(blocks: Tensor, rows: Tensor) -> None:
+    """Codes: bit 0 selects the large magnitude and bit 1 is the sign. The first of four values is lowest.
+
+    The magnitudes are the means of the block's small and large values (two iterations of Lloyd's algorithm). The error
+    is therefore shorter than the block, which error feedback needs to converge. If a block contains a zero, its small
+    magnitude is zero, so that parameters that were not trained do not change.
+    """
+    largest = _largest(blocks)
+    sizes = blocks.abs().div_(largest.masked_fill(largest == 0, 1.0))  # at most 1, so that sums cannot overflow
+    total, has_no_zero = sizes.sum(1, keepdim=True), sizes.amin(1, keepdim=True) > 0
+    # One standard deviation for normal values, which is optimal, and more for a block with outliers.
+    threshold = 0.8 * sizes.square().sum(1, keepdim=True) / total.clamp(min=1)
+    is_large = torch.empty_like(sizes)
+    for _ in range(2):
+        torch.gt(sizes, threshold, out=is_large)
+        num_large, total_large = is_large.sum(1, keepdim=True), (sizes * is_large).sum(1, keepdim=True)
+        small = (total - total_large).clamp_(min=0) / (_BLOCK - num_large).clamp_(min=1) * has_no_zero
+        large = total_large / num_large.clamp_(min=1)
+        threshold = (small + large) / 2
+    _write_scale(rows, (small * largest).clamp_(max=_BF16_MAX))
+    _write_scale(rows[:, _SCALE_BYTES:], (large * largest).clamp_(max=_BF16_MAX))
+    codes = is_large.to(torch.uint8).add_(blocks.signbit().view(torch.uint8), alpha=2).view(torch.int32)
+    codes |= codes >> 6
+    rows[:, 2 * _SCALE_BYTES :] = (codes | codes >> 12).to(torch.uint8)
+
+
+_INT2_CODES = torch.tensor([[byte >> shift & 3 for shift in (0, 2, 4, 6)] for byte in range(256)])
+
+
+def _decode_int2(rows: Tensor, out: Tensor) -> None:
+    small, large = _read_scale(rows, _BF16_MAX), _read_scale(rows[:, _SCALE_BYTES:], _BF16_MAX)
+    codes = _INT2_CODES.to(rows.device).index_select(0, rows[:, 2 * _SCALE_BYTES :].to(torch.int32).view(-1))
+    torch.gather(torch.cat([small, large, -small, -large], dim=1), 1, codes.view(out.shape), out=out)

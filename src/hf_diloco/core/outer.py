@@ -14,6 +14,7 @@ merged learners M, and is zero for a single learner:
     μ = 1 - 1 / √M       Θ ← Θ - lr ‖Δ‖ φ(u)       φ(x) = x / ‖x‖
 
 With the `orthogonal` merge rule and M > 1, Δ is orthogonalized first (see orthogonalize.py), which keeps its norm.
+`outer_boost` multiplies lr by 1 + boost (1 - 1 / √M).
 """
 
 from __future__ import annotations
@@ -57,6 +58,7 @@ class OuterOptimizer:
         self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
         self._buffers: dict[str, Tensor] = {}  # b above
         self._orthogonalize: Callable[[Tensor], None] | None = None
+        self._boost = 0.0
 
     @classmethod
     def for_fragment(
@@ -67,6 +69,7 @@ class OuterOptimizer:
         With the `orthogonal` merge rule, a step overwrites the pseudogradient instead of allocating memory.
         """
         optimizer = cls({"value": value}, lr=config.outer_lr, momentum=config.outer_momentum)
+        optimizer._boost = config.outer_boost
         if is_orthogonalized(config.merge, layout.shapes):
             optimizer._orthogonalize = partial(orthogonalize_, fragment=fragment, wire_format=config.wire_format)
         return optimizer
@@ -92,7 +95,7 @@ class OuterOptimizer:
         if not momentum:
             self._buffers.clear()
         for name, value in self._values.items():
-            step, lr = pseudogradients[name], self._lr
+            step, lr = pseudogradients[name], self._lr * (1 + self._boost * (1 - num_learners**-0.5))
             if self._orthogonalize and num_learners > 1:
                 self._orthogonalize(step)
             if not momentum:

@@ -15,7 +15,7 @@ import msgspec
 from hf_diloco.errors import ConfigError
 
 # Of updates and publications, as core.codec makes them: values in a block, and the bytes that it takes.
-WIRE_FORMATS = {"fp32": (1, 4), "bf16": (1, 2), "int8": (128, 130), "int4": (128, 66)}
+WIRE_FORMATS = {"fp32": (1, 4), "bf16": (1, 2), "int8": (128, 130), "int4": (128, 66), "int2": (128, 36)}
 
 
 # They say when things happen, not what comes of them: a run may go on with others.
@@ -40,7 +40,7 @@ class _DefaultRate(float):
 
 MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average")
 PRESETS: dict[str, dict[str, Any]] = {
-    "low-bandwidth": {"sync_every": 100, "wire_format": "int4"},
+    "low-bandwidth": {"sync_every": 40, "wire_format": "int2", "outer_boost": 1.0},
     # The paper does not publish its outer learning rate and momentum; these are DiLoCo's.
     "paper": {
         "merge": "rda-per-tensor",
@@ -69,8 +69,8 @@ class SyncerConfig:
 
     preset: str | None = _setting(
         None,
-        "A named group of settings: low-bandwidth (int4, a merge every 100 steps) or paper (the algorithm of the "
-        "Decoupled DiLoCo paper). Explicit settings override it.",
+        "A named group of settings: low-bandwidth (int2, a merge every 40 steps, longer outer steps) or paper (the "
+        "algorithm of the Decoupled DiLoCo paper). Explicit settings override it.",
     )
     num_fragments: int = _setting(
         DEFAULT_NUM_FRAGMENTS,
@@ -115,8 +115,13 @@ class SyncerConfig:
         "Nesterov momentum of the outer optimizer; 0 for none. Default: 1 - 1/sqrt(M) for a merge of M learners, which "
         "changes the direction of the outer step but not its length.",
     )
+    outer_boost: float = _setting(
+        _DefaultRate(0.0),
+        "Multiply the outer step of a merge of M learners by 1 + outer_boost * (1 - 1/sqrt(M)), which suits infrequent "
+        "merges. A preset does not set it if outer_lr or outer_momentum is given.",
+    )
     wire_format: str = _setting(
-        _DefaultText("bf16"), "Compression of transferred updates, both ways: fp32, bf16, int8 or int4."
+        _DefaultText("bf16"), "Compression of transferred updates, both ways: fp32, bf16, int8, int4 or int2."
     )
     total_steps: int | None = _setting(
         None, "Global step at which the run ends. Default: taken from the first learner's script."
@@ -170,6 +175,7 @@ class SyncerConfig:
         require(self, "grace_fraction", 0 <= self.grace_fraction <= 1, "between 0 and 1")
         require(self, "outer_lr", 0 < self.outer_lr < math.inf, "above 0, and finite")
         require(self, "outer_momentum", 0 <= (self.outer_momentum or 0) < 1, "at least 0 and below 1")
+        require(self, "outer_boost", 0 <= self.outer_boost < math.inf, "at least 0, and finite")
         require(self, "merge", self.merge in MERGE_RULES, "one of " + ", ".join(MERGE_RULES))
         require(self, "on_arrival", self.on_arrival in ("carry", "overwrite"), "carry or overwrite")
         require(self, "wire_format", self.wire_format in WIRE_FORMATS, "one of " + ", ".join(WIRE_FORMATS))
@@ -212,8 +218,11 @@ def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     preset = given.get("preset")
     if preset not in (None, *PRESETS):
         raise ConfigError(f"preset={preset!r} is unknown; it must be one of {', '.join(PRESETS)}.")
-    rule = {"merge": "rda"} if given.keys() & {"outer_lr", "outer_momentum"} else {}
-    return {**rule, **(PRESETS[preset] if preset else {}), **given}
+    implied = dict(PRESETS[preset]) if preset else {}
+    if given.keys() & {"outer_lr", "outer_momentum"}:  # true of every stored run, even one without outer_boost
+        implied.setdefault("merge", "rda")
+        implied.pop("outer_boost", None)
+    return {**implied, **given}
 
 
 def require_types(config: Any) -> None:
@@ -256,3 +265,16 @@ def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
     if unknown := values.keys() - known:
         raise ConfigError(f"unknown setting {sorted(unknown)[0]!r}; known are {', '.join(sorted(known))}.")
     return SyncerConfig(**{name: value for name, value in values.items() if value is not None})
+
+
+def minimal_settings(config: SyncerConfig) -> dict[str, Any]:
+    """Return the settings that reproduce a configuration, without the values that a default or its preset supplies.
+
+    A resumed run takes the omitted values from its run directory, so it keeps those of the release that started it.
+    """
+    values = config_to_dict(config)
+    given: dict[str, Any] = {"preset": config.preset} if config.preset else {}
+    for _ in range(2):  # the first pass may add an outer optimizer setting, which changes other defaults
+        implied = config_to_dict(config_from_dict(given))
+        given |= {name: value for name, value in values.items() if value != implied[name]}
+    return given

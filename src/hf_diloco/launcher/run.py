@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_diloco.config import split_address
-from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict, with_implied_settings
+from hf_diloco.core.settings import SyncerConfig, config_from_dict, minimal_settings
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.launcher.backend import Backend, LaunchPlan
 from hf_diloco.launcher.commands import training_command
@@ -267,8 +267,5 @@ def _without_none(values: Mapping[str, Any]) -> dict[str, Any]:
 
 def _explicit_settings(config: SyncerConfig | Mapping[str, Any] | None) -> dict[str, Any]:
     if isinstance(config, SyncerConfig):
-        defaults = config_to_dict(SyncerConfig())
-        values = config_to_dict(config)
-        changed = {name: value for name, value in values.items() if value != defaults.get(name)}
-        config = {name: values[name] for name in with_implied_settings(changed)}  # a default may override a preset
+        config = minimal_settings(config)
     return _without_none(config or {})

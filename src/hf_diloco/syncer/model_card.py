@@ -39,6 +39,7 @@ def run_facts(
     lost = sum(item.tokens_lost for item in accounts)
     mean = f", with {num_participants / num_merges:.2f} learners on average" if num_merges else ""
     momentum = "chosen automatically" if config.outer_momentum is None else config.outer_momentum
+    boost = f", boost {config.outer_boost}" if config.outer_boost else ""
     early = " (more often early in the run)" if isinstance(config.sync_every, DefaultNumber) else ""
     return {
         "learners": f"{len(accounts)}",
@@ -47,7 +48,7 @@ def run_facts(
         **{f"dataset {number}" if len(coverage) > 1 else "data": str(one) for number, one in enumerate(coverage, 1)},
         "merges": f"{num_merges:,}{mean}",
         "fragments": f"{config.num_fragments}, each synchronized every {config.sync_every} steps{early}",
-        "outer optimizer": f"SGD, learning rate {config.outer_lr}, Nesterov momentum {momentum}",
+        "outer optimizer": f"SGD, learning rate {config.outer_lr}, Nesterov momentum {momentum}{boost}",
         "merge rule": {"rda": "radial-directional average"}.get(config.merge, config.merge),
         "on arrival": config.on_arrival,
         "wire format": config.wire_format,

@@ -22,7 +22,7 @@ MakeRun = Callable[..., MadeUpRun]
 MERGE_BYTES = 2 * FRAGMENT_PARAMETERS  # bf16
 
 
-@pytest.mark.parametrize("wire_format", ["fp32", "bf16", "int8", "int4"])
+@pytest.mark.parametrize("wire_format", ["fp32", "bf16", "int8", "int4", "int2"])
 def test_what_was_published_last_is_there(make_run: MakeRun, wire_format: str) -> None:
     run = make_run(wire_format=wire_format)
     run.save()
