@@ -28,6 +28,7 @@ from quality_tasks import TASKS
 PAGE = Path(__file__).parents[1] / "docs" / "quality.md"
 RDA = {"merge": "rda"}
 SMALL = Setup("llama-0.1m")
+PROSE = Setup("prose")
 CLASSIFIER = Setup("classifier", 2)
 
 # Each row is run with these settings and with --merge rda, and compared with data-parallel training.
@@ -38,8 +39,8 @@ TABLES = {
         "Llama 0.9 M, 8 learners": Setup("llama-1m", 8),
         "Llama 5.4 M, 4 learners": Setup("llama-5m", 4),
         "Llama 0.1 M, 4 learners": SMALL,
-        "Llama 0.1 M, 8 learners": replace(SMALL, num_learners=8),
         "Llama 0.1 M, 4 learners, all with Muon": replace(SMALL, muon=True),
+        "Llama 0.1 M, fine-tuning, 4 learners": PROSE,
         "distilgpt2, full, 2 learners": Setup("fine-tuning", 2),
         "distilgpt2, LoRA, 2 learners": Setup("lora", 2),
         "MiniLM classifier, 2 learners": CLASSIFIER,
@@ -47,9 +48,24 @@ TABLES = {
     "faults": {
         "Step times 1:1:2:4": replace(SMALL, step_seconds=(1, 1, 2, 4)),
         "`--wire-format int4`": replace(SMALL, settings={"wire_format": "int4"}),
-        "3 learners, no faults": replace(SMALL, num_learners=3),
-        "1 of 4 always down": replace(SMALL, churn="lost"),
-        "1 of 4 always down, optimizer state kept": replace(SMALL, churn="kept"),
+        "Fine-tuning, 1 of 4 always down": replace(PROSE, churn="lost"),
+    },
+}
+# Each row is compared with the first row of its table.
+ABLATIONS = {
+    "churn": {
+        "3 learners, no faults": replace(PROSE, num_learners=3),
+        "1 of 4 always down": replace(PROSE, churn="lost"),
+        "1 of 4 always down, optimizer state kept": replace(PROSE, churn="kept"),
+    },
+    "design": {
+        "Default": SMALL,
+        "After the momentum": replace(SMALL, variant="after-momentum"),
+        "Newton-Schulz instead of `eigh`": replace(SMALL, variant="newton-schulz"),
+        "Blocks of 8 rows": replace(SMALL, variant="8-rows"),
+        "No blocks": replace(SMALL, variant="whole-slices"),
+        "Embeddings too": replace(SMALL, variant="embeddings"),
+        "Steps 1.4 times as long": replace(SMALL, settings={"merge": "orthogonal", "outer_lr": 1.4}),
     },
 }
 TRAFFIC = [
@@ -58,9 +74,11 @@ TRAFFIC = [
         RDA,
         {},
         {"sync_every": 24},
-        {"preset": "low-bandwidth"},
-        {"sync_every": 200, "wire_format": "int8"},
         {"preset": "paper"},
+        {"preset": "low-bandwidth"},
+        {"preset": "low-bandwidth", "sync_every": 72, "wire_format": "int4"},
+        {"preset": "low-bandwidth", "outer_boost": 0},
+        {"preset": "low-bandwidth", "sync_every": 56},
     )
 ]
 
@@ -86,7 +104,7 @@ class Results:
         """Return the runs of all seeds at the learning rate that is best on seed 0."""
         runs = [run for run in self._all if run.setup == setup.name]
         tried = [(run.loss, run.lr) for run in runs if run.seed == 0 and math.isfinite(run.loss)]
-        return [run for run in runs if tried and run.lr == min(tried)[1]]
+        return sorted((run for run in runs if tried and run.lr == min(tried)[1]), key=lambda run: run.seed)
 
     def untried_rates(self, setup: Setup) -> list[float]:
         """Return the learning rates that are missing to bracket the best one."""
@@ -122,7 +140,7 @@ def change_cell(results: Results, setup: Setup, baseline: Setup) -> str:
     """Format the relative change in loss, over the seeds that both setups have."""
     ours, theirs = ({run.seed: run.loss for run in results.best(one)} for one in (setup, baseline))
     changes = [ours[seed] / theirs[seed] - 1 for seed in ours if seed in theirs]
-    return f"{100 * statistics.mean(changes):+.1f} %" if changes else ""
+    return f"{100 * statistics.mean(changes):+.1f} %" if changes and setup != baseline else ""
 
 
 def flags(setup: Setup) -> str:
@@ -142,7 +160,7 @@ def markdown(rows: list[dict[str, str]]) -> str:
 
 def tables(results: Results) -> dict[str, str]:
     """Return each table as Markdown, without the rows that have no result."""
-    rows: dict[str, list[dict[str, str]]] = {name: [] for name in (*TABLES, "traffic")}
+    rows: dict[str, list[dict[str, str]]] = {name: [] for name in (*TABLES, *ABLATIONS, "traffic")}
     for table, setups in TABLES.items():
         for label, setup in setups.items():
             compared = columns(table, setup)
@@ -152,6 +170,13 @@ def tables(results: Results) -> dict[str, str]:
             heading, baseline = next(iter(compared.items()))
             change = {f"Default vs. {heading.lower()}": change_cell(results, compared["Default"], baseline)}
             rows[table].append({"Run": label} | cells | change)
+    for table, setups in ABLATIONS.items():
+        first = next(iter(setups.values()))
+        rows[table] = [
+            {"Run": label, "Loss": loss_cell(results, setup), "Change": change_cell(results, setup, first)}
+            for label, setup in setups.items()
+            if results.best(setup)
+        ]
     for setup in TRAFFIC:
         if not (runs := results.best(setup)):
             continue
@@ -159,6 +184,7 @@ def tables(results: Results) -> dict[str, str]:
             {
                 "Settings": f"`{flags(setup)}`" if setup.settings else "Default",
                 "Loss": loss_cell(results, setup),
+                "Change": change_cell(results, setup, TRAFFIC[0]),
                 "Traffic": f"{megabytes(runs[0]):,.1f} MB",
             }
         )
@@ -170,22 +196,26 @@ def plot(results: Results, path: Path) -> None:
     import matplotlib.pyplot as plt
 
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "quality"})
-    figure, axis = plt.subplots(figsize=(8, 3.4), layout="constrained")
-    for setup, marker in zip(TRAFFIC, "so^Dvx", strict=True):
+    figure, axis = plt.subplots(figsize=(8, 4.6), layout="constrained")
+    for setup, marker in zip(TRAFFIC, "so^xDv+<", strict=True):
         if runs := results.best(setup):
-            loss = statistics.mean(run.loss for run in runs)
-            axis.plot(megabytes(runs[0]), loss, marker, label=flags(setup) or "default")
+            axis.plot(megabytes(runs[0]), runs[0].loss, marker, label=flags(setup) or "default")
     if runs := results.best(replace(TRAFFIC[0], settings={}, data_parallel=True)):
-        axis.axhline(statistics.mean(run.loss for run in runs), color="gray", ls="--", label="data-parallel AdamW")
-    axis.set(xscale="log", xlabel="Total traffic (MB)", ylabel="Held-out loss", title="Llama 0.9 M, 4 learners")
-    figure.legend(loc="outside right center", frameon=False)
+        axis.axhline(runs[0].loss, color="gray", ls="--", label="data-parallel AdamW")
+    axis.set(xscale="log", xlabel="Total traffic (MB)", ylabel="Held-out loss", title="Llama 0.9 M, 4 learners, seed 0")
+    figure.legend(loc="outside lower center", ncols=2, frameon=False)
     figure.savefig(path, metadata={"Date": None})
 
 
 def run_missing(results: Results, pattern: str, rates: list[float] | None, seeds: list[int]) -> None:
     """Measure the matching setups breadth first, so that an interrupted command leaves comparable results."""
     setups = [one for table, rows in TABLES.items() for row in rows.values() for one in columns(table, row).values()]
-    setups += [*TRAFFIC, replace(CLASSIFIER, settings={"merge": "orthogonal"})]
+    setups += [setup for rows in ABLATIONS.values() for setup in rows.values()]
+    setups += [
+        *TRAFFIC,
+        replace(PROSE, settings={"preset": "low-bandwidth"}),
+        replace(CLASSIFIER, settings={"merge": "orthogonal"}),
+    ]
     setups = [setup for setup in setups if re.search(pattern, setup.name)]
     if not setups:
         raise SystemExit(f"No setup matches --only {pattern!r}. Names look like {TRAFFIC[0].name!r}.")

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from quality_tasks import TASKS, Learner, batches, evaluate
+from quality_variants import VARIANTS
 from torch import Tensor
 
 from hf_diloco.core import messages as ms
@@ -28,12 +29,14 @@ class Setup:
     muon: bool = False
     step_seconds: tuple[float, ...] = ()  # per learner; default: one second each
     churn: str = ""  # one learner is always down, and its optimizer state is "lost" or "kept"
+    variant: str = ""  # a key of VARIANTS
 
     @property
     def name(self) -> str:
         """The key of its results."""
         words = [self.task, f"M={self.num_learners}", "data-parallel" if self.data_parallel else "diloco"]
         words += [f"{name}={value}" for name, value in sorted(self.settings.items())]
+        words += [self.variant] if self.variant else []
         words += ["muon"] if self.muon else []
         words += [":".join(f"{seconds:g}" for seconds in self.step_seconds)] if self.step_seconds else []
         return " ".join(words + ([f"churn={self.churn}"] if self.churn else []))
@@ -88,11 +91,10 @@ def train(setup: Setup, lr: float, seed: int) -> Result:
     ]
     traffic = (0, 0)
     if setup.data_parallel:
-        for step in range(task.num_steps):
-            learners[0].begin_step(step)
-            learners[0].end_step()
+        learners[0].train_alone()
     else:
-        run = _run_diloco(setup, learners, task.num_steps)
+        with VARIANTS[setup.variant]:
+            run = _run_diloco(setup, learners, task.num_steps)
         learners[0].model.load_state_dict(run.state.tensors(), strict=False)
         traffic = run.payload_bytes, run.message_bytes
     loss, accuracy = evaluate(task, learners[0].model)
@@ -105,9 +107,11 @@ def _run_diloco(setup: Setup, learners: list[Learner], num_steps: int) -> Metere
     speeds = [Speed(step_seconds=seconds) for seconds in setup.step_seconds or [1.0] * len(learners)]
     run = MeteredRun(config, learners, speeds)
     if setup.churn:
+        while not any(learner.num_tokens for learner in learners):  # an earlier crash would postpone the start
+            run.run(until=run.now + 1)
         down_seconds = num_steps // (2 * len(learners))
         for turn in range(2 * len(learners)):
-            run.at(1 + turn * down_seconds, partial(run.crash, turn % len(learners), down_seconds))
+            run.at(run.now + turn * down_seconds, partial(run.crash, turn % len(learners), down_seconds))
         for learner in learners:
             learner.keeps_optimizer_state = setup.churn == "kept"
     run.run()

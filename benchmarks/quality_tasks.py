@@ -7,6 +7,7 @@ dropout.
 
 from __future__ import annotations
 
+import copy
 import sysconfig
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -40,12 +41,23 @@ class Task:
     llama: tuple[int, int, int] | None = None  # layers, hidden size and MLP size of a randomly initialized Llama
     pretrained: str | None = None
     lora_rank: int = 0
+    base: str | None = None  # the task whose trained model this one fine-tunes
+    files: str = "*.py"  # of the standard library
 
 
 TASKS = {
-    "llama-0.1m": Task(llama=(2, 64, 192), num_steps=500, batch_size=4, num_held_out=2048, first_lr=4e-3),
+    "llama-0.1m": Task(llama=(2, 64, 192), num_steps=500, batch_size=4, num_held_out=2048, first_lr=2e-3),
+    "prose": Task(
+        llama=(2, 64, 192),
+        base="llama-0.1m",
+        files="pydoc_data/topics.py",  # the language reference, in English
+        num_steps=500,
+        batch_size=4,
+        num_held_out=2048,
+        first_lr=4e-3,
+    ),
     "llama-1m": Task(llama=(2, 192, 512), num_steps=1500, batch_size=2, num_held_out=2048, first_lr=1e-3),
-    "llama-5m": Task(llama=(3, 384, 1024), num_steps=250, batch_size=2, num_held_out=512, first_lr=5e-4),
+    "llama-5m": Task(llama=(3, 384, 1024), num_steps=600, batch_size=2, num_held_out=512, first_lr=5e-4),
     "fine-tuning": Task(pretrained=GPT2, num_steps=32, batch_size=2, num_held_out=96, first_lr=2e-4),
     "lora": Task(pretrained=GPT2, lora_rank=8, num_steps=48, batch_size=2, num_held_out=96, first_lr=4e-3),
     "classifier": Task(pretrained=MINILM, num_steps=64, batch_size=8, num_held_out=512, first_lr=2e-4),
@@ -54,6 +66,8 @@ TASKS = {
 
 def build_model(task: Task, seed: int) -> nn.Module:
     """Return the initial model, which depends only on the seed."""
+    if task.base:
+        return copy.deepcopy(_trained_model(TASKS[task.base]))
     torch.manual_seed(seed)
     if task.llama:
         num_layers, hidden_size, mlp_size = task.llama
@@ -75,6 +89,13 @@ def build_model(task: Task, seed: int) -> nn.Module:
 
     lora = peft.LoraConfig(r=task.lora_rank, target_modules="all-linear", fan_in_fan_out=True)
     return peft.get_peft_model(model, lora).eval()
+
+
+@cache
+def _trained_model(task: Task) -> nn.Module:
+    learner = Learner(task, batches(task, 0, range(8), 8), seed=0, lr=task.first_lr, muon=False, compiled=False)
+    learner.train_alone()
+    return learner.model
 
 
 def _shuffled(length: int, seed: int) -> Tensor:
@@ -100,10 +121,10 @@ def _tokenizer(pretrained: str) -> transformers.PreTrainedTokenizerBase:
 
 
 @cache
-def dataset(pretrained: str | None) -> list[Examples]:
+def dataset(pretrained: str | None, files: str) -> list[Examples]:
     """Return the training and held-out examples. The classifier predicts which package a snippet comes from."""
     if pretrained != MINILM:
-        return [(part[:, :-1], part[:, 1:]) for part in _sequences("*.py", pretrained, 400 if pretrained else 1500)]
+        return [(part[:, :-1], part[:, 1:]) for part in _sequences(files, pretrained, 400 if pretrained else 1500)]
     splits = []
     for by_class in zip(*(_sequences(f"{name}/**/*.py", MINILM, 60) for name in PACKAGES), strict=True):
         inputs = torch.cat(by_class)[:, :-1]
@@ -114,7 +135,7 @@ def dataset(pretrained: str | None) -> list[Examples]:
 
 def batches(task: Task, seed: int, shards: Sequence[int], num_shards: int) -> Iterator[Examples]:
     """Yield one batch of each given shard per step, so that all methods train on the same examples at each step."""
-    inputs, targets = dataset(task.pretrained)[0]
+    inputs, targets = dataset(task.pretrained, task.files)[0]
     size = num_shards * task.batch_size
     for step in _shuffled(len(inputs), seed).unfold(0, size, size):
         rows = step.view(num_shards, -1)[list(shards)].flatten()
@@ -124,7 +145,7 @@ def batches(task: Task, seed: int, shards: Sequence[int], num_shards: int) -> It
 @torch.no_grad()
 def evaluate(task: Task, model: nn.Module) -> tuple[float, float]:
     """Return the held-out loss and accuracy."""
-    inputs, targets = dataset(task.pretrained)[1]
+    inputs, targets = dataset(task.pretrained, task.files)[1]
     losses, hits = [], []
     for rows in _shuffled(len(inputs), 0)[: task.num_held_out].split(16):
         logits, wanted = model(input_ids=inputs[rows]).logits.flatten(0, -2), targets[rows].flatten()
@@ -177,6 +198,11 @@ class Learner:
         self._optimizers: list[torch.optim.Optimizer] = [torch.optim.AdamW(others, weight_decay=0.0, fused=True)]
         if hidden:
             self._optimizers.append(Float32Muon([self.weights[name] for name in sorted(hidden)]))
+
+    def train_alone(self) -> None:
+        for step in range(self._task.num_steps):
+            self.begin_step(step)
+            self.end_step()
 
     def begin_step(self, global_step: int) -> None:
         total = self._task.num_steps
