@@ -34,6 +34,7 @@ class RankedLearner:
         learner_id: of the learner.
         steps: how long the run is.
         at: by (rank, step): what happens there.
+        until: ends the training early, at the same step on all ranks.
     """
 
     def __init__(
@@ -47,9 +48,10 @@ class RankedLearner:
         make_optimizer: MakeOptimizer = sgd,
         make: Callable[[], nn.Module] = make_model,
         at: dict[tuple[int, int], Callable[[RankedLearner], None]] | None = None,
+        until: threading.Event | None = None,
     ) -> None:
         self.learner_id, self._world, self._steps, self._num_ranks = learner_id, world, steps, num_ranks
-        self._pace_seconds, self._at = pace_seconds, at or {}
+        self._pace_seconds, self._at, self._until = pace_seconds, at or {}, until
         self.models = [make() for _ in range(num_ranks)]
         self.optimizers = [make_optimizer(model.parameters()) for model in self.models]
         self.told_to_stop = [threading.Event() for _ in range(num_ranks)]
@@ -118,9 +120,16 @@ class RankedLearner:
                 learner.leave("told to stop", drain_seconds=DEADLINE_SECONDS, for_good=False)
                 self.ended[rank] = "left"
                 return
-            if not goes_on:
+            if not goes_on or self._ends_early(gradients):
                 break
         self.ended[rank] = "finished" if learner.finish() else "gave up"
+
+    def _ends_early(self, group: Any) -> bool:
+        if self._until is None:
+            return False
+        votes = torch.tensor([int(self._until.is_set())])
+        group.allreduce([votes]).wait()
+        return bool(votes)
 
     def check_ranks_agree(self) -> None:
         """All ranks have had the same clock and the same parameters after each step, and ended alike."""

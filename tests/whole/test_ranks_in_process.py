@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS
+from children import DEADLINE_SECONDS, wait_until
 from faulty_links import FaultyHub
 from in_process_world import World, make_model, parameters, train
 from ranked import RankedLearner
@@ -18,6 +18,8 @@ from torch import nn
 from hf_diloco.core import messages as ms
 
 pytestmark = pytest.mark.fast
+
+ENDLESS = 10**6  # steps of a run that the test ends
 
 
 @pytest.mark.parametrize(
@@ -99,7 +101,7 @@ def test_on_a_new_link_all_ranks_take_over_the_clock(tmp_path: Path, monkeypatch
     ranked = RankedLearner(world, 0, steps=500, pace_seconds=0.05).start()
     world.start(train, world, 1, steps=500)
 
-    def wait_until(condition: Any) -> None:
+    def train_until(condition: Any) -> None:
         while not condition():
             assert not any(ranked.ended), ranked.ended
             threading.Event().wait(0.001)
@@ -108,13 +110,13 @@ def test_on_a_new_link_all_ranks_take_over_the_clock(tmp_path: Path, monkeypatch
         learner = ranked.learners[rank]
         return 0 if learner is None else learner.global_step
 
-    wait_until(lambda: ranked.seen[0] and len(world.tape("round")) >= 4)
+    train_until(lambda: ranked.seen[0] and len(world.tape("round")) >= 4)
     world.hub.cut(0)
-    wait_until(lambda: world.syncer.status()["outer_step"] >= step(0) + 60)
+    train_until(lambda: world.syncer.status()["outer_step"] >= step(0) + 60)
     world.hub.withholds, clock = True, world.syncer.status()["outer_step"]
     world.hub.heal(0)
     num_seen = len(ranked.seen[0])
-    wait_until(lambda: min(step(0), step(1)) >= clock)
+    train_until(lambda: min(step(0), step(1)) >= clock)
     assert len(ranked.seen[0]) < num_seen + 30, "it got there step by step"
     world.hub.withholds = False
     world.hub.cut(0)
@@ -135,15 +137,21 @@ def test_all_ranks_start_over_at_the_same_step(tmp_path: Path) -> None:
 
         return fault
 
-    ranked = RankedLearner(world, 0, steps=150, at={(rank, 60): poison(rank) for rank in (0, 1)}).start()
-    world.start(train, world, 1, steps=150, pace_seconds=0.015)
+    def is_merged_again() -> bool:
+        updates = [who for line in world.tape("round") for who in line["participants"]]
+        return any(who["learner_id"] == 0 and who["at_step"] > 60 for who in updates)
+
+    done, faults = threading.Event(), {(rank, 60): poison(rank) for rank in (0, 1)}
+    ranked = RankedLearner(world, 0, steps=ENDLESS, at=faults, until=done).start()
+    world.start(train, world, 1, steps=ENDLESS, until=done)
+    try:
+        wait_until(lambda: any(line.get("start_over") for line in world.tape("refusal")), "the order to start over")
+        wait_until(is_merged_again, "a merge of learner 0 after the fault")
+    finally:
+        done.set()
     world.join()
     ranked.check_ranks_agree()
-    refusals = world.tape("refusal")
-    assert [line["start_over"] for line in refusals].count(True) >= 1
-    last = refusals[-1]["seconds"]
-    later = [line for line in world.tape("round") if line["seconds"] > last]
-    assert any(who["learner_id"] == 0 for line in later for who in line["participants"]), "it was never merged again"
+    assert ranked.ended[0] == "finished"
     assert torch.equal(parameters(world.models[0]), parameters(world.models[1]))
     assert bool(torch.isfinite(parameters(world.models[0])).all())
 
@@ -152,9 +160,14 @@ def test_all_ranks_start_over_at_the_same_step(tmp_path: Path) -> None:
 def test_one_rank_told_to_stop_takes_all_along(tmp_path: Path, told: int) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=3, sync_every=60)
     ranked = RankedLearner(
-        world, 0, steps=10_000, at={(told, 20): lambda ranked: ranked.told_to_stop[told].set()}
+        world, 0, steps=ENDLESS, at={(told, 20): lambda ranked: ranked.told_to_stop[told].set()}
     ).start()
-    world.start(train, world, 1, steps=10_000, at={150: world.syncer.stop}, ends=False)
+    other_trains = threading.Event()
+    world.start(train, world, 1, steps=ENDLESS, at={1: other_trains.set}, ends=False)
+    try:
+        wait_until(lambda: other_trains.is_set() and all(ranked.ended) and world.tape("leave"), "learner 0 to leave")
+    finally:
+        world.syncer.stop()
     world.join()
     ranked.check_ranks_agree()
     assert ranked.ended == ["left", "left"]
