@@ -10,6 +10,7 @@ in its own process, and the processes take turns, so that all see the same machi
 from __future__ import annotations
 
 import argparse
+import inspect
 import os
 import statistics
 import subprocess
@@ -27,6 +28,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.core import messages as ms
 from hf_diloco.core.codec import decode, decoded_slabs, digest, encode
 from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.merge import MergeAccumulator
 from hf_diloco.core.own_fragment import Arrival, Shipped
 from hf_diloco.learner.exchange import decoded
 from hf_diloco.syncer.state import GlobalState
@@ -94,11 +96,13 @@ def serve(options: argparse.Namespace) -> None:
     payloads = [encode(torch.randn(size) * 1e-3, wire_format) for _ in range(options.learners)]
     source, room = torch.randn(size), torch.empty(size)
     state.set_initial(0, source)
+    # The syncer passes this option, which older commits lack.
+    in_place = {"in_place": True} if "in_place" in inspect.signature(MergeAccumulator.add).parameters else {}
 
     def merge() -> None:
         accumulator = state.new_accumulator(0, room)
         for payload in payloads:
-            accumulator.add(partial(decoded_slabs, payload, wire_format, size), 1.0)
+            accumulator.add(partial(decoded_slabs, payload, wire_format, size), 1.0, **in_place)
         state.merge(0, accumulator.result(), ms.Version(1, 1), dict.fromkeys(range(options.learners), "update"))
 
     actions = (merge, background(source, wire_format), partial(room.copy_, source))

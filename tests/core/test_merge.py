@@ -278,3 +278,15 @@ def test_wrong_use_of_the_accumulator():
     add(accumulator, torch.ones(67), 0.0)
     with pytest.raises(ValueError, match="nothing to merge: the weights sum to zero"):
         accumulator.result()
+
+
+@pytest.mark.parametrize("rule", ["rda", "rda-per-tensor", "average"])
+@pytest.mark.parametrize("scales", [(1, 1, 1), (1e-20, 1e15, 0)], ids=["usual", "fp64 factors"])
+def test_adding_in_place_gives_the_same_bits(rule, scales):
+    (fragment,) = FragmentLayout.build({"weight": (5, 7)}, 1).fragments
+    copying, overwriting = MergeAccumulator(fragment, rule), MergeAccumulator(fragment, rule)
+    for update, scale, weight in zip(updates(0, 3), scales, (1.0, 2.0, 3.0), strict=True):
+        update.mul_(scale)
+        copying.add(update, weight)
+        overwriting.add(update, weight, in_place=True)
+    assert torch.equal(copying.result(), overwriting.result())

@@ -119,13 +119,16 @@ class MergeAccumulator:
         self._mean = _Mean(self.room.dtype, directional=merge != "average")
         self._is_per_tensor = merge == "rda-per-tensor"
 
-    def add(self, update: Slabs | Tensor, weight: float, norms: Tensor | None = None) -> float:
+    def add(
+        self, update: Slabs | Tensor, weight: float, norms: Tensor | None = None, *, in_place: bool = False
+    ) -> float:
         """Take one learner's update in; with weight 0 it is checked and has no effect. Returns its norm.
 
         Args:
-            update: The pseudogradient of the fragment. Neither kept nor changed.
+            update: The pseudogradient of the fragment. Not kept.
             weight: See :func:`token_weight`.
             norms: What :func:`row_norms` says of it, if that is known.
+            in_place: Allow the update's slabs to be overwritten, which is faster and gives the same bits.
 
         Raises:
             ValueError: wrong length, NaN or infinity, or a weight that is negative or not finite. The accumulator is
@@ -142,7 +145,7 @@ class MergeAccumulator:
         if weight > 0.0:
             self.num_updates += 1
             self.total_weight += weight
-            add = self._mean.add(self._pooled(norms, 1.0), weight, self.total_weight)
+            add = self._mean.add(self._pooled(norms, 1.0), weight, self.total_weight, in_place=in_place)
             for rows, first, values in _parts(self._fragment, update()):
                 add(self.room[first : first + values.numel()].view_as(values), values, rows)
         return norm
@@ -269,7 +272,9 @@ class _Mean:
         return self._is_directional and self._num_updates > 1
 
     @np.errstate(all="ignore")
-    def add(self, norms: _PerRow, weight: float, total_weight: float) -> Callable[[Tensor, Tensor, slice], object]:
+    def add(
+        self, norms: _PerRow, weight: float, total_weight: float, *, in_place: bool
+    ) -> Callable[[Tensor, Tensor, slice], object]:
         """One more update; what is to be done with rows of the sum so far and of the update."""
         self._num_updates += 1
         share = weight / total_weight
@@ -284,7 +289,8 @@ class _Mean:
         is_first = self._units == 0
         factors = _as_column(np.where(is_first, 1.0, units / self._units), self._dtype)
         self._units = np.where(is_first, units, self._units)
-        return lambda total, values, rows: total.add_((values * factors(rows)).to(total.dtype))
+        scale = Tensor.mul_ if in_place else Tensor.mul
+        return lambda total, values, rows: total.add_(scale(values, factors(rows)).to(total.dtype))
 
     @np.errstate(all="ignore")
     def factors(self, lengths: _PerRow, total_weight: float) -> _PerRow:

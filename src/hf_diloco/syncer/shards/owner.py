@@ -154,7 +154,7 @@ class FragmentOwner:
         total = self._sums[update.round]
         pseudogradient = self.state.pseudogradient(index, payload.slabs, stale_anchor=command.stale_anchor)
         norms = payload.norms if pseudogradient is payload.slabs else None
-        total.norms.append(total.accumulator.add(pseudogradient, command.weight, norms))
+        total.norms.append(total.accumulator.add(pseudogradient, command.weight, norms, in_place=True))
         release()
 
     def _merge(self, command: sm.Merge) -> None:
