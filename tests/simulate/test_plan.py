@@ -40,7 +40,13 @@ def test_memory_and_disk_are_those_of_a_syncer(tmp_path, num_learners, on_arriva
 
 @pytest.mark.parametrize(
     ("num_steps", "settings"),
-    [(60, {}), (500, {"num_fragments": 3}), (60, {"sync_every": 24}), (10, {"sync_every": 100})],
+    [
+        (60, {}),
+        (500, {"num_fragments": 3}),
+        (60, {"sync_every": 24}),
+        (10, {"sync_every": 100}),
+        (300, {"preset": "low-bandwidth"}),
+    ],
 )
 def test_the_number_of_merges_matches_the_protocol(num_steps, settings):
     config = SyncerConfig(total_steps=num_steps, expected_learners=2, **settings)
@@ -50,6 +56,21 @@ def test_the_number_of_merges_matches_the_protocol(num_steps, settings):
     site = Site(num_learners=2, step_seconds=1, learner_mbit=1000, syncer_mbit=1000)
     estimate = Needs(models[0].shapes, config, 2).num_merges(site, num_steps)
     assert estimate == pytest.approx(run.participants.total(), rel=0.1)
+
+
+def test_the_coordinator_has_room_for_complete_checkpoints():
+    config = SyncerConfig(syncer_shards=4, keep_checkpoints=2, wire_format="int4", sync_every=1000)  # small journals
+    needs = Needs({"all": (10**9,)}, config, 2)
+    own, final, complete, export = 3e9, 8e9, 12e9, 4e9
+    assert needs.shard_disk(1) == pytest.approx(3 * own, rel=0.02)
+    assert needs.disk(1, finishes=True) == pytest.approx(own + final + export, rel=0.02)
+    assert needs.disk(1) == pytest.approx(2 * complete + export, rel=0.02)
+
+
+def test_early_merges_fill_the_journal_up_to_its_limit():
+    needs = Needs({"all": (10**6,)}, SyncerConfig(keep_checkpoints=1, checkpoint_every_seconds=24), 2)
+    early = needs.early_merges(Site(num_learners=2, step_seconds=1, learner_mbit=1000, syncer_mbit=1000))
+    assert needs.shard_disk(1, early) - needs.shard_disk(1) == pytest.approx(8e6 - 2e6)
 
 
 def test_early_merges_stay_within_the_bandwidth():

@@ -114,15 +114,16 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
     total = needs.traffic(needs.num_merges(site, num_steps))
     yield f"traffic of {num_steps:,} steps", f"up to {_size(total)} per learner each way"
     yield "joining", f"{_size(needs.join)} for the first learner and each late one"
-    yield "memory of a learner", f"{_size(needs.learner_memory)} of extra host memory on rank 0"
+    yield "memory of a learner", f"about {_size(needs.learner_memory)} of extra host memory on rank 0"
     if needs.config.eval_every:
         yield "disk of a learner", f"{_size(needs.join)} in TMPDIR for --eval-every"
     yield f"memory of {syncer}", _size(needs.memory)
-    yield f"disk of {syncer}", _size(needs.shard_disk(site.step_seconds))
+    yield f"disk of {syncer}", _size(needs.shard_disk(site.step_seconds, early))
     if is_sharded:
-        yield "  coordinator", _size(needs.disk(site.step_seconds))
+        finished, resumed = (_size(needs.disk(site.step_seconds, early, finishes=value)) for value in (True, False))
+        yield "  coordinator", f"{finished}, or up to {resumed} if stopped and resumed"
     journal, checkpoints = needs.disk_bytes_per_second(site.step_seconds)
-    yield "  steady write rate", f"{_size(journal)}/s journal, {_size(checkpoints)}/s checkpoints"
+    yield "  steady write rate", f"{_size(journal)}/s journal, up to {_size(checkpoints)}/s checkpoints"
     yield "  event tape", f"{_size(needs.tape(site, num_steps))} more after {num_steps:,} steps"
     yield "first merge", f"after at least {_figures(needs.seconds_to_first_merge(site))} s"
     yield "goodput", f"{goodputs[0]:.1%}, simulated with published failure rates"

@@ -28,12 +28,17 @@ _FORMATS = ("bf16", "int8", "int4")  # in order of preference
 _BANDWIDTH_FRACTION = 0.5  # the rest is left for joining learners and other traffic
 _RECONFIGURE_SECONDS = 12.0  # of elastic data-parallel training; fitted to arXiv 2604.21428, Table 1
 _NUM_SIMULATED_FAILURES = 1000
-_NUM_JOURNALS = 3  # those of the last two checkpoints and of the one being written
+_NUM_JOURNALS = 2  # those of the last two checkpoints
 _MULTI_RANK_LAG_STEPS = 3
-# Calibrated with benchmarks/plan.py and benchmarks/learner_memory.py.
-_SYNCER_PROCESS_BYTES = 400 * 10**6
-_SYNCER_RPC_BYTES = 200 * 10**6
-_LEARNER_PROCESS_BYTES = 460 * 10**6  # per syncer shard
+_DIFFERENCE_CACHE_BYTES = 64 << 20
+_RPC_PIECE_BYTES = 8 << 20
+_SHARD_CHUNK_BYTES = 32 << 20
+_MAX_UPLOAD_BYTES = 1 << 30
+# Calibrated with benchmarks/plan.py. docs/benchmarks.md says which runs were used.
+_PROCESS_BYTES = 165 * 10**6  # Python with PyTorch, without mapped files
+_FORK_BYTES = 10 * 10**6
+_NUM_RETAINED_PIECES = 12  # by the allocator at each end of a connection
+_NUM_UPLOAD_BUFFERS = 4  # fp32 fragments, kept for reuse after the initial upload
 _TAPE_BYTES_PER_MERGE = 350
 _TAPE_BYTES_PER_DOWNLOAD = 160
 _TAPE_BYTES_PER_UPDATE = 390
@@ -74,6 +79,11 @@ class Site:
     def seconds(self, size_bytes: float) -> float:
         """Return the time that every learner needs to exchange this much with one syncer host."""
         return size_bytes * 8 / (self.mbit_for_each * 1e6)
+
+
+def _connection_memory(payload_bytes: float) -> int:
+    """Return the private memory of the RPC process at one end of a connection."""
+    return _FORK_BYTES + round(_NUM_RETAINED_PIECES * min(payload_bytes, _RPC_PIECE_BYTES))
 
 
 class Needs:
@@ -118,20 +128,28 @@ class Needs:
     @property
     def network_memory(self) -> int:
         """The part of `memory` for the RPC processes and for the payloads of the open rounds."""
-        return round(self._open_fraction * (self.num_learners + 1) * self.merges) + _SYNCER_RPC_BYTES
+        payloads = round(self._open_fraction * (self.num_learners + 1) * self.merges)
+        servers = _PROCESS_BYTES + self.num_learners * _connection_memory(self.traffic(1))
+        num_others = self.config.syncer_shards - 1
+        to_shard = _connection_memory(_SHARD_CHUNK_BYTES) + _SHARD_CHUNK_BYTES
+        upload = min(_NUM_UPLOAD_BUFFERS * self.join // self._num_fragments, _MAX_UPLOAD_BYTES)
+        coordinator = upload + num_others * to_shard
+        other_shard = _PROCESS_BYTES + to_shard if num_others else 0
+        return payloads + servers + max(coordinator, other_shard)
 
     @property
     def memory(self) -> int:
         """The peak memory of the largest syncer shard, including its RPC processes."""
         merging = self._open_fraction * self.join + self.traffic(1)
-        return round(self.shard_fraction * self.state + merging) + self.network_memory + _SYNCER_PROCESS_BYTES
+        cache = min(self.shard_fraction * self.merges, _DIFFERENCE_CACHE_BYTES)
+        return round(self.shard_fraction * self.state + merging + cache) + self.network_memory + _PROCESS_BYTES
 
     @property
     def learner_memory(self) -> int:
-        """The peak host memory added to rank 0: the anchor, the fragments in transit and the RPC processes."""
+        """The peak host memory added to rank 0: the anchor, a full window of fragments and the RPC processes."""
         received = (2 * self._window + 2) * self.join
         sent = min(2 * self._window, self._num_fragments) * self.merges
-        processes = self.config.syncer_shards * _LEARNER_PROCESS_BYTES
+        processes = self.config.syncer_shards * (_PROCESS_BYTES + _connection_memory(self.traffic(1)))
         return self.join + (received + sent) // self._num_fragments + processes
 
     @property
@@ -153,7 +171,7 @@ class Needs:
         counts: list[float] = []
         while True:
             due.advance(len(counts), len(counts) + 1)
-            if due.interval == self.config.sync_every:
+            if due.interval >= self.config.sync_every:
                 return counts
             counts.append(min(self._num_fragments / due.interval, limit))
 
@@ -178,19 +196,37 @@ class Needs:
         joins = self.num_learners * self._num_fragments * _TAPE_BYTES_PER_DOWNLOAD
         return joins + self.num_merges(site, num_steps) * per_merge + data_reports
 
-    def shard_disk(self, step_seconds: float) -> float:
-        """Return the peak size of the largest shard's checkpoints and journals, including the final merges."""
+    def shard_disk(self, step_seconds: float, early_merges: Sequence[float] = ()) -> float:
+        """Return the peak size of the largest shard's checkpoints and journals, given the result of `early_merges`."""
         num_kept = self.config.keep_checkpoints * (2 if self.config.save_every else 1)
-        journals = _NUM_JOURNALS * self._steps_per_checkpoint(step_seconds) * self.per_step + self.merges
-        return self.shard_fraction * ((num_kept + 1) * self.checkpoint + journals)
+        num_journals = min(self.config.keep_checkpoints, _NUM_JOURNALS)
+        num_steps = num_journals * self._steps_per_checkpoint(step_seconds)
+        early = early_merges[: int(num_steps)]
+        journals = min(
+            self.traffic(sum(early)) + (num_steps - len(early)) * self.per_step,
+            num_journals * JOURNAL_BYTES_A_PARAMETER * self.layout.num_parameters,
+        )
+        return self.shard_fraction * ((num_kept + 1) * self.checkpoint + journals + self.merges)
 
-    def disk(self, step_seconds: float) -> float:
-        """Return the coordinator's peak disk use. At the end, it collects all fragments and exports the model."""
-        collected = self.checkpoint + self.join if self.config.syncer_shards > 1 else 0
-        return self.shard_disk(step_seconds) + collected
+    def disk(self, step_seconds: float, early_merges: Sequence[float] = (), *, finishes: bool = False) -> float:
+        """Return the coordinator's peak disk use. At the end, it collects all fragments and exports the model.
+
+        Args:
+            step_seconds: The duration of a step.
+            early_merges: The result of `early_merges`.
+            finishes: Assume that the run is never stopped. Its final checkpoint stores the parameters only once.
+                A resumed run also keeps the complete checkpoint that it started from.
+        """
+        own = self.shard_fraction * self.checkpoint
+        last = self.checkpoint - self.join if finishes else 2 * self.checkpoint - own
+        exported = max(self.join - own, 0)  # the oldest checkpoint is deleted first
+        return self.shard_disk(step_seconds, early_merges) + max(last - own + exported, 0)
 
     def disk_bytes_per_second(self, step_seconds: float) -> tuple[float, float]:
-        """Return the mean write rates of the largest shard's journal and checkpoints."""
+        """Return the mean write rates of the largest shard's journal and checkpoints.
+
+        The second is an upper bound, because the interval to the next checkpoint starts when one is complete.
+        """
         scale = self.shard_fraction / step_seconds
         return scale * self.per_step, scale * self.checkpoint / self._steps_per_checkpoint(step_seconds)
 
