@@ -8,6 +8,7 @@ fitted to all of its Table 1, and one, `SCAVENGED_LINE_GBITS`, to its data-paral
 
 from __future__ import annotations
 
+import argparse
 import math
 import random
 import resource
@@ -183,6 +184,7 @@ def cost() -> None:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     started = time.perf_counter()
     for part in (failures, scavenging, unlike_hardware, bandwidth, cost):
         part()

@@ -9,6 +9,7 @@ examples double the ledger's size or resume time.
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import sys
@@ -108,7 +109,8 @@ def main() -> int:
         results.append((len(stored), seconds))
         print(f"{size:,} examples: ledger {len(stored):,} bytes, resume to the first batch {seconds * 1e3:.1f} ms")
     with tempfile.TemporaryDirectory() as directory:
-        with Run([__file__, directory], num_learners=2, gpus_per_learner=0, run_dir=Path(directory, "run")) as run:
+        command = [__file__, "--learner", directory]
+        with Run(command, num_learners=2, gpus_per_learner=0, run_dir=Path(directory, "run")) as run:
             run.wait()
         learners = [json.loads(path.read_text()) for path in Path(directory).glob("*.seconds")]
     data, steps, count = map(sum, zip(*learners, strict=True))
@@ -117,4 +119,7 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(train(Path(sys.argv[1])) if sys.argv[1:] else main())
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--learner", type=Path, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    sys.exit(train(options.learner) if options.learner else main())

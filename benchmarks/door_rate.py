@@ -121,7 +121,7 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, default=512)
     parser.add_argument("--repeats", type=int, default=7)
     options = parser.parse_args()
-    num_bytes = options.megabytes * 10**6 // _BLOCK_BYTES * _BLOCK_BYTES
+    num_bytes = max(options.megabytes * 10**6 // _BLOCK_BYTES, 1) * _BLOCK_BYTES
     with contextlib.ExitStack() as stack:
         certificate = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "certificate.pem"
         certificate.write_text(make_certificate())

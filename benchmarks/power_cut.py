@@ -101,6 +101,8 @@ def main() -> None:
         path.mkdir()
         process, at = launch(path, training), generator.randint(options.max_steps // 10, options.max_steps * 9 // 10)
         while RunDirectory(path / "run").read_status().get("outer_step", 0) < at:
+            if process.poll() is not None:
+                sys.exit(f"The run ended before step {at}. See {path / 'log'}.")
             time.sleep(0.05)
         cut(process)
         shutil.copytree(path, copy := out / f"cut-{number}-by-hand")
@@ -109,7 +111,7 @@ def main() -> None:
         for there, how in ((path, "launch --resume"), (copy, "by hand")):
             worst = max(worst, report(there, f"cut at {at}, {how}", without_cut) / without_cut - 1)
             said = [
-                line for line in (there / "log").read_text().splitlines() if "goes on" in line or "are lost" in line
+                line for line in (there / "log").read_text().splitlines() if "Resum" in line or "lost" in line.lower()
             ]
             print("\n".join(f"    {line}" for line in said))
     sys.exit(worst > MOST_WORSE)

@@ -1,21 +1,66 @@
-"""Benchmarks are too slow to run in CI, so check that each still loads against the current package."""
+"""The cheap benchmarks, run at a tiny size. `make test-benchmarks` adds the others from slow_benchmarks.py."""
 
-import sys
+import re
 from pathlib import Path
 
 import pytest
-from children import Process
+from benchmark_runs import BENCHMARKS, figures, run_benchmark
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
-BENCHMARKS = Path(__file__).parent.parent / "benchmarks"
+
+def scripts_run_by(name):
+    return set(re.findall(r'"(\w+\.py)[ "]', Path(__file__).with_name(name).read_text(encoding="utf-8")))
 
 
-@pytest.mark.parametrize("path", sorted(BENCHMARKS.glob("*.py")), ids=lambda path: path.stem)
-def test_a_benchmark_loads(path, tmp_path):
-    command = [path, "--help"]
-    if "argparse" not in path.read_text():
-        command = [tmp_path / "load.py"]
-        command[0].write_text(f"import sys\nsys.path.insert(0, {str(BENCHMARKS)!r})\nimport {path.stem}\n")
-    process = Process([sys.executable, *command], tmp_path / "log", directory=tmp_path)
-    assert process.wait() == 0, process.tail()
+def test_every_benchmark_has_a_test():
+    tested = scripts_run_by("test_benchmarks.py") | scripts_run_by("slow_benchmarks.py")
+    others = {path.stem for path in BENCHMARKS.glob("*.py") if path.name not in tested}
+    assert {name for name in others if not name.startswith("quality")} == {"train_rested"}  # the learner of kills.py
+
+
+@pytest.mark.parametrize("script", sorted({*scripts_run_by("slow_benchmarks.py"), "quality.py"}))
+def test_a_slow_benchmark_shows_its_help(script, tmp_path):
+    assert f"usage: {script}" in run_benchmark(f"{script} --help", tmp_path)
+
+
+def test_door_rate(tmp_path):
+    output = run_benchmark("door_rate.py --megabytes 1 --repeats 1", tmp_path)
+    for route in ("plain socket", "relay", "relay in TLS"):
+        assert figures(output, f"{route} best # MB/s")[0] > 0
+    assert figures(output, "TLS handshake, resumed: median # ms")[0] > 0
+
+
+def test_link_rate(tmp_path):
+    output = run_benchmark("link_rate.py --megabytes 1 --num-repeats 1", tmp_path)
+    for direction in ("upload", "download"):
+        assert figures(output, f"{direction} of 1 MB: # MB/s")[0] > 0
+    for role in ("client", "server"):
+        assert sum(figures(output, f"RPC {role} killed: detected in # ms, reconnected # ms later")) > 0
+
+
+def test_merge_rate(tmp_path):
+    output = run_benchmark("merge_rate.py --millions 0.5 --width 256 --merges 3", tmp_path)
+    for rule in ("rda", "orthogonal"):
+        assert figures(output, f"{rule}: merge # ms, # copies")[1] > 4  # it reads four updates
+
+
+def test_large_model(tmp_path):
+    output = run_benchmark("large_model.py --model 1M --learners 2", tmp_path)
+    new, resumed = (figures(output, f"{name}: # merges, .* # bytes per parameter") for name in ("new run", "resumed"))
+    assert 24 < new[0] < resumed[0]
+    assert min(new[1], resumed[1]) > 12
+
+
+def test_learner_memory(tmp_path):
+    output = run_benchmark("learner_memory.py --millions 10 --step-seconds 0.05 --limit 100", tmp_path)
+    for phase in ("train", "evaluate", "finish"):
+        assert figures(output, f"{phase} # bytes per parameter")[0] > 4  # the fp32 anchor
+    assert figures(output, "^# merges")[0] >= 24
+
+
+def test_plan(tmp_path):
+    output = run_benchmark("plan.py --layers 2 --steps 8 --step-seconds 0.3", tmp_path, may_miss_target=True)
+    for name in ("received", "sent", "syncer memory", "learner memory", "tape"):
+        planned, measured = figures(output, f"^{name} # #")
+        assert planned == pytest.approx(measured, rel=0.5), output

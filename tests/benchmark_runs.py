@@ -1,0 +1,37 @@
+"""Runs a script of benchmarks/ and reads figures from its output."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+from children import Process
+
+BENCHMARKS = Path(__file__).parent.parent / "benchmarks"
+_DEADLINE_SECONDS = 840  # below pytest's timeout, so that a failure shows the output
+
+
+def run_benchmark(
+    command: str,
+    directory: Path,
+    *,
+    python_options: str = "",
+    environment: Mapping[str, str] | None = None,
+    may_miss_target: bool = False,
+) -> str:
+    """Return the output. `may_miss_target` allows exit code 1, for a target that applies only at full size."""
+    script, *arguments = command.split()
+    words = [sys.executable, *python_options.split(), BENCHMARKS / script, *arguments]
+    process = Process(words, directory / "log", environment, directory=directory)
+    code, output = process.wait(_DEADLINE_SECONDS), process.log.read_text()
+    assert code == 0 or (code == 1 and may_miss_target and "Traceback" not in output), process.tail()
+    return output
+
+
+def figures(output: str, pattern: str) -> list[float]:
+    """Return the numbers at each `#` of a regular expression's first match. A space matches any number of spaces."""
+    match = re.search(pattern.replace(" ", " +").replace("#", r"([-+]?\d+(?:,\d{3})*(?:\.\d+)?)"), output, re.MULTILINE)
+    assert match, f"{pattern!r} is not in:\n{output[-4000:]}"
+    return [float(number.replace(",", "")) for number in match.groups()]

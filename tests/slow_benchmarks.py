@@ -1,0 +1,97 @@
+"""The benchmarks that are too slow for CI even at a small size. Run them with `make test-benchmarks`."""
+
+import math
+
+import pytest
+from benchmark_runs import figures, run_benchmark
+
+pytestmark = [pytest.mark.distributed, pytest.mark.long]
+
+UNTRAINED_LOSS = math.log(256)  # of a byte-level model
+
+
+def test_against_paper(tmp_path):
+    output = run_benchmark("against_paper.py", tmp_path)
+    assert figures(output, "60 cells: root mean square error # points")[0] < 3
+    assert figures(output, "# of 60 cells within 15 %")[0] >= 50
+
+
+def test_callback_overhead(tmp_path):
+    output = run_benchmark("callback_overhead.py --steps 3", tmp_path, may_miss_target=True)
+    assert figures(output, "3 steps, # merges")[0] >= 24
+    assert 0 < figures(output, "callback: mean # ms")[0] < figures(output, "step: mean # ms")[0]
+
+
+def test_data_distribution(tmp_path):
+    output = run_benchmark("data_distribution.py", tmp_path, may_miss_target=True)
+    small, large = (figures(output, f"^{size:,} examples: ledger # bytes")[0] for size in (10**7, 10**8))
+    assert 0 < large < 2 * small
+    distribution, step = figures(output, "distribution # ms of a step of # ms")
+    assert 0 < distribution < step
+
+
+def test_foretold(tmp_path):
+    output = run_benchmark("foretold.py --seeds 1 --minutes 0.25", tmp_path)
+    num_faults, step_seconds, *goodputs_and_merges = figures(output, "^ 1 # # # # # #$")
+    assert num_faults >= 1
+    assert step_seconds > 0.5
+    assert min(goodputs_and_merges) > 0
+
+
+def test_kills(tmp_path):
+    output = run_benchmark("kills.py --kills 1", tmp_path)
+    assert figures(output, "with kills: #")[0] > 0
+
+
+def test_power_cut(tmp_path):
+    output = run_benchmark("power_cut.py --cuts 1 --seed 1 --max_steps 60", tmp_path, may_miss_target=True)
+    for name in ("without a cut", "launch --resume", "by hand"):
+        assert 0 < figures(output, f"{name} #")[0] < UNTRAINED_LOSS
+    assert "Resum" in output
+
+
+def test_ranks_overhead(tmp_path):
+    torchrun = "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
+    output = run_benchmark("ranks_overhead.py --steps 3", tmp_path, python_options=torchrun)
+    assert "2 ranks" in output
+    assert 0 < figures(output, "agreement: mean # ms")[0] < figures(output, "step: mean # ms")[0]
+
+
+def test_rejoin(tmp_path):
+    output = run_benchmark("rejoin.py --seeds 0 --warm-ups 20", tmp_path)
+    for name in ("never killed", "own", "warm-up 20", "none"):
+        first, final = figures(output, rf"^{name} # .* # \(\S+\)$")
+        assert 0 < final < first < UNTRAINED_LOSS
+
+
+def test_shard_scaling(tmp_path):
+    command = "shard_scaling.py --shards 1 2 --millions 0.48 --seconds 12"
+    # With an option, Python starts without the preloaded libraries.
+    output = run_benchmark(command, tmp_path, python_options="-u", may_miss_target=True)
+    for num_shards in (1, 2):
+        rate, share = figures(output, f"--syncer-shards {num_shards}: # Mbit/s.* share of the state #")
+        assert rate > 0
+        assert share == pytest.approx(1 / num_shards, rel=0.2)
+
+
+def test_sorted_labels(tmp_path, hub_environment):
+    (tmp_path / "reviews.csv").write_text("1,wonderful\n-1,terrible\n" * 700)
+    command = "sorted_labels.py reviews.csv --num-seeds 1 --num-train 320"
+    output = run_benchmark(command, tmp_path, environment=hub_environment)
+    for case in ("shuffled", "sorted", "sorted-shard_dataset"):
+        assert figures(output, f"^{case}: mean accuracy #") == [1]
+
+
+def test_storm(tmp_path):
+    output = run_benchmark("storm.py --seeds 1 --minutes 0.25", tmp_path)
+    num_faults, goodput, _, loss_ratio = figures(output, "^ 1 # # # s #")
+    assert num_faults >= 1
+    assert goodput > 0
+    assert loss_ratio == pytest.approx(1, abs=0.2)
+
+
+def test_two_learners(tmp_path):
+    output = run_benchmark("two_learners.py --seeds 1 --max_steps 20", tmp_path, may_miss_target=True)
+    *losses, num_merges = figures(output, "^ 1 0.001 # # # #")
+    assert all(0 < loss < UNTRAINED_LOSS for loss in losses)
+    assert num_merges >= 24
