@@ -64,7 +64,9 @@ class Trainee:
         plugin = DiLoCoPlugin(syncer="in-process:1", learner_id=learner_id)
         link = hub.connect(learner_id, incarnation=str(id(self)))
         parameters = ModelParameters(self.model)
-        self.learner = Leader(parameters, plugin, total_steps=100_000, optimizer=self.optimizer, link=link)
+        self.learner = Leader(
+            parameters, plugin, total_steps=100_000, num_shards=2, optimizer=self.optimizer, link=link
+        )
 
     def join(self) -> threading.Thread:
         thread = threading.Thread(target=self.learner.join)
