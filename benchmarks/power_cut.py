@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -111,7 +112,9 @@ def main() -> None:
         for there, how in ((path, "launch --resume"), (copy, "by hand")):
             worst = max(worst, report(there, f"cut at {at}, {how}", without_cut) / without_cut - 1)
             said = [
-                line for line in (there / "log").read_text().splitlines() if "Resum" in line or "lost" in line.lower()
+                line
+                for line in (there / "log").read_text().splitlines()
+                if re.search(r"Resumed|Lost|unmerged tokens", line)
             ]
             print("\n".join(f"    {line}" for line in said))
     sys.exit(worst > MOST_WORSE)
