@@ -18,7 +18,8 @@ from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
 from hf_diloco.syncer.disk import journal
 from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step
-from hf_diloco.syncer.disk.saved_run import latest_run, run_of_step
+from hf_diloco.syncer.disk.saved_run import latest_run, run_of_step, traces
+from hf_diloco.syncer.disk.saver import Saver
 from hf_diloco.syncer.service import Syncer
 from hf_diloco.syncer.shards import capacity, owner, transfer
 
@@ -140,6 +141,35 @@ def test_a_lost_journal_is_given_up_only_by_restarting_the_coordinator(tmp_path)
     world.restart_learners()
     world.finish()
     assert world.tape("recovered")[0]["merges_lost"] == num_lost > 0
+
+
+@fast
+def test_lost_merges_do_not_count_although_a_checkpoint_included_them(tmp_path, monkeypatch):
+    world = Training(tmp_path)
+    world.kill_shards(1)
+    world.await_warning("shard 1 disconnected")
+    with monkeypatch.context() as patch:
+        once = iter([True])
+        patch.setattr(Saver, "is_due", lambda *_: next(once, False))
+        wait_until(lambda: len(world.tape("checkpoint")) == 2, "a checkpoint without the shard")
+    checkpoints = shutil.copytree(world.directory.checkpoints, tmp_path / "copy")
+    shutil.rmtree(tmp_path / "shard-1" / "journal")
+    for _ in range(2):  # the second coordinator resumes from the same checkpoint, and loses nothing itself
+        world.kill_syncer()
+        shutil.rmtree(world.directory.checkpoints)
+        shutil.copytree(checkpoints, world.directory.checkpoints)
+        world.kill_learners(0, 1)
+        world.restart_syncer()
+        world.start_shards()
+        world.restart_learners()
+        world.await_merges()
+    world.finish()
+    kept = traces(world.directory.tape).merges
+    assert len(world.tape("round")) - len(kept) == world.tape("recovered")[0]["merges_lost"] > 0
+    assert world.syncer.status()["merges"] == len(kept)
+    for learner_id, row in world.accounts().items():
+        tokens = sum(one.tokens for merge in kept for one in merge.participants if one.learner_id == learner_id)
+        assert row["tokens_merged"] == round(tokens / 6)
 
 
 @fast

@@ -174,6 +174,14 @@ class Ledger:
         for learner_id, incarnation in history.processes.items():
             self.account(learner_id).incarnation = incarnation
 
+    def recount(self, merges: Iterable[events.Round]) -> None:
+        """Replace the counts of merges and merged tokens, given all merges of the run that are not lost."""
+        self.num_merges = self.num_participants = 0
+        for account in self.accounts.values():
+            account.merged = {}
+        for merge in merges:
+            self.add_merge(merge.participants)
+
     def account(self, learner_id: int) -> Account:
         """Of this id; a new one if it has none."""
         return self.accounts.setdefault(learner_id, Account(learner_id))

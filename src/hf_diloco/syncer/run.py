@@ -15,6 +15,7 @@ from torch import Tensor
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
+from hf_diloco.core.data_ledger import DataState
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.messages import Version
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
@@ -29,7 +30,7 @@ from hf_diloco.syncer.disk.fragment_files import (
 )
 from hf_diloco.syncer.disk.journal import Journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import Facts, History, SavedRun
+from hf_diloco.syncer.disk.saved_run import Facts, History, SavedRun, traces
 from hf_diloco.syncer.disk.saver import Saver
 from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.disk.tape import Tape, read_events
@@ -121,6 +122,10 @@ class Run:
         self.data.restore(saved.facts.data, read_events(directory.tape, saved.facts.tape_bytes), recovery.merges)
         self.supply.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
         self.ledger.restore(saved.facts, history, recovery.merges)
+        if saved.counts_lost_merges(directory.tape):
+            merges = traces(directory.tape).merges
+            self.ledger.recount(merges)
+            self.data.restore(DataState(), read_events(directory.tape), merges)
         self._updates.inspector.restore(saved.facts.norms, recovery.norms())
         self._lost_until = recovery.lost_until
         return recovery.protocol

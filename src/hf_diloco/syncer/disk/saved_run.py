@@ -222,6 +222,18 @@ class SavedRun:
         )
         return history.read(read_events(tape, facts.tape_bytes)) if tape.exists() else history
 
+    def counts_lost_merges(self, tape: Path) -> bool:
+        """Whether a recovery since this checkpoint gave up merges that its ledgers include.
+
+        A checkpoint does not wait for an unavailable shard. It relies on that shard's journal, which can be lost.
+        """
+        return any(
+            fragment.adopted.outer_step < version.outer_step
+            for event in read_events(tape, self.facts.tape_bytes)
+            if isinstance(event, events.Recovered)
+            for fragment, version in zip(event.fragments, self.versions, strict=True)
+        )
+
     def restore(
         self, state: GlobalState, history: History, journal: Path
     ) -> tuple[list[events.Round], list[events.Round]]:
