@@ -1,10 +1,14 @@
 """Measure how merge traffic scales with the number of syncer shards when each syncer host's bandwidth is capped.
 
-    python benchmarks/shard_scaling.py [--shards 1 4] [--bandwidth-mbps 2] [--seconds 60]
+    python benchmarks/shard_scaling.py [--shards 1 4] [--bandwidth-mbps 2] [--seconds 120]
 
 Each shard is a real process with its own directory and network namespace, limited by `tc` in both directions. Learners
 use the real protocol over TLS, but perturb their parameters instead of training, and step faster than the syncer can
 merge. The default bandwidth is low so that the network, not the CPU, is the limit on a small, idle machine.
+
+Merge traffic is the payload of merged updates and their publications, from the event tape. Merges come in bursts, so
+the measurement must span several cycles through all fragments. As checks, the script prints the rate in each third of
+the measurement and the traffic that the network interfaces counted, which includes headers and control messages.
 
 Requires `ip`, `tc`, `unshare`, `nsenter` and permission to create namespaces. The namespaces have no outside route.
 Exits with code 1 if N shards carry less than 0.8 N times the traffic of one, or a shard holds more than 1.2 / N of the
@@ -23,12 +27,25 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import NamedTuple
+
+import psutil
 
 from hf_diloco.chaos.network import isolate
 
 ADDRESS = "10.77.0.1:29600"
 NUM_FRAGMENTS = 24
 START_TIMEOUT_SECONDS = 900
+NUM_PERIODS = 3
+
+
+class Measurement(NamedTuple):
+    """Rates are summed over all syncer hosts and both directions."""
+
+    period_mbps: list[float]  # merge traffic
+    interface_mbps: float
+    num_merges: int
+    largest_share: float  # of the state
 
 
 def execute(command: str) -> None:
@@ -58,6 +75,11 @@ def cap(index: int, pid: int, bandwidth_mbps: float) -> None:
     execute(f"nsenter --target {pid} --net tc qdisc add dev eth0 {limit}")
 
 
+def interface_bytes() -> int:
+    counters = psutil.net_io_counters(pernic=True, nowrap=False)
+    return sum(one.bytes_sent + one.bytes_recv for name, one in counters.items() if name.startswith("host"))
+
+
 def learn(learner_id: int, token: Path, num_parameters: int, done: threading.Event) -> None:
     import torch
 
@@ -81,8 +103,7 @@ def learn(learner_id: int, token: Path, num_parameters: int, done: threading.Eve
         learner.close()
 
 
-def measure(num_shards: int, options: argparse.Namespace) -> tuple[float, float]:
-    """Return the merge traffic in bytes per second, both directions together, and the largest share of the state."""
+def measure(num_shards: int, options: argparse.Namespace) -> Measurement:
     from hf_diloco.syncer.disk import events
     from hf_diloco.syncer.disk.checkpoint import checkpoint_paths
     from hf_diloco.syncer.disk.tape import read_events
@@ -132,22 +153,28 @@ def measure(num_shards: int, options: argparse.Namespace) -> tuple[float, float]
         for index, process in enumerate(processes):
             cap(index, process.pid, options.bandwidth_mbps)
         time.sleep(options.seconds / 4)  # to reach a steady state
-        num_warm_up, started_at = len(merges()), time.monotonic()
+        bytes_before, started_at = interface_bytes(), time.time()
         time.sleep(options.seconds)
-        measured, seconds = merges()[num_warm_up:], time.monotonic() - started_at
-        traffic = sum(merge.bytes_received + merge.bytes_published * options.learners for merge in measured)
+        interface_mbps = 8e-6 * (interface_bytes() - bytes_before) / (time.time() - started_at)
+        origin = next(event.time - event.seconds for event in read_events(tape) if isinstance(event, events.Start))
+        period_seconds, period_mbps, num_merges = options.seconds / NUM_PERIODS, [0.0] * NUM_PERIODS, 0
+        for merge in merges():
+            if 0 <= (period := int((origin + merge.seconds - started_at) // period_seconds)) < NUM_PERIODS:
+                num_bytes = merge.bytes_received + merge.bytes_published * options.learners
+                period_mbps[period] += 8e-6 * num_bytes / period_seconds
+                num_merges += 1
         latest = [checkpoint_paths(directory / "checkpoints")[-1] for directory in directories]
         sizes = [sum(file.stat().st_size for file in path.glob("fragment-*")) for path in latest]
-        return traffic / seconds, max(sizes) / sum(sizes)
+        return Measurement(period_mbps, interface_mbps, num_merges, max(sizes) / sum(sizes))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shards", type=int, nargs="+", default=[1, 4], help="The first is the baseline.")
     parser.add_argument("--bandwidth-mbps", type=float, default=2.0, help="Per syncer host and direction.")
-    parser.add_argument("--millions", type=float, default=4.8, help="Parameters of the model.")
+    parser.add_argument("--millions", type=float, default=1.2, help="Parameters of the model.")
     parser.add_argument("--learners", type=int, default=2)
-    parser.add_argument("--seconds", type=float, default=60.0, help="Length of each measurement.")
+    parser.add_argument("--seconds", type=float, default=120.0, help="Length of each measurement.")
     options = parser.parse_args()
     isolate()  # before torch is imported: a process with threads cannot enter a user namespace
     execute("ip link add switch type bridge")
@@ -155,12 +182,17 @@ def main() -> None:
     execute("ip link set switch up")
     baseline, has_failed = 0.0, False
     for num_shards in options.shards:
-        rate, share = measure(num_shards, options)
+        period_mbps, interface_mbps, num_merges, share = measure(num_shards, options)
+        if not num_merges:
+            sys.exit(f"No merge finished within {options.seconds:g} s. Raise --seconds or --bandwidth-mbps.")
+        rate = sum(period_mbps) / NUM_PERIODS
         baseline = baseline or rate
-        utilization = 8 * rate / (2e6 * options.bandwidth_mbps * num_shards)
+        utilization = rate / (2 * options.bandwidth_mbps * num_shards)
         print(
-            f"--syncer-shards {num_shards}: {8 * rate / 1e6:.1f} Mbit/s of merge traffic ({utilization:.0%} of the "
-            f"caps), {rate / baseline:.2f} times the baseline; largest share of the state {share:.3f}",
+            f"--syncer-shards {num_shards}: {rate:.2f} Mbit/s of merge traffic ({utilization:.0%} of the "
+            f"caps), {rate / baseline:.2f} times the baseline; largest share of the state {share:.3f}\n"
+            f"  {num_merges} merges; by third: {', '.join(f'{one:.2f}' for one in period_mbps)} Mbit/s; "
+            f"on the interfaces: {interface_mbps:.2f} Mbit/s",
             flush=True,
         )
         has_failed |= rate / baseline < 0.8 * num_shards / options.shards[0] or share > 1.2 / num_shards
