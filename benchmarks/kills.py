@@ -3,10 +3,14 @@
     python benchmarks/kills.py [--kills 4] [--peer-python VENV/bin/python]
 
 With ``--peer-python`` (a Python with torchft beside torch and transformers) the same is done to two replicas of
-torchft, restarted at once. 8 fragments, H = 24, all on this machine; a learner's step rests as long as an accelerator
-would work. What counts are steps that a merge (hf-diloco) or a committed sync (torchft) took in at that time; some were
+torchft. Both systems restart at once, from a standby process that has already imported its libraries.
+
+8 fragments, H = 24, all on this machine; a learner's step rests as long as an accelerator would work.
+What counts are steps that a merge (hf-diloco) or a committed sync (torchft) took in at that time; some were
 trained before it. Bytes are those that learners send: updates by the tape, or all that passes the loopback interface
 (torchft). About 3 minutes each.
+
+torchft-nightly 2026.10.26 requires opentelemetry-sdk==1.39.1.
 """
 
 from __future__ import annotations
@@ -42,7 +46,10 @@ class Processes:
     def start(self, name: str, command: list[Any], **environment: str) -> subprocess.Popen[bytes]:
         environment = {**os.environ, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", **environment}
         with (self.directory / f"{name}.txt").open("ab") as log:
-            self._started.append(subprocess.Popen([*map(str, command)], stdout=log, stderr=log, env=environment))
+            words = [*map(str, command)]
+            self._started.append(
+                subprocess.Popen(words, stdin=subprocess.PIPE, stdout=log, stderr=log, env=environment)
+            )
         return self._started[-1]
 
     def log(self, learner_id: int) -> list[dict[str, Any]]:
@@ -75,14 +82,24 @@ def start_torchft(processes: Processes, python: Path) -> Callable[[], None]:
     lighthouse = [python.with_name("torchft_lighthouse"), "--min_replicas", 1, "--quorum_tick_ms", 100]
     processes.start("lighthouse", [*lighthouse, "--join_timeout_ms", 10000, "--bind", "127.0.0.1:29510"])
 
-    def start(learner_id: int) -> None:
+    def prepare(learner_id: int) -> subprocess.Popen[bytes]:
         place = {"TORCHFT_LIGHTHOUSE": "http://127.0.0.1:29510", "GLOO_SOCKET_IFNAME": "lo"}
-        words = [python, SCRIPT, "torchft", "--log", processes.directory / "%d.jsonl"]
-        processes.start(f"replica-{learner_id}", words, HF_DILOCO_LEARNER_ID=str(learner_id), **place)
+        words = [python, SCRIPT, "torchft", "--standby", "--log", processes.directory / "%d.jsonl"]
+        return processes.start(f"replica-{learner_id}", words, HF_DILOCO_LEARNER_ID=str(learner_id), **place)
 
-    start(0)
-    start(1)
-    return lambda: start(1)
+    def restart() -> None:
+        nonlocal standby
+        standby.stdin.close()
+        # Like the launcher, prepare the next standby after the first sync, so that it does not slow the recovery.
+        num_lines, deadline = len(processes.log(1)), time.time() + EVERY_SECONDS * 2 / 3
+        while time.time() < deadline and not any(line.get("committed") for line in processes.log(1)[num_lines:]):
+            time.sleep(0.2)
+        standby = prepare(1)
+
+    for learner_id in (0, 1):
+        prepare(learner_id).stdin.close()
+    standby = prepare(1)
+    return restart
 
 
 def counted_by_tape(processes: Processes) -> Iterator[tuple[float, float, int]]:
@@ -110,7 +127,7 @@ def counted_by_torchft(processes: Processes) -> Iterator[tuple[float, float, int
 
 
 def loopback_bytes() -> int:
-    return int(Path("/sys/class/net/lo/statistics/tx_bytes").read_text())
+    return psutil.net_io_counters(pernic=True)["lo"].bytes_sent
 
 
 def step_times(processes: Processes, learner_id: int, begin: float, end: float) -> list[float]:
@@ -146,7 +163,8 @@ def measure(name: str, processes: Processes, restart: Callable[[], None], num_ki
         f"{name:9s}  in peace: {trained / peace:.2f} steps a second, "
         f"{sum(steps for steps, _ in in_peace) / trained:.2f} of them count, "
         f"{sent / trained / 1e6:.1f} MB sent for each\n"
-        f"{'':9s}  with kills: {merged * peace / trained:.2f} of so many count; the killed one steps again after "
+        f"{'':9s}  with kills: {merged * peace / trained:.2f} of so many count ({merged:.2f} steps a second); "
+        "the killed one steps again after "
         f"{min(back):.1f} to {max(back):.1f} s; longest step of the other one {longest:.1f} s",
         flush=True,
     )

@@ -7,8 +7,10 @@ where an accelerator would work and the processor be free. So two learners do no
 from __future__ import annotations
 
 import argparse
+import importlib
 import json
 import os
+import sys
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -102,7 +104,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("system", choices=("hf-diloco", "torchft"))
     parser.add_argument("--log", required=True, help="%%d in it becomes the number of the learner")
+    parser.add_argument("--standby", action="store_true", help="import torchft, then wait for the end of stdin")
     options = parser.parse_args()
+    if options.standby:
+        importlib.import_module("torchft.local_sgd")
+        sys.stdin.read()
     log = Log(options.log.replace("%d", os.environ["HF_DILOCO_LEARNER_ID"]))
     log.say(pid=os.getpid())
     torch.set_num_threads(1)
