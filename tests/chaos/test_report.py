@@ -70,6 +70,13 @@ def test_what_a_storm_did():
     assert "Every token is accounted for." in file.getvalue()
 
 
+def test_a_shard_has_recovered_when_its_own_fragments_merge():
+    restored = events.ShardRestored(seconds=4.5, shard_index=1, checkpoint=[(1, (1, 0))])
+    happened = [Happening(Fault("kill", "shard", 0), 1004.0, 1004.0, hit=["somebody"])]
+    (fault,) = judge([*TAPE[:5], restored, *TAPE[5:]], happened, ACCOUNTS, [0, 1])["faults"]
+    assert (fault["noticed_after"], fault["merged_again_after"]) == (0.5, 4.0)
+
+
 def test_merged_tokens_are_a_mean_over_the_fragments():
     assert merged_tokens(TAPE, 3.0) == (25 + 20 + 12) / 2
 
@@ -85,6 +92,10 @@ def tampered(number: int, **changes: Any) -> list[dict[str, Any]]:
     [
         (tampered(5, tokens=13), "learner 0 trained 32 tokens; merged per fragment: 33, 32"),
         (TAPE[:5] + TAPE[6:], "learner 0 trained 32 tokens; merged per fragment: 20, 32"),
+        (
+            [*TAPE, merge(10.0, 1, (1, "b/1.2", 9))],
+            "process b of learner 1 trained 20 tokens, and 2 count as merged; merged per fragment: 5, 9",
+        ),
         ([*TAPE, TAPE[9]], "update c/2.2 of fragment 0 was merged twice"),
         (
             [*TAPE, events.Recovered(seconds=11.0, incarnation=2, outer_step=3, fragments=[], merges_lost=3)],

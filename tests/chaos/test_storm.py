@@ -78,6 +78,15 @@ def test_who_is_killed(everybody, tmp_path: Path, kind: str, victim: str, hit: s
     assert network.read_text() == ""
 
 
+def test_a_shard_is_not_mistaken_for_a_coordinator_that_is_down(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", "print(flush=True); input()", "--shard-dir"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shard:
+        shard.stdout.readline()
+        storm = Storm([], lambda: {None: [psutil.Process(shard.pid)]}, tmp_path)
+        assert storm.do(Fault("kill", "syncer", 0)).hit == []
+        assert [one.pid for one in storm.do(Fault("kill", "shard", 0)).hit] == [shard.pid]
+
+
 def test_who_is_stopped_twice_goes_on_after_the_second(everybody, tmp_path: Path) -> None:
     storm = Storm([], lambda: everybody, tmp_path)
     learner, _ = (storm.do(Fault("stop", victim, 0, seconds=600)) for victim in ("learner", "courier"))

@@ -27,3 +27,19 @@ def test_a_storm(tmp_path: Path) -> None:
     report = json.loads((tmp_path / "chaos" / "report.json").read_text())
     assert report["problems"] == []
     assert len(report["faults"]) >= 19
+
+
+@pytest.mark.distributed
+@pytest.mark.long
+def test_a_shard_the_coordinator_and_everything_are_killed(tmp_path: Path) -> None:
+    """In the order that this seed draws, each fault finds a victim even if the last one has not restarted yet."""
+    kinds = ["kill:shard", "kill:syncer", "kill:everything"]
+    settings = ("--num-learners", 2, "--syncer-shards", 2, "--num-fragments", 4, "--checkpoint-every-seconds", 3)
+    storm = ("--kinds", ",".join(kinds), "--minutes", 0.4, "--every-seconds", 6, "--seed", 131, "--no-compare")
+    command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", tmp_path / "chaos", *settings, *storm]
+    process = Process([*command, TRAIN, "--slow", "--steps", 600], tmp_path / "output.txt", directory=tmp_path)
+    assert process.wait() == 0, process.tail(20_000)
+    report = json.loads((tmp_path / "chaos" / "report.json").read_text())
+    assert report["problems"] == []
+    assert [fault["fault"] for fault in report["faults"]] == kinds
+    assert all(0 < fault["noticed_after"] <= fault["merged_again_after"] for fault in report["faults"])

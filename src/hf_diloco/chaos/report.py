@@ -68,7 +68,8 @@ def unaccounted(
     """Whatever does not add up.
 
     A process that came to the end of the run has counted its tokens itself. In each fragment the updates that were
-    merged of it must hold exactly these, but for those that it has said to have overwritten.
+    merged of it must hold exactly these, but for those that it has said to have overwritten. For every process,
+    including the killed ones, the syncer's count of merged tokens must equal the tape's.
     """
     problems, num_fragments = [], 1
     tokens: Counter[tuple[str, int]] = Counter()  # by process and fragment
@@ -85,6 +86,13 @@ def unaccounted(
                 tokens[item.incarnation, index] += item.tokens
     problems += [f"update {name} of fragment {index} was merged twice" for (name, index), n in merged.items() if n > 1]
     for account in accounts:
+        for process, trained in account.trained.items():
+            found, counted = [tokens[process, index] for index in range(num_fragments)], account.merged.get(process, 0)
+            if abs(sum(found) / num_fragments - counted) > 1:
+                problems.append(
+                    f"process {process} of learner {account.learner_id} trained {trained:,} tokens, and {counted:,.0f} "
+                    "count as merged; merged per fragment: " + ", ".join(f"{number:,}" for number in found)
+                )
         if account.learner_id in survivors:
             own = account.incarnation
             trained, overwritten = account.trained.get(own, 0), account.overwritten.get(own, 0)
@@ -108,14 +116,24 @@ def _consequences(tape: Sequence[events.Event], one: Happening, began_at: float)
     if fault.kills_syncer:
         signs = (number for number, event in enumerate(later) if isinstance(event, events.Start))
     elif fault.victim == "shard":
-        signs = (number for number, event in enumerate(later) if isinstance(event, events.ShardRestored))
+        # A coordinator that restarts meanwhile restores all shards. A short suspension needs no restoring at all.
+        signs = (
+            number
+            for number, event in enumerate(later)
+            if isinstance(event, events.ShardRestored | events.Recovered)
+            and (fault.kind == "kill" or event.seconds <= until)
+        )
     else:
         gone = ((number, event) for number, event in enumerate(later) if isinstance(event, events.Leave))
         signs = (number for number, event in gone if event.seconds <= until and who in (None, event.learner_id))
     noticed = merged = None
     if (number := next(signs, None)) is not None:
         noticed = later[number].seconds - at
-        merged = next((event.seconds - at for event in later[number:] if _is_merge_of(who, event)), None)
+        merges = (event for event in later[number:] if isinstance(event, events.Round) and _is_merge_of(who, event))
+        if isinstance(sign := later[number], events.ShardRestored):  # the other shards never stopped merging
+            owned = dict(sign.checkpoint)
+            merges = (event for event in merges if event.fragment_index in owned)
+        merged = next((event.seconds - at for event in merges), None)
     missed = "" if one.hit or fault.kind in NETWORK_KINDS else " (not running)"
     return {
         "fault": f"{fault}{missed}",

@@ -142,15 +142,17 @@ class Storm:
         """Whom a signal hits."""
         everybody = self._processes()
         learner, syncer = everybody.get(fault.learner_id, []), everybody.get(None, [])
+        # While the coordinator is down, the first process belongs to a shard.
+        coordinator = [one for one in syncer[:1] if not _is_shard(one) and not _helper(one)]
         if fault.kind in NETWORK_KINDS:
-            return syncer[:1] if fault.kind == "late" else []
+            return coordinator if fault.kind == "late" else []
         match fault.victim:
             case "everything":
                 return [process for processes in everybody.values() for process in processes]
             case "syncer":  # its helpers end by themselves
-                return syncer[:1]
+                return coordinator
             case "syncer+learner":
-                return [*syncer[:1], *learner]
+                return [*coordinator, *learner]
             case "learner":
                 return learner
             case "rank":
@@ -158,13 +160,22 @@ class Storm:
                 if learner and is_launcher(learner[0].cmdline()):
                     found = [one for one in learner if one.ppid() == learner[0].pid and not _helper(one)]
             case "shard":
-                found = [one for one in syncer if "--shard-dir" in " ".join(one.cmdline())]
+                found = [one for one in syncer if _is_shard(one)]
             case helper:
                 found = [one for one in (*learner, *syncer) if _helper(one) == helper]
         return random.Random(fault.at_seconds).sample(found, min(len(found), 1))
 
 
+def _is_shard(process: psutil.Process) -> bool:
+    with contextlib.suppress(psutil.NoSuchProcess):  # a process that has just exited must not spare the others
+        return "--shard-dir" in process.cmdline()
+    return False
+
+
 def _helper(process: psutil.Process) -> str:
     """Which process of a link it is: courier, gateway, door; empty if it is none."""
-    name = process.name()
+    try:
+        name = process.name()
+    except psutil.NoSuchProcess:
+        return ""
     return name.removeprefix(_HELPERS) if name.startswith(_HELPERS) else ""

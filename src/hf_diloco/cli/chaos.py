@@ -144,6 +144,10 @@ def chaos(
         typer.echo("Warning: --step-seconds applies only to the default script.", err=True)
     words = training_command(script_words(script, script_args, module))
     faults = storm(seed, seconds=seconds, every_seconds=every_seconds, num_learners=num_learners, kinds=kinds_of_faults)
+    drawn = {(fault.kind, fault.victim) for fault in faults}
+    if kinds and (absent := [":".join(pair) for pair in kinds_of_faults if pair not in drawn]):
+        remedy = "Raise --minutes or lower --every-seconds."
+        typer.echo(f"Warning: the random schedule does not include {', '.join(absent)}. {remedy}", err=True)
     console = Console(highlight=False)
     tape, report = _train(StormyRun(RunDirectory(path / "storm"), launchers, words, faults), settings, console)
     report |= {"seed": seed, "seconds": seconds, "every_seconds": every_seconds, "num_learners": num_learners}
