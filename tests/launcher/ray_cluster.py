@@ -30,8 +30,13 @@ _ENVIRONMENT = {
     "RAY_health_check_period_ms": "1000",
     "RAY_health_check_failure_threshold": "3",
 }
-# `ray start --address` refuses to run with the lookup skipped, although it only looks up the route to the head node.
-_WORKER_CLI = "import ray.scripts.scripts as cli; cli.ray_constants.ENABLE_RAY_CLUSTER = True; cli.main()"
+# `ray start --address` refuses to run with the lookup skipped, so it is given the result instead.
+_WORKER_CLI = """
+import ray.scripts.scripts as cli
+cli.ray_constants.ENABLE_RAY_CLUSTER = True
+cli.services.node_ip_address_from_perspective = lambda _address=None: {address!r}
+cli.main()
+"""
 
 
 class Node:
@@ -107,7 +112,7 @@ class Cluster:
             cable = ["ip", "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", str(node.init.pid)]
             subprocess.run(["nsenter", "--target", str(head.init.pid), "--net", *cable], check=True)
             head.run("ip", "link", "set", port, "master", "eth0", "up")
-            start = ["-c", _WORKER_CLI, "start", f"--address={_HEAD}"]
+            start = ["-c", _WORKER_CLI.format(address=node.address), "start", f"--address={_HEAD}"]
         node.run("ip", "address", "add", f"{node.address}/24", "dev", "eth0")
         node.run("ip", "link", "set", "eth0", "up")
         start += [f"--node-ip-address={node.address}", f"--num-cpus={num_cpus}", f"--num-gpus={num_gpus}"]
@@ -116,6 +121,7 @@ class Cluster:
         log = node.disk / "start.log"
         for _ in range(3):  # Ray gives its agents a fixed 15 s to start, which busy cores can exceed
             if node.popen(log, sys.executable, *start).wait(DEADLINE_SECONDS) == 0:
+                assert "external connectivity" not in log.read_text(), "Ray looked for a route out of the cluster"
                 return node
         raise AssertionError(log.read_text())
 
