@@ -66,7 +66,8 @@ class ShardPlacement:
         nodes.sort(key=lambda node: (node["NodeID"] != own_id, "GPU" in node["Resources"], node["NodeID"]))
         recorded = (node for host in self._hosts() for node in nodes if node["NodeManagerAddress"] == host)
         node = next(recorded, nodes[self._index % len(nodes)])
-        return [{"num_cpus": 0, "scheduling_strategy": NodeAffinitySchedulingStrategy(node["NodeID"], soft=True)}]
+        # With a soft affinity, Ray places an actor that reserves no resources on a random node.
+        return [{"num_cpus": 0, "scheduling_strategy": NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)}]
 
     def remember(self, hosts: list[str]) -> None:
         """Record the shard's node. An earlier node stays preferred, because it may hold the only copy."""
