@@ -28,4 +28,6 @@ examples = [
     for adjective in adjectives
 ]
 args = transformers.TrainingArguments("out", max_steps=40, learning_rate=1e-4, save_strategy="no", use_cpu=True)
-transformers.Trainer(model, args, train_dataset=examples, processing_class=tokenizer, callbacks=[Pause()]).train()
+trainer = transformers.Trainer(model, args, train_dataset=examples, processing_class=tokenizer, callbacks=[Pause()])
+trainer.train()
+trainer.save_model()

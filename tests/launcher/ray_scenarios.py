@@ -1,6 +1,7 @@
 """Tests of the Ray backend that are too slow for CI. Run them with `make test-ray`."""
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -8,6 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 from test_ray import TRAIN
 
 from hf_diloco.syncer.disk.tape import read_tape
@@ -43,7 +46,11 @@ def test_a_hub_model_is_fine_tuned_while_a_node_is_replaced(cluster, tmp_path, h
     assert replacement()[0].tokens_merged > merged_before
     import transformers
 
-    classify = transformers.pipeline("text-classification", str(cluster.directory.model), device="cpu")
+    saved, exported = (
+        load_file(path / "model.safetensors") for path in (cluster.project / "out", cluster.directory.model)
+    )
+    torch.testing.assert_close(saved, exported, rtol=0, atol=0)
+    classify = transformers.pipeline("text-classification", str(cluster.project / "out"), device="cpu")
     predictions = classify(["the concert was terrible", "the concert was wonderful"])
     print(predictions)
     assert [(one["label"], one["score"] > 0.6) for one in predictions] == [("LABEL_0", True), ("LABEL_1", True)]
@@ -79,6 +86,19 @@ def test_learners_get_their_own_gpus_and_end_with_the_driver(cluster, number):
     cluster.signal(number)
     assert cluster.wait() == (1 if number == signal.SIGTERM else -number)
     cluster.assert_nothing_left()
+
+
+def test_a_shard_with_shared_storage_survives_its_node(cluster):
+    head, doomed = cluster.add_node(), cluster.add_node(num_cpus=0)
+    shutil.copy(TRAIN, cluster.project / "train.py")
+    shared = cluster.project / "run"  # the head's disk, by a path that all nodes have
+    (cluster.project / ".rayignore").write_text("run\n")
+    cluster.launch("--run-dir", shared, "--num-learners", 1, "--syncer-shards", 2, "--num-fragments", 4, "train.py", 60)
+    cluster.merges_on(head)
+    doomed.kill()
+    assert cluster.wait() == 0
+    cluster.assert_nothing_left()
+    assert re.findall(r"Syncer shard 1 is running on (.*)\.", cluster.output) == [doomed.address, head.address]
 
 
 def test_a_shard_is_placed_on_another_node_and_restarted_there(cluster):

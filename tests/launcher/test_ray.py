@@ -1,6 +1,5 @@
 """The Ray backend. `make test-ray` also runs the longer tests in ray_scenarios.py."""
 
-import shutil
 import signal
 from pathlib import Path
 
@@ -52,7 +51,8 @@ def test_impossible_requests_are_rejected_with_the_numbers():
 @pytest.mark.alone
 def test_a_node_is_replaced_and_ctrl_c_leaves_nothing(cluster):
     head, doomed = cluster.add_node(), cluster.add_node()
-    shutil.copy(TRAIN, cluster.project / "train.py")
+    note = "import pathlib, socket; pathlib.Path(socket.gethostname()).write_text('from a learner')\n"
+    (cluster.project / "train.py").write_text(note + TRAIN.read_text())
     cluster.launch("--num-learners", 2, "--num-fragments", 4, "train.py", 100_000)
     cluster.merges_on(head, doomed)
     doomed.kill()
@@ -66,5 +66,7 @@ def test_a_node_is_replaced_and_ctrl_c_leaves_nothing(cluster):
     assert "attached DiLoCoCallback" in cluster.output
     assert all(f"Learner {number} exited (exit code 0)." in cluster.output for number in (0, 1))
     assert (cluster.directory.model / "model.safetensors").exists()
+    assert (cluster.project / added.disk.name).read_text() == "from a learner"
+    assert not (cluster.directory.path / "replaced").exists(), "uploaded files are not copied back"
     (uploaded,) = added.disk.glob("ray/session_2*/runtime_resources/working_dir_files/*/train.py")
     assert not (uploaded.parent / "run").exists(), "the run directory holds the auth token"

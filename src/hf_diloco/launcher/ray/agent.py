@@ -7,12 +7,14 @@ import os
 import socket
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 import psutil
 import ray
 
 from hf_diloco.launcher.commands import Launcher, clean_environment, read_accelerate_config, syncer_environment
+from hf_diloco.launcher.ray.outputs import Workspace
 from hf_diloco.launcher.ray.resources import LearnerSpec
 from hf_diloco.processes.child import Child
 from hf_diloco.processes.output import LogFollower
@@ -59,7 +61,7 @@ class Agent:
         working_directory: Path | None,
         node_rank: int,
         main: Endpoint,
-    ) -> None:
+    ) -> Workspace:
         """Start this node's ranks of a learner. `main` is the rendezvous address of all its nodes."""
         config_file = None
         if spec.config is not None:
@@ -83,7 +85,10 @@ class Agent:
             for name, addresses in psutil.net_if_addrs().items():
                 if any(address.address == self._host for address in addresses):
                     defaults.setdefault("GLOO_SOCKET_IFNAME", name)  # the host name may resolve to loopback
+        node_id = ray.get_runtime_context().get_node_id()
+        workspace = Workspace(node_id, self._host, working_directory or Path.cwd(), time.time_ns())
         self._start(launcher.command(script, options), defaults | environment, working_directory)
+        return workspace
 
     def start_shard(self, arguments: list[str], environment: dict[str, str]) -> None:
         """Start a syncer shard with these Python arguments."""

@@ -35,6 +35,7 @@ class RayProcess:
         start: Called with each actor, its node rank and the first node's endpoint. Returns the remote start call.
         grace_seconds: Time from `stop` to SIGKILL.
         report: Receives a message for each placement, from the thread.
+        on_started: Receives the result of each remote start call, from the thread.
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class RayProcess:
         *,
         grace_seconds: float,
         report: Callable[[str], None],
+        on_started: Callable[[Any], None] = lambda _result: None,
     ) -> None:
         self.name = name
         self.log = log
@@ -53,6 +55,7 @@ class RayProcess:
         self._placement = placement
         self._start = start
         self._report = report
+        self._on_started = on_started
         self._request = Request.RUN
         self._abandoned = threading.Event()
         self._exit_code: int | None = None
@@ -108,7 +111,7 @@ class RayProcess:
         except Exception as error:
             self._write(traceback.format_exc().encode())
             is_lost = isinstance(error, ray.exceptions.RayActorError) and not error.actor_init_failed
-            code = NODE_LOST if is_lost else 1
+            code = NODE_LOST if is_lost or isinstance(error, ray.exceptions.ActorUnschedulableError) else 1
         _kill(agents)
         self._exit_code = code
         self._release_if_done()
@@ -120,7 +123,7 @@ class RayProcess:
             agents.append(actor.remote(self.grace_seconds))
         try:
             return [self._get(agent.endpoint.remote(), lambda: self._request != Request.RUN) for agent in agents]
-        except ray.exceptions.RayActorError:
+        except (ray.exceptions.RayActorError, ray.exceptions.ActorUnschedulableError):
             # Ray reports a lost actor before its lost node, and may place the replacement on that node.
             if not num_retries:
                 raise
@@ -135,7 +138,7 @@ class RayProcess:
         hosts = [host for host, _ in endpoints]
         self._placement.remember(hosts)
         for call in [self._start(agent, rank, endpoints[0]) for rank, agent in enumerate(agents)]:
-            self._get(call, self._abandoned.is_set)
+            self._on_started(self._get(call, self._abandoned.is_set))
         self._report(f"{self.name} is running on {', '.join(hosts)}.")
         running, failure = list(agents), 0
         while running:

@@ -16,7 +16,9 @@ from hf_diloco.launcher.commands import CLI, shard_arguments
 from hf_diloco.launcher.instructions import dial_address
 from hf_diloco.launcher.ray.agent import Endpoint
 from hf_diloco.launcher.ray.backend import RayBackend
+from hf_diloco.launcher.ray.collector import Collector
 from hf_diloco.launcher.ray.connection import connected
+from hf_diloco.launcher.ray.outputs import Workspace
 from hf_diloco.launcher.ray.placement import LearnerPlacement, ShardPlacement
 from hf_diloco.launcher.ray.process import RayProcess
 from hf_diloco.launcher.ray.resources import count_fitting, learner_specs, require_feasible
@@ -53,6 +55,9 @@ class RayRun(Supervisor):
         self.num_startable_learners = count_fitting(self._specs, nodes, ray.available_resources())
         is_uploaded = bool(ray.get_runtime_context().runtime_env.get("working_dir"))
         self._working_directory = None if is_uploaded else Path.cwd()
+        # Under `ray job submit`, the working directory of this process is temporary as well.
+        self._destination = Path.cwd() if backend.upload else directory.path / "outputs"
+        self._workspaces: list[Workspace] = []  # one for each start of a learner on a node
         self._script = _relative_to_working_directory(plan.script)
         self._environment = plan.environment
         self._placements: queue.SimpleQueue[str] = queue.SimpleQueue()
@@ -67,7 +72,15 @@ class RayRun(Supervisor):
             return agent.start_learner.remote(spec, self._script, environment, self._working_directory, node_rank, main)
 
         name, placement = f"Learner {learner_id}", LearnerPlacement(spec)
-        return RayProcess(name, log, placement, start, grace_seconds=self._grace_seconds, report=self._placements.put)
+        return RayProcess(
+            name,
+            log,
+            placement,
+            start,
+            grace_seconds=self._grace_seconds,
+            report=self._placements.put,
+            on_started=self._workspaces.append,
+        )
 
     def start_shard(self, index: int, log: Path, address: str) -> RayProcess:
         """Start a syncer shard. It stores its files under the run directory's path on its own node."""
@@ -89,8 +102,9 @@ class RayRun(Supervisor):
             )
         if self._working_directory is None:
             lines.append(
-                "Learners run in a temporary copy of the working directory. To keep their own checkpoints, use an "
-                "absolute output_dir on shared storage."
+                "Learners run in a temporary copy of the working directory. The files that they write there are "
+                f"copied to {self._destination} at the end, except checkpoints. To keep those, use an absolute "
+                "output_dir on shared storage."
             )
         return "\n".join(lines)
 
@@ -101,9 +115,18 @@ class RayRun(Supervisor):
         super().check()
 
     def stop_all(self) -> None:
-        """Stop all processes and disconnect from the cluster."""
+        """Stop all processes, collect the learners' files and disconnect from the cluster."""
         with self._connection:
             super().stop_all()
+            if self._working_directory is None and self._workspaces:
+                self._collect_outputs()
+
+    def _collect_outputs(self) -> None:
+        latest_first = sorted(self._workspaces, key=lambda one: -one.started_ns)
+        first_of_node = {one.node_id: one for one in latest_first}
+        num_requests = self._num_stop_requests
+        collector = Collector(self.directory.path, self.reporter, lambda: self._num_stop_requests > num_requests)
+        collector.collect(list(first_of_node.values()), self._destination)
 
     def _token(self) -> dict[str, str]:
         """Sent as a call argument, because Ray's dashboard and logs show runtime environments."""

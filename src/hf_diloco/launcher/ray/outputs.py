@@ -1,0 +1,108 @@
+"""Finds the files that learners wrote in Ray's temporary working directories, and writes local copies."""
+
+from __future__ import annotations
+
+import contextlib
+import filecmp
+import os
+import re
+import shutil
+import stat
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from hf_diloco.errors import DiLoCoError
+
+_CHUNK_BYTES = 16 << 20
+_SKIPPED_DIRECTORY = re.compile(r"checkpoint-\d+|__pycache__")
+_LEARNER_DIRECTORY = re.compile(r"learner-\d+")
+
+
+class Output(NamedTuple):
+    """A file on a node. Its name is relative to the working directory."""
+
+    name: Path
+    num_bytes: int
+    written_ns: int
+
+
+class Workspace(NamedTuple):
+    """The working directory of the learners on one node."""
+
+    node_id: str
+    host: str
+    path: Path
+    started_ns: int  # on the node's clock; older files were uploaded, or left by an earlier run
+
+    def outputs(self, run_dir: Path) -> list[Output]:
+        """List new and changed files, except checkpoints and duplicate results. Call this on the node."""
+        found = []
+        for parent, directories, files in os.walk(self.path):
+            directories[:] = [
+                name for name in directories if not _SKIPPED_DIRECTORY.fullmatch(name) and Path(parent, name) != run_dir
+            ]
+            for path in (Path(parent, file) for file in files):
+                with contextlib.suppress(FileNotFoundError):  # another job may share the directory
+                    info, name = path.lstat(), path.relative_to(self.path)
+                    if self._is_new(info) and not self._is_duplicate(name):
+                        found.append(Output(name, info.st_size, info.st_mtime_ns))
+        return found
+
+    def read(self, name: Path, offset: int) -> bytes:
+        """Return one chunk of a file. Call this on the node."""
+        with (self.path / name).open("rb") as file:
+            file.seek(offset)
+            return file.read(_CHUNK_BYTES)
+
+    def _is_new(self, info: os.stat_result) -> bool:
+        return stat.S_ISREG(info.st_mode) and info.st_ctime_ns >= self.started_ns
+
+    def _is_duplicate(self, name: Path) -> bool:
+        """Whether this is `output_dir/learner-N/FILE`, and an equal `output_dir/FILE` is among the outputs."""
+        shared = self.path.joinpath(*(part for part in name.parts if not _LEARNER_DIRECTORY.fullmatch(part)))
+        if shared == self.path / name or not shared.exists():
+            return False
+        return self._is_new(shared.lstat()) and filecmp.cmp(shared, self.path / name, shallow=False)
+
+
+def newest(outputs: Iterable[tuple[Workspace, Output]]) -> list[tuple[Workspace, Output]]:
+    """Choose the last written file of each name: a learner that left early has not saved the final model."""
+    in_order = sorted(outputs, key=lambda pair: pair[1].written_ns)
+    return list({output.name: (workspace, output) for workspace, output in in_order}.values())
+
+
+def download(output: Output, read: Callable[[Path, int], bytes], destination: Path, replaced: Path) -> None:
+    """Write one file below `destination`. A failed transfer leaves an existing file unchanged.
+
+    Args:
+        output: The file.
+        read: Calls `Workspace.read` on the file's node.
+        destination: The local counterpart of the node's working directory.
+        replaced: Receives the previous file, which the script may not have seen because it was not uploaded.
+
+    Raises:
+        DiLoCoError: The file shrank during the transfer.
+        OSError: It cannot be written.
+    """
+    target = destination / output.name
+    created = [parent for parent in target.parents if not parent.exists()]
+    target.parent.mkdir(parents=True, exist_ok=True)
+    is_ignored = any((destination / parent / ".rayignore").exists() for parent in output.name.parents[:-1])
+    if created and not is_ignored:  # a model would exceed Ray's upload limit at the next launch
+        (created[-1] / ".rayignore").write_text("# Delete this file to upload this directory to Ray.\n*\n")
+    partial = target.with_name(f".{target.name}.partial")
+    try:
+        with partial.open("wb") as file:
+            while file.tell() < output.num_bytes:
+                if not file.write(read(output.name, file.tell())):
+                    raise DiLoCoError(f"{output.name} changed during the copy")
+        # An earlier model's single file would take precedence over the shards that a new index lists.
+        single_file = output.name.with_name(target.name.replace(".safetensors.index.json", ".safetensors"))
+        for name in {output.name, single_file}:
+            if (destination / name).is_file():
+                (replaced / name).parent.mkdir(parents=True, exist_ok=True)
+                shutil.move(destination / name, replaced / name)
+        partial.replace(target)
+    finally:
+        partial.unlink(missing_ok=True)
