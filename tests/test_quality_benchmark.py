@@ -1,0 +1,65 @@
+"""The quality benchmark compares like with like, and docs/quality.md shows its recorded results."""
+
+import importlib
+import math
+from dataclasses import replace
+
+import pytest
+import torch
+from benchmark_runs import BENCHMARKS
+
+pytestmark = pytest.mark.fast
+
+NUM_STEPS, TOKENS_PER_STEP = 32, 32
+
+
+@pytest.fixture
+def quality(monkeypatch):
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    monkeypatch.setattr(torch, "compile", lambda function, **_: function)
+    module = importlib.import_module("quality")
+    tiny = replace(
+        module.TASKS["llama-0.1m"], llama=(1, 32, 32), num_steps=NUM_STEPS, batch_size=1, num_held_out=16, files="a*.py"
+    )
+    monkeypatch.setitem(module.TASKS, "llama-0.1m", tiny)
+    return module
+
+
+def train(quality, **changes):
+    return quality.train(replace(quality.SMALL, settings={"num_fragments": 1}, **changes), 4e-3, 0)
+
+
+def test_the_page_shows_the_recorded_results(quality):
+    for name, table in quality.tables(quality.Results(BENCHMARKS / "quality_results.jsonl")).items():
+        assert f"<!-- table: {name} -->\n{table}\n" in quality.PAGE.read_text("utf-8")
+
+
+@pytest.mark.parametrize("data_parallel", [False, True])
+def test_both_methods_learn_from_the_same_number_of_tokens(quality, data_parallel):
+    result = train(quality, num_learners=2, data_parallel=data_parallel)
+    assert result.num_tokens == 2 * NUM_STEPS * TOKENS_PER_STEP
+    assert result.loss < 0.9 * math.log(128)
+
+
+def test_churn_keeps_one_learner_down_for_the_whole_run(quality):
+    assert train(quality, churn="lost").num_tokens == pytest.approx(3 * NUM_STEPS * TOKENS_PER_STEP, rel=0.1)
+
+
+def test_variants_take_effect_for_one_run(quality):
+    variants = ["", "after-momentum", "newton-schulz", "8-rows", "embeddings", ""]
+    losses = [train(quality, num_learners=2, variant=variant).loss for variant in variants]
+    assert losses[0] == losses[-1]
+    assert len(set(losses)) == len(set(variants))
+
+
+def test_the_search_brackets_the_best_rate_and_resumes(quality, monkeypatch, tmp_path):
+    calls = []
+
+    def parabola(setup, lr, seed):
+        calls.append((lr, seed))
+        return quality.Result(setup.name, lr, seed, 1 + math.log(lr / 8e-3) ** 2, 0, 0, 0, 0, 0)
+
+    monkeypatch.setattr(quality, "train", parabola)
+    for _ in range(2):
+        quality.run_missing(quality.Results(tmp_path / "results.jsonl"), f"^{quality.SMALL.name}$", None, [0, 1])
+    assert calls == [(2e-3, 0), (4e-3, 0), (8e-3, 0), (16e-3, 0), (8e-3, 1)]
