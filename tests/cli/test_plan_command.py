@@ -54,12 +54,15 @@ def test_a_short_run_shows_its_early_merges(hf_diloco):
     assert "first 60 steps" not in hf_diloco("plan", "1M", "--total-steps", 60, "--sync-every", 24)[1]
 
 
-@pytest.mark.parametrize("changes", [{}, {"sync_every": 77, "wire_format": "int8"}])
-def test_a_preset_is_kept(hf_diloco, monkeypatch, changes):
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [({}, "every 40 steps in int2"), ({"sync_every": 77, "wire_format": "int8"}, "every 77 steps in int8")],
+)
+def test_a_preset_is_kept(hf_diloco, monkeypatch, changes, expected):
     preset = PRESETS["low-bandwidth"] | changes
     monkeypatch.setitem(PRESETS, "low-bandwidth", preset)
     out = hf_diloco("plan", "1M", "--preset", "low-bandwidth", "--bandwidth-mbps", 50)[1]
-    assert f"every {preset['sync_every']} steps in {preset['wire_format']}" in out
+    assert expected in out
     assert "launch --num-learners 2 --preset low-bandwidth train.py" in out
 
 
