@@ -98,6 +98,12 @@ class World:
             del self.tape[self.num_durable :]
         self.after(seconds, self.resume, rolls_back)
 
+    def lose_journal(self, fragment_index, num_kept):
+        """A shard loses merges that the checkpoint counts, so the ledger is rebuilt from the whole tape."""
+        for merge in [merge for merge in self.merges() if merge.fragment_index == fragment_index][num_kept:]:
+            merge.digest = "void"
+        self.saved = msgspec.json.encode(DataState()), 0
+
     def resume(self, rolls_back):
         state, position = self.saved
         if rolls_back:

@@ -123,6 +123,17 @@ def test_a_rollback_trains_the_discarded_data_again_even_after_a_second_restart(
     assert repeated == pytest.approx(10 * 7 * BATCH, abs=3 * SYNC_EVERY * BATCH)
 
 
+@ORDERS
+def test_data_whose_merges_one_shard_lost_is_trained_again(order):
+    world = make_world(order)
+    world.after(15, world.crash, 1)
+    world.after(15.2, world.lose_journal, 1, 3)
+    for learner_id in range(3):
+        world.after(15.5, world.start, learner_id, 0.5)
+    repeated, _ = finish(world)
+    assert repeated == pytest.approx(12 * 7 * BATCH, abs=3 * SYNC_EVERY * BATCH)
+
+
 def test_a_gap_far_into_a_stream_is_filled_at_the_end_of_the_epoch(monkeypatch):
     monkeypatch.setattr(data_ledger, "_MAX_REWIND", 10)
     world = make_world("stream", speeds=(0.25, 0.25))

@@ -64,6 +64,10 @@ class ShardedWorld(MortalWorld):
         self.syncer_thread.join(DEADLINE_SECONDS)
         assert not self.syncer_thread.is_alive()
 
+    def stop_waiting_syncer(self) -> None:
+        self.stop_syncer()
+        assert "Stopped while waiting for syncer shards" in str(self.failures.pop())
+
     def await_merges(self, *fragment_indices: int, times: int = 1) -> None:
         """Wait until these fragments, or all, have been merged again."""
         before = len(self.tape("round"))

@@ -127,6 +127,47 @@ def test_a_wrong_shard_directory_is_rejected_and_nothing_is_lost(tmp_path):
 
 
 @fast
+def test_a_run_that_lost_a_shard_directory_rolls_back_to_its_last_stop(tmp_path):
+    world = Training(tmp_path, checkpoint_every_seconds=0.1, keep_checkpoints=1)
+    world.stop_syncer()
+    stopped = latest_run(world.directory)
+    step, expected = stopped.facts.outer_step, {name: value.clone() for name, value in stopped.tensors().items()}
+    world.restart_syncer()
+    world.await_merges(times=2)
+    wait_until(lambda: min(checkpoints_by_step(world.directory.checkpoints), default=0) > step, "newer checkpoints")
+    world.kill_syncer()
+    world.kill_shards()
+    world.kill_learners(0, 1)
+    shutil.rmtree(tmp_path / "shard-1")
+
+    world.restart_syncer()
+    with pytest.raises(ConfigError, match=f"--rollback-to {step}`"):
+        world.shard(1).run()
+    status, merges = world.syncer.status(), world.tape("round")
+    assert status["merges"] == len(merges)
+    assert status["outer_step"] == max(line["version"][1] for line in merges)
+    world.stop_waiting_syncer()
+    with pytest.raises(DiLoCoError, match=f"--checkpoint {step}"):
+        latest_run(world.directory).tensors()
+    torch.testing.assert_close(run_of_step(world.directory, step).tensors(), expected, rtol=0, atol=0)
+
+    # The rollback is interrupted before any shard has connected. A plain restart completes it.
+    world.syncer = Syncer(SyncerConfig(**world.settings), world.hub, world.directory, go_back_to=step)
+    world.syncer_thread = world.start(world.syncer.run)
+    world.stop_waiting_syncer()
+    world.restart_syncer()
+    world.start_shards()
+    wait_until(lambda: len(world.tape("recovered")) == 2, "the rollback")
+    world.stop_syncer()
+    world.kill_shards()
+    world.join()
+    torch.testing.assert_close(world.syncer.model()[0], expected, rtol=0, atol=0)
+    assert world.syncer.status()["merges"] == stopped.facts.num_merges
+    assert not world.directory.pending_rollback.exists()
+    assert not world.directory.fallback.exists()
+
+
+@fast
 def test_a_lost_journal_is_given_up_only_by_restarting_the_coordinator(tmp_path):
     world = Training(tmp_path)
     world.kill_shards(1)

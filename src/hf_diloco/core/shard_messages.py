@@ -86,6 +86,7 @@ class Assign(_Message, frozen=True):
     terms: dict[str, Any]
     committed: dict[int, FragmentInfo]
     seed: Seed | None
+    fallback_step: int | None = None  # that the run can roll back to if the shard has no such checkpoint
 
 
 class Loaded(_Message, frozen=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import logging
 import math
@@ -19,11 +20,13 @@ from hf_diloco.core.shards import COORDINATOR
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.checkpoint import flush
+from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
 from hf_diloco.syncer.disk.saved_run import (
     History,
     SavedRun,
     latest_run,
+    pending_rollback,
     put_newer_aside,
     run_of_step,
     traces,
@@ -31,6 +34,7 @@ from hf_diloco.syncer.disk.saved_run import (
 from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
+from hf_diloco.syncer.ledger import Ledger
 from hf_diloco.syncer.run import Run
 from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
 from hf_diloco.syncer.shards.remote import RemoteShards
@@ -69,6 +73,8 @@ class Syncer:
         self._directory = run_directory
         self._stopping = threading.Event()
         self._start = time.monotonic()
+        if go_back_to is None:
+            go_back_to = pending_rollback(run_directory)
         self._rolls_back = go_back_to is not None
         self._saved = latest_run(run_directory) if go_back_to is None else run_of_step(run_directory, go_back_to)
         self._history: History | None = None  # since the checkpoint; read once, a tape can be long
@@ -296,6 +302,9 @@ class Syncer:
 
     def _resume(self, saved: SavedRun, history: History) -> Run:
         if self._rolls_back:
+            # If this process ends while it waits for a shard, the next one must not accept that shard's newer merges.
+            write_whole(self._directory.pending_rollback, f"{saved.checkpoint.outer_step}\n")
+            flush(self._directory.path)
             put_newer_aside(self._directory, saved.checkpoint.outer_step)
         changed = {name: getattr(self.config, name) for name in MAY_CHANGE}
         saved.terms.config = dataclasses.replace(saved.terms.config, **changed)
@@ -308,6 +317,9 @@ class Syncer:
             saved=(saved, history),
             shards=self._shards,
         )
+        if self._rolls_back:
+            self._directory.pending_rollback.unlink()
+            flush(self._directory.path)
         run.tick()
         return run
 
@@ -321,12 +333,11 @@ class Syncer:
         now = time.monotonic()
         if self._run is None:
             config = self.config
-            status = Status(
-                state="waiting",
-                total_steps=config.total_steps,
-                learners_needed=config.expected_learners,
-                learners_here=0,
-            )
+            status = Status(total_steps=config.total_steps)
+            if self._saved is not None and self._history is not None:
+                status = _stored_status(self._saved, self._history, now)
+                status.syncer_restarts = self._incarnation - 1
+            status.state, status.learners_needed, status.learners_here = "waiting", config.expected_learners, 0
         else:
             config = self._run.terms.config  # completed by the first learner
             status = self._run.status(now)
@@ -347,3 +358,14 @@ class Syncer:
             write_status(self._directory.status, self.status())
         except OSError as error:
             logger.warning("[syncer] %s cannot be written: %s", self._directory.status, error)
+
+
+def _stored_status(saved: SavedRun, history: History, now: float) -> Status:
+    """Return the progress of a run that is not restored yet, according to its checkpoint and tape."""
+    ledger = Ledger(saved.terms.layout.num_fragments)
+    ledger.restore(copy.deepcopy(saved.facts), history, history.merges)  # accounts share the facts' dicts
+    status = ledger.status({}, now)
+    status.total_steps = saved.terms.config.total_steps
+    step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
+    status.outer_step = min(step, status.total_steps or step)
+    return status

@@ -53,6 +53,8 @@ class RunDirectory:
         self.tape = self.path / "tape.jsonl"
         self.checkpoints = self.path / "checkpoints"
         self.joint = self.path / "joint"  # the checkpoints of save_every
+        self.fallback = self.path / "fallback"  # a sharded run's last checkpoint with all fragments
+        self.pending_rollback = self.path / "pending-rollback"  # its step, until the tape records it
         self.format = self.path / run_format.NAME
         self.journal = self.path / "journal"
         self.token = self.path / "token"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import closing
@@ -29,6 +30,7 @@ from hf_diloco.syncer.disk.checkpoint import (
     load_checkpoint,
     load_tensors,
     prune_checkpoints,
+    read_meta,
     save_checkpoint,
     step_name,
 )
@@ -157,10 +159,7 @@ class SavedRun:
     @property
     def is_complete(self) -> bool:
         """Whether the checkpoint can seed any shard: it has every fragment's file and digest."""
-        return all(
-            described["digest"] is not None and fragment_path(self.checkpoint.path, index).exists()
-            for index, described in enumerate(self.checkpoint.meta["fragments"])
-        )
+        return _is_complete(self.checkpoint.path, self.checkpoint.meta)
 
     def info(self, fragment_index: int) -> FragmentInfo:
         """Return the metadata of a fragment."""
@@ -187,10 +186,12 @@ class SavedRun:
         own = self.checkpoint.path
         path = own.parent.parent / "shards" / str(shard_index) / own.parent.name / own.name
         if not path.exists():
+            step = fallback_step(RunDirectory(own.parent.parent, create=False))
+            fallback = "" if step is None else f" If the shard's directory is lost, use --checkpoint {step}."
             raise DiLoCoError(
                 f"The checkpoint {own.name} of syncer shard {shard_index} is not in {path.parent}. Copy it there from "
                 "the shard's host, choose another checkpoint, or stop the coordinator with Ctrl-C while all shards "
-                "are running: it then collects every fragment."
+                f"are running: it then collects every fragment.{fallback}"
             )
         if path not in self._verified:
             load_checkpoint(path)
@@ -253,6 +254,48 @@ class SavedRun:
         return merged, [line for line in history.merges if line.version > state.versions[line.fragment_index]]
 
 
+def _is_complete(path: Path, meta: Mapping[str, Any]) -> bool:
+    return all(
+        described.get("digest") is not None and fragment_path(path, index).exists()
+        for index, described in enumerate(meta["fragments"])
+    )
+
+
+def _has_all_fragments(path: Path) -> bool:
+    try:
+        return _is_complete(path, read_meta(path))
+    except (DiLoCoError, KeyError):  # damaged, or in the first format
+        return False
+
+
+def keep_as_fallback(directory: RunDirectory, checkpoint: Path) -> None:
+    """Protect a checkpoint from pruning if it has all fragments, so that it outlives a lost shard directory.
+
+    The initial parameters are not kept, because a new run has them too.
+    """
+    target = directory.fallback / checkpoint.name
+    if checkpoint.name != step_name(0) and not target.exists() and _has_all_fragments(checkpoint):
+        link_tree(checkpoint, target)
+        prune_checkpoints(directory.fallback, 1)
+
+
+def release_fallback(directory: RunDirectory, latest: Path) -> None:
+    """Delete the fallback if the latest checkpoint can take its place."""
+    if directory.fallback.exists() and _has_all_fragments(latest):
+        shutil.rmtree(directory.fallback)
+
+
+def fallback_step(directory: RunDirectory) -> int | None:
+    """Return the step of the newest checkpoint that needs no shard directory, apart from the initial one."""
+    paths = _all_checkpoints(directory)
+    return next((step for step in sorted(paths, reverse=True) if step and _has_all_fragments(paths[step])), None)
+
+
+def _all_checkpoints(directory: RunDirectory) -> dict[int, Path]:
+    kinds = (directory.joint, directory.checkpoints, directory.fallback)  # for the same step, the last one wins
+    return {step: path for kind in kinds for step, path in checkpoints_by_step(kind).items()}
+
+
 def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerConfig) -> None:
     """Protect a checkpoint from regular pruning if it is the first one after a multiple of ``save_every``."""
     every, name = config.save_every, step_name(outer_step)
@@ -268,7 +311,7 @@ def run_of_step(directory: RunDirectory, outer_step: int) -> SavedRun:
         ConfigError: there is none.
         DiLoCoError: it is broken.
     """
-    paths = checkpoints_by_step(directory.joint) | checkpoints_by_step(directory.checkpoints)
+    paths = _all_checkpoints(directory)
     if outer_step not in paths:
         there = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
         raise ConfigError(f"{directory.checkpoints} has no checkpoint for step {outer_step}. {there}.")
@@ -277,15 +320,30 @@ def run_of_step(directory: RunDirectory, outer_step: int) -> SavedRun:
 
 def put_newer_aside(directory: RunDirectory, outer_step: int, *, with_journal: bool = True) -> None:
     """Newer checkpoints than the one that the run goes back to are void now, and would win at the next restart."""
-    name = step_name(outer_step)
-    if not (directory.checkpoints / name).exists():  # a restart looks only there
-        link_tree(directory.joint / name, directory.checkpoints / name)
-    for kind in (directory.checkpoints, directory.joint, *([directory.journal] if with_journal else [])):
+    source = _all_checkpoints(directory)[outer_step]
+    if source != (target := directory.checkpoints / source.name):  # a restart looks only there
+        shutil.rmtree(target, ignore_errors=True)
+        link_tree(source, target)
+    journal = [directory.journal] if with_journal else []
+    for kind in (directory.checkpoints, directory.joint, directory.fallback, *journal):
         for step, path in checkpoints_by_step(kind).items():
             if step > outer_step:
                 aside = directory.path / "gone-back" / kind.name / f"{path.name}-{time.time_ns()}"
                 aside.parent.mkdir(parents=True, exist_ok=True)
                 path.rename(aside)
+
+
+def pending_rollback(directory: RunDirectory) -> int | None:
+    """Return the step of a rollback that was interrupted before every shard had followed it.
+
+    Raises:
+        DiLoCoError: The file that records it is damaged.
+    """
+    path = directory.pending_rollback
+    try:
+        return int(path.read_bytes()) if path.exists() else None
+    except (OSError, ValueError) as error:
+        raise DiLoCoError(f"{path} cannot be read: {error}. Repeat the command with --rollback-to.") from error
 
 
 def latest_run(directory: RunDirectory) -> SavedRun | None:

@@ -16,7 +16,7 @@ from hf_diloco.syncer.disk.checkpoint import prune_checkpoints
 from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment
 from hf_diloco.syncer.disk.journal import Journal, prune_journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import Facts, keep_for_rollback, save_run
+from hf_diloco.syncer.disk.saved_run import Facts, keep_as_fallback, keep_for_rollback, release_fallback, save_run
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.state import GlobalState
 from hf_diloco.syncer.supply import Supply
@@ -136,11 +136,14 @@ class Saver:
     def _write(self, facts: Facts, remote: Remote) -> Path:
         directory = self._directory.checkpoints
         try:
+            if self._state.remote and self._earlier is not None:
+                keep_as_fallback(self._directory, self._earlier)
             path = save_run(
                 directory, self._terms, self._state, self._supply, facts, earlier=self._earlier, remote=remote
             )
             shutil.rmtree(self._directory.path / INCOMING, ignore_errors=True)
             keep_for_rollback(self._directory, facts.outer_step, self._terms.config)
+            release_fallback(self._directory, path)
             prune_checkpoints(directory, self._terms.config.keep_checkpoints)
             prune_journal(self._directory.journal, directory)
         except DiLoCoError:

@@ -91,7 +91,7 @@ def check_resharding(config: SyncerConfig, directory: RunDirectory, saved: Saved
             previous = json.loads(directory.config.read_bytes()).get("syncer_shards", 1)
     if previous != config.syncer_shards:
         raise ConfigError(
-            f"Cannot change --syncer-shards from {previous} to {config.syncer_shards}: the run in {directory.path} was "
-            f"not stopped cleanly by this release. Resume it with --syncer-shards {previous}, stop the coordinator "
-            "with Ctrl-C or SIGTERM while all shards are running, and try again."
+            f"Cannot change --syncer-shards from {previous} to {config.syncer_shards}: the run in {directory.path} has "
+            f"no checkpoint with all of its fragments and merges. Resume it with --syncer-shards {previous}, stop the "
+            "coordinator with Ctrl-C or SIGTERM while all shards are running, and try again."
         )

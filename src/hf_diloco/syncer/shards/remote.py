@@ -28,7 +28,7 @@ from hf_diloco.syncer.disk.checkpoint import read_meta
 from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment, fragment_path, stored_fragments
 from hf_diloco.syncer.disk.journal import journal_entry
 from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
-from hf_diloco.syncer.disk.saved_run import Facts, traces
+from hf_diloco.syncer.disk.saved_run import Facts, fallback_step, traces
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
 from hf_diloco.syncer.shards.transfer import IN_ORDER, Download, read_chunk
@@ -311,7 +311,7 @@ class RemoteShards:
         if self.checkpoint is not None and stored_fragments(self.checkpoint, committed).keys() == committed.keys():
             seed = sm.Seed(read_meta(self.checkpoint)["facts"]["outer_step"], self._tape.size_bytes)
         peer.phase = "restoring"
-        self._send(peer.index, sm.Assign(self._terms.to_dict(), committed, seed))
+        self._send(peer.index, sm.Assign(self._terms.to_dict(), committed, seed, fallback_step(self._directory)))
 
     def _replay(self, peer: _Peer, tape_bytes: int | None) -> None:
         merges = [] if tape_bytes is None else traces(self._directory.tape, tape_bytes).merges

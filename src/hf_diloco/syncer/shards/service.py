@@ -234,10 +234,13 @@ class ShardService:
         checkpoint = self._storage.find(assign)
         if checkpoint is None and assign.seed is None:
             step = max(info.version.outer_step for info in assign.committed.values())
+            fallback = "The coordinator has no copy of these fragments, so without the directory, start a new run."
+            if assign.fallback_step is not None:
+                fallback = f"If it is lost, roll back with `hf-diloco syncer --rollback-to {assign.fallback_step}`."
             raise ConfigError(
                 f"{directory} has no usable checkpoint of the {len(assign.committed)} fragments of syncer shard "
                 f"{self._index}, which are at step {step:,}. Start the shard with the --shard-dir that it used before, "
-                "or restore that directory from a backup."
+                f"or restore that directory from a backup. {fallback}"
             )
         check_capacity(terms.layout, terms.config, self._index, None if checkpoint else directory)
         if checkpoint is not None:
