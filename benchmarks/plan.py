@@ -54,6 +54,7 @@ def train(options: argparse.Namespace) -> None:
     accelerator = Accelerator(cpu=True)
     model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=1e-4), loader)
     gradient = torch.zeros(WIDTH, WIDTH)
+    Path("/proc/self/clear_refs").write_text("5")  # resets the high-water mark
     (options.learner / f"{os.getpid()}.baseline").write_text(str(memory_bytes(os.getpid())))
     with DiLoCo(accelerator, model, optimizer, dataloader=loader, total_steps=options.steps) as diloco:
         torch.manual_seed(os.getpid())
@@ -72,6 +73,12 @@ def train(options: argparse.Namespace) -> None:
 def memory_bytes(pid: int) -> int:
     text = Path(f"/proc/{pid}/smaps_rollup").read_text()
     return 1024 * sum(map(int, re.findall(r"Pss_(?:Anon|Shmem): +(\d+)", text)))
+
+
+def released_bytes(pid: int) -> int:
+    """Return how far a process is below its peak, which may be too short to sample."""
+    peak, current = map(int, re.findall(r"Vm(?:HWM|RSS):\s+(\d+)", Path(f"/proc/{pid}/status").read_text()) or (0, 0))
+    return 1024 * (peak - current)
 
 
 def tree_memory_bytes(process: psutil.Process) -> int:
@@ -114,7 +121,12 @@ class Sampler:
         self._memory_due_at = now + MEMORY_SAMPLE_SECONDS
         for process in psutil.Process().children(recursive=True):
             if (baseline := directory.parent / f"{process.pid}.baseline").exists() and baseline.stat().st_size:
-                self._note("learner memory", tree_memory_bytes(process) - int(baseline.read_text()))
+                before, current, after = (
+                    released_bytes(process.pid),
+                    tree_memory_bytes(process),
+                    released_bytes(process.pid),
+                )
+                self._note("learner memory", current + min(before, after) - int(baseline.read_text()))
             elif process == coordinator or process.cmdline()[2:4] == ["hf_diloco.cli.main", "shard"]:
                 self._note("syncer memory", tree_memory_bytes(process))
 

@@ -30,8 +30,8 @@ fast = pytest.mark.fast
 def large_model_paths(monkeypatch):
     """Sync the journal in the background, read differences back from it, and copy files in several chunks."""
     monkeypatch.setattr(journal, "_OVERLAP_FROM_BYTES", 0)
-    monkeypatch.setattr(owner, "_CACHE_BYTES", 0)
-    monkeypatch.setattr(transfer, "_CHUNK_BYTES", 200)
+    monkeypatch.setattr(owner, "MERGE_CACHE_BYTES", 0)
+    monkeypatch.setattr(transfer, "SHARD_CHUNK_BYTES", 200)
 
 
 class Training(ShardedWorld):

@@ -26,6 +26,7 @@ import torch
 import xxhash
 from torch import Tensor
 
+from hf_diloco.core.memory import new_buffer, new_scratch
 from hf_diloco.core.settings import WIRE_FORMATS
 from hf_diloco.errors import ConfigError, MessageError
 
@@ -71,7 +72,7 @@ def encode(tensor: Tensor, wire_format: str, *, minus: Tensor | None = None) -> 
         ValueError: NaN or infinity, with an integer format.
     """
     flat = tensor.detach().reshape(-1)
-    data = torch.empty(encoded_size(len(flat), wire_format), dtype=torch.uint8, device=flat.device)
+    data = new_buffer(encoded_size(len(flat), wire_format), torch.uint8, device=flat.device)
     if minus is None:
         for values, out in zip(slabs(flat), encoded_slabs(data, wire_format), strict=True):
             encode_slab(values, wire_format, out)
@@ -114,7 +115,7 @@ def decode(data: Tensor, wire_format: str, shape: Sequence[int]) -> Tensor:
     Raises:
         MessageError: unknown format, not as many bytes as the shape asks for, or a scale that no encoder makes.
     """
-    values = torch.empty(math.prod(shape), dtype=torch.float32, device=data.device)
+    values = new_buffer(math.prod(shape), device=data.device)
     for _ in decoded_slabs(data, wire_format, len(values), out=values):
         pass
     return values.reshape(tuple(shape))
@@ -170,7 +171,7 @@ def encoded_slabs(data: Tensor, wire_format: str) -> Iterator[Tensor]:
 
 def new_slab(beside: Tensor) -> Tensor:
     """fp32 for one slab on the same device. To be used again and again: fresh memory costs more than the arithmetic."""
-    return torch.empty(_SLAB, dtype=torch.float32, device=beside.device)
+    return new_scratch(_SLAB, beside.device)
 
 
 def _within_bf16(values: Tensor) -> Tensor:

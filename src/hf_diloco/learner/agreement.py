@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.progress import Kind, Operation
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.learner.groups import new_gloo_group
@@ -236,7 +237,7 @@ class SeveralRanks:
         if self.rank:
             size = self._scatter.num_values(operation.fragment_index, self.rank)
             on_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-            operation.payload = torch.empty(size, dtype=torch.float32, pin_memory=on_gpu)
+            operation.payload = new_buffer(size, pin_memory=on_gpu)
         assert operation.payload is not None
         return _Pending(operation, self._scatter.start(operation.fragment_index, operation.payload))
 

@@ -21,6 +21,7 @@ from hf_diloco.core import messages as ms
 from hf_diloco.core.codec import decode, decoded_slabs, digest, encode, slabs
 from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.fragments import Fragment, FragmentLayout
+from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.own_fragment import Arrival, Cut, Settled, Shipped
 from hf_diloco.core.pace import Clock
@@ -46,19 +47,19 @@ def decoded(
     if message.base is None:
         value = decode(payload, message.wire_format, (num_values,))
     elif payload.numel():
-        value = torch.empty_like(anchor)
+        value = new_buffer(num_values)
         steps = decoded_slabs(payload, message.wire_format, num_values)
         for new, old, step in zip(slabs(value), slabs(anchor), steps, strict=True):
             torch.add(old, step, out=new)
     else:
-        value = anchor.clone()  # the same value under a new version
+        value = new_buffer(num_values).copy_(anchor)  # the same value under a new version
     if digest(value) != message.digest:
         return None, None
     if anchor is None or not carries:
         return value, None
     if arrival.merged is None:
-        return value, value - anchor
-    correction, update = torch.empty_like(anchor), arrival.merged
+        return value, torch.sub(value, anchor, out=new_buffer(num_values))
+    correction, update = new_buffer(num_values), arrival.merged
     shipped = decoded_slabs(update.payload, update.update.wire_format, num_values)
     for part, new, old, own in zip(slabs(correction), slabs(value), slabs(anchor), shipped, strict=True):
         torch.sub(new, old, out=part).add_(own)

@@ -6,11 +6,11 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.fragments import Fragment, FragmentLayout
+from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.message_json import from_wire
 from hf_diloco.core.progress import Operation
 from hf_diloco.errors import DiLoCoError
@@ -101,4 +101,4 @@ class Follower(Rank):
             pass
 
     def _value(self, fragment_index: int) -> Tensor:
-        return torch.empty(self._fragments[fragment_index].num_parameters, dtype=torch.float32)
+        return new_buffer(self._fragments[fragment_index].num_parameters)

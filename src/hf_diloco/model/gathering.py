@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from hf_diloco.core.memory import new_buffer
 from hf_diloco.model.snapshots import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -71,7 +72,7 @@ class Gathering:
         received, works = {}, []
         for rank, parts in targets.items():
             size_bytes = sum(part.numel() * part.element_size() for part in parts)
-            received[rank] = torch.empty(size_bytes, dtype=torch.uint8)
+            received[rank] = new_buffer(size_bytes, torch.uint8)
             works.append(dist.irecv(received[rank], dist.get_global_rank(self._group, rank), self._group, tag))
         for work, (rank, content) in zip(works, received.items(), strict=True):
             assert work is not None

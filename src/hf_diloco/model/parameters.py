@@ -17,6 +17,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from hf_diloco.core.fragments import Fragment, FragmentSlice
+from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import DiLoCoWarning, NoTrainableParametersError, UnsupportedError
 from hf_diloco.model.adapters import adapter_file_names
 from hf_diloco.model.copies import CopiedTensor, Copies
@@ -106,7 +107,7 @@ class ModelParameters:
         sizes = [last - first for first, last in mine]
         on_cuda = any(self._trainable[name].tensor.is_cuda for name in fragment.names)
         size = sum(sizes) if rank else fragment.num_parameters
-        values = torch.empty(size, dtype=torch.float32, pin_memory=on_cuda)
+        values = new_buffer(size, pin_memory=on_cuda)
         targets = torch.split(values, sizes) if rank else [values[first:last] for first, last in mine]
         snapshot = self._snapshots.take(values, self._sources(fragment, targets))
         if rank:

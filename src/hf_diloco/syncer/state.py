@@ -20,6 +20,7 @@ from hf_diloco.core.codec import (
     slabs,
 )
 from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.merge import MergeAccumulator
 from hf_diloco.core.messages import Publication, Version
 from hf_diloco.core.outer import OuterOptimizer
@@ -141,7 +142,7 @@ class GlobalState:
         """
         published = self.published[fragment_index]
         if self._config.on_arrival == "overwrite":
-            self._previous[fragment_index] = published.clone()
+            self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
         moved = self._outer[fragment_index].moved_slabs({"value": merged}, len(updates))
         self._differences[fragment_index] = self._publish(moved, published)
         self.note_merge(fragment_index, FragmentInfo(version, digest(published), dict(updates)))
@@ -149,7 +150,7 @@ class GlobalState:
     def _publish(self, value: Iterable[Tensor], published: Tensor) -> Tensor:
         """Move the published value to the true one, as near as the wire format can; what is sent for it."""
         wire_format, room = self._config.wire_format, new_slab(published)
-        difference = torch.empty(encoded_size(len(published), wire_format), dtype=torch.uint8)
+        difference = new_buffer(encoded_size(len(published), wire_format), torch.uint8)
         for true, known, encoded in zip(value, slabs(published), encoded_slabs(difference, wire_format), strict=True):
             encode_slab(torch.sub(true, known, out=room[: len(known)]), wire_format, encoded)
             known.add_(decode_slab(encoded, wire_format, room[: len(known)]))

@@ -20,11 +20,12 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from hf_diloco.core import memory
 from hf_diloco.errors import MessageError
 
-PIECE_BYTES = 8 << 20  # what one RPC call carries of a payload
+PIECE_BYTES = memory.RPC_PIECE_BYTES
 WINDOW = 4  # pieces that the courier may have under way, each way
-MAX_HELD_BYTES = 1 << 30  # above this, what comes in waits until the main process has released some
+MAX_HELD_BYTES = memory.MAX_HELD_BYTES
 MAX_PAYLOAD_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2  # no run with more fits on this host
 LEARNER_MAX_FREE_BYTES = 64 << 20  # a burst of large fragments must not stay in a learner's memory
 _GRAIN_BYTES = 1 << 16

@@ -171,6 +171,8 @@ def _environment() -> dict[str, str]:
         "OMP_NUM_THREADS": "1",
         "OPENBLAS_NUM_THREADS": "1",  # numpy would start threads: a zygote must have one only
         "MKL_NUM_THREADS": "1",
+        "MALLOC_MMAP_THRESHOLD_": str(1 << 20),  # otherwise glibc retains about 100 MB of freed pieces per connection
+        "THP_MEM_ALLOC_ENABLE": "1",  # huge pages make up for mapping each piece anew
         "CUDA_VISIBLE_DEVICES": "",
         "TORCH_CPP_LOG_LEVEL": "ERROR",
     }

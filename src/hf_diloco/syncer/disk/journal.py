@@ -18,6 +18,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.shard_messages import FragmentInfo, JournalEntry
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step, flush, step_name
@@ -150,7 +151,7 @@ def _read(directory: Path, place: Place | None, num_bytes: int) -> Tensor | None
     if place is None or num_bytes <= 0:
         return None
     name, first_byte = place
-    difference = torch.empty(num_bytes, dtype=torch.uint8)
+    difference = new_buffer(num_bytes, torch.uint8)
     try:
         with (directory / name).open("rb") as file:
             file.seek(first_byte)

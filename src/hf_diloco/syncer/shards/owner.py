@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-import torch
 from msgspec.structs import replace
 from torch import Tensor
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.codec import Slabs, decoded_slabs
+from hf_diloco.core.memory import MERGE_CACHE_BYTES, new_buffer
 from hf_diloco.core.merge import MergeAccumulator, row_norms
 from hf_diloco.errors import MessageError
 from hf_diloco.syncer.disk.journal import Journal, Place
@@ -26,7 +26,6 @@ from hf_diloco.syncer.state import GlobalState
 
 POLL_SECONDS = 0.004  # how often to call `FragmentOwner.poll` while it is busy
 _LARGEST_NORM = 1e18  # squares and outer steps of this size are still far from the fp32 limit of 3e38
-_CACHE_BYTES = 64 << 20  # for published differences, and again for spare accumulators
 
 
 class _Payload(NamedTuple):
@@ -149,7 +148,7 @@ class FragmentOwner:
         assert payload is not None
         index = update.fragment_index
         if update.round not in self._sums:
-            room = self._spare.pop() if self._spare else torch.empty(self._largest)
+            room = self._spare.pop() if self._spare else new_buffer(self._largest)
             self._sums[update.round] = _Sum(self.state.new_accumulator(index, room))
         total = self._sums[update.round]
         pseudogradient = self.state.pseudogradient(index, payload.slabs, stale_anchor=command.stale_anchor)
@@ -177,10 +176,10 @@ class FragmentOwner:
         self._syncing.append(_Syncing(report, merged_at, synced))
 
     def _evict_differences(self) -> None:
-        while sum(num_bytes for _, num_bytes in self._cached.values()) > _CACHE_BYTES:
+        while sum(num_bytes for _, num_bytes in self._cached.values()) > MERGE_CACHE_BYTES:
             oldest = next(iter(self._cached))
             self.state.offload_difference(oldest, partial(self.journal.read, *self._cached.pop(oldest)))
 
     def _recycle(self, total: _Sum) -> None:
-        if sum(room.nbytes for room in self._spare) < _CACHE_BYTES:
+        if sum(room.nbytes for room in self._spare) < MERGE_CACHE_BYTES:
             self._spare.append(total.accumulator.room)

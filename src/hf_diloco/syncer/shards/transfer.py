@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from hf_diloco.core import shard_messages as sm
+from hf_diloco.core.memory import SHARD_CHUNK_BYTES, new_buffer
 from hf_diloco.syncer.disk.fragment_files import fragment_path
 
-_CHUNK_BYTES = 32 << 20
 IN_ORDER = torch.empty(0, dtype=torch.uint8)  # messages with a payload keep their order
 
 
@@ -22,11 +22,11 @@ def read_chunk(checkpoint: Path, request: sm.FetchChunk) -> tuple[sm.Chunk, Tens
     Raises:
         OSError: The file cannot be read.
     """
-    payload = torch.empty(_CHUNK_BYTES, dtype=torch.uint8)
+    payload = new_buffer(SHARD_CHUNK_BYTES, torch.uint8)
     with fragment_path(checkpoint, request.fragment_index).open("rb") as file:
         file.seek(request.offset)
         num_bytes = file.readinto(payload.numpy().data)
-    return sm.Chunk(is_last=num_bytes < _CHUNK_BYTES), payload[:num_bytes]
+    return sm.Chunk(is_last=num_bytes < SHARD_CHUNK_BYTES), payload[:num_bytes]
 
 
 class Download:

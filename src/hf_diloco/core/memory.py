@@ -1,0 +1,47 @@
+"""Allocation of fragment-sized buffers, and the limits on buffers that `hf-diloco plan` also needs."""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+
+import numpy as np
+import torch
+from torch import Tensor
+
+RPC_PIECE_BYTES = 8 << 20  # the part of a payload that one RPC call carries
+MAX_HELD_BYTES = 1 << 30  # per connection; further payloads wait until the main process releases some
+SHARD_CHUNK_BYTES = 32 << 20  # of a file that is copied between the coordinator and a shard
+MERGE_CACHE_BYTES = 64 << 20  # for published differences, and again for spare accumulators
+_MAP_FROM_BYTES = 256 << 10
+_ALIGNMENT_BYTES = 64  # as in PyTorch
+_CPU = torch.device("cpu")
+
+
+def new_buffer(
+    size: int, dtype: torch.dtype = torch.float32, *, device: torch.device = _CPU, pin_memory: bool = False
+) -> Tensor:
+    """Return an uninitialized tensor of shape ``(size,)`` whose memory returns to the system when it is freed.
+
+    glibc serves blocks of up to 32 MB from its heap and reuses PyTorch's aligned blocks poorly. With ``torch.empty``,
+    a stream of fragments would leave several times the model's size in freed but resident blocks.
+    """
+    num_bytes = size * dtype.itemsize
+    if num_bytes < _MAP_FROM_BYTES or pin_memory or device.type != "cpu":
+        return torch.empty(size, dtype=dtype, device=device, pin_memory=pin_memory)
+    region = mmap.mmap(-1, num_bytes, access=mmap.ACCESS_COPY)
+    with contextlib.suppress(AttributeError, OSError):  # not every system has huge pages
+        region.madvise(mmap.MADV_HUGEPAGE)
+    return torch.frombuffer(region, dtype=dtype)
+
+
+def new_scratch(size: int, device: torch.device) -> Tensor:
+    """Return an uninitialized fp32 tensor of shape ``(size,)`` for short use, where page faults would dominate.
+
+    NumPy requests an unaligned block, which glibc does reuse. It is aligned here, which BLAS rounding depends on.
+    """
+    if device.type != "cpu":
+        return torch.empty(size, dtype=torch.float32, device=device)
+    block = torch.from_numpy(np.empty(size + _ALIGNMENT_BYTES // 4, dtype=np.float32))
+    start = -block.data_ptr() % _ALIGNMENT_BYTES // 4
+    return block[start : start + size]
