@@ -14,6 +14,16 @@ COORDINATOR = 0  # the shard that runs in the coordinator's process
 FIRST_SHARD_LINK_ID = 2**31 - MAX_SYNCER_SHARDS  # shard K connects to the coordinator with this learner id plus K
 
 
+def peer_role(link_id: int) -> str:
+    """Return whether the client of a link is a "learner" or a "shard"."""
+    return "learner" if link_id < FIRST_SHARD_LINK_ID else "shard"
+
+
+def peer_name(link_id: int) -> str:
+    """Return the name of a link's client for messages, such as "learner 3" or "shard 1"."""
+    return f"learner {link_id}" if link_id < FIRST_SHARD_LINK_ID else f"shard {link_id - FIRST_SHARD_LINK_ID}"
+
+
 def owner_of(fragment_index: int, num_shards: int) -> int:
     """Return the shard that owns a fragment. Fragments are due in index order, so the shards take turns."""
     return fragment_index % num_shards

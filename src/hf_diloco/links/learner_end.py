@@ -16,6 +16,7 @@ from torch import Tensor
 
 from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.messages import Message
+from hf_diloco.core.shards import peer_name, peer_role
 from hf_diloco.errors import AuthenticationError, LearnerRefusedError, MessageError, UnsupportedError
 from hf_diloco.links.base import LinkDown, LinkEvent, LinkUp
 from hf_diloco.links.host.buffers import LEARNER_MAX_FREE_BYTES, BufferPool
@@ -151,7 +152,9 @@ class RpcLearnerLink:
         if message["op"] == "ready":
             self._zygote_is_ready = True
             if message["no_sandbox"]:
-                logger.info("[learner %d] the RPC client is not sandboxed: %s", self.learner_id, message["no_sandbox"])
+                logger.info(
+                    "[%s] the RPC client is not sandboxed: %s", peer_name(self.learner_id), message["no_sandbox"]
+                )
             self._link()
         elif message["op"] == "unsupported":
             self._give_up(UnsupportedError(message["text"]))
@@ -167,7 +170,7 @@ class RpcLearnerLink:
         if self._is_over:
             return
         self._error = f"the RPC fork server exited (exit code {code})"
-        logger.warning("[learner %d] %s; restarting it", self.learner_id, self._error)
+        logger.warning("[%s] %s; restarting it", peer_name(self.learner_id), self._error)
         self._later(self._restart_zygote)
 
     def _restart_zygote(self) -> None:
@@ -230,7 +233,7 @@ class RpcLearnerLink:
         else:
             if self._inbox.put(courier.number, received, courier.channel.frame_bytes):
                 return
-            courier.reason = "this learner's receive queue is full"
+            courier.reason = f"this {peer_role(self.learner_id)}'s receive queue is full"
         release()
         self._kill(courier)
 
@@ -245,7 +248,7 @@ class RpcLearnerLink:
                 self._inbox.put(courier.number, LinkDown(self.learner_id, courier.reason))
                 if time.monotonic() - courier.since > _PROVEN_SECONDS:
                     self._retry_seconds = _FIRST_RETRY_SECONDS
-        logger.info("[learner %d] connection closed: %s", self.learner_id, courier.reason)
+        logger.info("[%s] connection closed: %s", peer_name(self.learner_id), courier.reason)
         if courier.kind == "authentication":
             return self._give_up(AuthenticationError(courier.reason))
         if courier.kind == "refused":

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.messages import Message
+from hf_diloco.core.shards import peer_name, peer_role
 from hf_diloco.errors import MessageError, UnsupportedError
 from hf_diloco.links.base import LinkDown, LinkEvent, LinkUp
 from hf_diloco.links.host import helper
@@ -44,6 +45,7 @@ class _Link:
     def __init__(self, number: int, control: int, request: dict[str, Any], peer: str) -> None:
         self.number, self.control = number, control
         self.learner_id: int = request["learner_id"]
+        self.role = peer_role(self.learner_id)
         self.incarnation: str = request["incarnation"]
         host = "".join(character for character in request["host"] if character.isprintable())  # it is logged
         self.host = f"{host[:_MAX_NAME_CHARACTERS]} ({peer})"
@@ -253,7 +255,7 @@ class RpcSyncerLinks:
             elif message["op"] == "gone":
                 for link in self._links.values():
                     if link.control == message["control"]:
-                        link.reason = "the learner's connection ended"
+                        link.reason = f"the {link.role}'s connection ended"
                         self._let_leave(link)
 
     def _let_leave(self, link: _Link) -> None:
@@ -265,7 +267,9 @@ class RpcSyncerLinks:
 
     def _hello(self, control: int, request: dict[str, Any], peer: str) -> None:
         def refuse(text: str, kind: str = "lost") -> None:
-            self._say_refused(f"rejected a learner at {peer}: {text}")
+            link_id = request.get("learner_id")
+            role = peer_role(link_id) if isinstance(link_id, int) else "learner"
+            self._say_refused(f"rejected a {role} at {peer}: {text}")
             refused = {"op": "decision", "control": control, "refused": text, "kind": kind}
             self._door.channel.post({**refused, "timeout": self._timeout})
 
@@ -279,10 +283,13 @@ class RpcSyncerLinks:
             return refuse("the syncer is not ready")
         present = self._links.get(request["learner_id"])
         if present and present.incarnation != request["incarnation"]:
+            if present.role == "shard":
+                text = f"{peer_name(present.learner_id)} is already running on {present.host}"
+                return refuse(f"{text}; give each shard its own --index", "in_use")
             text = f"learner id {present.learner_id} is already in use by {present.host}; give each learner its own "
             return refuse(text + "HF_DILOCO_LEARNER_ID", "in_use")
         if present:
-            self._end(present, "replaced by a new connection from the same learner")
+            self._end(present, f"replaced by a new connection from the same {present.role}")
         try:
             self._admit(_Link(next(self._numbers), control, request, peer))
         except OSError as error:
@@ -337,11 +344,11 @@ class RpcSyncerLinks:
             received = LentReceived(link.learner_id, from_wire(document), payload, [release])
         except MessageError as error:
             release()
-            self._end(link, f"the learner sent an invalid message: {error}")
+            self._end(link, f"the {link.role} sent an invalid message: {error}")
             return
         if not self._inbox.put(link.number, received, link.channel.frame_bytes):
             release()
-            self._end(link, "the syncer's receive queue for this learner is full")
+            self._end(link, f"the syncer's receive queue for this {link.role} is full")
 
     def _gateway_gone(self, link: _Link) -> None:
         with self._lock:
@@ -360,7 +367,7 @@ class RpcSyncerLinks:
             if link.is_up:
                 self._inbox.put(link.number, LinkDown(link.learner_id, reason))
             self._changed.notify_all()
-        logger.info("[learner %d] connection closed: %s", link.learner_id, reason)
+        logger.info("[%s] connection closed: %s", peer_name(link.learner_id), reason)
         self._zygote.channel.post({"op": "kill", "number": link.number})
         self._door.channel.post({"op": "drop", "control": link.control, "reason": reason})
 

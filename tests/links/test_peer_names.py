@@ -1,0 +1,14 @@
+"""Syncer shards connect with reserved learner ids, which users must not see."""
+
+import pytest
+
+from hf_diloco.core.shards import FIRST_SHARD_LINK_ID, peer_name, peer_role
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.mark.parametrize(
+    ("link_id", "role", "name"), [(3, "learner", "learner 3"), (FIRST_SHARD_LINK_ID + 1, "shard", "shard 1")]
+)
+def test_names(link_id, role, name):
+    assert (peer_role(link_id), peer_name(link_id)) == (role, name)
