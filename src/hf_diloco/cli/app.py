@@ -3,16 +3,36 @@
 from __future__ import annotations
 
 import importlib
+import re
 from typing import Annotated, Any
 
 import typer
 from typer.core import TyperCommand
 
 import hf_diloco
+from hf_diloco.errors import ConfigError
 
 
 class _Command(TyperCommand):
     """Prints plain help in sections. Rich's tables truncate long option names on an 80-column terminal."""
+
+    def invoke(self, ctx: Any) -> Any:
+        try:
+            return super().invoke(ctx)
+        except ConfigError as error:
+            error.args = (self._with_flag_names(str(error), ctx),)
+            raise
+
+    def _with_flag_names(self, text: str, ctx: Any) -> str:
+        """The library reports a bad value as `field=value`. Name this command's option instead."""
+        for param in self.params:
+            name, flag = param.name or "", param.opts[0]
+            is_user_text = any(f"{name}=" in str(value) for value in ctx.params.values())  # such as a directory name
+            if flag.startswith("--") and not is_user_text:
+                text, num_found = re.subn(rf"(?<!\S){name}=", f"{flag} ", text)
+                if num_found and "_" in name:  # the remedy may repeat it; a single word could be prose
+                    text = re.sub(rf"(?<!\S){name}(?=[,.]?(\s|$))", flag, text)
+        return text
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": []}
