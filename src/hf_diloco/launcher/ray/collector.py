@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -38,9 +38,10 @@ class Collector:
         self._reporter.message("Collecting the learners' files from their nodes. Press Ctrl-C to skip.")
         listings, copied = {}, set()
         found: list[tuple[Workspace, Output]] = []
+        nodes = cache(ray.nodes)  # called in the loop, where a failure is reported with the location of the files
         for workspace in workspaces:
             with self._reporting_failure(workspace):
-                if any(node["Alive"] and node["NodeID"] == workspace.node_id for node in ray.nodes()):
+                if any(node["Alive"] and node["NodeID"] == workspace.node_id for node in nodes()):
                     listings[workspace] = self._submit(workspace, workspace.outputs, self._run_dir)
         for workspace, listing in listings.items():
             with self._reporting_failure(workspace):
