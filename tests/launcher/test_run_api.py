@@ -72,6 +72,7 @@ def test_start_watch_and_stop(capfd):
             Run(command, num_learners=1, run_dir=run.run_dir).start()
     result = run.wait(0)
     assert (result.ok, result.finished, result.resumable, result.failed_learners) == (False, False, True, {})
+    assert (result.failed_syncers, result.model_is_stale) == ({}, False)
     assert (result.model_dir / "model.safetensors").exists()
     assert [status.state for status in run.watch()] == ["stopped"]
     assert json.loads((run.run_dir / "config.json").read_text())["sync_every"] == 4

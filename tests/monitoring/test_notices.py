@@ -55,3 +55,19 @@ def test_half_a_line_is_waited_for(tmp_path):
         assert notices.new() == []
         file.write('ll"}\n')
     assert notices.new() == ["Warning: all"]
+
+
+def test_only_a_disconnected_shard_is_announced_as_back(tmp_path):
+    path = tmp_path / "tape.jsonl"
+    notices, tape = Notices(path), Tape(path)
+    lost = "Syncer shard 12 disconnected, and its fragments wait until it is back: timeout"
+    tape.write("shard", shard_index=12, checkpoint=[])
+    tape.warn(lost)
+    tape.write("shard", shard_index=1, checkpoint=[])
+    assert notices.new() == [f"Warning: {lost}"]
+    tape.write("shard", shard_index=12, checkpoint=[])
+    assert notices.new() == ["Syncer shard 12 is back."]
+    tape.warn(lost)
+    tape.write("recovered", incarnation=2, outer_step=5, fragments=[])
+    assert notices.new() == [f"Warning: {lost}", "Syncer shard 12 is back.", "Resumed the run at step 5."]
+    tape.close()

@@ -182,7 +182,9 @@ def launch(
         if result.resumable:
             added = ([] if resume else ["--resume"]) + ([] if run_dir else ["--run-dir", str(shorter(run.run_dir))])
             words = [*added, *sys.argv[sys.argv.index("launch") + 1 :]]
-            display.message(f"To resume the run: hf-diloco launch {shlex.join(words)}")
+            has_failures = result.failed_syncers or result.failed_learners
+            advice = "Fix the cause of the failure first. " if has_failures else ""
+            display.message(f"{advice}To resume the run: hf-diloco launch {shlex.join(words)}")
     if not result.ok:
         raise typer.Exit(1)
 

@@ -126,6 +126,8 @@ def _serve(
     display.end(status)
     if service.has_model:
         display.message(f"The global model is in {directory.model}")
+    elif directory.has_checkpoints:
+        display.message(f"No new model was written. The checkpoints are in {directory.checkpoints}", style="yellow")
     else:
         display.message("There is no model: no learner has sent the initial parameters.", style="yellow")
     if not finished:

@@ -9,7 +9,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -33,6 +33,7 @@ SYNCER_GRACE_SECONDS = 300.0  # to write a checkpoint and the model
 _SYNCER_START_SECONDS = 180.0  # importing torch from a cold disk is slow
 _DISCONNECT_SECONDS = 3.0  # until the syncer's status shows that the last learner is gone
 _SHARD_EXIT_SECONDS = 30.0
+_STOPPED_WAITING = "Stopped while waiting for syncer shards"  # from RemoteShards.resume, which records no event
 _named_run_dirs: set[Path] = set()  # runs that are created together get their names before their directories
 
 
@@ -43,7 +44,10 @@ class RunResult:
     Attributes:
         finished: Whether training reached its end.
         failed_learners: Exit codes of the learners that failed permanently, by learner id.
-        model_dir: Directory of the global model, or None if no model was written. A stopped run also writes one.
+        failed_syncers: Exit codes of the syncer processes that failed or left an unfinished run, by shard index. The
+            syncer itself has index 0. Learners that were stopped as a result do not count as failed.
+        model_dir: Directory of the global model, or None if there is none. A stopped run also writes one.
+        model_is_stale: Whether the run is unfinished and `model_dir` still holds the model of an earlier launch.
         resumable: Whether the run is unfinished and has a checkpoint to resume from.
     """
 
@@ -51,6 +55,8 @@ class RunResult:
     failed_learners: dict[int, int]
     model_dir: Path | None
     resumable: bool
+    failed_syncers: dict[int, int] = field(default_factory=dict)
+    model_is_stale: bool = False
 
     @property
     def ok(self) -> bool:
@@ -87,6 +93,7 @@ class Supervisor(abc.ABC):
         self._num_stop_requests = 0
         self._startup_logs: list[LogFollower] = []
         self._runner_messages: set[str] = set()
+        self._earlier_model = self._model_files()
 
     @abc.abstractmethod
     def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> Process:
@@ -152,7 +159,7 @@ class Supervisor(abc.ABC):
             keeps_alive=self._leashes[1:],
             grace_seconds=SYNCER_GRACE_SECONDS,
         )
-        self.syncer = self._syncer_worker(child, partial(self.notices.merged.get, None))
+        self.syncer = self._syncer_worker(child, partial(self.notices.merged.get, None), self._syncer_has_stopped)
         self.reporter.message(f"Run directory: {shorter(self.directory.path)}. Starting the syncer...")
         deadline = time.monotonic() + _SYNCER_START_SECONDS
         while not self._num_stop_requests:
@@ -170,13 +177,22 @@ class Supervisor(abc.ABC):
             time.sleep(POLL_SECONDS)
         return None
 
-    def _syncer_worker(self, process: Process, last_merged: Callable[[], object]) -> Worker:
+    def _syncer_has_stopped(self) -> bool:
+        """The syncer exits with code 1 after an error and after a stop. Tell them apart."""
+        assert self.syncer is not None
+        self._report_notices()
+        return self.notices.has_stopped or any(_STOPPED_WAITING in line for line in self.syncer.process.tail().lines)
+
+    def _syncer_worker(
+        self, process: Process, last_merged: Callable[[], object], confirms_stop: Callable[[], bool] = lambda: False
+    ) -> Worker:
         """The run depends on the syncer, so it is restarted even if learners are not."""
         return Worker(
             process,
             max_restarts=max(self._max_restarts, DEFAULT_MAX_RESTARTS),
             last_merged=last_merged,
             only_after_signals=True,
+            confirms_stop=confirms_stop,
         )
 
     def _start_learners(self, address: str, num_shards: int) -> None:
@@ -317,17 +333,35 @@ class Supervisor(abc.ABC):
         for message in stop_workers(workers, lambda: self._num_stop_requests, show_status):
             self.reporter.message(message)
 
+    def _model_files(self) -> dict[Path, int]:
+        return {path: path.lstat().st_mtime_ns for path in self.directory.model.glob("*")}
+
+    def _has_failed(self, worker: Worker) -> bool:
+        # A job scheduler signals all processes at once, so a worker can die before the launcher stops it.
+        expected = {128 + number for number in stop_signals() if self._num_stop_requests}
+        return worker.has_failed and worker.exit_code not in expected
+
+    def _syncers(self) -> list[Worker]:
+        return [self.syncer, *self.shards] if self.syncer else []
+
     def _result(self) -> RunResult:
         finished = self.syncer is not None and self.syncer.exit_code == 0
-        # A learner that is still loading has no signal handler yet, and dies of the stop signal.
-        expected = {0, *(128 + number for number in stop_signals() if self._num_stop_requests)}
+        failed_syncers = {}
+        for index, worker in enumerate([] if finished else self._syncers()):
+            has_left = worker.exit_code == 0 and not worker.was_stopped and not self._num_stop_requests
+            if has_left or self._has_failed(worker):
+                failed_syncers[index] = worker.exit_code or 0
+        # Without the whole syncer, a learner that is asked to stop may be unable to do so cleanly.
+        lost_syncer = not finished and not all(worker.was_stopped for worker in self._syncers())
         return RunResult(
             finished=finished,
             failed_learners={
-                learner_id: learner.exit_code
+                learner_id: learner.exit_code or 0
                 for learner_id, learner in enumerate(self.learners)
-                if learner.exit_code and learner.exit_code not in expected and not learner.cancelled
+                if self._has_failed(learner) and not (lost_syncer and learner.was_stopped)
             },
+            failed_syncers=failed_syncers,
+            model_is_stale=not finished and bool(self._earlier_model) and self._model_files() == self._earlier_model,
             model_dir=self.directory.model if self.directory.model.is_dir() else None,
             resumable=not finished and self.directory.has_checkpoints,
         )
@@ -347,15 +381,25 @@ class Supervisor(abc.ABC):
                 "Training ended before the last step because the data ran out or a learner stopped early. See the "
                 "learners' logs."
             )
-        if self.learners and not status.learners and not result.failed_learners and not self._num_stop_requests:
+        for index, code in result.failed_syncers.items():
+            worker = self._syncers()[index]
+            outcome = f"failed: {meaning(code)}" if code else "exited before the run finished"
+            lines.append(f"{worker.name} {outcome}. See {worker.process.log}")
+        has_failures = bool(result.failed_learners or result.failed_syncers)
+        was_stopped = self._num_stop_requests or any(learner.was_stopped for learner in self.learners)
+        if self.learners and not status.learners and not has_failures and not was_stopped:
             lines.append(
                 "No learner ever joined the run. The script must call Trainer.train(), or wrap its training loop in "
                 "`with DiLoCo(...) as diloco:`."
             )
         for learner_id, code in result.failed_learners.items():
             lines.append(f"Learner {learner_id} failed: {meaning(code)}. See {self.learners[learner_id].process.log}")
-        lines.append(f"model: {shorter(result.model_dir) if result.model_dir else 'none'}")
-        was_requested = self._num_stop_requests > 0 and not result.failed_learners
+        model = shorter(result.model_dir) if result.model_dir else "none"
+        if result.model_is_stale:
+            lines.append(f"No new model was written. {model} is from an earlier launch.")
+        else:
+            lines.append(f"model: {model}")
+        was_requested = self._num_stop_requests > 0 and not has_failures
         self.reporter.message("\n".join(lines), "green" if result.ok else "yellow" if was_requested else "red")
 
 

@@ -100,10 +100,12 @@ class Worker:
         last_merged: Returns a value that changes when a new process of this worker has taken part in a merge.
         only_after_signals: Restart the process only if it was killed.
         shown_errors: Errors whose traceback has been reported. Workers that share this set report each one once.
+        confirms_stop: Returns whether a process that exited with code 1 completed a graceful stop, as a syncer does.
 
     Attributes:
         exit_code: The final exit code, or None while the worker is running or waiting for a restart.
         cancelled: Whether the worker was stopped because the run no longer needed it.
+        was_stopped: Whether the process was still running when `stop_workers` asked it to stop.
     """
 
     def __init__(
@@ -114,12 +116,15 @@ class Worker:
         last_merged: Callable[[], object] = lambda: None,
         only_after_signals: bool = False,
         shown_errors: set[str] | None = None,
+        confirms_stop: Callable[[], bool] = lambda: False,
     ) -> None:
         self.process = process
         self.name = process.name
         self.exit_code: int | None = None
         self.num_restarts = 0
         self.cancelled = False
+        self.was_stopped = False
+        self._confirms_stop = confirms_stop
         self._policy = RestartPolicy(max_restarts)
         self._last_merged = last_merged
         self._merged_before = last_merged()
@@ -135,7 +140,22 @@ class Worker:
     @property
     def style(self) -> str:
         """Style for the last message of `check`: a warning for a restart, an error for a permanent failure."""
-        return "yellow" if self.exit_code is None else "red" if self.exit_code else ""
+        return "yellow" if self.exit_code is None else "red" if self.has_failed else ""
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the worker has exited permanently, and not because it finished or obeyed a stop."""
+        return bool(self.exit_code) and not self.cancelled and not self._is_clean_stop(self.exit_code)
+
+    def _is_clean_stop(self, code: int | None) -> bool:
+        # A process that is still loading has no signal handler yet, and dies of the stop signal.
+        return (self.was_stopped and code == 128 + signal.SIGTERM) or (code == 1 and self._confirms_stop())
+
+    def describe_exit(self) -> str:
+        """Return a message on the final exit."""
+        if self._is_clean_stop(self.exit_code):
+            return f"{self.name} has stopped."
+        return f"{self.name} exited ({meaning(self.exit_code or 0)})."
 
     def check(self) -> str | None:
         """Handle an exit or a restart that is due. Return a message for the user if either happened."""
@@ -148,9 +168,9 @@ class Worker:
             if self._policy.max_restarts and self._last_merged() != self._merged_before:
                 self.process.prepare_restart()
             return None
-        if code == 0 or self.cancelled:
+        if code == 0 or self.cancelled or self._is_clean_stop(code):
             self._finish(code)
-            return f"{self.name} exited ({meaning(code)})."
+            return self.describe_exit()
         return self._handle_failure(code)
 
     def _handle_failure(self, code: int) -> str:
@@ -223,6 +243,7 @@ def stop_workers(
     requests_before = num_requests()
     for worker in workers:
         worker.disable_restarts()
+        worker.was_stopped = worker.process.poll() is None
         worker.process.stop()
     messages = []
     for worker in workers:
@@ -238,7 +259,7 @@ def stop_workers(
         process.kill()  # a guard that was killed may have left processes in its group
         if worker.exit_code is None:
             worker.exit_code = process.poll() or 0
-            message = f"{worker.name} exited ({meaning(worker.exit_code)})."
+            message = worker.describe_exit()
             if worker.exit_code == KILLED and num_requests() == requests_before:
                 message += f" It did not stop within {process.grace_seconds:.0f} s; see --shutdown-seconds."
             messages.append(message)

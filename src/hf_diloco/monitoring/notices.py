@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from pathlib import Path
 
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.tape import follow_events, whole_bytes
+
+_SHARD_LOST = re.compile(r"Syncer shard (\d+) disconnected")  # the tape records this only as a warning
 
 
 class Notices:
@@ -17,24 +20,42 @@ class Notices:
 
     Attributes:
         merged: The most recently merged incarnation of each learner. The key None holds the syncer's.
+        has_stopped: Whether the syncer has shut down cleanly before the end of the run.
     """
 
     def __init__(self, tape: Path) -> None:
         self.merged: dict[int | None, object] = {}
+        self.has_stopped = False
+        self._lost_shards: set[int] = set()
         self._tape = tape
         self._seen_bytes = whole_bytes(tape) if tape.exists() else 0
 
     def new(self) -> list[str]:
         """What has been added since the last call."""
-        texts = []
+        texts: list[str | None] = []
         with contextlib.suppress(FileNotFoundError):  # not there yet
             for end, event in follow_events(self._tape, self._seen_bytes):
                 self._seen_bytes = end
                 if isinstance(event, events.Round):
                     self.merged |= {update.learner_id: update.incarnation for update in event.participants}
                     self.merged[None] = event.version.incarnation
+                elif isinstance(event, events.Start | events.Finish):
+                    self.has_stopped = isinstance(event, events.Finish) and event.stopped
+                texts += [f"Syncer shard {index} is back." for index in self._returned_shards(event)]
                 texts.append(_text(event))
         return [text for text in texts if text]
+
+    def _returned_shards(self, event: events.Event) -> list[int]:
+        returned = set()
+        match event:
+            case events.Warned() if lost := _SHARD_LOST.match(event.text):
+                self._lost_shards.add(int(lost[1]))
+            case events.ShardRestored():
+                returned = self._lost_shards & {event.shard_index}
+            case events.Recovered():  # a resuming syncer waits for all shards, and records no event for each
+                returned = set(self._lost_shards)
+        self._lost_shards -= returned
+        return sorted(returned)
 
 
 def _text(event: events.Event) -> str | None:

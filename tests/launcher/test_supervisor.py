@@ -1,0 +1,130 @@
+"""What `launch` reports when a run ends early, with scripted processes."""
+
+import sys
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from hf_diloco import Run
+from hf_diloco.cli.main import main
+from hf_diloco.launcher import local, supervisor
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.status_file import Status
+from hf_diloco.syncer.disk.tape import Tape
+
+pytestmark = pytest.mark.fast
+
+
+class Scripted:
+    """Has exited with `code`, or runs until it is stopped and then exits with the result of `on_stop`."""
+
+    grace_seconds = 1.0
+
+    def __init__(self, name, log, code, on_stop, lines=()):
+        self._lines = lines
+        self.name, self.log, self._code, self._on_stop = name, log, code, on_stop
+
+    def poll(self):
+        return self._code
+
+    def tail(self):
+        return SimpleNamespace(error=None, log=self.log, lines=self._lines)
+
+    def stop(self):
+        if self._code is None:
+            self._code = self._on_stop()
+
+    kill = stop
+
+    def wait(self, timeout_seconds):
+        return True
+
+
+@pytest.fixture
+def launch(tmp_path, monkeypatch, capsys):
+    """Launch into a directory with an old model. If no process has an exit code, the user stops the run."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "500")
+    for name in ("POLL_SECONDS", "_DISCONNECT_SECONDS", "_SHARD_EXIT_SECONDS"):
+        monkeypatch.setattr(supervisor, name, 0)
+    monkeypatch.setattr(RunDirectory, "load_status", lambda _: Status(time=time.monotonic(), address="127.0.0.1:1"))
+    (tmp_path / "train.py").touch()
+    directory = RunDirectory(tmp_path / "run")
+    directory.model.mkdir()
+    (directory.model / "old").touch()
+
+    def run(*, syncer=None, shard=None, learner=None, stopped_learner=143, saves=True, lines=()):
+        def stop_syncer():
+            if saves:
+                if shard is None:
+                    (directory.model / "new").touch()
+                tape = Tape(directory.tape)
+                tape.record(events.Finish(stopped=True))
+                tape.close()
+            return 1
+
+        def start_learner(self, learner_id, log, environment):
+            (directory.checkpoints / "step-00000001").mkdir(parents=True)
+            if (syncer, shard, learner) == (None, None, None):
+                self.request_stop()
+            return Scripted("Learner 0", log.name, learner, lambda: stopped_learner)
+
+        def start_shard(self, index, log, address):
+            return Scripted("Syncer shard 1", log.name, shard, lambda: 0)
+
+        results, wait = [], Run.wait
+        monkeypatch.setattr(Run, "wait", lambda self: results.append(wait(self)) or results[0])
+        monkeypatch.setattr(
+            supervisor, "Child", lambda name, *_, **__: Scripted(name, "syncer.log", syncer, stop_syncer, lines)
+        )
+        monkeypatch.setattr(local.LocalRun, "start_learner", start_learner)
+        monkeypatch.setattr(local.LocalRun, "start_shard", start_shard)
+        options = ["--num-learners=1", "--gpus-per-learner=0", "--syncer-shards=2", "--run-dir=run"]
+        monkeypatch.setattr(sys, "argv", ["hf-diloco", "launch", *options, "train.py"])
+        with pytest.raises(SystemExit, match=r"^1$"):
+            main()
+        before, _, summary = capsys.readouterr().out.partition("The run stopped early")
+        return results[0], before, summary.partition(": hf-diloco launch --resume")[0].splitlines()[1:]
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("script", "failed", "cause"),
+    [
+        ({"shard": 2}, {1: 2}, "Syncer shard 1 failed: exit code 2. See shard-1.log"),
+        ({"shard": 2, "stopped_learner": 0}, {1: 2}, "Syncer shard 1 failed: exit code 2. See shard-1.log"),
+        (
+            {"shard": 2, "saves": False, "lines": ["Error: Stopped while waiting for syncer shards: 1."]},
+            {1: 2},
+            "Syncer shard 1 failed: exit code 2. See shard-1.log",
+        ),
+        ({"shard": 0}, {1: 0}, "Syncer shard 1 exited before the run finished. See shard-1.log"),
+        ({"syncer": 1, "stopped_learner": 137}, {0: 1}, "The syncer failed: exit code 1. See syncer.log"),
+        ({"saves": False}, {0: 1}, "The syncer failed: exit code 1. See syncer.log"),
+    ],
+)
+def test_the_summary_names_only_the_failed_syncer_process(launch, script, failed, cause):
+    result, _, summary = launch(**script)
+    assert (result.failed_syncers, result.failed_learners, result.model_is_stale) == (failed, {}, True)
+    assert summary == [
+        cause,
+        "No new model was written. run/model is from an earlier launch.",
+        "Fix the cause of the failure first. To resume the run",
+    ]
+
+
+def test_a_clean_stop_is_not_a_failure(launch):
+    result, before, summary = launch()
+    assert (result.failed_syncers, result.failed_learners, result.model_is_stale) == ({}, {}, False)
+    assert "The syncer has stopped." in before
+    assert summary == ["model: run/model", "To resume the run"]
+
+
+@pytest.mark.parametrize("script", [{"learner": 1}, {"learner": 1, "shard": 2}, {"stopped_learner": 1}])
+def test_a_learners_own_failure_is_reported(launch, script):
+    result, _, summary = launch(**script)
+    assert result.failed_learners == {0: 1}
+    assert "Learner 0 failed: exit code 1. See learner-0.log" in summary
