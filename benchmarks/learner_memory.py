@@ -40,6 +40,7 @@ from hf_diloco.learner.leader import Leader
 from hf_diloco.links.base import Received, SyncerLinks
 from hf_diloco.links.syncer_end import RpcSyncerLinks
 from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.simulate.plan import Needs
 from hf_diloco.syncer.terms import Terms
 
 NUM_TENSORS = 96
@@ -86,6 +87,10 @@ def run_learner(options: argparse.Namespace) -> bool:
             with phase("finish"):
                 assert learner.finish()
             print(f"RPC processes: at most {private / 1e6:.0f} MB")
+            shapes = {name: parameter.shape for name, parameter in model.named_parameters()}
+            needs = Needs(shapes, SyncerConfig(wire_format=options.wire_format), 1)
+            planned = (needs.paused_learner_memory - needs.learner_network_memory) / num_parameters
+            print(f"plan estimates {planned:.2f} without them")
     return max(peaks) <= options.limit
 
 

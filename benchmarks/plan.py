@@ -1,13 +1,16 @@
 """Compare the estimates of `hf-diloco plan` with a real run on this machine.
 
-    python benchmarks/plan.py [--layers 48] [--steps 48] [--learners 2] [--syncer-shards 1] [--wire-format bf16]
+    python benchmarks/plan.py [--layers 48] [--steps 140] [--learners 2] [--syncer-shards 1] [--wire-format bf16]
 
 The model has one matrix of 1 M parameters per layer. Gradients are random, and steps are padded with sleep to a fixed
 duration, as on an accelerator.
 
 Memory is the sampled peak of a process and its RPC processes. Shared pages count once, and mapped files, which the
-kernel can drop, do not count. A learner's size before joining is subtracted. The largest learner and the largest shard
-are shown. The write rate is the coordinator's, between its first and last periodic checkpoints after the early merges.
+kernel can drop, do not count. A learner's peak also uses the kernel's high-water mark, and its size before joining is
+subtracted. The largest learner and the largest shard are shown. The write rate is the coordinator's, between its first
+and last periodic checkpoints after the early merges. Disk use reaches its peak only in a run that replaces a periodic
+checkpoint, so allow for --keep-checkpoints plus two intervals.
+
 The exit code is 1 if an estimate is off by more than 10 %.
 """
 
@@ -121,12 +124,9 @@ class Sampler:
         self._memory_due_at = now + MEMORY_SAMPLE_SECONDS
         for process in psutil.Process().children(recursive=True):
             if (baseline := directory.parent / f"{process.pid}.baseline").exists() and baseline.stat().st_size:
-                before, current, after = (
-                    released_bytes(process.pid),
-                    tree_memory_bytes(process),
-                    released_bytes(process.pid),
-                )
-                self._note("learner memory", current + min(before, after) - int(baseline.read_text()))
+                released = released_bytes(process.pid)
+                peak = tree_memory_bytes(process) + min(released, released_bytes(process.pid))
+                self._note("learner memory", peak - int(baseline.read_text()))
             elif process == coordinator or process.cmdline()[2:4] == ["hf_diloco.cli.main", "shard"]:
                 self._note("syncer memory", tree_memory_bytes(process))
 
@@ -176,13 +176,13 @@ def estimate(needs: Needs, site: Site, num_steps: int) -> dict[str, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--layers", type=int, default=48)
-    parser.add_argument("--steps", type=int, default=48)
+    parser.add_argument("--steps", type=int, default=140)
     parser.add_argument("--step-seconds", type=float, default=1.5)
     parser.add_argument("--learners", type=int, default=2)
     parser.add_argument("--syncer-shards", type=int, default=1)
     parser.add_argument("--wire-format", default="bf16")
     parser.add_argument("--keep-checkpoints", type=int, default=1)
-    parser.add_argument("--checkpoint-every-seconds", type=float, default=20)
+    parser.add_argument("--checkpoint-every-seconds", type=float, default=60)
     parser.add_argument("--early-merges", action="store_true", help="use the default schedule, not a constant H of 24")
     parser.add_argument("--learner", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()

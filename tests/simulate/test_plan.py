@@ -64,7 +64,14 @@ def test_the_coordinator_has_room_for_complete_checkpoints():
     own, final, complete, export = 3e9, 8e9, 12e9, 4e9
     assert needs.shard_disk(1) == pytest.approx(3 * own, rel=0.02)
     assert needs.disk(1, finishes=True) == pytest.approx(own + final + export, rel=0.02)
-    assert needs.disk(1) == pytest.approx(2 * complete + export, rel=0.02)
+    assert needs.disk(1) == pytest.approx(2 * own + 2 * complete + export, rel=0.02)
+
+
+def test_a_pause_costs_memory_only_while_fragments_are_small():
+    small, large = (Needs({"all": (size,)}, SyncerConfig(sync_every=24), 2) for size in (24 * 10**6, 10**9))
+    fragment, payload = 4e6, 2e6  # 24 instead of 2 fragments arrive, and 24 instead of 4 updates await their merge
+    assert small.paused_learner_memory - small.learner_memory == pytest.approx(22 * 2 * fragment + 20 * payload)
+    assert large.paused_learner_memory == large.learner_memory
 
 
 def test_early_merges_fill_the_journal_up_to_its_limit():

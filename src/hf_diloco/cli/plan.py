@@ -115,6 +115,8 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
     yield f"traffic of {num_steps:,} steps", f"up to {_size(total)} per learner each way"
     yield "joining", f"{_size(needs.join)} for the first learner and each late one"
     yield "memory of a learner", f"about {_size(needs.learner_memory)} of extra host memory on rank 0"
+    if needs.paused_learner_memory > needs.learner_memory:
+        yield "  while paused", f"up to {_size(needs.paused_learner_memory)}, as during an evaluation"
     if needs.config.eval_every:
         yield "disk of a learner", f"{_size(needs.join)} in TMPDIR for --eval-every"
     yield f"memory of {syncer}", _size(needs.memory)

@@ -44,7 +44,11 @@ class Flow:
         return self._min_window >= 2 * self._config.num_fragments
 
     def window(self, member: Member) -> int:
-        """Return how many global updates may await this learner's acknowledgement.
+        """Return how many global updates may await this learner's acknowledgement."""
+        return max(self.steady_window(member), self._min_window)
+
+    def steady_window(self, member: Member) -> int:
+        """Return the part of :meth:`window` that a learner needs between bursts.
 
         This is the number of fragments that fall due while the learner applies one, so the limit does not stretch H.
         It lets every syncer shard send at the same time.
@@ -53,9 +57,7 @@ class Flow:
         pace_setter = self._members.pace_setter or member
         slowdown = min(max(member.step_seconds / pace_setter.step_seconds, 1.0), config.sync_every)
         num_steps = (config.overlap_steps + member.apply_lag_steps) * slowdown
-        return max(
-            round(num_steps * config.num_fragments / config.sync_every), self._min_window, config.syncer_shards, 2
-        )
+        return max(round(num_steps * config.num_fragments / config.sync_every), config.syncer_shards, 2)
 
     def _update_room(self, member: Member) -> int:
         """A learner keeps each update that it sent until it applies the merge."""

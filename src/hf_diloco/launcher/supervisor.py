@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from hf_diloco.core.shards import STOPPED_WAITING
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher.commands import CLI, as_flags, drain_environment, syncer_environment
 from hf_diloco.launcher.reporter import LogReporter, Reporter
@@ -33,7 +34,6 @@ SYNCER_GRACE_SECONDS = 300.0  # to write a checkpoint and the model
 _SYNCER_START_SECONDS = 180.0  # importing torch from a cold disk is slow
 _DISCONNECT_SECONDS = 3.0  # until the syncer's status shows that the last learner is gone
 _SHARD_EXIT_SECONDS = 30.0
-_STOPPED_WAITING = "Stopped while waiting for syncer shards"  # from RemoteShards.resume, which records no event
 _named_run_dirs: set[Path] = set()  # runs that are created together get their names before their directories
 
 
@@ -181,7 +181,7 @@ class Supervisor(abc.ABC):
         """The syncer exits with code 1 after an error and after a stop. Tell them apart."""
         assert self.syncer is not None
         self._report_notices()
-        return self.notices.has_stopped or any(_STOPPED_WAITING in line for line in self.syncer.process.tail().lines)
+        return self.notices.has_stopped or any(STOPPED_WAITING in line for line in self.syncer.process.tail().lines)
 
     def _syncer_worker(
         self, process: Process, last_merged: Callable[[], object], confirms_stop: Callable[[], bool] = lambda: False

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core import messages as ms
+from hf_diloco.core.memory import MAX_QUEUED_BYTES
 from hf_diloco.errors import DiLoCoError, SyncerUnreachableError
 from hf_diloco.learner.agreement import Ranks
 from hf_diloco.learner.exchange import Exchange
@@ -26,7 +27,6 @@ logger = logging.getLogger(__name__)
 _SAY_EVERY_SECONDS = 10.0
 _AFTER_THE_END_SECONDS = 10.0  # for another run, where this process has seen one end
 _SAY_FINISHING_EVERY_SECONDS = 60.0
-_MAX_QUEUED_BYTES = 32 << 20
 _POLL_SECONDS = 0.01
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 
@@ -156,7 +156,7 @@ class Upload:
         """Wait for room in the send queue, then queue the message."""
         exchange, progress = self._exchange, self._exchange.progress
         while progress.linked and progress.num_connections == self._connection:
-            if exchange.queued_bytes() <= _MAX_QUEUED_BYTES:
+            if exchange.queued_bytes() <= MAX_QUEUED_BYTES:
                 exchange.send(message, payload)
                 return
             if self._interrupted() or exchange.fatal is not None:

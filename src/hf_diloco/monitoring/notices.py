@@ -6,10 +6,11 @@ import contextlib
 import re
 from pathlib import Path
 
+from hf_diloco.core.shards import SHARD_DISCONNECTED
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.tape import follow_events, whole_bytes
 
-_SHARD_LOST = re.compile(r"Syncer shard (\d+) disconnected")  # the tape records this only as a warning
+_SHARD_LOST = re.compile(SHARD_DISCONNECTED.format(index=r"(\d+)"))  # the tape records this only as a warning
 
 
 class Notices:

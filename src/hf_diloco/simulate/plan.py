@@ -14,6 +14,7 @@ from typing import Any
 from hf_diloco.core.codec import encoded_size
 from hf_diloco.core.flow import Flow
 from hf_diloco.core.members import Member, Members
+from hf_diloco.core.memory import MAX_HELD_BYTES, MAX_QUEUED_BYTES, MERGE_CACHE_BYTES, SHARD_CHUNK_BYTES
 from hf_diloco.core.open_rounds import DueFragments
 from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_implied_settings
 from hf_diloco.core.shards import COORDINATOR, fragments_of
@@ -30,14 +31,11 @@ _RECONFIGURE_SECONDS = 12.0  # of elastic data-parallel training; fitted to arXi
 _NUM_SIMULATED_FAILURES = 1000
 _NUM_JOURNALS = 2  # those of the last two checkpoints
 _MULTI_RANK_LAG_STEPS = 3
-_DIFFERENCE_CACHE_BYTES = 64 << 20
-_RPC_PIECE_BYTES = 8 << 20
-_SHARD_CHUNK_BYTES = 32 << 20
-_MAX_UPLOAD_BYTES = 1 << 30
 # Calibrated with benchmarks/plan.py. docs/benchmarks.md says which runs were used.
 _PROCESS_BYTES = 165 * 10**6  # Python with PyTorch, without mapped files
-_FORK_BYTES = 10 * 10**6
-_NUM_RETAINED_PIECES = 12  # by the allocator at each end of a connection
+_CONNECTION_BYTES = 5 * 10**6  # the RPC process at one end
+_SCRATCH_BYTES = 24 * 10**6  # for encoding and merging
+_NUM_SEND_BUFFERS = 2  # published differences on their way to the learners
 _NUM_UPLOAD_BUFFERS = 4  # fp32 fragments, kept for reuse after the initial upload
 _TAPE_BYTES_PER_MERGE = 350
 _TAPE_BYTES_PER_DOWNLOAD = 160
@@ -81,11 +79,6 @@ class Site:
         return size_bytes * 8 / (self.mbit_for_each * 1e6)
 
 
-def _connection_memory(payload_bytes: float) -> int:
-    """Return the private memory of the RPC process at one end of a connection."""
-    return _FORK_BYTES + round(_NUM_RETAINED_PIECES * min(payload_bytes, _RPC_PIECE_BYTES))
-
-
 class Needs:
     """The resources of a run, in bytes. Traffic is per learner and direction.
 
@@ -123,34 +116,51 @@ class Needs:
         self._window = min(flow.window(members.present[0]), self._num_fragments)
         # A learner answers at one step boundary and applies the merge at the next.
         self._protocol_merges_per_step = min(self._window, flow.max_open_rounds(), len(sizes) / (2 + lag_steps))
-        self._open_fraction = min(math.ceil(flow.max_open_rounds() / config.syncer_shards), num_owned) / len(sizes)
+        due = DueFragments(self._resolved)
+        due.advance(0, 1)
+        num_first = math.ceil(min(len(sizes) / due.interval, self._protocol_merges_per_step))
+        self._num_in_transit = min(max(flow.steady_window(members.present[0]), num_first), self._window)
+        num_open = min(flow.max_open_rounds(), 2 * self._num_in_transit)
+        self._open_fraction = min(math.ceil(num_open / config.syncer_shards), num_owned) / len(sizes)
 
     @property
     def network_memory(self) -> int:
         """The part of `memory` for the RPC processes and for the payloads of the open rounds."""
-        payloads = round(self._open_fraction * (self.num_learners + 1) * self.merges)
-        servers = _PROCESS_BYTES + self.num_learners * _connection_memory(self.traffic(1))
+        updates = self._open_fraction * self.merges
+        connections = self.num_learners * (updates + _CONNECTION_BYTES) + self.traffic(_NUM_SEND_BUFFERS)
         num_others = self.config.syncer_shards - 1
-        to_shard = _connection_memory(_SHARD_CHUNK_BYTES) + _SHARD_CHUNK_BYTES
-        upload = min(_NUM_UPLOAD_BUFFERS * self.join // self._num_fragments, _MAX_UPLOAD_BYTES)
-        coordinator = upload + num_others * to_shard
-        other_shard = _PROCESS_BYTES + to_shard if num_others else 0
-        return payloads + servers + max(coordinator, other_shard)
+        upload = min(_NUM_UPLOAD_BUFFERS * self.join // self._num_fragments, MAX_HELD_BYTES)
+        coordinator = max(upload - updates, 0) + num_others * (_CONNECTION_BYTES + SHARD_CHUNK_BYTES)
+        other_shard = _PROCESS_BYTES + _CONNECTION_BYTES if num_others else 0
+        return round(_PROCESS_BYTES + connections + max(coordinator, other_shard))
 
     @property
     def memory(self) -> int:
         """The peak memory of the largest syncer shard, including its RPC processes."""
-        merging = self._open_fraction * self.join + self.traffic(1)
-        cache = min(self.shard_fraction * self.merges, _DIFFERENCE_CACHE_BYTES)
+        merging = self._open_fraction * self.join + self.traffic(1) + _SCRATCH_BYTES
+        cache = min(self.shard_fraction * self.merges, MERGE_CACHE_BYTES)
         return round(self.shard_fraction * self.state + merging + cache) + self.network_memory + _PROCESS_BYTES
 
     @property
+    def learner_network_memory(self) -> int:
+        """The part of `learner_memory` for the RPC processes."""
+        return self.config.syncer_shards * _PROCESS_BYTES
+
+    @property
     def learner_memory(self) -> int:
-        """The peak host memory added to rank 0: the anchor, a full window of fragments and the RPC processes."""
-        received = (2 * self._window + 2) * self.join
-        sent = min(2 * self._window, self._num_fragments) * self.merges
-        processes = self.config.syncer_shards * (_PROCESS_BYTES + _connection_memory(self.traffic(1)))
-        return self.join + (received + sent) // self._num_fragments + processes
+        """The peak host memory added to rank 0: the anchor, the fragments in transit and the RPC processes."""
+        return self._learner_memory(self._num_in_transit)
+
+    @property
+    def paused_learner_memory(self) -> int:
+        """Like `learner_memory`, with the full window of fragments that can arrive while a learner makes no step."""
+        return self._learner_memory(self._window)
+
+    def _learner_memory(self, num_in_transit: int) -> int:
+        received = (2 * num_in_transit + 2) * self.join
+        sent = min(2 * num_in_transit, self._num_fragments) * self.merges
+        buffers = min(MAX_QUEUED_BYTES + _SCRATCH_BYTES, self.join)
+        return self.join + (received + sent) // self._num_fragments + buffers + self.learner_network_memory
 
     @property
     def per_step(self) -> float:
@@ -215,12 +225,15 @@ class Needs:
             step_seconds: The duration of a step.
             early_merges: The result of `early_merges`.
             finishes: Assume that the run is never stopped. Its final checkpoint stores the parameters only once.
-                A resumed run also keeps the complete checkpoint that it started from.
+                A resumed run with several shards also keeps the complete checkpoint that it started from.
         """
         own = self.shard_fraction * self.checkpoint
-        last = self.checkpoint - self.join if finishes else 2 * self.checkpoint - own
-        exported = max(self.join - own, 0)  # the oldest checkpoint is deleted first
-        return self.shard_disk(step_seconds, early_merges) + max(last - own + exported, 0)
+        if finishes:
+            last = self.checkpoint - self.join + max(self.join - own, 0)  # the export follows the pruning
+        else:
+            fallback = self.checkpoint if self.config.syncer_shards > 1 else 0
+            last = self.checkpoint + fallback + self.join  # with the previous export
+        return self.shard_disk(step_seconds, early_merges) + max(last - own, 0)
 
     def disk_bytes_per_second(self, step_seconds: float) -> tuple[float, float]:
         """Return the mean write rates of the largest shard's journal and checkpoints.

@@ -94,7 +94,7 @@ class RunDirectory:
                 directory.mkdir(parents=True, exist_ok=True)
             self._probe()
         except (FileExistsError, NotADirectoryError) as error:
-            raise ConfigError(f"--run-dir {self.path} is not a directory: {error}. Choose another.") from error
+            raise ConfigError(f"{self.path} is not a directory: {error}. Choose another.") from error
         except OSError as error:
             self.withdraw()
             raise DiLoCoError(

@@ -20,7 +20,7 @@ import hf_diloco
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.core.shards import FIRST_SHARD_LINK_ID, fragments_of, owner_of
+from hf_diloco.core.shards import FIRST_SHARD_LINK_ID, SHARD_DISCONNECTED, STOPPED_WAITING, fragments_of, owner_of
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.syncer.disk import events
@@ -227,7 +227,8 @@ class RemoteShards:
             self.reports.append(ShardLost(peer.fragments))
         peer.phase = "disconnected"
         self._end_save(peer)
-        self._tape.warn(f"Syncer shard {peer.index} disconnected, and its fragments wait until it is back: {reason}")
+        what = SHARD_DISCONNECTED.format(index=peer.index)
+        self._tape.warn(f"{what}, and its fragments wait until it is back: {reason}")
 
     # -------------------------------------------------------------------------------------------------------- restoring
 
@@ -287,7 +288,7 @@ class RemoteShards:
         self.begin(terms, state)
         self.wait(lambda: self._tape.stopping.is_set() or all(peer.phase == "restored" for peer in peers))
         if missing := [str(peer.index) for peer in peers if peer.phase != "restored"]:
-            raise DiLoCoError(f"Stopped while waiting for syncer shards: {', '.join(missing)}. The run can be resumed.")
+            raise DiLoCoError(f"{STOPPED_WAITING}: {', '.join(missing)}. The run can be resumed.")
         versions: dict[int, ms.Version] = {}
         for peer in peers:
             assert peer.restored is not None

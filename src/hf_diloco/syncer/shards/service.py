@@ -174,7 +174,7 @@ class ShardService:
             case LinkDown():
                 if event.fatal is not None:
                     raise event.fatal
-                logger.warning("[shard %d] Lost the connection to the coordinator: %s", self._index, event.reason)
+                logger.warning("[shard %d] Disconnected from the coordinator: %s", self._index, event.reason)
                 self._warn_at = time.monotonic() + _WARN_EVERY_SECONDS
                 self._unload()
             case Received():

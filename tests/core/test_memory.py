@@ -1,0 +1,37 @@
+"""Buffers for fragments."""
+
+import mmap
+import weakref
+
+import pytest
+import torch
+
+from hf_diloco.core.memory import new_buffer, new_scratch
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.mark.parametrize("size", [0, 7, 300_001])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.uint8])
+def test_a_buffer_is_an_ordinary_tensor(size, dtype):
+    torch.testing.assert_close(new_buffer(size, dtype).fill_(3), torch.full((size,), 3, dtype=dtype))
+
+
+def test_a_large_buffer_is_unmapped_with_its_last_view(monkeypatch):
+    regions = weakref.WeakSet()
+
+    class Region(mmap.mmap):
+        def __init__(self, *args, **kwargs):
+            regions.add(self)
+
+    monkeypatch.setattr(mmap, "mmap", Region)
+    view = new_buffer(1 << 20).fill_(2)[5:8]
+    assert [len(region) for region in regions] == [4 << 20]
+    assert view.tolist() == [2, 2, 2]
+    del view
+    assert not regions
+
+
+def test_scratch_is_aligned_like_other_tensors():
+    blocks = [new_scratch(size, torch.device("cpu")) for size in range(1, 40)]
+    assert [(len(block), block.data_ptr() % 64) for block in blocks] == [(size, 0) for size in range(1, 40)]
