@@ -167,7 +167,7 @@ def estimate(needs: Needs, site: Site, num_steps: int) -> dict[str, float]:
         "syncer memory": needs.memory,
         "learner memory": needs.learner_memory,
         "coordinator disk": needs.disk(site.step_seconds, early, finishes=True),
-        "shard disk": needs.shard_disk(site.step_seconds, early),
+        "shard disk": needs.shard_disk(site.step_seconds, early, finishes=True),
         "writes per second": sum(needs.disk_bytes_per_second(site.step_seconds)),
         "tape": needs.tape(site, num_steps),
     }

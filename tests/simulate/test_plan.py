@@ -67,6 +67,14 @@ def test_the_coordinator_has_room_for_complete_checkpoints():
     assert needs.disk(1) == pytest.approx(2 * own + 2 * complete + export, rel=0.02)
 
 
+def test_only_a_stop_adds_the_last_merges_to_full_checkpoints():
+    config = SyncerConfig(syncer_shards=2, keep_checkpoints=1, wire_format="fp32", checkpoint_every_seconds=12)
+    needs = Needs({"all": (24 * 10**6,)}, config, 2)
+    checkpoint, journal, last_merges = 144e6, 24e6, 48e6
+    assert needs.shard_disk(1, finishes=True) == pytest.approx(2 * checkpoint + journal)
+    assert needs.shard_disk(1) == pytest.approx(2 * checkpoint + journal + last_merges)
+
+
 def test_a_pause_costs_memory_only_while_fragments_are_small():
     small, large = (Needs({"all": (size,)}, SyncerConfig(sync_every=24), 2) for size in (24 * 10**6, 10**9))
     fragment, payload = 4e6, 2e6  # 24 instead of 2 fragments arrive, and 24 instead of 4 updates await their merge

@@ -120,10 +120,10 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
     if needs.config.eval_every:
         yield "disk of a learner", f"{_size(needs.join)} in TMPDIR for --eval-every"
     yield f"memory of {syncer}", _size(needs.memory)
-    yield f"disk of {syncer}", _size(needs.shard_disk(site.step_seconds, early))
-    if is_sharded:
-        finished, resumed = (_size(needs.disk(site.step_seconds, early, finishes=value)) for value in (True, False))
-        yield "  coordinator", f"{finished}, or up to {resumed} if stopped and resumed"
+    disks = [needs.shard_disk, needs.disk] if is_sharded else [needs.disk]
+    for name, disk in zip((f"disk of {syncer}", "  coordinator"), disks, strict=False):
+        finished, resumed = (_size(disk(site.step_seconds, early, finishes=value)) for value in (True, False))
+        yield name, f"{finished}, or up to {resumed} if stopped and resumed"
     journal, checkpoints = needs.disk_bytes_per_second(site.step_seconds)
     yield "  steady write rate", f"{_size(journal)}/s journal, up to {_size(checkpoints)}/s checkpoints"
     yield "  event tape", f"{_size(needs.tape(site, num_steps))} more after {num_steps:,} steps"

@@ -206,8 +206,8 @@ class Needs:
         joins = self.num_learners * self._num_fragments * _TAPE_BYTES_PER_DOWNLOAD
         return joins + self.num_merges(site, num_steps) * per_merge + data_reports
 
-    def shard_disk(self, step_seconds: float, early_merges: Sequence[float] = ()) -> float:
-        """Return the peak size of the largest shard's checkpoints and journals, given the result of `early_merges`."""
+    def shard_disk(self, step_seconds: float, early_merges: Sequence[float] = (), *, finishes: bool = False) -> float:
+        """Return the peak size of the largest shard's checkpoints and journals. The arguments are those of `disk`."""
         num_kept = self.config.keep_checkpoints * (2 if self.config.save_every else 1)
         num_journals = min(self.config.keep_checkpoints, _NUM_JOURNALS)
         num_steps = num_journals * self._steps_per_checkpoint(step_seconds)
@@ -216,7 +216,8 @@ class Needs:
             self.traffic(sum(early)) + (num_steps - len(early)) * self.per_step,
             num_journals * JOURNAL_BYTES_A_PARAMETER * self.layout.num_parameters,
         )
-        return self.shard_fraction * ((num_kept + 1) * self.checkpoint + journals + self.merges)
+        last_merges = 0 if finishes else self.merges  # the smaller final checkpoint leaves room for them
+        return self.shard_fraction * ((num_kept + 1) * self.checkpoint + journals + last_merges)
 
     def disk(self, step_seconds: float, early_merges: Sequence[float] = (), *, finishes: bool = False) -> float:
         """Return the coordinator's peak disk use. At the end, it collects all fragments and exports the model.
@@ -233,7 +234,8 @@ class Needs:
         else:
             fallback = self.checkpoint if self.config.syncer_shards > 1 else 0
             last = self.checkpoint + fallback + self.join  # with the previous export
-        return self.shard_disk(step_seconds, early_merges) + max(last - own, 0)
+        at_end = self.shard_disk(step_seconds, early_merges) - own + last
+        return max(at_end, self.shard_disk(step_seconds, early_merges, finishes=True))
 
     def disk_bytes_per_second(self, step_seconds: float) -> tuple[float, float]:
         """Return the mean write rates of the largest shard's journal and checkpoints.
