@@ -26,7 +26,7 @@ def run(tmp_path, request):
     """Starts syncers in this process, with the given settings."""
 
     def make(path="run", **settings):
-        (tmp_path / path).mkdir()
+        (tmp_path / path).mkdir(exist_ok=True)
         run = Run(tmp_path / path, **settings)
         request.addfinalizer(run.end)
         return run

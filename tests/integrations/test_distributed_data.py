@@ -95,6 +95,14 @@ def test_a_run_of_one_learner_equals_plain_training(run, make, arguments):
     torch.testing.assert_close(alone.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)
 
 
+def test_a_rollback_forgets_what_was_read_since(run):
+    for go_back_to in (None, 0):
+        attempt = run(go_back_to=go_back_to, keep_checkpoints=100)
+        attempt.train(trainer := learner(attempt, 0, table(20)))
+        assert reads(trainer) == dict.fromkeys(range(20), 2)
+        assert coverage(attempt) == [(40, 0, 0)]
+
+
 def test_a_step_with_fewer_batches_than_trainer_asks_for_has_their_gradient(run):
     """The stream ends after one batch of the three."""
     run, arguments = run(), {"max_steps": 1, "logging_steps": 1}

@@ -106,10 +106,11 @@ def plugin(learner_id=2):
 class Run:
     """A syncer in a thread; learners are Trainers in threads."""
 
-    def __init__(self, tmp_path, **settings):
+    def __init__(self, tmp_path, go_back_to=None, **settings):
         self.path, self.hub = tmp_path, InProcessHub()
         self.directory = RunDirectory(tmp_path / "run")
-        self.syncer = Syncer(SyncerConfig(num_fragments=3, sync_every=3, **settings), self.hub, self.directory)
+        config = SyncerConfig(num_fragments=3, sync_every=3, **settings)
+        self.syncer = Syncer(config, self.hub, self.directory, go_back_to=go_back_to)
         self.thread = threading.Thread(target=self.syncer.run, name="syncer", daemon=True)
         self.errors, self.threads = [], []
 

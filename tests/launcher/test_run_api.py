@@ -25,6 +25,7 @@ def working_directory(tmp_path, monkeypatch):
         ({"max_restarts": -1}, "max_restarts=-1"),
         ({"shutdown_seconds": float("nan")}, "shutdown_seconds=nan"),
         ({"config": {"sync_evry": 4}}, "sync_evry"),
+        ({"rollback_to": 0}, "--rollback-to requires --resume"),
         ({"listen": "29600"}, "--listen"),
         ({"advertise": "http://a/b"}, "--advertise"),
         ({"gpus_per_learner": 2, "nproc_per_learner": 4}, "only one of the two"),

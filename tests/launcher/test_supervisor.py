@@ -128,3 +128,30 @@ def test_a_learners_own_failure_is_reported(launch, script):
     result, _, summary = launch(**script)
     assert result.failed_learners == {0: 1}
     assert "Learner 0 failed: exit code 1. See learner-0.log" in summary
+
+
+@pytest.mark.parametrize("option", [["--rollback-to", "7"], ["--rollback-to=7"]])
+def test_neither_a_restart_nor_the_resume_command_repeats_a_rollback(tmp_path, monkeypatch, capsys, option):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "500")
+    (tmp_path / "train.py").touch()
+    (RunDirectory("run").checkpoints / "step-00000007").mkdir()
+    monkeypatch.setattr(Run, "_stored_settings", lambda *_: {"sync_every": 5})
+    monkeypatch.setattr(supervisor, "CLI", ["-c", "import sys; print(*sys.argv[6:])"])
+    start_syncer = supervisor.Supervisor._start_syncer
+
+    def start_twice(self, options):
+        self.request_stop()
+        start_syncer(self, options)
+        assert self.syncer.process.wait(60)
+        self.syncer.process.restart()
+        assert self.syncer.process.wait(60)
+        self.syncer = None
+
+    monkeypatch.setattr(supervisor.Supervisor, "_start_syncer", start_twice)
+    rest = "--resume --num-learners=1 --gpus-per-learner=0 --run-dir=run train.py --rollback-to 1"
+    monkeypatch.setattr(sys, "argv", ["hf-diloco", "launch", *option, *rest.split()])
+    with pytest.raises(SystemExit, match=r"^1$"):
+        main()
+    assert (tmp_path / "run/logs/syncer.log").read_text() == "--sync-every 5 --rollback-to 7\n--sync-every 5\n"
+    assert f"To resume the run: hf-diloco launch {rest}" in capsys.readouterr().out

@@ -141,12 +141,14 @@ def test_a_run_that_lost_a_shard_directory_rolls_back_to_its_last_stop(tmp_path)
     shutil.rmtree(tmp_path / "shard-1")
 
     world.restart_syncer()
-    with pytest.raises(ConfigError, match=f"--rollback-to {step}`"):
+    with pytest.raises(ConfigError, match=f"--rollback-to {step}"):
         world.shard(1).run()
     status, merges = world.syncer.status(), world.tape("round")
     assert status["merges"] == len(merges)
     assert status["outer_step"] == max(line["version"][1] for line in merges)
     world.stop_waiting_syncer()
+    with pytest.raises(ConfigError, match=f"add --rollback-to {step} instead"):
+        Syncer(SyncerConfig(syncer_shards=1), world.hub, world.directory)
     with pytest.raises(DiLoCoError, match=f"--checkpoint {step}"):
         latest_run(world.directory).tensors()
     torch.testing.assert_close(run_of_step(world.directory, step).tensors(), expected, rtol=0, atol=0)

@@ -34,6 +34,12 @@ def launch(
     resume: Annotated[
         bool, typer.Option("--resume", help="Resume the run in --run-dir with its stored settings.")
     ] = False,
+    rollback_to: Annotated[
+        int | None,
+        typer.Option(
+            metavar="STEP", min=0, help="With --resume, continue from this checkpoint. Later progress is discarded."
+        ),
+    ] = None,
     restart: Annotated[
         bool, typer.Option("--restart", help=f"Restart failed learners. Same as --max-restarts {DEFAULT_MAX_RESTARTS}.")
     ] = False,
@@ -164,6 +170,7 @@ def launch(
         run_dir=run_dir,
         config=settings,
         resume=resume,
+        rollback_to=rollback_to,
         backend=ray if backend == "ray" else None,
         accelerate_config=accelerate_config or (),
         nproc_per_learner=nproc_per_learner,
@@ -182,11 +189,19 @@ def launch(
         if result.resumable:
             added = ([] if resume else ["--resume"]) + ([] if run_dir else ["--run-dir", str(shorter(run.run_dir))])
             words = [*added, *sys.argv[sys.argv.index("launch") + 1 :]]
+            if rollback_to is not None:
+                words = _without_option(words, "--rollback-to")
             has_failures = result.failed_syncers or result.failed_learners
             advice = "Fix the cause of the failure first. " if has_failures else ""
             display.message(f"{advice}To resume the run: hf-diloco launch {shlex.join(words)}")
     if not result.ok:
         raise typer.Exit(1)
+
+
+def _without_option(words: list[str], flag: str) -> list[str]:
+    """Remove the first use of an option and its value. A later one belongs to the script."""
+    index = next(index for index, word in enumerate(words) if word.partition("=")[0] == flag)
+    return words[:index] + words[index + (2 if words[index] == flag else 1) :]
 
 
 def _parse_variable(assignment: str) -> tuple[str, str]:

@@ -159,7 +159,10 @@ def _recommendation(needs: Needs, given: dict[str, Any], num_ranks: int) -> str:
 def _notes(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[str]:
     config = needs.config
     if config.syncer_shards > 1:
-        yield "Each syncer shard needs its own host (docs/shards.md). Pass --syncer-shards 1 to plan for a single host."
+        yield (
+            "These estimates assume one host per syncer shard, as with --backend ray or `hf-diloco shard` "
+            "(docs/shards.md). Pass --syncer-shards 1 to plan for a single host."
+        )
     if needs.memory > site.syncer_memory_bytes:
         yield (
             f"The syncer does not fit in {_size(site.syncer_memory_bytes)} per host. Raise --syncer-memory-gb, or omit "

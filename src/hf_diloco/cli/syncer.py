@@ -54,7 +54,8 @@ def syncer(
     When training ends, the syncer writes the global model to DIR/model and exits. After Ctrl-C or SIGTERM, it saves
     the current model and exits with code 1.
 
-    To resume after a stop or a crash, run the same command again. Running learners reconnect automatically.
+    To resume after a stop or a crash, run the same command again, but without --rollback-to. Running learners
+    reconnect automatically.
     """
     host, port = parse_listen(listen)
     if advertise:
@@ -133,7 +134,8 @@ def _serve(
     if not finished:
         total = status.total_steps or "?"
         where = f"at global step {status.outer_step} of {total}"
-        display.message(f"The run stopped early, {where}. Repeat the command to resume it.", "yellow")
+        command = "the command" if go_back_to is None else "the command without --rollback-to"
+        display.message(f"The run stopped early, {where}. Repeat {command} to resume it.", "yellow")
     return finished
 
 

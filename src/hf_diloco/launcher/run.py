@@ -50,6 +50,7 @@ class Run:
         config: A `SyncerConfig`, of which the non-default fields are used, or a dict of its fields.
             `expected_learners` and `num_shards` default to `num_learners`.
         resume: Resume the run in `run_dir` with its stored settings.
+        rollback_to: With `resume`, continue from the checkpoint of this global step and discard later progress.
         backend: A `RayBackend` to train on a Ray cluster. By default, all processes run on this machine.
         accelerate_config: An Accelerate config file, or one per learner. The last applies to the remaining learners.
         nproc_per_learner: Processes per learner. Defaults to `gpus_per_learner`, the config file's number, or 1.
@@ -80,6 +81,7 @@ class Run:
         run_dir: StrPath | None = None,
         config: SyncerConfig | Mapping[str, Any] | None = None,
         resume: bool = False,
+        rollback_to: int | None = None,
         backend: Backend | None = None,
         accelerate_config: StrPath | Sequence[StrPath] = (),
         nproc_per_learner: int | None = None,
@@ -95,6 +97,8 @@ class Run:
     ) -> None:
         if resume and run_dir is None:
             raise ConfigError("--resume requires the --run-dir of the earlier run.")
+        if rollback_to is not None and not resume:
+            raise ConfigError("--rollback-to requires --resume.")
         if not isinstance(shutdown_seconds, int | float) or not 0 <= shutdown_seconds < math.inf:
             raise ConfigError(f"shutdown_seconds={shutdown_seconds!r} must be a finite number of at least 0.")
         if listen is not None:
@@ -115,7 +119,12 @@ class Run:
         self._backend: Backend = backend or LocalBackend()
         self._settings = _explicit_settings(config)
         self._resume = resume
-        self._syncer_options = {"advertise": advertise, "report_to": report_to, "metrics_port": metrics_port}
+        self._syncer_options = {
+            "advertise": advertise,
+            "report_to": report_to,
+            "metrics_port": metrics_port,
+            "rollback_to": rollback_to,
+        }
         if not resume:
             self._new_settings(num_learners)
         self.run_dir = Path(run_dir or new_run_dir()).absolute()

@@ -129,7 +129,7 @@ class Supervisor(abc.ABC):
         self._leashes = [Leash() for _ in range(options.get("syncer_shards", 1))]
         try:
             LearnerIds(self.directory.path).reserve(range(self._num_learners))
-            if address := self._start_syncer(as_flags(options)):
+            if address := self._start_syncer(options):
                 for index in range(1, len(self._leashes)):
                     log = self.directory.logs / f"shard-{index}.log"
                     self.shards.append(
@@ -146,9 +146,12 @@ class Supervisor(abc.ABC):
             self._summarize(result)
         return result
 
-    def _start_syncer(self, flags: list[str]) -> str | None:
+    def _start_syncer(self, options: Mapping[str, Any]) -> str | None:
         """Return the syncer's address, or None if the run had already finished or a stop was requested."""
         last_written = self.directory.load_status().time  # by the syncer of an earlier launch
+        settings = dict(options)
+        rollback_to = settings.pop("rollback_to", None)
+        flags = as_flags(settings)
         command = [sys.executable, *CLI, "syncer", "--listen", self._listen]
         child = Child(
             "The syncer",
@@ -158,6 +161,7 @@ class Supervisor(abc.ABC):
             leash=self._leashes[0],
             keeps_alive=self._leashes[1:],
             grace_seconds=SYNCER_GRACE_SECONDS,
+            first_arguments=() if rollback_to is None else ("--rollback-to", str(rollback_to)),
         )
         self.syncer = self._syncer_worker(child, partial(self.notices.merged.get, None), self._syncer_has_stopped)
         self.reporter.message(f"Run directory: {shorter(self.directory.path)}. Starting the syncer...")

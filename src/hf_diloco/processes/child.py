@@ -50,6 +50,7 @@ class Child:
         keeps_alive: Leashes of children that must outlast this one if this process dies.
         standby: A variant of the command that imports its libraries and then waits for the end of its standard input.
         working_directory: Working directory of the command. Defaults to that of this process.
+        first_arguments: Appended to the command, except when it is restarted.
 
     Raises:
         DiLoCoError: The log cannot be opened, or the process cannot be started.
@@ -67,6 +68,7 @@ class Child:
         keeps_alive: Sequence[Leash] = (),
         standby: list[str] | None = None,
         working_directory: Path | None = None,
+        first_arguments: Sequence[str] = (),
     ) -> None:
         self.name = name
         self.log = log
@@ -80,7 +82,7 @@ class Child:
         self._leash = leash or Leash()
         self._log_offset = size_of(log)
         try:
-            self._guard = self._start(command)
+            self._guard = self._start([*command, *first_arguments])
         except DiLoCoError:
             self.stop()
             raise

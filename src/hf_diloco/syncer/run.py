@@ -119,7 +119,8 @@ class Run:
             tape=self._tape,
             incarnation=incarnation,
         )
-        self.data.restore(saved.facts.data, read_events(directory.tape, saved.facts.tape_bytes), recovery.merges)
+        since = () if history.is_forgotten else read_events(directory.tape, saved.facts.tape_bytes)
+        self.data.restore(saved.facts.data, since, recovery.merges)
         self.supply.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
         self.ledger.restore(saved.facts, history, recovery.merges)
         if saved.counts_lost_merges(directory.tape):

@@ -306,6 +306,10 @@ class Syncer:
             write_whole(self._directory.pending_rollback, f"{saved.checkpoint.outer_step}\n")
             flush(self._directory.path)
             put_newer_aside(self._directory, saved.checkpoint.outer_step)
+            self._tape.warn(
+                f"Rolling back to step {saved.checkpoint.outer_step:,}. Newer checkpoints are moved to "
+                f"{self._directory.gone_back}. Omit --rollback-to when you resume this run again."
+            )
         changed = {name: getattr(self.config, name) for name in MAY_CHANGE}
         saved.terms.config = dataclasses.replace(saved.terms.config, **changed)
         run = Run(

@@ -54,6 +54,7 @@ class RunDirectory:
         self.checkpoints = self.path / "checkpoints"
         self.joint = self.path / "joint"  # the checkpoints of save_every
         self.fallback = self.path / "fallback"  # a sharded run's last checkpoint with all fragments
+        self.gone_back = self.path / "gone-back"  # what a rollback discarded
         self.pending_rollback = self.path / "pending-rollback"  # its step, until the tape records it
         self.format = self.path / run_format.NAME
         self.journal = self.path / "journal"

@@ -328,7 +328,7 @@ def put_newer_aside(directory: RunDirectory, outer_step: int, *, with_journal: b
     for kind in (directory.checkpoints, directory.joint, directory.fallback, *journal):
         for step, path in checkpoints_by_step(kind).items():
             if step > outer_step:
-                aside = directory.path / "gone-back" / kind.name / f"{path.name}-{time.time_ns()}"
+                aside = directory.gone_back / kind.name / f"{path.name}-{time.time_ns()}"
                 aside.parent.mkdir(parents=True, exist_ok=True)
                 path.rename(aside)
 
@@ -374,6 +374,7 @@ class History:
     processes: dict[int, str] = field(default_factory=dict)  # incarnation of the last one of each learner that joined
     merges: list[events.Round] = field(default_factory=list)  # lines of kind ``round`` that still hold
     evaluations: list[Evaluation] = field(default_factory=list)
+    is_forgotten: bool = False  # by a rollback
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> History:
         for event in events.as_events(lines):
@@ -404,6 +405,7 @@ class History:
         self.merges, self.evaluations, self.processes = [], [], {}
         self.known_learners, self.gone_learners = set(), set()
         self.final = self.finished = False
+        self.is_forgotten = True
 
     @property
     def ended(self) -> bool:

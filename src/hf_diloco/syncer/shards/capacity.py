@@ -14,7 +14,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import ConfigError
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import History, SavedRun
+from hf_diloco.syncer.disk.saved_run import History, SavedRun, fallback_step
 
 _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
@@ -90,8 +90,10 @@ def check_resharding(config: SyncerConfig, directory: RunDirectory, saved: Saved
         with contextlib.suppress(OSError, ValueError):
             previous = json.loads(directory.config.read_bytes()).get("syncer_shards", 1)
     if previous != config.syncer_shards:
+        step = fallback_step(directory) if previous > 1 else None
+        fallback = "" if step is None else f" If a shard's directory is lost, add --rollback-to {step} instead."
         raise ConfigError(
             f"Cannot change --syncer-shards from {previous} to {config.syncer_shards}: the run in {directory.path} has "
             f"no checkpoint with all of its fragments and merges. Resume it with --syncer-shards {previous}, stop the "
-            "coordinator with Ctrl-C or SIGTERM while all shards are running, and try again."
+            f"coordinator with Ctrl-C or SIGTERM while all shards are running, and try again.{fallback}"
         )

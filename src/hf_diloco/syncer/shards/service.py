@@ -236,7 +236,7 @@ class ShardService:
             step = max(info.version.outer_step for info in assign.committed.values())
             fallback = "The coordinator has no copy of these fragments, so without the directory, start a new run."
             if assign.fallback_step is not None:
-                fallback = f"If it is lost, roll back with `hf-diloco syncer --rollback-to {assign.fallback_step}`."
+                fallback = f"If it is lost, resume the run with --rollback-to {assign.fallback_step}."
             raise ConfigError(
                 f"{directory} has no usable checkpoint of the {len(assign.committed)} fragments of syncer shard "
                 f"{self._index}, which are at step {step:,}. Start the shard with the --shard-dir that it used before, "
