@@ -281,8 +281,10 @@ def keep_as_fallback(directory: RunDirectory, checkpoint: Path) -> None:
 
 def release_fallback(directory: RunDirectory, latest: Path) -> None:
     """Delete the fallback if the latest checkpoint can take its place."""
+    hidden = directory.path / ".fallback.old"  # a crash must not leave half a checkpoint in sight
+    shutil.rmtree(hidden, ignore_errors=True)
     if directory.fallback.exists() and _has_all_fragments(latest):
-        shutil.rmtree(directory.fallback)
+        shutil.rmtree(directory.fallback.rename(hidden))
 
 
 def fallback_step(directory: RunDirectory) -> int | None:
