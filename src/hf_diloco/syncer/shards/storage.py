@@ -106,6 +106,8 @@ class ShardStorage:
         written: dict[int, sm.FragmentInfo] = {}
         with closing(owned_groups(state, written)) as groups:
             checkpoint = self._write(command, groups, written)
+        # After a rollback, the shard may have loaded a later checkpoint in which its fragments had not changed yet.
+        self.set_aside_after(command.outer_step)
         keep_for_rollback(self.directory, command.outer_step, config)
         prune_checkpoints(self.directory.checkpoints, config.keep_checkpoints)
         prune_journal(self.directory.journal, self.directory.checkpoints)
