@@ -9,7 +9,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-RPC_PIECE_BYTES = 8 << 20  # the part of a payload that one RPC call carries
 MAX_HELD_BYTES = 1 << 30  # per connection; further payloads wait until the main process releases some
 MAX_QUEUED_BYTES = 32 << 20  # while a learner uploads the initial parameters
 SHARD_CHUNK_BYTES = 32 << 20  # of a file that is copied between the coordinator and a shard

@@ -253,7 +253,7 @@ class Supervisor(abc.ABC):
         assert self.syncer is not None
         self._report_attachment()
         self._report_notices()
-        for worker in (self.syncer, *self.shards):
+        for worker in self._syncers():
             if (text := worker.check()) and not worker.cancelled:
                 self.reporter.message(text, worker.style)
         texts = [learner.check() for learner in self.learners]  # all first, to know whether any is left

@@ -21,12 +21,12 @@ from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import flush
+from hf_diloco.syncer.disk.rollback import pending_rollback
 from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
 from hf_diloco.syncer.disk.saved_run import (
     History,
     SavedRun,
     latest_run,
-    pending_rollback,
     put_newer_aside,
     run_of_step,
     traces,
@@ -75,7 +75,6 @@ class Syncer:
         self._start = time.monotonic()
         if go_back_to is None:
             go_back_to = pending_rollback(run_directory)
-        self._rolls_back = go_back_to is not None
         self._saved = latest_run(run_directory) if go_back_to is None else run_of_step(run_directory, go_back_to)
         self._history: History | None = None  # since the checkpoint; read once, a tape can be long
         self._missing = ""  # a warning about deleted parts of the run
@@ -94,7 +93,7 @@ class Syncer:
                     f"{self._saved.facts.outer_step:,} are lost, and those steps will be trained again."
                 )
             self._history = self._saved.history(run_directory.tape)
-            if self._rolls_back:
+            if go_back_to is not None:
                 self._history.forget()
             before, self.has_ended = self._history.incarnation, self._history.finished
             if not self.has_ended:
@@ -301,7 +300,7 @@ class Syncer:
         return Run(terms, self._links, self._tape, self._directory, incarnation=self._incarnation, shards=self._shards)
 
     def _resume(self, saved: SavedRun, history: History) -> Run:
-        if self._rolls_back:
+        if history.is_forgotten:
             # If this process ends while it waits for a shard, the next one must not accept that shard's newer merges.
             write_whole(self._directory.pending_rollback, f"{saved.checkpoint.outer_step}\n")
             flush(self._directory.path)
@@ -321,7 +320,7 @@ class Syncer:
             saved=(saved, history),
             shards=self._shards,
         )
-        if self._rolls_back:
+        if history.is_forgotten:
             self._directory.pending_rollback.unlink()
             flush(self._directory.path)
         run.tick()

@@ -23,7 +23,7 @@ from torch import Tensor
 from hf_diloco.core import memory
 from hf_diloco.errors import MessageError
 
-PIECE_BYTES = memory.RPC_PIECE_BYTES
+PIECE_BYTES = 8 << 20  # what one RPC call carries of a payload
 WINDOW = 4  # pieces that the courier may have under way, each way
 MAX_HELD_BYTES = memory.MAX_HELD_BYTES
 MAX_PAYLOAD_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2  # no run with more fits on this host

@@ -30,7 +30,6 @@ from hf_diloco.syncer.disk.checkpoint import (
     load_checkpoint,
     load_tensors,
     prune_checkpoints,
-    read_meta,
     save_checkpoint,
     step_name,
 )
@@ -43,6 +42,7 @@ from hf_diloco.syncer.disk.fragment_files import (
     stored_fragments,
 )
 from hf_diloco.syncer.disk.journal import journal_entry, replay_journal
+from hf_diloco.syncer.disk.rollback import all_checkpoints, fallback_step, is_complete
 from hf_diloco.syncer.disk.run_directory import RunDirectory, link_tree
 from hf_diloco.syncer.disk.run_format import upgrade_metadata
 from hf_diloco.syncer.disk.tape import read_events
@@ -159,7 +159,7 @@ class SavedRun:
     @property
     def is_complete(self) -> bool:
         """Whether the checkpoint can seed any shard: it has every fragment's file and digest."""
-        return _is_complete(self.checkpoint.path, self.checkpoint.meta)
+        return is_complete(self.checkpoint.path, self.checkpoint.meta)
 
     def info(self, fragment_index: int) -> FragmentInfo:
         """Return the metadata of a fragment."""
@@ -254,50 +254,6 @@ class SavedRun:
         return merged, [line for line in history.merges if line.version > state.versions[line.fragment_index]]
 
 
-def _is_complete(path: Path, meta: Mapping[str, Any]) -> bool:
-    return all(
-        described.get("digest") is not None and fragment_path(path, index).exists()
-        for index, described in enumerate(meta["fragments"])
-    )
-
-
-def _has_all_fragments(path: Path) -> bool:
-    try:
-        return _is_complete(path, read_meta(path))
-    except (DiLoCoError, KeyError):  # damaged, or in the first format
-        return False
-
-
-def keep_as_fallback(directory: RunDirectory, checkpoint: Path) -> None:
-    """Protect a checkpoint from pruning if it has all fragments, so that it outlives a lost shard directory.
-
-    The initial parameters are not kept, because a new run has them too.
-    """
-    target = directory.fallback / checkpoint.name
-    if checkpoint.name != step_name(0) and not target.exists() and _has_all_fragments(checkpoint):
-        link_tree(checkpoint, target)
-        prune_checkpoints(directory.fallback, 1)
-
-
-def release_fallback(directory: RunDirectory, latest: Path) -> None:
-    """Delete the fallback if the latest checkpoint can take its place."""
-    hidden = directory.path / ".fallback.old"  # a crash must not leave half a checkpoint in sight
-    shutil.rmtree(hidden, ignore_errors=True)
-    if directory.fallback.exists() and _has_all_fragments(latest):
-        shutil.rmtree(directory.fallback.rename(hidden))
-
-
-def fallback_step(directory: RunDirectory) -> int | None:
-    """Return the step of the newest checkpoint that needs no shard directory, apart from the initial one."""
-    paths = _all_checkpoints(directory)
-    return next((step for step in sorted(paths, reverse=True) if step and _has_all_fragments(paths[step])), None)
-
-
-def _all_checkpoints(directory: RunDirectory) -> dict[int, Path]:
-    kinds = (directory.joint, directory.checkpoints, directory.fallback)  # for the same step, the last one wins
-    return {step: path for kind in kinds for step, path in checkpoints_by_step(kind).items()}
-
-
 def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerConfig) -> None:
     """Protect a checkpoint from regular pruning if it is the first one after a multiple of ``save_every``."""
     every, name = config.save_every, step_name(outer_step)
@@ -313,7 +269,7 @@ def run_of_step(directory: RunDirectory, outer_step: int) -> SavedRun:
         ConfigError: there is none.
         DiLoCoError: it is broken.
     """
-    paths = _all_checkpoints(directory)
+    paths = all_checkpoints(directory)
     if outer_step not in paths:
         there = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
         raise ConfigError(f"{directory.checkpoints} has no checkpoint for step {outer_step}. {there}.")
@@ -322,7 +278,7 @@ def run_of_step(directory: RunDirectory, outer_step: int) -> SavedRun:
 
 def put_newer_aside(directory: RunDirectory, outer_step: int, *, with_journal: bool = True) -> None:
     """Newer checkpoints than the one that the run goes back to are void now, and would win at the next restart."""
-    source = _all_checkpoints(directory)[outer_step]
+    source = all_checkpoints(directory)[outer_step]
     if source != (target := directory.checkpoints / source.name):  # a restart looks only there
         shutil.rmtree(target, ignore_errors=True)
         link_tree(source, target)
@@ -333,19 +289,6 @@ def put_newer_aside(directory: RunDirectory, outer_step: int, *, with_journal: b
                 aside = directory.gone_back / kind.name / f"{path.name}-{time.time_ns()}"
                 aside.parent.mkdir(parents=True, exist_ok=True)
                 path.rename(aside)
-
-
-def pending_rollback(directory: RunDirectory) -> int | None:
-    """Return the step of a rollback that was interrupted before every shard had followed it.
-
-    Raises:
-        DiLoCoError: The file that records it is damaged.
-    """
-    path = directory.pending_rollback
-    try:
-        return int(path.read_bytes()) if path.exists() else None
-    except (OSError, ValueError) as error:
-        raise DiLoCoError(f"{path} cannot be read: {error}. Repeat the command with --rollback-to.") from error
 
 
 def latest_run(directory: RunDirectory) -> SavedRun | None:

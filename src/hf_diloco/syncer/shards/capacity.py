@@ -13,8 +13,9 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import ConfigError
+from hf_diloco.syncer.disk.rollback import fallback_step
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import History, SavedRun, fallback_step
+from hf_diloco.syncer.disk.saved_run import History, SavedRun
 
 _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 

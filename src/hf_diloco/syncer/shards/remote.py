@@ -27,8 +27,9 @@ from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import read_meta
 from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment, fragment_path, stored_fragments
 from hf_diloco.syncer.disk.journal import journal_entry
+from hf_diloco.syncer.disk.rollback import fallback_step
 from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
-from hf_diloco.syncer.disk.saved_run import Facts, fallback_step, traces
+from hf_diloco.syncer.disk.saved_run import Facts, traces
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
 from hf_diloco.syncer.shards.transfer import IN_ORDER, Download, read_chunk

@@ -16,7 +16,6 @@ from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.syncer.disk.checkpoint import (
-    checkpoints_by_step,
     load_checkpoint,
     prune_checkpoints,
     read_meta,
@@ -24,6 +23,7 @@ from hf_diloco.syncer.disk.checkpoint import (
 )
 from hf_diloco.syncer.disk.fragment_files import INCOMING, group_name, owned_groups
 from hf_diloco.syncer.disk.journal import prune_journal
+from hf_diloco.syncer.disk.rollback import all_checkpoints
 from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
 from hf_diloco.syncer.disk.saved_run import keep_for_rollback, put_newer_aside
 from hf_diloco.syncer.state import GlobalState
@@ -75,7 +75,7 @@ class ShardStorage:
 
     def find(self, assign: sm.Assign) -> ShardCheckpoint | None:
         """Return the newest intact checkpoint from which the committed versions can be restored."""
-        paths = checkpoints_by_step(self.directory.joint) | checkpoints_by_step(self.directory.checkpoints)
+        paths = all_checkpoints(self.directory)
         for outer_step, path in sorted(paths.items(), reverse=True):
             try:
                 meta = read_meta(path)

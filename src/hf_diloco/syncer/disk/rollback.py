@@ -1,0 +1,72 @@
+"""The checkpoints that a run can roll back to."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step, prune_checkpoints, read_meta, step_name
+from hf_diloco.syncer.disk.fragment_files import fragment_path
+from hf_diloco.syncer.disk.run_directory import RunDirectory, link_tree
+
+
+def is_complete(path: Path, meta: Mapping[str, Any]) -> bool:
+    """Return whether a checkpoint with this metadata has every fragment's file and digest."""
+    return all(
+        described.get("digest") is not None and fragment_path(path, index).exists()
+        for index, described in enumerate(meta["fragments"])
+    )
+
+
+def _has_all_fragments(path: Path) -> bool:
+    try:
+        return is_complete(path, read_meta(path))
+    except (DiLoCoError, KeyError):  # damaged, or in the first format
+        return False
+
+
+def keep_as_fallback(directory: RunDirectory, checkpoint: Path) -> None:
+    """Protect a checkpoint from pruning if it has all fragments, so that it outlives a lost shard directory.
+
+    The initial parameters are not kept, because a new run has them too.
+    """
+    target = directory.fallback / checkpoint.name
+    if checkpoint.name != step_name(0) and not target.exists() and _has_all_fragments(checkpoint):
+        link_tree(checkpoint, target)
+        prune_checkpoints(directory.fallback, 1)
+
+
+def release_fallback(directory: RunDirectory, latest: Path) -> None:
+    """Delete the fallback if the latest checkpoint can take its place."""
+    hidden = directory.path / ".fallback.old"  # a crash must not leave half a checkpoint in sight
+    shutil.rmtree(hidden, ignore_errors=True)
+    if directory.fallback.exists() and _has_all_fragments(latest):
+        shutil.rmtree(directory.fallback.rename(hidden))
+
+
+def fallback_step(directory: RunDirectory) -> int | None:
+    """Return the step of the newest checkpoint that needs no shard directory, apart from the initial one."""
+    paths = all_checkpoints(directory)
+    return next((step for step in sorted(paths, reverse=True) if step and _has_all_fragments(paths[step])), None)
+
+
+def all_checkpoints(directory: RunDirectory) -> dict[int, Path]:
+    """Return the paths of all kept checkpoints by step."""
+    kinds = (directory.joint, directory.checkpoints, directory.fallback)  # for the same step, the last one wins
+    return {step: path for kind in kinds for step, path in checkpoints_by_step(kind).items()}
+
+
+def pending_rollback(directory: RunDirectory) -> int | None:
+    """Return the step of a rollback that was interrupted before every shard had followed it.
+
+    Raises:
+        DiLoCoError: The file that records it is damaged.
+    """
+    path = directory.pending_rollback
+    try:
+        return int(path.read_bytes()) if path.exists() else None
+    except (OSError, ValueError) as error:
+        raise DiLoCoError(f"{path} cannot be read: {error}. Repeat the command with --rollback-to.") from error
