@@ -78,6 +78,10 @@ def test_every_setting_has_a_flag_with_its_own_help(hf_diloco, command):
             ["launch", "--num-learners", "2", "--min-quorum", "3", "SCRIPT"],
             "Lower --min-quorum, or raise --expected-learners",
         ),
+        (
+            ["launch", "--num-learners", "2", "--min-quorum", "3", "SCRIPT"],
+            "--min-quorum 3 is above --expected-learners 2",
+        ),
         (["launch", "--num-learners", "2", "--wire-format", "fp8", "SCRIPT"], "Error: --wire-format 'fp8' is"),
         (["launch", "--num-learners", "2", "--outer-lr", "fast", "SCRIPT"], "--outer-lr"),
         (["launch", "--num-learners", "2", "--run-dir", "USED", "SCRIPT"], "choose another --run-dir"),

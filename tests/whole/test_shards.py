@@ -16,6 +16,7 @@ from sharded_world import ShardedWorld
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
+from hf_diloco.syncer.checkpointing import Checkpointer
 from hf_diloco.syncer.disk import journal
 from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step
 from hf_diloco.syncer.disk.saved_run import latest_run, run_of_step, traces
@@ -127,13 +128,17 @@ def test_a_wrong_shard_directory_is_rejected_and_nothing_is_lost(tmp_path):
 
 
 @fast
-def test_a_run_that_lost_a_shard_directory_rolls_back_to_its_last_stop(tmp_path):
+def test_a_run_that_lost_a_shard_directory_rolls_back_to_its_last_stop(tmp_path, monkeypatch):
     world = Training(tmp_path, checkpoint_every_seconds=0.1, keep_checkpoints=1)
     world.stop_syncer()
     stopped = latest_run(world.directory)
     step, expected = stopped.facts.outer_step, {name: value.clone() for name, value in stopped.tensors().items()}
-    world.restart_syncer()
-    world.await_merges(times=2)
+    with monkeypatch.context() as patch:
+        # Until another shard has merged, a new checkpoint is complete too and would become the fallback.
+        patch.setattr(Checkpointer, "begin_if_due", lambda *_: None)
+        patch.setattr(Checkpointer, "wake_at", lambda _, now, **__: now + 0.05)
+        world.restart_syncer()
+        world.await_merges(times=2)
     wait_until(lambda: min(checkpoints_by_step(world.directory.checkpoints), default=0) > step, "newer checkpoints")
     world.kill_syncer()
     world.kill_shards()
