@@ -1,5 +1,6 @@
 """Describes the interface of hf-diloco. Run it against a release to print that release's ``interface.json``."""
 
+import dataclasses
 import importlib
 import inspect
 import json
@@ -74,13 +75,21 @@ def _signatures():
     return found
 
 
+def variables(source):
+    fields = {f"HF_DILOCO_{field.name.upper()}" for field in dataclasses.fields(hf_diloco.DiLoCoPlugin)}
+    return fields | set(re.findall(r'"(HF_DILOCO_\w+)"', source))
+
+
 if __name__ == "__main__":
-    source = "".join(path.read_text() for path in Path(hf_diloco.__file__).parent.rglob("*.py"))
+    package = Path(hf_diloco.__file__).parent
+    source = "".join(path.read_text() for path in package.rglob("*.py"))
     faults = importlib.import_module("hf_diloco.chaos.faults")
     interface = {
         "commands": {name: " ".join(options) for name, options in commands().items()},
         "signatures": _signatures(),
         "faults": " ".join(map(":".join, getattr(faults, "ALL", None) or faults.KINDS)),
         "trainer_metrics": sorted(set(re.findall(r'"(diloco/\w+)"', source))),
+        "variables": sorted(variables(source)),
+        "modules": " ".join(sorted(module.name for module in pkgutil.walk_packages([str(package)], "hf_diloco."))),
     }
     print(json.dumps(interface, indent=2))

@@ -4,11 +4,22 @@ import tarfile
 from pathlib import Path
 
 FIXTURES = Path(__file__).with_name("releases")
-RELEASES = ("b697e99", "2546aff")
+RELEASES = ("b697e99", "2546aff", "58eaa23")
+RUNS = [
+    (release, path.name.removesuffix(".tar.gz"))
+    for release in RELEASES
+    for path in sorted((FIXTURES / release).glob("*.tar.gz"))
+]
+
+
+def training_script(release: str) -> Path:
+    """Return the script that made the runs of a release."""
+    own = FIXTURES / release / "train.py"
+    return own if own.exists() else FIXTURES / "train.py"
 
 
 def unpack(release: str, kind: str, directory: Path) -> Path:
-    """Unpack the finished or the interrupted run of a release, and return its run directory."""
+    """Unpack a run of a release, and return its run directory."""
     with tarfile.open(FIXTURES / release / f"{kind}.tar.gz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(directory)

@@ -9,7 +9,7 @@ import pytest
 import torch
 from children import Process
 from safetensors.torch import load_file
-from stored_runs import FIXTURES, RELEASES, contents, unpack
+from stored_runs import FIXTURES, RUNS, contents, training_script, unpack
 
 from hf_diloco.core.codec import digest
 from hf_diloco.errors import DiLoCoError
@@ -20,17 +20,19 @@ from hf_diloco.syncer.disk.saved_run import latest_run
 from hf_diloco.syncer.disk.tape import read_events
 from hf_diloco.syncer.ledger import Account
 
+NUM_STEPS = {"b697e99": 120, "2546aff": 120, "58eaa23": 130}
+MERGE_RULES = {"b697e99": "rda-per-tensor", "2546aff": "rda", "58eaa23": "auto"}
+
 
 @pytest.mark.fast
-@pytest.mark.parametrize("kind", ["finished", "interrupted"])
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(("release", "kind"), RUNS)
 def test_status_report_and_export(hf_diloco, tmp_path, release, kind):
     run = unpack(release, kind, tmp_path)
     original, status = contents(run), json.loads((run / "status.json").read_text())
 
     code, out, _ = hf_diloco("status", run)
     assert code == 0
-    assert f"step {status['outer_step']} of 120 · {status['merges']} merges" in out
+    assert f"step {status['outer_step']} of {NUM_STEPS[release]} · {status['merges']} merges" in out
     assert f"learner 1: {'finished' if kind == 'finished' else 'disconnected'}," in out
 
     assert hf_diloco("report", run, "--out", tmp_path / "report.html")[0] == 0
@@ -41,7 +43,7 @@ def test_status_report_and_export(hf_diloco, tmp_path, release, kind):
     torch.testing.assert_close(exported, stored, rtol=0, atol=0)
 
     saved = latest_run(RunDirectory(run, create=False))
-    assert saved.terms.config.merge == {"b697e99": "rda-per-tensor", "2546aff": "rda"}[release]
+    assert saved.terms.config.merge == MERGE_RULES[release]
     assert saved.fragment(0).digest == digest(saved.fragment(0).tensors["published"])
     merged = {values["learner_id"]: Account(**values).tokens_merged for values in saved.facts.accounts}
     assert merged == {row["learner_id"]: row["tokens_merged"] for row in status["learners"]}
@@ -50,24 +52,28 @@ def test_status_report_and_export(hf_diloco, tmp_path, release, kind):
 
 @pytest.mark.distributed
 @pytest.mark.long
-@pytest.mark.parametrize("release", RELEASES)
-def test_an_interrupted_run_resumes(tmp_path, release):
-    run = RunDirectory(unpack(release, "interrupted", tmp_path), create=False)
+@pytest.mark.parametrize(("release", "kind"), [run for run in RUNS if run[1] != "finished"])
+def test_interrupted_run_resumes(tmp_path, release, kind):
+    run = RunDirectory(unpack(release, kind, tmp_path), create=False)
     original, before, saved = contents(run.path), run.load_status(), latest_run(run)
     digests = [digest(saved.fragment(index).tensors["published"]) for index in range(4)]
 
     command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--resume", "--num-learners", 2]
-    process = Process([*command, "--run-dir", "run", FIXTURES / "train.py"], tmp_path / "log", directory=tmp_path)
+    command += ["--syncer-shards", 2] if kind == "interrupted-sharded" else []
+    process = Process([*command, "--run-dir", "run", training_script(release)], tmp_path / "log", directory=tmp_path)
     assert process.wait(800) == 0, process.tail()
 
     (recovered,) = (event for event in read_events(run.tape) if isinstance(event, events.Recovered))
     assert (recovered.outer_step, recovered.merges_lost) == (before.outer_step, 0)
     assert [fragment.digest for fragment in recovered.fragments] == digests
     after = run.load_status()
-    assert (after.state, after.outer_step) == ("finished", 120)
+    assert (after.state, after.outer_step) == ("finished", NUM_STEPS[release])
     assert after.merges > before.merges
     assert min(row.loss for row in after.learners if row.loss) < min(row.loss for row in before.learners)
-    assert contents(run.path / "backup-format-1") == original
+    if release == "58eaa23":
+        assert (after.coverage.examples_trained, after.coverage.examples_unread) == (1024, 0)
+    else:
+        assert contents(run.path / "backup-format-1") == original
 
 
 @pytest.mark.fast

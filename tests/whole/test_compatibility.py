@@ -1,22 +1,26 @@
 """Flags, signatures, import paths, JSON keys and metric names of earlier releases keep working."""
 
-import importlib
+import importlib.util
 import json
 import pkgutil
+from pathlib import Path
 
+import msgspec
 import pytest
 import torch
 from in_process_world import World
-from released_interface import commands, parameters
+from released_interface import commands, parameters, variables
 from stored_runs import FIXTURES, RELEASES, unpack
 
+import hf_diloco
 from hf_diloco._deprecated import MOVED_MODULES, MOVED_NAMES
 from hf_diloco.chaos.faults import choose
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.merge import MergeAccumulator
 from hf_diloco.monitoring.metrics import METRICS, numbers
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.tape import read_events, read_tape
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:(hf_diloco|The fault).* is deprecated")]
 
@@ -55,6 +59,15 @@ def test_signatures(interface):
             if broken(old, new) or [word.strip("!") for word in new[: len(positional)]] != positional:
                 problems[name] = (old, new)
     assert not problems
+
+
+def test_modules(interface):
+    assert [name for name in interface.get("modules", "").split() if importlib.util.find_spec(name) is None] == []
+
+
+def test_environment_variables(interface):
+    source = "".join(path.read_text() for path in Path(hf_diloco.__file__).parent.rglob("*.py"))
+    assert set(interface.get("variables", [])) <= variables(source)
 
 
 def test_fault_names(interface):
@@ -103,8 +116,12 @@ def json_keys(run):
 
 def test_json_keys_and_states(release, current_run, tmp_path):
     old, new = unpack(release, "finished", tmp_path), current_run[0]
-    late = key_paths({**events.to_line(events.Late(learner_id=0)), "seconds": 0}, "late")  # one learner is never late
-    assert json_keys(old) - json_keys(new) - late == set()
+    # The current run has no late learner and no distributed data, so those records are decoded and written again.
+    lines = [{**events.to_line(event), "seconds": 0} for event in read_events(old / "tape.jsonl")]
+    rewritten = [(line, line["kind"]) for line in lines if line["kind"] in ("late", "data", "data_join")]
+    coverage = msgspec.to_builtins(RunDirectory(old, create=False).load_status().coverage)
+    rewritten.append((coverage, "status.json.coverage"))
+    assert json_keys(old) - json_keys(new) - {key for record in rewritten for key in key_paths(*record)} == set()
     for run in (old, new):
         status = json.loads((run / "status.json").read_text())
         assert (status["state"], status["learners"][0]["state"]) == ("finished", "left")
