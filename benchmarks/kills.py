@@ -28,12 +28,12 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-import train_rested
-from train_rested import NUM_FRAGMENTS, SYNC_EVERY
+import train_fixed_step
+from train_fixed_step import NUM_FRAGMENTS, SYNC_EVERY
 
 from hf_diloco.syncer.disk.tape import read_tape
 
-SCRIPT = Path(train_rested.__file__)
+SCRIPT = Path(train_fixed_step.__file__)
 HEALTHY_SECONDS, EVERY_SECONDS, DEADLINE_SECONDS = 25.0, 30.0, 300.0
 
 

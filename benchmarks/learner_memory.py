@@ -41,7 +41,7 @@ from hf_diloco.links.base import Received, SyncerLinks
 from hf_diloco.links.syncer_end import RpcSyncerLinks
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.simulate.plan import Needs
-from hf_diloco.syncer.terms import Terms
+from hf_diloco.syncer.admission import Terms
 
 NUM_TENSORS = 96
 ROW_SIZE = 1024

@@ -28,8 +28,8 @@ from hf_diloco import SyncerConfig
 from hf_diloco.core import messages as ms
 from hf_diloco.core.codec import decode, decoded_slabs, digest, encode
 from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.local_fragment import Arrival, Shipped
 from hf_diloco.core.merge import MergeAccumulator
-from hf_diloco.core.own_fragment import Arrival, Shipped
 from hf_diloco.learner.exchange import decoded
 from hf_diloco.syncer.state import GlobalState
 

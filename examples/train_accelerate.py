@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader
 from transformers import AutoTokenizer, HfArgumentParser, default_data_collator, get_scheduler, set_seed
 
 from hf_diloco import DiLoCo
-from hf_diloco.integrations.directories import current_learner_directory
+from hf_diloco.integrations.trainer.directories import current_learner_directory
 
 
 @dataclass

@@ -122,12 +122,16 @@ def fork_zygote(role: str) -> None:
     parent = os.getpid()
     if pid := os.fork():
         theirs.close()
-        helper.ahead["torch_rpc.zygote"] = Fork(pid), ours
+        helper.ahead["torch_rpc.fork_server"] = Fork(pid), ours
         return
     for number, fd in enumerate((os.open(os.devnull, os.O_RDWR), 0, 2, theirs.fileno())):
         os.dup2(fd, number)
     os.closerange(4, os.sysconf("SC_OPEN_MAX"))
-    run([sys.executable, "-m", "hf_diloco.links.torch_rpc.zygote", "3", str(parent), role], helper._environment(), "/")
+    run(
+        [sys.executable, "-m", "hf_diloco.links.torch_rpc.fork_server", "3", str(parent), role],
+        helper._environment(),
+        "/",
+    )
 
 
 def become(

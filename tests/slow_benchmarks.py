@@ -10,8 +10,8 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long]
 UNTRAINED_LOSS = math.log(256)  # of a byte-level model
 
 
-def test_against_paper(tmp_path):
-    output = run_benchmark("against_paper.py", tmp_path)
+def test_simulator_vs_paper(tmp_path):
+    output = run_benchmark("simulator_vs_paper.py", tmp_path)
     assert figures(output, "60 cells: root mean square error # points")[0] < 3
     assert figures(output, "# of 60 cells within 15 %")[0] >= 50
 
@@ -30,8 +30,8 @@ def test_data_distribution(tmp_path):
     assert 0 < distribution < step
 
 
-def test_foretold(tmp_path):
-    output = run_benchmark("foretold.py --seeds 1 --minutes 0.25", tmp_path)
+def test_simulator_vs_chaos(tmp_path):
+    output = run_benchmark("simulator_vs_chaos.py --seeds 1 --minutes 0.25", tmp_path)
     num_faults, step_seconds, *goodputs_and_merges = figures(output, "^ 1 # # # # # #$")
     assert num_faults >= 1
     assert step_seconds > 0.5
@@ -83,7 +83,7 @@ def test_sorted_labels(tmp_path, hub_environment):
 
 
 def test_storm(tmp_path):
-    output = run_benchmark("storm.py --seeds 1 --minutes 0.25", tmp_path)
+    output = run_benchmark("chaos_goodput.py --seeds 1 --minutes 0.25", tmp_path)
     num_faults, goodput, _, loss_ratio = figures(output, "^ 1 # # # s #")
     assert num_faults >= 1
     assert goodput > 0

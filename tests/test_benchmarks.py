@@ -16,7 +16,9 @@ def scripts_run_by(name):
 def test_every_benchmark_has_a_test():
     tested = scripts_run_by("test_benchmarks.py") | scripts_run_by("slow_benchmarks.py")
     others = {path.stem for path in BENCHMARKS.glob("*.py") if path.name not in tested}
-    assert {name for name in others if not name.startswith("quality")} == {"train_rested"}  # the learner of kills.py
+    assert {name for name in others if not name.startswith("quality")} == {
+        "train_fixed_step"
+    }  # the learner of kills.py
 
 
 @pytest.mark.parametrize("script", sorted({*scripts_run_by("slow_benchmarks.py"), "quality.py"}))
@@ -24,8 +26,8 @@ def test_a_slow_benchmark_shows_its_help(script, tmp_path):
     assert f"usage: {script}" in run_benchmark(f"{script} --help", tmp_path)
 
 
-def test_door_rate(tmp_path):
-    output = run_benchmark("door_rate.py --megabytes 1 --repeats 1", tmp_path)
+def test_relay_rate(tmp_path):
+    output = run_benchmark("relay_rate.py --megabytes 1 --repeats 1", tmp_path)
     for route in ("plain socket", "relay", "relay in TLS"):
         assert figures(output, f"{route} best # MB/s")[0] > 0
     assert figures(output, "TLS handshake, resumed: median # ms")[0] > 0

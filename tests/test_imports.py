@@ -76,7 +76,7 @@ def test_nothing_that_waits_looks_at_the_wall_clock():
     how old a file is, and `doctor` compares it."""
     found = {str(path.relative_to(SOURCE)) for path in MODULES if "time.time()" in path.read_text(encoding="utf-8")}
     assert found == {
-        "chaos/storm.py",
+        "chaos/injector.py",
         "cli/doctor.py",
         "monitoring/status.py",
         "syncer/disk/status_file.py",

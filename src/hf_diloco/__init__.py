@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from hf_diloco.data.sharding import shard_dataset
     from hf_diloco.errors import DiLoCoError
     from hf_diloco.integrations.accelerate import DiLoCo
-    from hf_diloco.integrations.checkpoints import last_checkpoint
+    from hf_diloco.integrations.trainer.checkpoints import last_checkpoint
     from hf_diloco.integrations.transformers import DiLoCoCallback
     from hf_diloco.launcher.ray.backend import RayBackend
     from hf_diloco.launcher.run import Run
@@ -33,7 +33,7 @@ _HOMES = {
     "Run": "hf_diloco.launcher.run",
     "RunResult": "hf_diloco.launcher.supervisor",
     "SyncerConfig": "hf_diloco.core.settings",
-    "last_checkpoint": "hf_diloco.integrations.checkpoints",
+    "last_checkpoint": "hf_diloco.integrations.trainer.checkpoints",
     "shard_dataset": "hf_diloco.data.sharding",
     "DiLoCoError": "hf_diloco.errors",
 }

@@ -11,10 +11,10 @@ from rich.console import Console
 from tapes import merge_of, update
 
 from hf_diloco.chaos.faults import Fault
+from hf_diloco.chaos.injector import Happening
 from hf_diloco.chaos.report import judge, merged_tokens, render, unaccounted
-from hf_diloco.chaos.storm import Happening
+from hf_diloco.syncer.accounting import Account
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.ledger import Account
 
 pytestmark = pytest.mark.fast
 

@@ -13,11 +13,11 @@ from hf_diloco.core.messages import Hello
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.port import handshake
+from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, save_run
+from hf_diloco.syncer.initialization import Supply
 from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.supply import Supply
-from hf_diloco.syncer.terms import Terms
 
 pytestmark = pytest.mark.fast
 

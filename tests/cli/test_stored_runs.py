@@ -13,12 +13,12 @@ from stored_runs import FIXTURES, RUNS, contents, training_script, unpack
 
 from hf_diloco.core.codec import digest
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.syncer.accounting import Account
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.run_format import RUN_FORMAT, check_format, upgrade_metadata
 from hf_diloco.syncer.disk.saved_run import latest_run
 from hf_diloco.syncer.disk.tape import read_events
-from hf_diloco.syncer.ledger import Account
 
 NUM_STEPS = {"b697e99": 120, "2546aff": 120, "58eaa23": 130}
 MERGE_RULES = {"b697e99": "rda-per-tensor", "2546aff": "rda", "58eaa23": "auto"}

@@ -10,7 +10,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.own_fragment import Arrival, Cut, Settled, Shipped
+from hf_diloco.core.local_fragment import Arrival, Cut, Settled, Shipped
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Kind, Operation, Progress
 

@@ -13,7 +13,7 @@ from test_rounds_properties import check_world, faults, relaxed, worlds
 
 from hf_diloco.core import flow
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.syncer.terms import Terms, layout_of
+from hf_diloco.syncer.admission import Terms, layout_of
 
 pytestmark = pytest.mark.fast
 

@@ -16,16 +16,16 @@ from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.data_ledger import DataState
 from hf_diloco.core.data_records import DataSpec
 from hf_diloco.core.ending import SaveFinal
+from hf_diloco.core.local_fragment import Arrival, Cut, Settled, Shipped
 from hf_diloco.core.open_rounds import MergeRound
-from hf_diloco.core.own_fragment import Arrival, Cut, Settled, Shipped
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Kind, Progress
 from hf_diloco.core.rounds import Recovered, Rounds
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.readers import Source, StreamReader, TableReader
+from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.distribution import Distribution
-from hf_diloco.syncer.terms import Terms
 
 NUM_FRAGMENTS, SYNC_EVERY, LATENCY = 2, 4, 0.02
 

@@ -12,9 +12,9 @@ from safetensors.torch import load_file
 
 from hf_diloco.chaos.report import unaccounted
 from hf_diloco.core.codec import digest
+from hf_diloco.syncer.accounting import Account
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import latest_run
-from hf_diloco.syncer.ledger import Account
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 

@@ -4,7 +4,7 @@ import pytest
 from scripted import ScriptedLearner
 from trainers import Run
 
-from hf_diloco.integrations import membership
+from hf_diloco.integrations.shared import membership
 
 
 @pytest.fixture(autouse=True)

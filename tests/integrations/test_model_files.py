@@ -10,7 +10,7 @@ from trainers import make_model
 from transformers import AutoTokenizer, BertConfig, BertTokenizer, DataCollatorWithPadding, TrainerCallback
 
 from hf_diloco.data.tokens import TokenCounter
-from hf_diloco.integrations.model_files import model_files
+from hf_diloco.integrations.shared.model_files import model_files
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.syncer.export import export_model
 

@@ -13,7 +13,7 @@ from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback, last_checkpoint
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.integrations.directories import REPLAY_OUTPUTS
+from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
 
 pytestmark = pytest.mark.fast
 

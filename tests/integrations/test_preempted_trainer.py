@@ -11,7 +11,7 @@ from scripted import ScriptedLearner
 from trainers import make_trainer, plugin
 from transformers import TrainerCallback
 
-from hf_diloco.integrations import membership
+from hf_diloco.integrations.shared import membership
 from hf_diloco.integrations.transformers import DiLoCoCallback
 
 pytestmark = pytest.mark.fast

@@ -18,7 +18,7 @@ sys.path.append({str(Path(__file__).parent)!r})
 from scripted import ScriptedLearner
 from trainers import make_trainer
 from hf_diloco import DiLoCoCallback
-from hf_diloco.integrations import membership
+from hf_diloco.integrations.shared import membership
 membership.Leader = ScriptedLearner
 """
 REPORT = "\nprint('joined for', [learner.total_steps for learner in ScriptedLearner.instances])"

@@ -9,7 +9,7 @@ from torch import nn
 from trainers import NUM_SAMPLES, Recorder, make_trainer, plugin
 
 from hf_diloco.errors import DiLoCoWarning
-from hf_diloco.integrations.schedules import follow, num_steps
+from hf_diloco.integrations.shared.schedules import follow, num_steps
 from hf_diloco.integrations.transformers import DiLoCoCallback
 
 pytestmark = pytest.mark.fast

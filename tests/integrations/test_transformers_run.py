@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from trainers import callback, make_trainer, mixtral
 from transformers import TrainerCallback
 
-from hf_diloco.integrations.trainer_stack import trainer_above
+from hf_diloco.integrations.trainer.stack import trainer_above
 from hf_diloco.learner.rank import Rank
 
 pytestmark = pytest.mark.fast

@@ -54,7 +54,7 @@ def links_begin_with_torch_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def start(module: str, arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes] | Process, socket.socket]:
         is_elsewhere = os.readlink("/proc/thread-self/ns/net") != os.readlink("/proc/self/ns/net")
-        if module != "torch_rpc.zygote" or is_elsewhere:
+        if module != "torch_rpc.fork_server" or is_elsewhere:
             return execute(module, arguments)
         ours, theirs = socket.socketpair()
         command = [sys.executable, "-m", f"hf_diloco.links.{module}", 3, server().process.pid, *arguments]

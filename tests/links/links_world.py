@@ -99,7 +99,7 @@ def forks_of(role: str, root: psutil.Process | None = None) -> list[psutil.Proce
     for process in (root or psutil.Process()).children(recursive=True):
         try:
             command, parent = command_of(process), process.parent()
-            is_one = "hf_diloco.links.torch_rpc.zygote" in command and command[-1] == role
+            is_one = "hf_diloco.links.torch_rpc.fork_server" in command and command[-1] == role
             if is_one and parent and command_of(parent) == command:
                 found.append(process)
         except psutil.NoSuchProcess:

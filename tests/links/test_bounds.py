@@ -26,10 +26,11 @@ from hf_diloco.links.host.loop import Loop
 from hf_diloco.links.port import tls
 from hf_diloco.links.port.relay import relay
 from hf_diloco.links.port.token import Token, make_certificate, read_token, write_token
-from hf_diloco.links.torch_rpc import courier, gateway
-from hf_diloco.links.torch_rpc.courier import in_words
-from hf_diloco.links.torch_rpc.gateway import Gateway
-from hf_diloco.links.torch_rpc.zygote import _Zygote
+from hf_diloco.links.torch_rpc import client as courier
+from hf_diloco.links.torch_rpc import server as gateway
+from hf_diloco.links.torch_rpc.client import in_words
+from hf_diloco.links.torch_rpc.fork_server import _Zygote
+from hf_diloco.links.torch_rpc.server import Gateway
 
 pytestmark = pytest.mark.fast
 

@@ -113,7 +113,11 @@ def test_any_process_of_a_link_is_killed(pair: tuple) -> None:
         (process,) = forks_of(role)
         process.kill()
         comes_back(*pair)
-    for module, *role in (("torch_rpc.zygote", "courier"), ("torch_rpc.zygote", "gateway"), ("port.door",)):
+    for module, *role in (
+        ("torch_rpc.fork_server", "courier"),
+        ("torch_rpc.fork_server", "gateway"),
+        ("port.listener",),
+    ):
         found = [process for process in descendants(f"hf_diloco.links.{module}") if command_of(process)[5:] == role]
         (parent,) = (process for process in found if process.parent() not in found)
         parent.kill()
@@ -133,7 +137,7 @@ def test_a_process_of_a_link_is_stopped(pair: tuple) -> None:
 
 def test_why_a_link_was_dropped_is_known_although_the_door_says_so_late(pair: tuple) -> None:
     syncer, link = pair
-    (door,) = (process for process in descendants("hf_diloco.links.port.door") if process.ppid() == os.getpid())
+    (door,) = (process for process in descendants("hf_diloco.links.port.listener") if process.ppid() == os.getpid())
     (gateway,) = forks_of("gateway")
     door.suspend()
     syncer.drop(0, "for the test")
@@ -267,7 +271,7 @@ def test_garbage_at_the_door(pair: tuple, connect: Callable) -> None:
         sock.close()
     link.send(Notice(text="well"))
     until(syncer, lambda event: isinstance(event, Received) and event.message == Notice(text="well"))
-    (door,) = descendants("hf_diloco.links.port.door")
+    (door,) = descendants("hf_diloco.links.port.listener")
     wait_until(lambda: door.num_fds() < 30 and door.num_threads() < 20, "the door forgets them")
 
 

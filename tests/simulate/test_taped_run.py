@@ -6,7 +6,7 @@ import pytest
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError
-from hf_diloco.report.story import Story
+from hf_diloco.report.timeline import Story
 from hf_diloco.simulate.cluster import DECOUPLED, Cluster
 from hf_diloco.simulate.cluster_run import ClusterRun
 from hf_diloco.simulate.taped_run import run_on_tape

@@ -4,11 +4,11 @@ import pytest
 
 from hf_diloco import SyncerConfig
 from hf_diloco.core import shard_messages as sm
+from hf_diloco.syncer.admission import layout_of
 from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.shards.storage import ShardStorage
 from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.terms import layout_of
 
 pytestmark = pytest.mark.fast
 

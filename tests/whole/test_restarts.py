@@ -15,7 +15,7 @@ from in_process_world import RestartWorld, World, make_model, parameters, train,
 from hf_diloco import SyncerConfig
 from hf_diloco.core.messages import Version
 from hf_diloco.errors import LearnerRefusedError
-from hf_diloco.report.story import Story
+from hf_diloco.report.timeline import Story
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import latest_run, put_newer_aside
 from hf_diloco.syncer.disk.tape import read_tape

@@ -12,9 +12,9 @@ from rich.table import Table
 from rich.text import Text
 
 from hf_diloco.chaos.faults import NETWORK_KINDS
-from hf_diloco.chaos.storm import Happening
+from hf_diloco.chaos.injector import Happening
+from hf_diloco.syncer.accounting import Account
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.ledger import Account
 
 _NOTICED_SECONDS = 5.0  # after the end of a fault: what comes later has another reason
 

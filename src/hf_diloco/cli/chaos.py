@@ -13,7 +13,7 @@ from rich.console import Console
 
 from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault, choose, storm
-from hf_diloco.chaos.storm import Storm
+from hf_diloco.chaos.injector import Storm
 from hf_diloco.cli.options import (
     AccelerateConfig,
     Module,
@@ -173,8 +173,8 @@ def chaos(
 def _train(run: StormyRun, settings: dict[str, Any], console: Console) -> tuple[list[events.Event], dict[str, Any]]:
     """Its tape, and the report on it."""
     from hf_diloco.chaos.report import judge
+    from hf_diloco.syncer.accounting import Account
     from hf_diloco.syncer.disk.saved_run import latest_run
-    from hf_diloco.syncer.ledger import Account
 
     with Display(console) as display, on_stop_signal(run.request_stop):
         good = run.run(display, settings).ok

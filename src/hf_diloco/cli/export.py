@@ -30,9 +30,9 @@ def export(
         raise ConfigError(f"{out} is a file. Specify a directory.")
     _refuse_to_lose(directory, out, force)
 
+    from hf_diloco.syncer.accounting import Account
     from hf_diloco.syncer.disk.saved_run import latest_run, run_of_step
     from hf_diloco.syncer.export import export_model, run_facts
-    from hf_diloco.syncer.ledger import Account
 
     found = latest_run(directory) if checkpoint is None else run_of_step(directory, checkpoint)
     if found is None and not directory.has_run:

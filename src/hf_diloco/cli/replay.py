@@ -15,7 +15,7 @@ from rich.progress import Progress
 
 from hf_diloco.cli.options import AccelerateConfig, Module, RunDir, Script, ScriptArgs, script_words
 from hf_diloco.errors import ConfigError
-from hf_diloco.integrations.directories import REPLAY_OUTPUTS
+from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
 from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers, shared_environment, training_command
 from hf_diloco.launcher.supervisor import new_run_dir
 from hf_diloco.monitoring.formatting import shorter

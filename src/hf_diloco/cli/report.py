@@ -31,7 +31,7 @@ def report(
         raise ConfigError("The report requires plotly: pip install 'hf-diloco[report]'")
 
     from hf_diloco.report.page import page
-    from hf_diloco.report.story import Story
+    from hf_diloco.report.timeline import Story
 
     try:
         story = Story().read(_events(directory))

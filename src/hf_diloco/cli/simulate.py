@@ -105,7 +105,7 @@ def _check_output(plot: Path | None, is_twofold: bool) -> None:
 
 
 def _write_tape(cluster: Cluster, settings: Row, run_dir: Path) -> None:
-    from hf_diloco.report.story import Story
+    from hf_diloco.report.timeline import Story
     from hf_diloco.simulate.taped_run import run_on_tape
     from hf_diloco.syncer.disk.run_directory import RunDirectory
     from hf_diloco.syncer.disk.tape import iterate_tape

@@ -20,7 +20,7 @@ from enum import IntEnum
 from typing import Any
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.own_fragment import Arrival, Cut, OwnFragment, Settled, Shipped
+from hf_diloco.core.local_fragment import Arrival, Cut, OwnFragment, Settled, Shipped
 from hf_diloco.core.pace import Clock
 from hf_diloco.errors import LearnerRefusedError, MessageError
 

@@ -21,11 +21,11 @@ from hf_diloco.data.readers import Source
 from hf_diloco.data.sharding import data_seed, num_shards_of
 from hf_diloco.data.sources import source_of
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning, UnsupportedError
-from hf_diloco.integrations.arguments import check_loop, epochs_of, plugin_of, updates_of
-from hf_diloco.integrations.distribution import wants_distribution
-from hf_diloco.integrations.loop_data import LoopData
-from hf_diloco.integrations.membership import Membership, check_token, inner_optimizer, reseed
-from hf_diloco.integrations.schedules import num_steps, warn_if_stuck
+from hf_diloco.integrations.loop.data import LoopData
+from hf_diloco.integrations.shared.arguments import check_loop, epochs_of, plugin_of, updates_of
+from hf_diloco.integrations.shared.distribution import wants_distribution
+from hf_diloco.integrations.shared.membership import Membership, check_token, inner_optimizer, reseed
+from hf_diloco.integrations.shared.schedules import num_steps, warn_if_stuck
 from hf_diloco.learner.warm_up import around_steps
 from hf_diloco.links.base import LearnerLink
 

@@ -22,7 +22,7 @@ def main() -> None:
     target = find_target(words)
     target.set_import_path()
     if target.kind != "executable":
-        helper.ahead["torch_rpc.zygote"] = helper.start("torch_rpc.zygote", ["courier"])
+        helper.ahead["torch_rpc.fork_server"] = helper.start("torch_rpc.fork_server", ["courier"])
         for name in ("transformers", "accelerate"):
             importlib.import_module(f"hf_diloco.integrations.{name}")
     helper.set_name("standby")

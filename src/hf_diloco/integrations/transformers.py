@@ -16,16 +16,16 @@ from transformers.trainer_utils import IntervalStrategy, SaveStrategy, Scheduler
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.sharding import data_seed
 from hf_diloco.errors import ConfigError, DiLoCoWarning, UnsupportedError
-from hf_diloco.integrations.arguments import plugin_of
-from hf_diloco.integrations.checkpoints import keep_best, load_all
-from hf_diloco.integrations.directories import use_learner_directory
-from hf_diloco.integrations.distribution import wants_distribution
-from hf_diloco.integrations.membership import Membership, check_token, reseed
-from hf_diloco.integrations.outputs import Outputs
-from hf_diloco.integrations.schedules import warn_if_stuck, warn_of_length
-from hf_diloco.integrations.trainer_data import OpenEpochs, TrainerData, trainer_source
-from hf_diloco.integrations.trainer_loss import RecentLoss
-from hf_diloco.integrations.trainer_stack import end_training, put_first, resumed_from, save, serves, trainer_above
+from hf_diloco.integrations.shared.arguments import plugin_of
+from hf_diloco.integrations.shared.distribution import wants_distribution
+from hf_diloco.integrations.shared.membership import Membership, check_token, reseed
+from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
+from hf_diloco.integrations.trainer.checkpoints import keep_best, load_all
+from hf_diloco.integrations.trainer.data import OpenEpochs, TrainerData, trainer_source
+from hf_diloco.integrations.trainer.directories import use_learner_directory
+from hf_diloco.integrations.trainer.loss import RecentLoss
+from hf_diloco.integrations.trainer.outputs import Outputs
+from hf_diloco.integrations.trainer.stack import end_training, put_first, resumed_from, save, serves, trainer_above
 from hf_diloco.links.base import LearnerLink
 
 logger = logging.getLogger(__name__)

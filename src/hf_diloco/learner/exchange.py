@@ -21,9 +21,9 @@ from hf_diloco.core import messages as ms
 from hf_diloco.core.codec import decode, decoded_slabs, digest, encode, slabs
 from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.fragments import Fragment, FragmentLayout
+from hf_diloco.core.local_fragment import Arrival, Cut, Settled, Shipped
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.message_json import from_wire, to_wire
-from hf_diloco.core.own_fragment import Arrival, Cut, Settled, Shipped
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, Operation, Progress
 from hf_diloco.errors import DiLoCoError, LearnerRefusedError, MessageError

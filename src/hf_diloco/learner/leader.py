@@ -29,8 +29,8 @@ from hf_diloco.learner.agreement import OneRank, Plan, Ranks, Word
 from hf_diloco.learner.data_client import DataClient
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import Patience, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
+from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, Undone
 from hf_diloco.learner.rank import Rank, never
-from hf_diloco.learner.undone import LEAST_SYNC_EVERY, Undone
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot

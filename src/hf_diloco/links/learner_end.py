@@ -146,7 +146,7 @@ class RpcLearnerLink:
     def _start_zygote(self) -> None:
         assert self._loop is not None
         self._zygote_is_ready = False
-        self._zygote = Helper(self._loop, "torch_rpc.zygote", ["courier"], self._zygote_says, self._zygote_gone)
+        self._zygote = Helper(self._loop, "torch_rpc.fork_server", ["courier"], self._zygote_says, self._zygote_gone)
 
     def _zygote_says(self, message: dict[str, Any]) -> None:
         if message["op"] == "ready":

@@ -180,7 +180,7 @@ class RpcSyncerLinks:
 
     def _start_door(self) -> None:
         assert self._loop is not None
-        self._door = Helper(self._loop, "port.door", [], self._door_says, self._door_gone)
+        self._door = Helper(self._loop, "port.listener", [], self._door_says, self._door_gone)
         files = {"certificate": self._certificate, "status": self._status}
         start = {
             "op": "start", "secret": self._secret, "timeout": self._timeout,
@@ -190,7 +190,7 @@ class RpcSyncerLinks:
 
     def _start_zygote(self) -> None:
         assert self._loop is not None
-        self._zygote = Helper(self._loop, "torch_rpc.zygote", ["gateway"], self._zygote_says, self._zygote_gone)
+        self._zygote = Helper(self._loop, "torch_rpc.fork_server", ["gateway"], self._zygote_says, self._zygote_gone)
 
     def _restart(self, start: Callable[[], None]) -> None:
         """In a moment: what ended at once may end at once again."""

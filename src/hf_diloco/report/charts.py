@@ -9,7 +9,7 @@ from numpy.typing import ArrayLike, NDArray
 from plotly.graph_objects import Figure
 from plotly.subplots import make_subplots
 
-from hf_diloco.report.story import Story
+from hf_diloco.report.timeline import Story
 
 Numbers = NDArray[np.float64]
 

@@ -15,7 +15,7 @@ from plotly.offline import get_plotlyjs
 
 from hf_diloco.core.coverage import Coverage
 from hf_diloco.report import charts
-from hf_diloco.report.story import Incident, Story
+from hf_diloco.report.timeline import Incident, Story
 
 
 def page(story: Story, title: str) -> str:

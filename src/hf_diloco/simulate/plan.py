@@ -21,9 +21,9 @@ from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import ConfigError
 from hf_diloco.simulate.cluster import ELASTIC, Cluster
 from hf_diloco.simulate.cluster_run import measure
+from hf_diloco.syncer.admission import layout_of
 from hf_diloco.syncer.disk.saver import JOURNAL_BYTES_A_PARAMETER
 from hf_diloco.syncer.shards.capacity import checkpoint_bytes_per_parameter, state_bytes_per_parameter
-from hf_diloco.syncer.terms import layout_of
 
 _FORMATS = ("bf16", "int8", "int4")  # in order of preference
 _BANDWIDTH_FRACTION = 0.5  # the rest is left for joining learners and other traffic

@@ -25,9 +25,9 @@ from hf_diloco.core.messages import Version
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.base import LinkDown, Received, SyncerLinks
 from hf_diloco.simulate.recording import Arrival, Cut, Life, Merge, Recording, Restart
+from hf_diloco.syncer.admission import Terms, layout_of
+from hf_diloco.syncer.initialization import Supply
 from hf_diloco.syncer.state import GlobalState, SavedFragment
-from hf_diloco.syncer.supply import Supply
-from hf_diloco.syncer.terms import Terms, layout_of
 
 logger = logging.getLogger(__name__)
 

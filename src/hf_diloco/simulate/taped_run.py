@@ -18,9 +18,9 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.simulate.cluster import DECOUPLED, Cluster
 from hf_diloco.simulate.cluster_run import ClusterRun
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.tape import Tape
-from hf_diloco.syncer.terms import Terms
 
 _TOKENS = 1_000_000  # of a step with all slices
 

@@ -22,17 +22,17 @@ from hf_diloco.core import messages as ms
 from hf_diloco.core.codec import Slabs, decoded_slabs, digest, encode, encoded_size
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.fragments import Fragment
+from hf_diloco.core.local_fragment import Arrival, Cut, Settled, Shipped
 from hf_diloco.core.merge import MergeAccumulator, token_weight
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound
-from hf_diloco.core.own_fragment import Arrival, Cut, Settled, Shipped
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, Kind, Operation, Progress
 from hf_diloco.core.rounds import Rounds
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.learner.exchange import decoded
+from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.terms import Terms
 from hf_diloco.syncer.updates import participant
 
 

@@ -15,9 +15,9 @@ from hf_diloco.core.data_records import DataPlan, DataSpec
 from hf_diloco.core.rounds import Rounds
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
+from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.tape import Tape
-from hf_diloco.syncer.terms import Terms
 
 logger = logging.getLogger(__name__)
 

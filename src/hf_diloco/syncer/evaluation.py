@@ -9,10 +9,10 @@ import time
 from hf_diloco.core import messages as ms
 from hf_diloco.core.rounds import Rounds
 from hf_diloco.links.base import SyncerLinks
+from hf_diloco.syncer.accounting import Ledger
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.saved_run import Evaluation
 from hf_diloco.syncer.disk.tape import Tape
-from hf_diloco.syncer.ledger import Ledger
 
 logger = logging.getLogger(__name__)
 

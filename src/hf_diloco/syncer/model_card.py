@@ -9,7 +9,7 @@ from typing import Any
 from hf_diloco.core.coverage import Coverage
 from hf_diloco.core.model_notes import ModelNotes
 from hf_diloco.core.settings import DefaultNumber, SyncerConfig
-from hf_diloco.syncer.ledger import Account
+from hf_diloco.syncer.accounting import Account
 
 
 def run_facts(

@@ -23,6 +23,8 @@ from hf_diloco.core.rounds import Action, Recovered, Rounds
 from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
+from hf_diloco.syncer.accounting import Ledger
+from hf_diloco.syncer.admission import Terms, undivided_data
 from hf_diloco.syncer.checkpointing import Checkpointer
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.fragment_files import (
@@ -36,13 +38,11 @@ from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.disk.tape import Tape, read_events
 from hf_diloco.syncer.distribution import Distribution
 from hf_diloco.syncer.evaluation import EvaluationSchedule
-from hf_diloco.syncer.ledger import Ledger
+from hf_diloco.syncer.initialization import Supply
 from hf_diloco.syncer.recovery import recover
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
 from hf_diloco.syncer.shards.remote import Reachable, RemoteShards, ShardLost
 from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.supply import Supply
-from hf_diloco.syncer.terms import Terms, undivided_data
 from hf_diloco.syncer.updates import Updates
 
 logger = logging.getLogger(__name__)

@@ -19,6 +19,8 @@ from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_to_dict
 from hf_diloco.core.shards import COORDINATOR
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
+from hf_diloco.syncer.accounting import Ledger
+from hf_diloco.syncer.admission import Terms, fragments_misfit, layout_of
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import flush
 from hf_diloco.syncer.disk.rollback import pending_rollback
@@ -34,11 +36,9 @@ from hf_diloco.syncer.disk.saved_run import (
 from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
-from hf_diloco.syncer.ledger import Ledger
 from hf_diloco.syncer.run import Run
 from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
 from hf_diloco.syncer.shards.remote import RemoteShards
-from hf_diloco.syncer.terms import Terms, fragments_misfit, layout_of
 
 logger = logging.getLogger(__name__)
 

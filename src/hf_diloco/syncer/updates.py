@@ -18,10 +18,10 @@ from hf_diloco.core.merge import token_weight
 from hf_diloco.core.open_rounds import MergeRound
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
+from hf_diloco.syncer.accounting import Ledger
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.journal import Journal, journal_entry
 from hf_diloco.syncer.disk.tape import Tape
-from hf_diloco.syncer.ledger import Ledger
 from hf_diloco.syncer.shards.owner import FragmentOwner
 from hf_diloco.syncer.state import GlobalState
 

@@ -11,14 +11,14 @@ import torch
 from hf_diloco import SyncerConfig
 from hf_diloco.core import messages as ms
 from hf_diloco.core.messages import Version
+from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk.journal import Journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, latest_run
 from hf_diloco.syncer.disk.saver import Saver
 from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.syncer.initialization import Supply
 from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.supply import Supply
-from hf_diloco.syncer.terms import Terms
 
 NUM_FRAGMENTS, FRAGMENT_PARAMETERS = 3, 128
 

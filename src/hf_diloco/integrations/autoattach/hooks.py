@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 
 from hf_diloco.integrations.autoattach import source
 from hf_diloco.integrations.autoattach.imports import when_imported
-from hf_diloco.integrations.directories import redirect_get_last_checkpoint, use_learner_directory
+from hf_diloco.integrations.trainer.directories import redirect_get_last_checkpoint, use_learner_directory
 from hf_diloco.processes.target import ATTACHED, NO_ATTACH, NOT_ATTACHABLE
 
 _STARTUP = str(Path(__file__).with_name("startup"))
@@ -121,6 +121,6 @@ def _set_python_path(*first: str) -> None:
 
 def _is_inside_trainer() -> bool:
     """Whether a Trainer subclass has replaced ``train()`` with a loop of its own."""
-    from hf_diloco.integrations.trainer_stack import trainer_above
+    from hf_diloco.integrations.trainer.stack import trainer_above
 
     return trainer_above() is not None

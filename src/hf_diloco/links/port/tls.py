@@ -1,6 +1,6 @@
 """TLS 1.3 around a connection between courier and door, with a certificate that is pinned by the token.
 
-Nothing is ever resumed: a resumed handshake saves no round trip in TLS 1.3 (benchmarks/door_rate.py has the times).
+Nothing is ever resumed: a resumed handshake saves no round trip in TLS 1.3 (benchmarks/relay_rate.py has the times).
 No torch here: the door imports it.
 """
 

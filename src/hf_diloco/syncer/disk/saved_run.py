@@ -22,6 +22,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.shard_messages import FragmentInfo
 from hf_diloco.core.shards import owner_of
 from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import (
     Checkpoint,
@@ -46,10 +47,9 @@ from hf_diloco.syncer.disk.rollback import all_checkpoints, fallback_step, is_co
 from hf_diloco.syncer.disk.run_directory import RunDirectory, link_tree
 from hf_diloco.syncer.disk.run_format import upgrade_metadata
 from hf_diloco.syncer.disk.tape import read_events
+from hf_diloco.syncer.initialization import Supply
 from hf_diloco.syncer.published import PublishedTensors
 from hf_diloco.syncer.state import GlobalState, SavedFragment
-from hf_diloco.syncer.supply import Supply
-from hf_diloco.syncer.terms import Terms
 
 _LINK_FROM_BYTES = 64 << 20  # smaller constants are written anew: each checkpoint then has its own copy of the bytes
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk.checkpoint import prune_checkpoints
 from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment
 from hf_diloco.syncer.disk.journal import Journal, prune_journal
@@ -19,9 +20,8 @@ from hf_diloco.syncer.disk.rollback import keep_as_fallback, release_fallback
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, keep_for_rollback, save_run
 from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.syncer.initialization import Supply
 from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.supply import Supply
-from hf_diloco.syncer.terms import Terms
 
 logger = logging.getLogger(__name__)
 

@@ -23,6 +23,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.shards import FIRST_SHARD_LINK_ID, SHARD_DISCONNECTED, STOPPED_WAITING, fragments_of, owner_of
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
+from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import read_meta
 from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment, fragment_path, stored_fragments
@@ -34,7 +35,6 @@ from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
 from hf_diloco.syncer.shards.transfer import IN_ORDER, Download, read_chunk
 from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.terms import Terms
 
 logger = logging.getLogger(__name__)
 

@@ -20,6 +20,7 @@ from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received, SyncerLinks
+from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk.fragment_files import fragment_path, read_fragment
 from hf_diloco.syncer.disk.journal import Journal, replay_journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -28,7 +29,6 @@ from hf_diloco.syncer.shards.owner import POLL_SECONDS, FragmentOwner
 from hf_diloco.syncer.shards.storage import ShardCheckpoint, ShardStorage
 from hf_diloco.syncer.shards.transfer import IN_ORDER, Download, read_chunk
 from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.terms import Terms
 
 logger = logging.getLogger(__name__)
 

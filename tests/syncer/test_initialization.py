@@ -3,7 +3,7 @@ import torch
 
 from hf_diloco.core import messages as ms
 from hf_diloco.errors import MessageError
-from hf_diloco.syncer.supply import Supply
+from hf_diloco.syncer.initialization import Supply
 
 pytestmark = pytest.mark.fast
 

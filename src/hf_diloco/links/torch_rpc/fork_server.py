@@ -1,6 +1,6 @@
 """Imports torch once, then forks a disposable courier or gateway for each link, in milliseconds.
 
-``python -m hf_diloco.links.torch_rpc.zygote <fd> <parent pid> courier|gateway``. Started by exec and single-threaded,
+``python -m hf_diloco.links.torch_rpc.fork_server <fd> <parent pid> courier|gateway``. Started by exec and single-threaded,
 so the forks are safe whatever the trainer does (CUDA, threads, notebooks).
 """
 
@@ -139,7 +139,8 @@ def _prepare(zygote: _Zygote, name: str) -> tuple[str | None, str | None]:
 
         torch.ones(1).add_(1)  # the first operation reads about the processor, which the sandbox forbids later
         wire.install()
-        zygote.role = importlib.import_module(f"hf_diloco.links.torch_rpc.{name}").main
+        module = {"courier": "client", "gateway": "server"}[name]
+        zygote.role = importlib.import_module(f"hf_diloco.links.torch_rpc.{module}").main
     except UnsupportedError as error:
         return str(error), None
     except (ImportError, AttributeError) as error:

@@ -10,7 +10,7 @@ from torch import Tensor
 from transformers import Trainer
 from transformers.trainer_utils import IntervalStrategy
 
-from hf_diloco.integrations.trainer_hooks import MethodHook
+from hf_diloco.integrations.trainer.hooks import MethodHook
 
 _WINDOW_STEPS = 10  # reading a loss waits for the device, so it is not done at every step
 

@@ -15,8 +15,8 @@ from transformers import Trainer, TrainerControl, TrainerState
 from hf_diloco.data.readers import Source
 from hf_diloco.data.sources import source_of
 from hf_diloco.errors import UnsupportedError
-from hf_diloco.integrations.membership import Membership
-from hf_diloco.integrations.trainer_hooks import MethodHook
+from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.trainer.hooks import MethodHook
 
 _PROGRESS = "hf-diloco data progress"  # in trainer_state.json, for a new run that starts from the checkpoint
 

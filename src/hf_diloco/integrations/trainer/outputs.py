@@ -21,7 +21,7 @@ import psutil
 from transformers import Trainer
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.integrations.directories import is_assigned
+from hf_diloco.integrations.trainer.directories import is_assigned
 
 logger = logging.getLogger(__name__)
 

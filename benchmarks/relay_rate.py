@@ -1,6 +1,6 @@
 """How fast are bytes on their way from courier to gateway: a plain socket, the relay, the relay in TLS?
 
-    python benchmarks/door_rate.py [--megabytes 512] [--repeats 7]
+    python benchmarks/relay_rate.py [--megabytes 512] [--repeats 7]
 
 Each way ends in this process, which sends and receives. Between lie, as in a link through the door, two processes that
 relay: the courier's and the door's. The three take turns. Prints MB/s (best and median), the ratio to the plain socket,

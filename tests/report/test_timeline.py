@@ -3,7 +3,7 @@
 import pytest
 from tapes import Fault, lines
 
-from hf_diloco.report.story import Story
+from hf_diloco.report.timeline import Story
 
 pytestmark = pytest.mark.fast
 

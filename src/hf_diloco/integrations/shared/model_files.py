@@ -16,8 +16,8 @@ from transformers import PreTrainedModel
 from transformers.dynamic_module_utils import custom_object_save
 
 from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
-from hf_diloco.integrations.preprocessors import find_preprocessors
-from hf_diloco.integrations.sentence_model import is_sentence_model, save_without_weights
+from hf_diloco.integrations.shared.preprocessors import find_preprocessors
+from hf_diloco.integrations.shared.sentence_model import is_sentence_model, save_without_weights
 from hf_diloco.model.adapters import adapter_name, injected_adapter
 from hf_diloco.model.parameters import ModelParameters
 

@@ -1,6 +1,6 @@
 """Does the simulator foretell what the Decoupled DiLoCo paper (arXiv 2604.21428) reports?
 
-    python benchmarks/against_paper.py
+    python benchmarks/simulator_vs_paper.py
 
 Each cell is ours / the paper's. The paper does not publish how long failures last; one set of numbers, `FAILURES`, was
 fitted to all of its Table 1, and one, `SCAVENGED_LINE_GBITS`, to its data-parallel scavenging.

@@ -22,11 +22,11 @@ from hf_diloco.data.readers import Batch, Source
 from hf_diloco.data.sharding import num_shards_of
 from hf_diloco.data.tokens import TokenCounter
 from hf_diloco.errors import ConfigError, DiLoCoError, DiLoCoWarning, UnsupportedError
-from hf_diloco.integrations.arguments import check_optimizer
 from hf_diloco.integrations.autoattach.hooks import mark_joined
-from hf_diloco.integrations.distribution import agree_on_source
-from hf_diloco.integrations.model_files import changed_files, model_files
-from hf_diloco.integrations.schedules import LENGTH_TOLERANCE, follow
+from hf_diloco.integrations.shared.arguments import check_optimizer
+from hf_diloco.integrations.shared.distribution import agree_on_source
+from hf_diloco.integrations.shared.model_files import changed_files, model_files
+from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, follow
 from hf_diloco.learner.agreement import ranks_of_this_learner
 from hf_diloco.learner.feed import DataFeed
 from hf_diloco.learner.follower import Follower

@@ -1,6 +1,6 @@
 """How much is merged while everything fails: storms of 10 minutes over several seeds, against runs without faults.
 
-    python benchmarks/storm.py [--seeds 1 2 3] [--minutes 10] [--out runs/storms]
+    python benchmarks/chaos_goodput.py [--seeds 1 2 3] [--minutes 10] [--out runs/storms]
 
 Three learners (a small Llama, each inner step at least half a second), one fault every 20 s on average, all kinds
 equally often, the syncer included; stops and cuts last 10 to 30 s. A killed process is started again at once. The run

@@ -1,6 +1,6 @@
 """Does the simulator foretell what a storm does to a run on this machine?
 
-    python benchmarks/foretold.py [--seeds 1 2 3] [--minutes 3] [--out runs/foretold]
+    python benchmarks/simulator_vs_chaos.py [--seeds 1 2 3] [--minutes 3] [--out runs/foretold]
 
 `hf-diloco chaos` trains three learners while all kinds of faults happen to them and to their syncer. Then the simulator
 is given the list of these faults: whom each hit, when, and after how many seconds process or line were back. All else

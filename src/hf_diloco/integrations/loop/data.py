@@ -12,7 +12,7 @@ import torch
 from accelerate import skip_first_batches
 
 from hf_diloco.data.readers import Batch
-from hf_diloco.integrations.membership import Membership
+from hf_diloco.integrations.shared.membership import Membership
 
 logger = logging.getLogger(__name__)
 

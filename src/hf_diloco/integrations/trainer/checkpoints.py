@@ -15,7 +15,7 @@ from transformers import PreTrainedModel, Trainer, trainer_utils
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
-from hf_diloco.integrations.directories import (
+from hf_diloco.integrations.trainer.directories import (
     TRAINER_STATE,
     current_learner_directory,
     newest_checkpoint,

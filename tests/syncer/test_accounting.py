@@ -6,8 +6,8 @@ import pytest
 from tapes import merge_of, update
 
 from hf_diloco.core.messages import Hello, Progress
+from hf_diloco.syncer.accounting import Account, Ledger, Rate
 from hf_diloco.syncer.disk.saved_run import Facts, History
-from hf_diloco.syncer.ledger import Account, Ledger, Rate
 
 pytestmark = pytest.mark.fast
 

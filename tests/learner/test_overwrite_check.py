@@ -6,7 +6,7 @@ from torch import nn
 from transformers.optimization import Adafactor
 
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.learner.undone import Undone
+from hf_diloco.learner.overwrite_check import Undone
 from hf_diloco.model.parameters import ModelParameters
 
 pytestmark = pytest.mark.fast

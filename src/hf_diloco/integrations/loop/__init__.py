@@ -1,0 +1,1 @@
+"""Components of the integration with Accelerate training loops."""

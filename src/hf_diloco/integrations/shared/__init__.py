@@ -1,0 +1,1 @@
+"""Components that the Trainer and Accelerate integrations share."""
