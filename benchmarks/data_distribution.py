@@ -30,7 +30,9 @@ from hf_diloco.core.members import Member
 from hf_diloco.core.messages import DataReport, DataRequest
 from hf_diloco.data.orders import epoch_order
 
-NUM_LEARNERS, STEP_SIZE, STEPS_BETWEEN_KILLS = 8, 4096, 100
+NUM_LEARNERS = 8
+STEP_SIZE = 4096
+STEPS_BETWEEN_KILLS = 100
 CONFIG = SyncerConfig()
 MEMBERS = {who: Member(who, "", []) for who in range(NUM_LEARNERS)}
 REQUEST = DataRequest(first_record=0, number=0, num_wanted=STEP_SIZE)

@@ -34,7 +34,9 @@ from train_fixed_step import NUM_FRAGMENTS, SYNC_EVERY
 from hf_diloco.syncer.disk.tape import read_tape
 
 SCRIPT = Path(train_fixed_step.__file__)
-HEALTHY_SECONDS, EVERY_SECONDS, DEADLINE_SECONDS = 25.0, 30.0, 300.0
+HEALTHY_SECONDS = 25.0
+EVERY_SECONDS = 30.0
+DEADLINE_SECONDS = 300.0
 
 
 class Processes:

@@ -46,7 +46,9 @@ class ScriptedLearners:
     address = "scripted:1"
 
     def __init__(self, shapes: Mapping[str, tuple[int, ...]], num_learners: int, num_merges: int) -> None:
-        self._shapes, self._everybody, self._merges_left = shapes, range(num_learners), num_merges
+        self._shapes = shapes
+        self._everybody = range(num_learners)
+        self._merges_left = num_merges
         self._events: deque[LinkEvent] = deque()
         self._held: dict[tuple[int, int], ms.Version] = {}  # by learner and fragment
         self._payload = _EMPTY  # shared by all updates

@@ -91,7 +91,9 @@ def main() -> None:
     parser.add_argument("--max_steps", type=int, default=300)
     parser.add_argument("--out", type=Path, default=Path("runs/power-cut"))
     options = parser.parse_args()
-    out, generator, training = options.out.absolute(), random.Random(options.seed), [f"--max_steps={options.max_steps}"]
+    out = options.out.absolute()
+    generator = random.Random(options.seed)
+    training = [f"--max_steps={options.max_steps}"]
     shutil.rmtree(out, ignore_errors=True)
     (whole := out / "whole").mkdir(parents=True)
     end(launch(whole, training), whole / "log")

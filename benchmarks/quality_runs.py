@@ -83,7 +83,9 @@ class MeteredRun(VirtualRun):
 
 def train(setup: Setup, lr: float, seed: int) -> Result:
     """Train a model and evaluate it on the held-out data."""
-    started, task, shards = time.process_time(), TASKS[setup.task], range(setup.num_learners)
+    started = time.process_time()
+    task = TASKS[setup.task]
+    shards = range(setup.num_learners)
     compiled = task.llama is not None and not setup.data_parallel  # Python overhead dominates small batches
     learners = [
         Learner(task, batches(task, seed, own, len(shards)), seed=seed, lr=lr, muon=setup.muon, compiled=compiled)

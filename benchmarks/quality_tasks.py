@@ -191,7 +191,9 @@ class Learner:
         self.shapes = {name: tuple(weight.shape) for name, weight in self.weights.items()}
         self.num_tokens = 0
         self.keeps_optimizer_state = False  # when it crashes
-        self._task, self._data, self._lr = task, data, lr
+        self._task = task
+        self._data = data
+        self._lr = lr
         self._loss = torch.compile(_loss, dynamic=False) if compiled else _loss
         hidden = {name for name, shape in self.shapes.items() if muon and len(shape) == 2 and ".layers." in name}
         others = [weight for name, weight in self.weights.items() if name not in hidden]

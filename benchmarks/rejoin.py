@@ -35,7 +35,9 @@ from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.service import Syncer
 
-KILLED_AT, CHECKPOINT_AGE, LATER = 200, 20, (2, 5, 10, 20, 40, 80)
+KILLED_AT = 200
+CHECKPOINT_AGE = 20
+LATER = (2, 5, 10, 20, 40, 80)
 LENGTH, BATCH = 64, 8
 
 

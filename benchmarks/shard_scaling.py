@@ -157,7 +157,9 @@ def measure(num_shards: int, options: argparse.Namespace) -> Measurement:
         time.sleep(options.seconds)
         interface_mbps = 8e-6 * (interface_bytes() - bytes_before) / (time.time() - started_at)
         origin = next(event.time - event.seconds for event in read_events(tape) if isinstance(event, events.Start))
-        period_seconds, period_mbps, num_merges = options.seconds / NUM_PERIODS, [0.0] * NUM_PERIODS, 0
+        period_seconds = options.seconds / NUM_PERIODS
+        period_mbps = [0.0] * NUM_PERIODS
+        num_merges = 0
         for merge in merges():
             if 0 <= (period := int((origin + merge.seconds - started_at) // period_seconds)) < NUM_PERIODS:
                 num_bytes = merge.bytes_received + merge.bytes_published * options.learners

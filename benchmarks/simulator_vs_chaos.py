@@ -30,7 +30,9 @@ from hf_diloco.simulate.taped_run import Counted
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 from hf_diloco.syncer.disk.tape import Line, read_tape
 
-NUM_LEARNERS, STEP_SECONDS, TAIL_SECONDS = 3, 1.0, 60
+NUM_LEARNERS = 3
+STEP_SECONDS = 1.0
+TAIL_SECONDS = 60
 
 
 def storm(seed: int, minutes: float, path: Path) -> None:

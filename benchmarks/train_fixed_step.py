@@ -19,7 +19,10 @@ import torch
 from torch import nn
 from transformers import LlamaConfig, LlamaForCausalLM
 
-REST_SECONDS, TOKENS, NUM_FRAGMENTS, SYNC_EVERY = 0.5, 64, 8, 24
+REST_SECONDS = 0.5
+TOKENS = 64
+NUM_FRAGMENTS = 8
+SYNC_EVERY = 24
 
 
 class Log:

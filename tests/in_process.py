@@ -154,7 +154,9 @@ class InProcessLearnerLink:
     """The learner's end; made by :meth:`InProcessHub.connect`."""
 
     def __init__(self, hub: InProcessHub, learner_id: int, incarnation: str) -> None:
-        self.learner_id, self._incarnation, self._hub = learner_id, incarnation, hub
+        self.learner_id = learner_id
+        self._incarnation = incarnation
+        self._hub = hub
         self._arrivals = hub._new_arrivals()
         self._knows_up = False  # LinkUp of the present link has been received: from now on sending makes sense
         self._error: str | None = None

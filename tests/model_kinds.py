@@ -13,8 +13,14 @@ import transformers as hf
 import trl
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-BATCH_SIZE, LENGTH, NUM_TOKENS, NUM_LABELS = 2, 16, 12, 7
-VOCABULARY, IMAGE_SIZE, IMAGE_TOKEN, NUM_IMAGE_TOKENS = 64, 8, 5, 4
+BATCH_SIZE = 2
+LENGTH = 16
+NUM_TOKENS = 12
+NUM_LABELS = 7
+VOCABULARY = 64
+IMAGE_SIZE = 8
+IMAGE_TOKEN = 5
+NUM_IMAGE_TOKENS = 4
 PROMPT_LENGTH, COMPLETION_LENGTH = 4, 6
 TEXT = {
     "vocab_size": VOCABULARY, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2,

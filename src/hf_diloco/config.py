@@ -78,7 +78,8 @@ class DiLoCoPlugin:
 
     def __post_init__(self) -> None:
         for name, annotation in annotations_of(self).items():
-            value, variable = getattr(self, name), f"HF_DILOCO_{name.upper()}"
+            value = getattr(self, name)
+            variable = f"HF_DILOCO_{name.upper()}"
             if isinstance(value, _NotGiven):
                 text = os.environ.get(variable)
                 setattr(self, name, _parse(variable, text, annotation) if text else value.default)

@@ -55,7 +55,9 @@ def test_status_report_and_export(hf_diloco, tmp_path, release, kind):
 @pytest.mark.parametrize(("release", "kind"), [run for run in RUNS if run[1] != "finished"])
 def test_interrupted_run_resumes(tmp_path, release, kind):
     run = RunDirectory(unpack(release, kind, tmp_path), create=False)
-    original, before, saved = contents(run.path), run.load_status(), latest_run(run)
+    original = contents(run.path)
+    before = run.load_status()
+    saved = latest_run(run)
     digests = [digest(saved.fragment(index).tensors["published"]) for index in range(4)]
 
     command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--resume", "--num-learners", 2]

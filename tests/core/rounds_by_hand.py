@@ -26,7 +26,9 @@ class Syncer:
 
     def __init__(self, num_learners=0, **settings):
         settings = {"num_fragments": 2, "sync_every": 4, "expected_learners": max(num_learners, 1), **settings}
-        self.rounds, self.now, self.actions = Rounds(SyncerConfig(**settings)), 0.0, []
+        self.rounds = Rounds(SyncerConfig(**settings))
+        self.now = 0.0
+        self.actions = []
         if num_learners:
             for who in range(num_learners):
                 self.join(who)

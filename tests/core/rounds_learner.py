@@ -50,7 +50,9 @@ class Learner:
     """One learner process (a restarted one is another)."""
 
     def __init__(self, world, learner_id: int, number: int, speed: Speed) -> None:
-        self.world, self.learner_id, self.speed = world, learner_id, speed
+        self.world = world
+        self.learner_id = learner_id
+        self.speed = speed
         self.incarnation = f"{learner_id}.{number}"
         self.progress = Progress(learner_id, make_hello(self.incarnation), Clock())
         self.alive, self.linked = True, False

@@ -101,7 +101,9 @@ class Onlooker:
             if len(message.held) == num_fragments:
                 seen.versions = [None if version == NOTHING else version for version in message.held]
             seen.in_flight = [None] * num_fragments
-            seen.linked, seen.released, seen.to_merge = True, False, set()
+            seen.linked = True
+            seen.released = False
+            seen.to_merge = set()
             self._forget_asks(who)
         if seen is None or not 0 <= getattr(message, "fragment_index", 0) < num_fragments:
             return False

@@ -54,7 +54,9 @@ class Syncer:
     """One syncer process."""
 
     def __init__(self, config: SyncerConfig, disk: Disk, now: float = 0.0) -> None:
-        self.config, self.disk, self.alive = config, disk, True
+        self.config = config
+        self.disk = disk
+        self.alive = True
         disk.num_starts += 1
         self.incarnation = disk.num_starts
         recovered = None

@@ -34,7 +34,9 @@ class World:
     """A syncer and its learners. Faults are methods, to be called between two ``run_until`` or put ``at`` a time."""
 
     def __init__(self, config: SyncerConfig, speeds: list[Speed], *, total_steps: int, seed: int = 0) -> None:
-        self.config, self.total_steps, self.now = config, total_steps, 0.0
+        self.config = config
+        self.total_steps = total_steps
+        self.now = 0.0
         self.disk = Disk()
         self.syncer = Syncer(config, self.disk)
         self.learners: dict[int, Learner] = {}

@@ -51,7 +51,9 @@ def test_lr_1_without_momentum_makes_the_global_value_the_local_one():
 
 def test_its_own_momentum_turns_the_step_and_keeps_its_length():
     """With four learners it is 1/2."""
-    value, north, east = torch.zeros(2), torch.tensor([1.0, 0.0]), torch.tensor([0.0, 3.0])
+    value = torch.zeros(2)
+    north = torch.tensor([1.0, 0.0])
+    east = torch.tensor([0.0, 3.0])
     outer = OuterOptimizer({"a": value}, lr=1.0)
     outer.step({"a": north}, 4)
     assert torch.equal(value, -north)

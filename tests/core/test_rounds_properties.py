@@ -40,7 +40,9 @@ raw_bytes = st.binary(min_size=200, max_size=900)
 def let_happen(what: int, who: int, a: int, b: int, onlooker: Onlooker, steps: dict[int, int]) -> None:
     if what >= 20:
         what, who, a, b = make_sensible(what, who, a, b, onlooker)
-    rounds, current, seen = onlooker.rounds, onlooker.rounds.current, onlooker.learners.get(who)
+    rounds = onlooker.rounds
+    current = onlooker.rounds.current
+    seen = onlooker.learners.get(who)
     fragment = a % (NUM_FRAGMENTS + 1) if b == 7 else a % NUM_FRAGMENTS
     if what <= 1:
         held = [(), tuple(current), (NOTHING,) * NUM_FRAGMENTS, tuple(current[:1])][b % 4]

@@ -27,7 +27,9 @@ from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.distribution import Distribution
 
-NUM_FRAGMENTS, SYNC_EVERY, LATENCY = 2, 4, 0.02
+NUM_FRAGMENTS = 2
+SYNC_EVERY = 4
+LATENCY = 0.02
 
 
 class Stream(IterableDataset):
@@ -42,11 +44,18 @@ class World:
     """The syncer. It also stands in for its own event tape and links."""
 
     def __init__(self, spec: DataSpec, **settings):
-        self.spec, self.now, self.queue, self.order = spec, 0.0, [], itertools.count()
+        self.spec = spec
+        self.now = 0.0
+        self.queue = []
+        self.order = itertools.count()
         config = SyncerConfig(num_fragments=NUM_FRAGMENTS, sync_every=SYNC_EVERY, link_timeout_seconds=3, **settings)
         self.terms = Terms.from_first(config, 0, hello("first", spec))
-        self.tape, self.num_durable, self.warnings = [], 0, []
-        self.learners, self.processes, self.updates = {}, {}, {}
+        self.tape = []
+        self.num_durable = 0
+        self.warnings = []
+        self.learners = {}
+        self.processes = {}
+        self.updates = {}
         self.is_up, self.rounds, self.data = True, Rounds(self.terms.config), Distribution(self.terms, self, self)
         self.rounds.saved(0.0)
         self.checkpoint()
@@ -210,10 +219,17 @@ class Learner:
     """One learner process."""
 
     def __init__(self, world, learner_id, name, spec, step_seconds):
-        self.world, self.learner_id, self.spec, self.step_seconds = world, learner_id, spec, step_seconds
+        self.world = world
+        self.learner_id = learner_id
+        self.spec = spec
+        self.step_seconds = step_seconds
         self.progress = Progress(learner_id, hello(name, spec), Clock())
-        self.is_alive, self.link, self.cursor = True, None, None
-        self.batches, self.schedule, self.stepped_at = [], [], []
+        self.is_alive = True
+        self.link = None
+        self.cursor = None
+        self.batches = []
+        self.schedule = []
+        self.stepped_at = []
         self.boundary()
 
     def connect(self):
@@ -255,7 +271,9 @@ class Learner:
             self.send(action.update if isinstance(action, Shipped) else action)
 
     def boundary(self, batch=None):
-        progress, now, steps = self.progress, self.world.now, int(batch is not None)
+        progress = self.progress
+        now = self.world.now
+        steps = int(batch is not None)
         if not self.is_alive:
             return
         if batch is not None:

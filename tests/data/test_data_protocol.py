@@ -66,9 +66,13 @@ def check_random_faults(seed):
     rng = random.Random(seed)
     world = make_world(rng.choice(["random", "stream"]), size=rng.randint(150, 300))
     unmerged = 2 * SYNC_EVERY + 2  # steps of one learner
-    lease, num_steps_allowed, num_steps_unreported = 16, 0, 0
+    lease = 16
+    num_steps_allowed = 0
+    num_steps_unreported = 0
     for _ in range(rng.randint(1, 3)):
-        at, seconds, who = rng.uniform(1, 20), rng.uniform(0.1, 6), rng.randrange(3)
+        at = rng.uniform(1, 20)
+        seconds = rng.uniform(0.1, 6)
+        who = rng.randrange(3)
         world.after(rng.uniform(0, 20), world.checkpoint)
         match rng.choice(["kill", "loss", "joiner", "cut", "syncer", "power"]):
             case "kill":

@@ -22,7 +22,9 @@ def run_rank(rank: int, num_ranks: int, port: int) -> None:
 
 
 def main() -> None:
-    num_ranks, pids, pipes = int(sys.argv[1]), [], []
+    num_ranks = int(sys.argv[1])
+    pids = []
+    pipes = []
     for rank in range(num_ranks):
         read_end, write_end = os.pipe()
         pids.append(os.fork())

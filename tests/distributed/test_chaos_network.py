@@ -40,7 +40,9 @@ class Network:
 
     def __init__(self) -> None:
         name = uuid.uuid4().hex[:6]
-        self.namespace, self.outside, self.inside = f"hfd-{name}", f"hfdo{name}", f"hfdi{name}"
+        self.namespace = f"hfd-{name}"
+        self.outside = f"hfdo{name}"
+        self.inside = f"hfdi{name}"
         subnet = f"10.213.{int(name[:2], 16)}"
         self.host, self.learner = f"{subnet}.1", f"{subnet}.2"
         run("ip", "netns", "add", self.namespace)

@@ -13,7 +13,9 @@ from processes import SYNCER, TWO_RANKS
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
-SCRIPT, SIZE, BATCH = Path(__file__).with_name("train_counted.py"), 240, 4
+SCRIPT = Path(__file__).with_name("train_counted.py")
+SIZE = 240
+BATCH = 4
 SETTINGS = {"script": SCRIPT, "expected_learners": 2, "num_fragments": 2, "sync_every": 4, "link_timeout_seconds": 5}
 
 

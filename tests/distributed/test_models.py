@@ -118,7 +118,9 @@ def check_bytes(run: Run, saved: SavedRun) -> None:
     held: dict[tuple[int, int], list[int]] = {}
     for line in tape:
         if line["kind"] == "applied":
-            who, index, version = line["learner_id"], line["fragment_index"], line["version"]
+            who = line["learner_id"]
+            index = line["fragment_index"]
+            version = line["version"]
             number = made[index].index(version)
             fits = number > 0 and held.get((who, index)) == made[index][number - 1]
             sent += bf16[index] if fits else full[index] if number else 0  # all began with the same values

@@ -62,7 +62,9 @@ def main() -> None:
     start = {name: parameter.detach().clone() for name, parameter in network.named_parameters()}
     prepared = accelerator.prepare(network, optimizer, loader, scheduler)
     wrapped, optimizer, loader, scheduler = prepared
-    rates, num_updates, num_tokens = [], 0, 0
+    rates = []
+    num_updates = 0
+    num_tokens = 0
     checkpoint = options.output_dir / "checkpoint"
     diloco = DiLoCo(
         accelerator, wrapped, optimizer, scheduler, total_steps=options.max_steps,

@@ -7,7 +7,11 @@ class ScriptedLearner:
     """Stands for Learner: jumps the clock and ends the run where the test says."""
 
     instances: list["ScriptedLearner"] = []  # noqa: RUF012
-    starts_at, jumps, ends_at, finishes, join_error = None, {}, None, True, None
+    starts_at = None
+    jumps = {}
+    ends_at = None
+    finishes = True
+    join_error = None
     uploads = True
     data_plan = None  # a run without data distribution
     run_steps = None  # of the run; None: as many as the learner says
@@ -28,9 +32,17 @@ class ScriptedLearner:
         data,
     ):
         self.optimizer = optimizer
-        self.parameters, self.total_steps, self.files, self.link = parameters, total_steps or 0, files, link
-        self.steps_from_epochs, self.num_shards, self.resumed_at = steps_from_epochs, num_shards, resumed_at
-        self.calls, self.tokens, self.losses, self.global_step = [], [], [], 0
+        self.parameters = parameters
+        self.total_steps = total_steps or 0
+        self.files = files
+        self.link = link
+        self.steps_from_epochs = steps_from_epochs
+        self.num_shards = num_shards
+        self.resumed_at = resumed_at
+        self.calls = []
+        self.tokens = []
+        self.losses = []
+        self.global_step = 0
         self.instances.append(self)
 
     def join(self, *, interrupted):

@@ -91,7 +91,10 @@ class Loop:
         self.model, self.optimizer, self.scheduler, self.loader = self.accelerator.prepare(
             model, optimizer, scheduler, loader
         )
-        self.updates, self.rates, self.batches, self.num_tokens = 0, [], [], 0
+        self.updates = 0
+        self.rates = []
+        self.batches = []
+        self.num_tokens = 0
         self.optimizer.optimizer.register_step_post_hook(self.count)
         if run:
             options |= {"plugin": plugin(learner_id), "link": lambda: run.hub.connect(learner_id)}
@@ -423,7 +426,9 @@ def test_two_models_in_one_module_with_one_optimizer(start):
     AcceleratorState._reset_state(reset_partial_state=True)
     accelerator, model = Accelerator(cpu=True), Gan()
     model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=0.01))
-    before, updates, goes_on = [one.detach().clone() for one in model.parameters()], 0, True
+    before = [one.detach().clone() for one in model.parameters()]
+    updates = 0
+    goes_on = True
     with DiLoCo(accelerator, model, optimizer, plugin=plugin(0), link=lambda: run.hub.connect(0)) as diloco:
         while goes_on:
             part, real = (model.generator, None) if updates % 2 else (model.critic, torch.randn(8, 8))

@@ -57,7 +57,9 @@ def learner(run, learner_id, data, **arguments):
     if learner_id is not None:
         callbacks.insert(0, DiLoCoCallback(**connection(run, learner_id)))
     trainer = make_trainer(run.path, *callbacks, model=Model(), **{"max_steps": -1, "num_train_epochs": 2, **arguments})
-    trainer.train_dataset, trainer.eval_dataset, trainer.recorder = data, table(4), callbacks[-1]
+    trainer.train_dataset = data
+    trainer.eval_dataset = table(4)
+    trainer.recorder = callbacks[-1]
     return trainer
 
 

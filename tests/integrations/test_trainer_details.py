@@ -247,7 +247,10 @@ class Rates(TrainerCallback):
     """Learning rates by the run's step; after its first step, or at step ``hold_at``, it lets others know and waits."""
 
     def __init__(self, learner_id, *, hold_at=None, said=None, waits_for=None):
-        self.rates, self.held, self.said, self.waits_for = {}, hold_at, said, waits_for
+        self.rates = {}
+        self.held = hold_at
+        self.said = said
+        self.waits_for = waits_for
         self.callback = self.last = None
 
     def on_train_begin(self, args, state, control, lr_scheduler=None, **kwargs):
@@ -282,7 +285,9 @@ def test_who_joins_late_has_the_learning_rate_of_the_others_and_stops_with_them(
     make_trainer(tmp_path, whole, **arguments).train()
     expected = dict(enumerate([whole.first_rate, *whole.rates]))
 
-    run, joined, ahead = run(finish_wait_seconds=DEADLINE_SECONDS), threading.Event(), threading.Event()
+    run = run(finish_wait_seconds=DEADLINE_SECONDS)
+    joined = threading.Event()
+    ahead = threading.Event()
     for event in (joined, ahead):
         request.addfinalizer(event.set)  # nobody waits any more
     first = Rates(0, hold_at=10, said=ahead, waits_for=joined)

@@ -158,7 +158,9 @@ def test_who_begins_in_mid_run_reads_in_another_order_and_who_resumes_in_the_sam
         trainer.train(resume_from_checkpoint=resume)
         return recorder.batches
 
-    first, other, later = batches("a", 0), batches("b", 0), batches("c", 20)
+    first = batches("a", 0)
+    other = batches("b", 0)
+    later = batches("c", 20)
     assert all(map(torch.equal, first, other))
     assert not any(map(torch.equal, first, later))
     for path, start in (("a", 0), ("c", 20)):  # 10 batches make an epoch: the checkpoint of step 16 is in the second

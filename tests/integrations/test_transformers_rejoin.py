@@ -64,7 +64,10 @@ class RejoinRun(Run):
 
     def __init__(self, tmp_path, model=make_model, **arguments):
         super().__init__(tmp_path, expected_learners=2)
-        self.model, self.over, self.stepped, self.threads = model, threading.Event(), threading.Event(), []
+        self.model = model
+        self.over = threading.Event()
+        self.stepped = threading.Event()
+        self.threads = []
         self.arguments = {"max_steps": STEPS, "save_strategy": "steps", "save_steps": 4, **arguments}
         self.began = AtStart()
         other = self.trainer(0, LeavesWhen(self.over), save_strategy="no")

@@ -79,7 +79,9 @@ class Recorder(TrainerCallback):
     """What Trainer shows at each step, after the callbacks before it."""
 
     def __init__(self):
-        self.rates, self.batches, self.stops = [], [], []
+        self.rates = []
+        self.batches = []
+        self.stops = []
 
     def on_train_begin(self, args, state, control, model=None, lr_scheduler=None, **kwargs):
         self.first_rate = lr_scheduler.get_last_lr()[0]

@@ -24,7 +24,10 @@ class Scripted:
 
     def __init__(self, name, log, code, on_stop, lines=()):
         self._lines = lines
-        self.name, self.log, self._code, self._on_stop = name, log, code, on_stop
+        self.name = name
+        self.log = log
+        self._code = code
+        self._on_stop = on_stop
 
     def poll(self):
         return self._code

@@ -25,7 +25,10 @@ class World:
     def __init__(
         self, syncer: SyncerLinks, make: Callable[[int, str], LearnerLink], close: Callable[[], None] = lambda: None
     ) -> None:
-        self.syncer, self._make, self.learners, self.close = syncer, make, [], close
+        self.syncer = syncer
+        self._make = make
+        self.learners = []
+        self.close = close
 
     def learner(self, learner_id: int = 0, incarnation: str = "a") -> LearnerLink:
         link = self._make(learner_id, incarnation)

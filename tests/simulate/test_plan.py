@@ -61,7 +61,10 @@ def test_the_number_of_merges_matches_the_protocol(num_steps, settings):
 def test_the_coordinator_has_room_for_complete_checkpoints():
     config = SyncerConfig(syncer_shards=4, keep_checkpoints=2, wire_format="int4", sync_every=1000)  # small journals
     needs = Needs({"all": (10**9,)}, config, 2)
-    own, final, complete, export = 3e9, 8e9, 12e9, 4e9
+    own = 3e9
+    final = 8e9
+    complete = 12e9
+    export = 4e9
     assert needs.shard_disk(1) == pytest.approx(3 * own, rel=0.02)
     assert needs.disk(1, finishes=True) == pytest.approx(own + final + export, rel=0.02)
     assert needs.disk(1) == pytest.approx(2 * own + 2 * complete + export, rel=0.02)
@@ -70,7 +73,9 @@ def test_the_coordinator_has_room_for_complete_checkpoints():
 def test_only_a_stop_adds_the_last_merges_to_full_checkpoints():
     config = SyncerConfig(syncer_shards=2, keep_checkpoints=1, wire_format="fp32", checkpoint_every_seconds=12)
     needs = Needs({"all": (24 * 10**6,)}, config, 2)
-    checkpoint, journal, last_merges = 144e6, 24e6, 48e6
+    checkpoint = 144e6
+    journal = 24e6
+    last_merges = 48e6
     assert needs.shard_disk(1, finishes=True) == pytest.approx(2 * checkpoint + journal)
     assert needs.shard_disk(1) == pytest.approx(2 * checkpoint + journal + last_merges)
 

@@ -29,7 +29,9 @@ class Threads:
     """Learners of a replay that are threads."""
 
     def __init__(self, model):
-        self.hub, self.models, self.failures = InProcessHub(), {}, []
+        self.hub = InProcessHub()
+        self.models = {}
+        self.failures = []
         self._model = model
         self._threads, self._deaths = {}, {}
         self.num_started = 0

@@ -155,7 +155,9 @@ def check_applied(world: RestartWorld) -> None:
             for index, fragment in enumerate(line["fragments"]):
                 digests[index, (line["incarnation"], fragment["adopted"][1])] = fragment["digest"]
         elif line["kind"] == "applied":
-            who, index, version = line["learner_id"], line["fragment_index"], tuple(line["version"])
+            who = line["learner_id"]
+            index = line["fragment_index"]
+            version = tuple(line["version"])
             is_initial = version[1] == 0 and (index, version) not in digests
             assert line["digest"] == (initial[index] if is_initial else digests[index, version]), line
             assert version >= newest.get((who, index), (0, 0)), "a learner saw a version go back"

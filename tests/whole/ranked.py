@@ -50,8 +50,13 @@ class RankedLearner:
         at: dict[tuple[int, int], Callable[[RankedLearner], None]] | None = None,
         until: threading.Event | None = None,
     ) -> None:
-        self.learner_id, self._world, self._steps, self._num_ranks = learner_id, world, steps, num_ranks
-        self._pace_seconds, self._at, self._until = pace_seconds, at or {}, until
+        self.learner_id = learner_id
+        self._world = world
+        self._steps = steps
+        self._num_ranks = num_ranks
+        self._pace_seconds = pace_seconds
+        self._at = at or {}
+        self._until = until
         self.models = [make() for _ in range(num_ranks)]
         self.optimizers = [make_optimizer(model.parameters()) for model in self.models]
         self.told_to_stop = [threading.Event() for _ in range(num_ranks)]

@@ -22,7 +22,9 @@ class ShardedWorld(MortalWorld):
 
     def __init__(self, path: Path, *, seed: int | None = None, weather: Weather | None = None, **settings: Any) -> None:
         super().__init__(path, seed=seed, weather=weather, **settings)
-        self.path, self._seed, self._weather = path, seed, weather
+        self.path = path
+        self._seed = seed
+        self._weather = weather
         self.ports: list[FaultyHub] = []
         self.shards: dict[int, tuple[ShardService, threading.Thread]] = {}
         self._connect, self.hub.connect = self.hub.connect, self._connect_learner

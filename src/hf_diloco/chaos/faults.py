@@ -97,7 +97,8 @@ def choose(words: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str
     defaults = KINDS
     if syncer_shards > 1:  # a learner's faulty network relays only the coordinator's port
         defaults = (*(pair for pair in KINDS if pair[0] not in NETWORK_KINDS), *SHARD_KINDS)
-    known, chosen = (*defaults, *_ON_REQUEST), set()
+    known = (*defaults, *_ON_REQUEST)
+    chosen = set()
     for word in words:
         if (name := _DEPRECATED.get(word, word)) != word:
             warnings.warn(f"The fault {word!r} is deprecated. Injecting {name!r} instead.", FutureWarning, stacklevel=2)

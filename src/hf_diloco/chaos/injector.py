@@ -68,7 +68,10 @@ class Storm:
         self.happened: list[Happening] = []
         self._began_at = 0.0
         self._disk = disk
-        self._faults, self._processes, self._weather, self._say = deque(faults), processes, weather, say
+        self._faults = deque(faults)
+        self._processes = processes
+        self._weather = weather
+        self._say = say
 
     def look(self) -> None:
         """Do what is due, and undo what is over. Time begins with the first call."""
@@ -141,7 +144,8 @@ class Storm:
     def _victims(self, fault: Fault) -> list[psutil.Process]:
         """Whom a signal hits."""
         everybody = self._processes()
-        learner, syncer = everybody.get(fault.learner_id, []), everybody.get(None, [])
+        learner = everybody.get(fault.learner_id, [])
+        syncer = everybody.get(None, [])
         # While the coordinator is down, the first process belongs to a shard.
         coordinator = [one for one in syncer[:1] if not _is_shard(one) and not _helper(one)]
         if fault.kind in NETWORK_KINDS:

@@ -27,10 +27,15 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-_CLONE_NEWUSER, _CLONE_NEWNET, _PR_SET_NAME = 0x10000000, 0x40000000, 15
-_SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
-_BLOCK_BYTES, _DROPPED_BYTES = 1 << 16, 3000
-_LATE_SECONDS, _THIN_BYTES_PER_SECOND = 0.3, 50_000
+_CLONE_NEWUSER = 0x10000000
+_CLONE_NEWNET = 0x40000000
+_PR_SET_NAME = 15
+_SIOCSIFFLAGS = 0x8914
+_IFF_UP = 1
+_BLOCK_BYTES = 1 << 16
+_DROPPED_BYTES = 3000
+_LATE_SECONDS = 0.3
+_THIN_BYTES_PER_SECOND = 50_000
 _TICK_SECONDS = 0.05
 
 
@@ -44,7 +49,8 @@ class Relay:
     """
 
     def __init__(self, weather: Path, host: str, port: int) -> None:
-        self._file, self._syncer = weather, (host, port)
+        self._file = weather
+        self._syncer = (host, port)
         self._weather = ""
         self._connections: set[tuple[asyncio.StreamWriter, asyncio.StreamWriter]] = set()
         self._to_tear: set[asyncio.StreamWriter] = set()  # from which bytes are still to vanish
@@ -53,7 +59,8 @@ class Relay:
         """Relay what comes to this socket, as long as that is needed."""
         server = await asyncio.start_server(self._relay, sock=listener, limit=_BLOCK_BYTES)
         while is_needed():
-            before, self._weather = self._weather, self._read()
+            before = self._weather
+            self._weather = self._read()
             if self._weather != before and self._weather == "reset":
                 for writer in [writer for pair in self._connections for writer in pair]:
                     _abort(writer)
@@ -73,7 +80,8 @@ class Relay:
             return _abort(writer)
         pair = (writer, other_writer)
         self._connections.add(pair)
-        up, down = self._pump(reader, other_writer, "cut"), self._pump(other_reader, writer, "cut", "one_way")
+        up = self._pump(reader, other_writer, "cut")
+        down = self._pump(other_reader, writer, "cut", "one_way")
         await asyncio.gather(up, down)
         self._connections.discard(pair)
 
@@ -111,7 +119,8 @@ def isolate() -> None:
         OSError: the system does not let this user.
     """
     libc = ctypes.CDLL(None, use_errno=True)
-    user, group = os.getuid(), os.getgid()
+    user = os.getuid()
+    group = os.getgid()
     if os.geteuid() != 0 or libc.unshare(_CLONE_NEWNET):
         if libc.unshare(_CLONE_NEWNET | _CLONE_NEWUSER):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -71,7 +71,8 @@ def unaccounted(
     merged of it must hold exactly these, but for those that it has said to have overwritten. For every process,
     including the killed ones, the syncer's count of merged tokens must equal the tape's.
     """
-    problems, num_fragments = [], 1
+    problems = []
+    num_fragments = 1
     tokens: Counter[tuple[str, int]] = Counter()  # by process and fragment
     merged: Counter[tuple[str, int]] = Counter()  # by update and fragment
     for event in events.as_events(tape):
@@ -81,13 +82,15 @@ def unaccounted(
             problems.append(f"{event.merges_lost} merges were lost in a syncer restart")
         elif isinstance(event, events.Round):
             for item in event.participants:
-                update_id, index = item.update_id, event.fragment_index
+                update_id = item.update_id
+                index = event.fragment_index
                 merged[update_id, index] += 1
                 tokens[item.incarnation, index] += item.tokens
     problems += [f"update {name} of fragment {index} was merged twice" for (name, index), n in merged.items() if n > 1]
     for account in accounts:
         for process, trained in account.trained.items():
-            found, counted = [tokens[process, index] for index in range(num_fragments)], account.merged.get(process, 0)
+            found = [tokens[process, index] for index in range(num_fragments)]
+            counted = account.merged.get(process, 0)
             if abs(sum(found) / num_fragments - counted) > 1:
                 problems.append(
                     f"process {process} of learner {account.learner_id} trained {trained:,} tokens, and {counted:,.0f} "
@@ -95,7 +98,8 @@ def unaccounted(
                 )
         if account.learner_id in survivors:
             own = account.incarnation
-            trained, overwritten = account.trained.get(own, 0), account.overwritten.get(own, 0)
+            trained = account.trained.get(own, 0)
+            overwritten = account.overwritten.get(own, 0)
             found = [tokens[own, index] for index in range(num_fragments)]
             is_exact = overwritten or set(found) == {trained}
             if not is_exact or abs(trained - overwritten - sum(found) / num_fragments) > 1:
@@ -109,7 +113,8 @@ def unaccounted(
 
 def _consequences(tape: Sequence[events.Event], one: Happening, began_at: float) -> dict[str, Any]:
     """After how many seconds the syncer noticed (or another one was there), and after how many merges went on."""
-    fault, at = one.fault, one.began_at - began_at
+    fault = one.fault
+    at = one.began_at - began_at
     until = (one.ended_at or one.began_at) - began_at + _NOTICED_SECONDS
     who = fault.learner_id if fault.concerns_one else None  # None: anybody
     later = [event for event in tape if event.seconds >= at]
@@ -164,7 +169,8 @@ def render(report: Mapping[str, Any]) -> Group:
             _seconds(fault["noticed_after"]),
             _seconds(fault["merged_again_after"]),
         )
-    tokens, goodput = report["tokens"], report.get("goodput")
+    tokens = report["tokens"]
+    goodput = report.get("goodput")
     lines = [
         f"tokens trained {tokens['trained']:,}, merged {tokens['merged']:,}, lost with killed processes or overwritten "
         f"{tokens['lost']:,}",

@@ -29,7 +29,8 @@ class Pace(TrainerCallback):
     """No inner step takes less than this."""
 
     def __init__(self, seconds: float) -> None:
-        self._seconds, self._until = seconds, 0.0
+        self._seconds = seconds
+        self._until = 0.0
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         """Wait for the beat."""

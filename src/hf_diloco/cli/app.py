@@ -26,7 +26,8 @@ class _Command(TyperCommand):
     def _with_flag_names(self, text: str, ctx: Any) -> str:
         """The library reports a bad value as `field=value`. Name this command's option instead."""
         for param in self.params:
-            name, flag = param.name or "", param.opts[0]
+            name = param.name or ""
+            flag = param.opts[0]
             is_user_text = any(f"{name}=" in str(value) for value in ctx.params.values())  # such as a directory name
             if flag.startswith("--") and not is_user_text:
                 text, num_found = re.subn(rf"(?<!\S){name}=", f"{flag} ", text)

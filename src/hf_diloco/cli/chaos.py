@@ -127,7 +127,8 @@ def chaos(
     settings = {"expected_learners": num_learners, "num_shards": num_learners, **settings}
     SyncerConfig(**settings)  # refuses what is out of range before anything is started
     kinds_of_faults = choose(kinds.split(",") if kinds else [], settings.get("syncer_shards", 1))
-    path, seconds = run_dir or new_run_dir(), 60 * minutes
+    path = run_dir or new_run_dir()
+    seconds = 60 * minutes
     if not math.isfinite(seconds + every_seconds):
         raise ConfigError("--minutes and --every-seconds must be finite.")
     if path.is_dir() and any(path.iterdir()):

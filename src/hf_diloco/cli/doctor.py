@@ -86,7 +86,8 @@ def _network(address: str) -> Iterator[Finding]:
         yield "token", "the handshake with the syncer failed", str(error)
         return
     yield "token", "accepted by the syncer", ""
-    theirs, ours = status.version or hf_diloco.__version__, hf_diloco.__version__
+    theirs = status.version or hf_diloco.__version__
+    ours = hf_diloco.__version__
     remedy = "" if theirs == ours else "Install the same version on both."
     yield "version", f"hf-diloco {ours} here, {theirs} on the syncer", remedy
     if status.time is not None:

@@ -171,9 +171,11 @@ def with_flags(config: type, argument: str, panel: str, kind: type | None = None
 
 
 def _option(field: dataclasses.Field[Any], panel: str, starts_learners: bool) -> Any:
-    text, default = field.metadata["help"], _shown(field.default)
+    text = field.metadata["help"]
+    default = _shown(field.default)
     if starts_learners and field.name in _DEFAULT_TO_NUM_LEARNERS:
-        text, default = text.partition(" Default:")[0], "--num-learners"
+        text = text.partition(" Default:")[0]
+        default = "--num-learners"
     names = [_ALIASES[field.name], f"--{field.name.replace('_', '-')}"] if field.name in _ALIASES else []
     panel = next((title for title, fields in _PANELS.items() if field.name in fields), panel)
     return typer.Option(*names, help=text, show_default=default, rich_help_panel=panel)

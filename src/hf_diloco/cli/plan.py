@@ -142,7 +142,8 @@ def _size(size_bytes: float) -> str:
 
 
 def _recommendation(needs: Needs, given: dict[str, Any], num_ranks: int) -> str:
-    config, implied = needs.config, SyncerConfig(preset=needs.config.preset)
+    config = needs.config
+    implied = SyncerConfig(preset=needs.config.preset)
     chosen = {
         name: getattr(config, name)
         for name in ("sync_every", "num_fragments", "syncer_shards", "wire_format")

@@ -88,7 +88,10 @@ class _Learners:
         script: Sequence[str],
         num_shards: int | None,
     ) -> None:
-        self._links, self._directory, self._launchers, self._script = links, directory, launchers, script
+        self._links = links
+        self._directory = directory
+        self._launchers = launchers
+        self._script = script
         self._shared = {
             **shared_environment(launchers),
             REPLAY_OUTPUTS: str(directory.path / "outputs"),

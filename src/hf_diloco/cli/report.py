@@ -51,7 +51,8 @@ def report(
 
 def _events(directory: RunDirectory) -> Iterator[events.Event]:
     """Yield the tape's events and the faults that `hf-diloco chaos` injected, ordered by time."""
-    start, faults = next(read_events(directory.tape), None), []
+    start = next(read_events(directory.tape), None)
+    faults = []
     if directory.faults.exists() and isinstance(start, events.Start):
         faults = [event for event in read_events(directory.faults) if isinstance(event, events.Fault)]
         for fault in faults:

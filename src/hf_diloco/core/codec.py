@@ -138,7 +138,8 @@ def decoded_slabs(data: Tensor, wire_format: str, num_values: int, *, out: Tenso
         )
     if not data.is_contiguous() or data.storage_offset() % 4:  # viewing it in another dtype needs that
         data = data.clone(memory_format=torch.contiguous_format)
-    room, begin = new_slab(data), 0
+    room = new_slab(data)
+    begin = 0
     for encoded in encoded_slabs(data, wire_format):
         size = min(_SLAB, num_values - begin)
         yield decode_slab(encoded, wire_format, room[:size] if out is None else out[begin : begin + size])
@@ -276,13 +277,15 @@ def _encode_int2(blocks: Tensor, rows: Tensor) -> None:
     """
     largest = _largest(blocks)
     sizes = blocks.abs().div_(largest.masked_fill(largest == 0, 1.0))  # at most 1, so that sums cannot overflow
-    total, has_no_zero = sizes.sum(1, keepdim=True), sizes.amin(1, keepdim=True) > 0
+    total = sizes.sum(1, keepdim=True)
+    has_no_zero = sizes.amin(1, keepdim=True) > 0
     # One standard deviation for normal values, which is optimal, and more for a block with outliers.
     threshold = 0.8 * sizes.square().sum(1, keepdim=True) / total.clamp(min=1)
     is_large = torch.empty_like(sizes)
     for _ in range(2):
         torch.gt(sizes, threshold, out=is_large)
-        num_large, total_large = is_large.sum(1, keepdim=True), (sizes * is_large).sum(1, keepdim=True)
+        num_large = is_large.sum(1, keepdim=True)
+        total_large = (sizes * is_large).sum(1, keepdim=True)
         small = (total - total_large).clamp_(min=0) / (_BLOCK - num_large).clamp_(min=1) * has_no_zero
         large = total_large / num_large.clamp_(min=1)
         threshold = (small + large) / 2
@@ -297,6 +300,7 @@ _INT2_CODES = torch.tensor([[byte >> shift & 3 for shift in (0, 2, 4, 6)] for by
 
 
 def _decode_int2(rows: Tensor, out: Tensor) -> None:
-    small, large = _read_scale(rows, _BF16_MAX), _read_scale(rows[:, _SCALE_BYTES:], _BF16_MAX)
+    small = _read_scale(rows, _BF16_MAX)
+    large = _read_scale(rows[:, _SCALE_BYTES:], _BF16_MAX)
     codes = _INT2_CODES.to(rows.device).index_select(0, rows[:, 2 * _SCALE_BYTES :].to(torch.int32).view(-1))
     torch.gather(torch.cat([small, large, -small, -large], dim=1), 1, codes.view(out.shape), out=out)

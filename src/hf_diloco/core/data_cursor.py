@@ -13,7 +13,9 @@ from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
 
 _LEAD_SECONDS = 2.0  # of training that a learner keeps leased; it asks for more when half is left
 _LEAD_ROUND_TRIPS = 6
-_MIN_LEAD_STEPS, _FIRST_LEAD_STEPS, _MAX_LEAD_STEPS = 4, 16, 1024
+_MIN_LEAD_STEPS = 4
+_FIRST_LEAD_STEPS = 16
+_MAX_LEAD_STEPS = 1024
 _PROGRESS_UPDATES = 200  # per run by epochs: how often a learner refreshes the progress that its schedule follows
 _POLL_SECONDS = 0.1  # between requests of a learner that is out of data
 
@@ -31,7 +33,8 @@ class DataCursor:
         self.plan = plan
         self.lease: DataLease | None = None  # the latest
         self.num_steps = 0
-        self._learner_id, self.spec = learner_id, spec
+        self._learner_id = learner_id
+        self.spec = spec
         self._script = None if plan.script is None else deque(plan.script)
         self._leased = SpanQueue()
         self._allotted = SpanSet()  # in the dataloader and not yet read
@@ -40,11 +43,13 @@ class DataCursor:
         self._unleased = SpanSet()  # taken from the spare positions since the last request
         self._records: list[StepData] = []  # kept until they are resolved, for a syncer that restarts
         self._first_record = self._num_sent = self._num_confirmed = 0
-        self._epoch_ends, self._num_ends_sent = plan.epoch_ends, len(plan.epoch_ends)
+        self._epoch_ends = plan.epoch_ends
+        self._num_ends_sent = len(plan.epoch_ends)
         self._request: DataRequest | None = None  # awaiting its answer
         self._num_requests = 0
         self._must_request = True
-        self._requested_at, self._round_trip_seconds = -math.inf, 0.0
+        self._requested_at = -math.inf
+        self._round_trip_seconds = 0.0
         self._num_read = self._num_read_at_request = self._num_read_elsewhere = 0
 
     @property
@@ -54,7 +59,8 @@ class DataCursor:
 
     def link_up(self) -> None:
         """Start over on a new connection: messages may be lost, and the syncer may have restarted."""
-        self._request, self._must_request = None, True
+        self._request = None
+        self._must_request = True
         self._num_sent = self._num_confirmed = self._first_record
         self._num_ends_sent = 0
 
@@ -127,7 +133,8 @@ class DataCursor:
         if self.num_steps:
             seconds = max(_LEAD_SECONDS, _LEAD_ROUND_TRIPS * self._round_trip_seconds)
             lead_steps = min(max(math.ceil(seconds / progress.report().step_seconds), _MIN_LEAD_STEPS), _MAX_LEAD_STEPS)
-        step_size, steps_left = self.spec.step_size, progress.clock.total_steps - progress.clock.global_step
+        step_size = self.spec.step_size
+        steps_left = progress.clock.total_steps - progress.clock.global_step
         lead = min(lead_steps * step_size, max(steps_left, 1) * step_size - size_of(self._allotted))
         is_empty = not self._leased and not self._allotted
         is_waiting = is_empty and self.lease is not None and self.lease.is_scarce and not self.lease.spans
@@ -160,7 +167,8 @@ class DataCursor:
         return tuple(self._records[first - self._first_record :])
 
     def _new_ends(self) -> tuple[int, ...]:
-        num_sent, self._num_ends_sent = self._num_ends_sent, len(self._epoch_ends)
+        num_sent = self._num_ends_sent
+        self._num_ends_sent = len(self._epoch_ends)
         return self._epoch_ends if len(self._epoch_ends) > num_sent else ()
 
     def _schedule_step(self, progress: int, global_step: int, warmup_steps: int) -> int:
@@ -170,7 +178,8 @@ class DataCursor:
         """
         if self.plan.spec.num_epochs is None:
             return 0
-        step, total = self.spec.steps_until(progress), self.spec.steps_until(self.plan.spec.limit)
+        step = self.spec.steps_until(progress)
+        total = self.spec.steps_until(self.plan.spec.limit)
         if warmup_steps and global_step < step < total:
             if global_step <= warmup_steps:
                 return global_step
@@ -186,7 +195,9 @@ def _own_share(lease: DataLease, learner_id: int, spec: DataSpec, used: SpanSet)
     end, away from the leases that connected learners keep receiving. A stream can only be read forwards.
     """
     readers = sorted({*lease.readers, learner_id})
-    turn, size, is_stream = readers.index(learner_id), spec.step_size, spec.order == "stream"
+    turn = readers.index(learner_id)
+    size = spec.step_size
+    is_stream = spec.order == "stream"
     for start, stop in lease.spare:
         while start < stop:
             epoch, (epoch_start, epoch_stop) = spec.epoch_at(start)

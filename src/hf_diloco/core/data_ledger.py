@@ -101,7 +101,8 @@ class DataLedger:
         """Register a process. The unmerged positions of the learner's previous process become free."""
         if spec.dataset not in self._datasets:
             self._datasets[spec.dataset] = DatasetState(spec, trained=SpanSet.of([(0, min(spec.start, spec.limit))]))
-        data, reader = self._datasets[spec.dataset], self._readers.get(learner_id)
+        data = self._datasets[spec.dataset]
+        reader = self._readers.get(learner_id)
         data.learner_ids = sorted({*data.learner_ids, learner_id})
         if reader is None or reader.incarnation != incarnation:
             merged_until = [0] * self._config.num_fragments
@@ -137,7 +138,8 @@ class DataLedger:
             reader.read_until = step.spans[-1][1] if step.spans else reader.read_until
         reader.num_records = max(reader.num_records, report.first_record + len(report.steps))
         if report.held is not None:
-            previous, reader.held = reader.held, SpanSet.of(report.held)
+            previous = reader.held
+            reader.held = SpanSet.of(report.held)
             taken.add(report.held)
             if reader.held.missing(previous):  # a lease was lost in transit, or returned
                 self._taken.clear()
@@ -160,7 +162,9 @@ class DataLedger:
         data = self._datasets[reader.dataset]
         self._heard_at[learner_id] = now
         self._expire(members, now, wanted=reader.dataset if request.is_waiting else None)
-        peers, free, count = self._active(reader.dataset), self._free(reader), request.num_wanted
+        peers = self._active(reader.dataset)
+        free = self._free(reader)
+        count = request.num_wanted
         if len(peers) > 1:  # leases shrink towards the end, so that all learners finish together
             share = max(size_of(free) // (2 * len(peers)), 2 * reader.step_size)
             count = min(count, share - size_of(reader.held))
@@ -277,7 +281,8 @@ def _first(count: int, free: Sequence[Span], data: DatasetState, step_size: int)
             epoch_stop = UNLIMITED if data.spec.order == "stream" else data.epoch_span(start)[1]
             cut = min(stop, epoch_stop, start + math.ceil(count / step_size) * step_size)
             spans.add([(start, cut)])
-            count, start = count - (cut - start), cut
+            count = count - (cut - start)
+            start = cut
     return tuple(spans)
 
 

@@ -20,7 +20,8 @@ class Ending:
 
     def __init__(self, config: SyncerConfig, members: Members, phase: str) -> None:
         self.phase = phase
-        self._config, self._members = config, members
+        self._config = config
+        self._members = members
         self._finish_at: float | None = None  # when those who still train are told to stop
         self._uploader: int | None = None  # the first learner that held the final values
         self._saved_at = 0.0  # when the final values were on disk
@@ -64,7 +65,8 @@ class Ending:
 
     def saved(self, now: float) -> None:
         if self.phase == "saving":
-            self.phase, self._saved_at = "finished", now
+            self.phase = "finished"
+            self._saved_at = now
 
     def release(self, current: Sequence[Version], now: float) -> list[Send]:
         """Let those go who hold the final values (``current``), once these are on disk."""
@@ -74,7 +76,8 @@ class Ending:
         for member in self._members.values():
             versions = [held.version for held in member.fragments]
             if member.linked and not member.released and versions == list(current):
-                member.released, member.released_at = True, now
+                member.released = True
+                member.released_at = now
                 if self._uploader is None:
                     self._uploader = member.learner_id
                 actions.append(Send((member.learner_id,), Released(uploads=member.learner_id == self._uploader)))

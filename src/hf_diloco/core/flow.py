@@ -88,7 +88,8 @@ class Flow:
         """
         if self._is_unlimited and member.healed:
             return outdated
-        fragments, window = member.fragments, self.window(member)
+        fragments = member.fragments
+        window = self.window(member)
         in_flight = [held for held in fragments if held.in_flight is not None]
         if not member.healed:
             # Refreshing what a joiner already holds would starve it whenever merges are faster than its round trip.

@@ -229,7 +229,8 @@ def _fill(shapes: Mapping[str, Shape], num_bins: int, total: int, *, by_row: boo
         if math.prod(shape)
     ]
     heapq.heapify(queue)
-    rows_left, bins_empty = sum(piece.num_rows for piece in queue), num_bins
+    rows_left = sum(piece.num_rows for piece in queue)
+    bins_empty = num_bins
     lightest = [(0, index) for index in range(num_bins)]  # a heap already
     bins: list[list[_Piece]] = [[] for _ in range(num_bins)]
     while queue:
@@ -265,7 +266,8 @@ def _fragment(index: int, pieces: list[_Piece], shapes: Mapping[str, Shape], ave
         if joined and joined[-1][0] == piece.name and joined[-1][2] == first_row:
             first_row = joined.pop()[1]
         joined.append((piece.name, first_row, piece.first_row + piece.num_rows))
-    slices, offset = [], 0
+    slices = []
+    offset = 0
     for name, first, last in joined:
         shape = (last - first, *shapes[name][1:]) if shapes[name] else ()
         slices.append(

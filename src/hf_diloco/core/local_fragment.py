@@ -99,7 +99,8 @@ class OwnFragment:
             return known if message.version == self.version else None
         if message.base is not None and message.base != self.version:
             return ms.NeedFull(fragment_index=self.index)
-        shipped, merged_id = self.shipped, dict(message.merged_updates).get(learner_id)
+        shipped = self.shipped
+        merged_id = dict(message.merged_updates).get(learner_id)
         is_merged = shipped is not None and shipped.update.update_id == merged_id
         if shipped and not is_merged and message.closed_round and shipped.update.round <= message.closed_round:
             self.shipped = None
@@ -135,10 +136,12 @@ class OwnFragment:
 
     def take(self, *, gives_up: bool) -> Settled:
         """What has arrived, if something did, becomes the anchor."""
-        arrival, self.arrival = self.arrival, None
+        arrival = self.arrival
+        self.arrival = None
         merged = arrival.merged if arrival is not None else None
         if arrival is not None:
-            self.anchor, self.version = arrival.value, arrival.publication.version
+            self.anchor = arrival.value
+            self.version = arrival.publication.version
             self.digest = arrival.publication.digest
         if merged is not None and self.shipped is merged:
             self.shipped = None
@@ -147,13 +150,15 @@ class OwnFragment:
 
     def start_over(self) -> Settled:
         """Give all progress up, with what is on its way: if it is merged yet, the new value is to keep it."""
-        settled, self.shipped = self.take(gives_up=True), None
+        settled = self.take(gives_up=True)
+        self.shipped = None
         if self.cut is not None:
             self.cut.is_void = True
         return settled
 
     def encoded(self, payload: Any) -> Shipped:
-        cut, self.cut = self.cut, None
+        cut = self.cut
+        self.cut = None
         assert cut is not None
         assert cut.update is not None
         self.forget_ask(cut.ask.round)  # asked again, on a new link, on which the answer now goes

@@ -180,7 +180,8 @@ class Members(dict[int, Member]):
 
     def deadlines(self) -> list[float]:
         """When somebody will be idle, or has been away or released for too long."""
-        deadlines, timeout = [], self._config.link_timeout_seconds
+        deadlines = []
+        timeout = self._config.link_timeout_seconds
         for member in self.values():
             if (idle_at := member.idle_at()) is not None and member.linked:
                 deadlines.append(idle_at)

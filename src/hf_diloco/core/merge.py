@@ -172,7 +172,8 @@ class MergeAccumulator:
         The paper averages embeddings, which equals RDA if all updates count as parallel unit vectors.
         """
         if self._is_per_tensor or any(piece.averaged for piece in self._fragment.slices):
-            norms, pieces = norms.clone(), self._fragment.slices
+            norms = norms.clone()
+            pieces = self._fragment.slices
             for piece, rows in zip(
                 pieces, torch.split(norms, [_num_rows(piece.shape) for piece in pieces]), strict=True
             ):
@@ -189,7 +190,8 @@ def row_norms(fragment: Fragment, flat: Slabs) -> Tensor:
     Raises:
         ValueError: it has not as many values as the fragment.
     """
-    num_rows, num_values = sum(_num_rows(piece.shape) for piece in fragment.slices), 0
+    num_rows = sum(_num_rows(piece.shape) for piece in fragment.slices)
+    num_values = 0
     squares = np.zeros(num_rows)
     for rows, _, values in _parts(fragment, flat()):
         squares[rows] += _squares(values)
@@ -238,12 +240,14 @@ def _parts(fragment: Fragment, flat: Iterable[Tensor]) -> Iterator[tuple[slice, 
     pieces = iter(fragment.slices)
     begin = end = width = row = within = 0  # within: values of the row that were in the slab before
     for slab in flat:
-        first, size = 0, slab.numel()
+        first = 0
+        size = slab.numel()
         while first < size:
             if begin == end:
                 if (piece := next(pieces, None)) is None:
                     return
-                end, width = begin + piece.num_parameters, piece.num_parameters // _num_rows(piece.shape)
+                end = begin + piece.num_parameters
+                width = piece.num_parameters // _num_rows(piece.shape)
             num_values = min(end - begin, size - first)
             num_whole = 0 if within else num_values // width
             num_values = num_whole * width or min(width - within, num_values)
@@ -251,7 +255,8 @@ def _parts(fragment: Fragment, flat: Iterable[Tensor]) -> Iterator[tuple[slice, 
             yield slice(row, row + num_rows), begin, slab[first : first + num_values].view(num_rows, -1)
             within = 0 if num_whole else (within + num_values) % width
             row += num_rows if not within else 0
-            first, begin = first + num_values, begin + num_values
+            first = first + num_values
+            begin = begin + num_values
 
 
 class _Mean:
@@ -280,7 +285,8 @@ class _Mean:
         share = weight / total_weight
         units = np.where(norms == 0, 0.0, np.reciprocal(norms) * weight)
         if self._num_updates == 1:
-            self._norms, self._units = norms.copy(), units
+            self._norms = norms.copy()
+            self._units = units
             self.first_weight = weight
             return lambda total, values, rows: total.copy_(values)
         if not self._is_directional:

@@ -85,8 +85,10 @@ class OpenRounds(dict[int, OpenRound]):
     ) -> None:
         super().__init__()
         self.last_closed = list(last_closed)
-        self._config, self._incarnation = config, incarnation
-        self._members, self._pace = members, pace
+        self._config = config
+        self._incarnation = incarnation
+        self._members = members
+        self._pace = pace
         self._flow = flow
         self._num_rounds = 0
 
@@ -98,7 +100,8 @@ class OpenRounds(dict[int, OpenRound]):
         if not due:
             return
         limit = self._pace.most_open_rounds(self._members.pace_seconds, due.interval, self._flow.max_open_rounds())
-        present, quorum = self._members.present, self._members.quorum()
+        present = self._members.present
+        quorum = self._members.quorum()
         for fragment_index, outer_step in list(due.items()):
             if len(self) >= limit:
                 return
@@ -131,7 +134,8 @@ class OpenRounds(dict[int, OpenRound]):
                 round.asked_at.update(dict.fromkeys(learner_ids, now))
                 for learner_id in learner_ids:
                     held = self._members[learner_id].fragments[round.fragment_index]
-                    held.asked_round, held.asked_at = round.id, now
+                    held.asked_round = round.id
+                    held.asked_at = now
                 actions.append(Send(learner_ids, Ask(round=round.id, fragment_index=round.fragment_index)))
         return actions
 
@@ -242,7 +246,8 @@ class DueFragments(dict[int, int]):
 
     def __init__(self, config: SyncerConfig) -> None:
         super().__init__()
-        self._every, self._num_fragments = config.sync_every, config.num_fragments
+        self._every = config.sync_every
+        self._num_fragments = config.num_fragments
         self._begins_sooner = isinstance(config.sync_every, DefaultNumber)
         self.interval = float(self._every)  # steps between two turns of one fragment, now
 

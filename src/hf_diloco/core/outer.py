@@ -55,7 +55,9 @@ class OuterOptimizer:
         if lr < 0:
             raise ValueError(f"Invalid learning rate: {lr}")
         self._values = dict(values)
-        self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
+        self._lr = lr
+        self._momentum = momentum
+        self._nesterov = nesterov
         self._buffers: dict[str, Tensor] = {}  # b above
         self._orthogonalize: Callable[[Tensor], None] | None = None
         self._boost = 0.0
@@ -95,7 +97,8 @@ class OuterOptimizer:
         if not momentum:
             self._buffers.clear()
         for name, value in self._values.items():
-            step, lr = pseudogradients[name], self._lr * (1 + self._boost * (1 - num_learners**-0.5))
+            step = pseudogradients[name]
+            lr = self._lr * (1 + self._boost * (1 - num_learners**-0.5))
             if self._orthogonalize and num_learners > 1:
                 self._orthogonalize(step)
             if not momentum:

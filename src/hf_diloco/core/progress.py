@@ -232,7 +232,8 @@ class Progress:
             case ms.Stop():
                 self.stopped = True
             case ms.Released():
-                self.released, self.uploads = True, message.uploads
+                self.released = True
+                self.uploads = message.uploads
         return None
 
     def _on_welcome(self, message: ms.Welcome) -> None:
@@ -348,7 +349,8 @@ class Progress:
     def _apply(self, own: OwnFragment) -> Operation:
         assert self.welcome is not None
         assert own.arrival is not None
-        carries, arrival = self.welcome.on_arrival == "carry", own.arrival
+        carries = self.welcome.on_arrival == "carry"
+        arrival = own.arrival
         keeps = carries and self.has_trained and not own.carries_too_much(self.steps, self.welcome.sync_every)
         settled = own.take(gives_up=not keeps)
         kind, payload = (Kind.ADD, arrival.correction) if keeps else (Kind.WRITE, arrival.value)
@@ -407,12 +409,15 @@ class Progress:
             settled.overwritten_steps = self.steps - own.accounted_steps
             self.steps_overwritten += settled.overwritten_steps / len(self.fragments)
             self.tokens_overwritten += (self.tokens - own.accounted_tokens) / len(self.fragments)
-            own.accounted_steps, own.accounted_tokens, own.asked_at = self.steps, self.tokens, None
+            own.accounted_steps = self.steps
+            own.accounted_tokens = self.tokens
+            own.asked_at = None
 
     def _answer(self, cut: Cut) -> Action:
         """The fragment was read: to be encoded; or to be answered with nothing, if there is no unmerged step."""
         assert self.welcome is not None
-        own, ask = self.fragments[cut.ask.fragment_index], cut.ask
+        own = self.fragments[cut.ask.fragment_index]
+        ask = cut.ask
         cut.update = ms.Update(
             round=ask.round,
             fragment_index=ask.fragment_index,

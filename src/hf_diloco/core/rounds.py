@@ -280,7 +280,8 @@ class Rounds:
         member.finished = member.finished or message.finished
 
     def _on_update(self, member: Member, update: ms.Update, now: float) -> None:
-        held, learner_id = member.fragments[update.fragment_index], member.learner_id
+        held = member.fragments[update.fragment_index]
+        learner_id = member.learner_id
         if held.merged_update == update.update_id:
             return  # sent twice, and merged: the publication tells
         if held.asked_round == update.round:  # late answers are measured too: else who is far away stays too late
@@ -346,11 +347,13 @@ class Rounds:
         self._publish()
         self._actions += self._ending.release(self.current, now)
         self.wake_at = self._next_deadline(now)
-        actions, self._actions = self._actions, []
+        actions = self._actions
+        self._actions = []
         return actions
 
     def _take_version(self, round: OpenRound, now: float) -> None:
-        fragment_index, previous = round.fragment_index, self.current[round.fragment_index]
+        fragment_index = round.fragment_index
+        previous = self.current[round.fragment_index]
         self._previous[fragment_index] = previous
         self.current[fragment_index] = Version(self.incarnation, round.outer_step)
         self._to_publish.add(fragment_index)
@@ -431,7 +434,8 @@ class Rounds:
             selected = self._flow.select(member, outdated, self._previous)
             self._to_publish.update(set(outdated).difference(selected))
             for index in selected:
-                held, previous = member.fragments[index], self._previous[index]
+                held = member.fragments[index]
+                previous = self._previous[index]
                 base = previous if held.accepts_difference(previous) else None
                 is_offer = previous is None and not held.was_offered
                 recipients.setdefault((index, base, is_offer), []).append(member.learner_id)

@@ -50,7 +50,8 @@ class SpanSet:
         gaps: list[Span] = []
         for start, stop in spans:
             if start < stop:
-                first, last = bisect_right(self.edges, start), bisect_left(self.edges, stop)
+                first = bisect_right(self.edges, start)
+                last = bisect_left(self.edges, stop)
                 cuts = [start, *self.edges[first:last], stop][first % 2 :]
                 gaps += zip(cuts[::2], cuts[1::2], strict=False)
         return gaps
@@ -58,7 +59,8 @@ class SpanSet:
     def _assign(self, spans: Iterable[Span], *, is_member: bool) -> None:
         for start, stop in spans:
             if start < stop:
-                first, last = bisect_left(self.edges, start), bisect_right(self.edges, stop)
+                first = bisect_left(self.edges, start)
+                last = bisect_right(self.edges, stop)
                 # An odd index lies inside a range. An edge is needed where the neighbour's membership differs.
                 ends = ((start, first), (stop, last))
                 self.edges[first:last] = [edge for edge, index in ends if bool(index % 2) != is_member]

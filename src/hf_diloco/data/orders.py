@@ -42,7 +42,8 @@ def permute(index: int, *, size: int, seed: int) -> int:
     num_bits = ((size - 1).bit_length() + 1) // 2
     mask = (1 << num_bits) - 1
     while True:
-        left, right = index >> num_bits, index & mask
+        left = index >> num_bits
+        right = index & mask
         for number in range(_FEISTEL_ROUNDS):
             key = (right * _FEISTEL_ROUNDS + number).to_bytes(8, "little")
             left, right = right, left ^ (xxhash.xxh64_intdigest(key, seed) & mask)

@@ -60,7 +60,8 @@ class TableReader:
     """Reads a map-style dataset."""
 
     def __init__(self, source: Source, plan: DataPlan) -> None:
-        self.queue, self.dropped = SpanQueue(), SpanQueue()
+        self.queue = SpanQueue()
+        self.dropped = SpanQueue()
         self.epoch_ends: tuple[int, ...] = ()
         self.num_prefetched = source.loader.num_workers * (source.loader.prefetch_factor or 0)  # batches
         self._source = source
@@ -93,7 +94,9 @@ class _QueueSampler:
 
     def __init__(self, source: Source, spec: DataSpec, queue: SpanQueue) -> None:
         self.in_flight: deque[tuple[Spans, int]] = deque()
-        self._source, self._spec, self._queue = source, spec, queue
+        self._source = source
+        self._spec = spec
+        self._queue = queue
         self._order = lru_cache(2)(partial(epoch_order, spec, size=len(source.dataset), lengths=source.lengths))
         self._epoch, self._span = spec.epoch_at(0)
 
@@ -114,10 +117,12 @@ class StreamReader:
     """Reads an iterable dataset from its start, and skips the examples that other learners train on."""
 
     def __init__(self, source: Source, plan: DataPlan) -> None:
-        self.queue, self.dropped = SpanQueue(), SpanQueue()
+        self.queue = SpanQueue()
+        self.dropped = SpanQueue()
         self.epoch_ends = plan.epoch_ends  # found by reading; packing can change the length from epoch to epoch
         self.num_prefetched = 1 if source.drop_last else 0
-        self._source, self._spec = source, plan.spec
+        self._source = source
+        self._spec = plan.spec
         self._loader: Iterable[Any] = DataLoader(
             source.dataset,
             batch_size=plan.spec.worker_batch_size,
@@ -153,14 +158,17 @@ class StreamReader:
 
     def close(self) -> None:
         """Stop the workers."""
-        self._loader, self._examples = (), iter(())
+        self._loader = ()
+        self._examples = iter(())
 
     def _read(self, epoch: int, span: Span, position: int) -> list[Any]:
         """The example at ``position``, or none if the epoch turns out to end before it."""
         if epoch != self._epoch or position < self._position:
             if hasattr(self._source.dataset, "set_epoch"):
                 self._source.dataset.set_epoch(epoch)
-            self._examples, self._epoch, self._position = chain.from_iterable(self._loader), epoch, span[0]
+            self._examples = chain.from_iterable(self._loader)
+            self._epoch = epoch
+            self._position = span[0]
         for example in self._examples:
             self._position += 1
             if self._position > position:

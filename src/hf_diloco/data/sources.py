@@ -41,10 +41,14 @@ def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stre
     """
     if type(loader) not in (DataLoaderShard, DataLoaderDispatcher):
         raise NotDistributableError(f"the dataloader is a {type(loader).__name__}")
-    batches, rank, num_ranks = loader.batch_sampler, accelerator.process_index, accelerator.num_processes
+    batches = loader.batch_sampler
+    rank = accelerator.process_index
+    num_ranks = accelerator.num_processes
     is_split = getattr(loader, "split_batches", False)
     if isinstance(batches, BatchSamplerShard):
-        rank, num_ranks, is_split = batches.process_index, batches.num_processes, batches.split_batches
+        rank = batches.process_index
+        num_ranks = batches.num_processes
+        is_split = batches.split_batches
         batches = batches.batch_sampler
     elif getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1) > 1:
         raise NotDistributableError("several ranks of this learner read the same batches")
@@ -52,7 +56,8 @@ def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stre
         raise NotDistributableError("the dataset makes its own batches")
     if type(batches).__iter__ is not BatchSampler.__iter__:
         raise NotDistributableError(f"the dataloader uses the batch sampler {type(batches).__name__}")
-    dataset, batch_size = loader.dataset, batches.batch_size * (1 if is_split else num_ranks)
+    dataset = loader.dataset
+    batch_size = batches.batch_size * (1 if is_split else num_ranks)
     if isinstance(dataset, IterableDataset):
         dataset = dataset.dataset if isinstance(dataset, IterableDatasetShard) else dataset
         dataset = dataset if stream is None else stream

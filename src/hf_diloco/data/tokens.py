@@ -54,10 +54,14 @@ class TokenCounter:
         Args:
             wait: Wait for everything counted so far, as before the end of training.
         """
-        tokens, self._known = self._known, 0
-        arrived, self._awaited, self._coming = self._awaited, self._coming, []
+        tokens = self._known
+        self._known = 0
+        arrived = self._awaited
+        self._awaited = self._coming
+        self._coming = []
         if wait:
-            arrived, self._awaited = arrived + self._awaited, []
+            arrived = arrived + self._awaited
+            self._awaited = []
         return tokens + sum(count() for count in arrived)
 
     def _before_forward(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -80,7 +84,8 @@ class TokenCounter:
         else:
             self._known += self._num_samples(inputs)
         if self._is_encoder_decoder:
-            labels, decoder_ids = inputs.get("labels"), inputs.get("decoder_input_ids")
+            labels = inputs.get("labels")
+            decoder_ids = inputs.get("decoder_input_ids")
             if isinstance(labels, Tensor):
                 self._add(labels.ne(_IGNORED_LABEL).sum())
             elif isinstance(decoder_ids, Tensor):

@@ -105,7 +105,10 @@ class DiLoCo:
     ) -> None:
         check_loop(accelerator, model, optimizer, scheduler, dataloader, save_checkpoint)
         self._plugin = plugin_of(plugin)
-        self._accelerator, self._model, self._optimizer, self._scheduler = accelerator, model, optimizer, scheduler
+        self._accelerator = accelerator
+        self._model = model
+        self._optimizer = optimizer
+        self._scheduler = scheduler
         self._total_steps = updates_of(total_steps)
         self._num_epochs = epochs_of(num_epochs, total_steps, dataloader)
         if self._num_epochs is not None:
@@ -115,8 +118,11 @@ class DiLoCo:
         self._distributes = wants_distribution(distribute_data) and dataloader is not None and not manages_data
         self._data: LoopData | None = None
         self._position: int | None = None  # in the distributed data, at the checkpoint
-        self._dataloader, self._processing_class = dataloader, processing_class
-        self._save_checkpoint, self._make_link, self._evaluate = save_checkpoint, link, evaluate
+        self._dataloader = dataloader
+        self._processing_class = processing_class
+        self._save_checkpoint = save_checkpoint
+        self._make_link = link
+        self._evaluate = evaluate
         self._membership: Membership | None = None  # of this `with` block, or of the last one
         self._is_open = False
         self._num_updates = 0  # since the last step()
@@ -161,7 +167,9 @@ class DiLoCo:
         except BaseException:  # then there is no __exit__
             member.end()
             raise
-        self._membership, self._is_open, self._num_updates = member, True, 0
+        self._membership = member
+        self._is_open = True
+        self._num_updates = 0
         self._data = LoopData(self._accelerator, self._dataloader, member) if member.feed else None
         return self
 
@@ -191,7 +199,8 @@ class DiLoCo:
             loss = loss.item()
         if loss is not None and math.isfinite(loss):
             self._loss = float(loss)
-        num_updates, self._num_updates = self._num_updates, 0
+        num_updates = self._num_updates
+        self._num_updates = 0
         if self._data is not None:
             self._data.after_batch(has_stepped=num_updates > 0)
         if num_updates:
@@ -307,7 +316,8 @@ class DiLoCo:
 
     def _check_scheduler(self) -> None:
         """At the first update: has the scheduler stepped with it?"""
-        began_at, self._began_at = self._began_at, None
+        began_at = self._began_at
+        self._began_at = None
         if began_at is not None and num_steps(self._scheduler) == began_at:
             warnings.warn(
                 "The scheduler did not step with the first update. Call scheduler.step() once per optimizer step, "

@@ -39,7 +39,8 @@ def _restart_if_environment_changes(words: list[str], directory: str, sources: s
     frame = sys._getframe(1)
     while frame.f_back and frame.f_globals.get("__name__") in ("os", "_collections_abc", "collections.abc"):
         frame = frame.f_back
-    path, module = frame.f_code.co_filename, frame.f_globals.get("__name__", "")
+    path = frame.f_code.co_filename
+    module = frame.f_globals.get("__name__", "")
     is_library = "-packages" in path or module.startswith("hf_diloco.")
     if module == "__main__" or (path.startswith(sources) and not is_library):
         os.chdir(directory)

@@ -231,7 +231,8 @@ class DiLoCoCallback(TrainerCallback):
         **kwargs: Any,
     ) -> None:
         """Add the run's metrics to the logs, and keep the training loss for the status display."""
-        member, logs = self._membership, {} if logs is None else logs
+        member = self._membership
+        logs = {} if logs is None else logs
         is_evaluation = not logs.keys() & {"loss", "train_loss"} and any(name.endswith("_runtime") for name in logs)
         if member is None:
             if is_evaluation and self._ended_with_global is not None:
@@ -281,11 +282,13 @@ class DiLoCoCallback(TrainerCallback):
 
         The best one is kept, if Trainer is to keep its best. What Trainer is to do next stays as it is.
         """
-        trainer, member = trainer_above(), self._membership
+        trainer = trainer_above()
+        member = self._membership
         assert member is not None
         if trainer is None or trainer.eval_dataset is None:
             return None
-        wanted, self._evaluates_global = dict(vars(trainer.control)), True
+        wanted = dict(vars(trainer.control))
+        self._evaluates_global = True
         try:
             metrics = trainer.evaluate(metric_key_prefix=_GLOBAL)
         except _ToldToStop:
@@ -341,7 +344,8 @@ class DiLoCoCallback(TrainerCallback):
         Args:
             nobody_knows: no callback has had its on_train_end; else those before this one have.
         """
-        trainer, member = trainer_above(), self._membership
+        trainer = trainer_above()
+        member = self._membership
         assert trainer is not None, "only Trainer's events come here"
         assert member is not None
         if self._saved_at != trainer.state.global_step:

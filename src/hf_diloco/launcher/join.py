@@ -105,7 +105,8 @@ class JoinedLearner:
 
     def _retry(self, request: Callable[[], None], reporter: Reporter) -> bool:
         """Repeat a request until the syncer answers it. Return False if a stop was requested first."""
-        address, timeout = self._connection.syncer, self._connection.join_timeout_seconds
+        address = self._connection.syncer
+        timeout = self._connection.join_timeout_seconds
         deadline = time.monotonic() + timeout
         has_reported = False
         while not self._num_stop_requests:

@@ -183,7 +183,8 @@ class Run:
         Raises:
             DiLoCoError: The syncer or a learner could not be started.
         """
-        last, is_done = None, False
+        last = None
+        is_done = False
         while not is_done:
             is_done = self._result.done()
             if (status := self.status()) and status != last:

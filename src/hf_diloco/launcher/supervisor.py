@@ -374,7 +374,8 @@ class Supervisor(abc.ABC):
         status = self.directory.load_status()
         self.reporter.end(status if result.finished else msgspec.structs.replace(status, state="stopped"))
         mean = status.mean_participants
-        step, total_steps = status.outer_step, status.total_steps
+        step = status.outer_step
+        total_steps = status.total_steps
         lines = [
             f"The run {'has finished' if result.finished else 'stopped early'}: global step {count(step)} of "
             f"{count(total_steps)}, {count(status.merges)} merges, mean participants "

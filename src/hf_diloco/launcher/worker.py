@@ -174,11 +174,13 @@ class Worker:
         return self._handle_failure(code)
 
     def _handle_failure(self, code: int) -> str:
-        policy, tail = self._policy, self.process.tail()
+        policy = self._policy
+        tail = self.process.tail()
         was_killed = code == NODE_LOST or 128 < code <= 128 + signal.SIGRTMAX
         delay = None
         if was_killed or not (self._only_after_signals or code == NOT_ATTACHABLE):
-            before, self._merged_before = self._merged_before, self._last_merged()
+            before = self._merged_before
+            self._merged_before = self._last_merged()
             delay = policy.delay(was_merged=self._merged_before != before, error=None if was_killed else tail.error)
         failed = f"{self.name} failed ({meaning(code)}{', possibly out of memory' if code == KILLED else ''})."
         details = f"See {tail.log}" if code in (KILLED, NODE_LOST) else self._describe(tail, is_final=delay is None)

@@ -127,9 +127,11 @@ class SeveralRanks:
     """
 
     def __init__(self, control: dist.ProcessGroup, bulk: dist.ProcessGroup) -> None:
-        self.rank, self.size = control.rank(), control.size()
+        self.rank = control.rank()
+        self.size = control.size()
         self.bulk: dist.ProcessGroup | None = bulk
-        self._control, self._payloads = control, bulk
+        self._control = control
+        self._payloads = bulk
         self.lag_steps = 3
         self._fragment_sizes: Sequence[int] = ()
         self._scatter = Scatter(bulk, (), None)
@@ -175,7 +177,8 @@ class SeveralRanks:
             assert len(plan.operations) <= _WINDOW - len(self._pending)
             rows = [(int(one.kind), one.fragment_index, one.outer_step) for one in plan.operations]
             header[_HELD.stop : _HELD.stop + _FIELDS * len(rows)] = torch.tensor(rows).view(-1)
-        self._header, self._announced = header, plan.operations
+        self._header = header
+        self._announced = plan.operations
         self._arriving = self._control.allreduce([header])
         return agreed
 

@@ -28,11 +28,14 @@ class DataClient:
         self, cursor: DataCursor, progress: Progress, lock: threading.Condition, send: Callable[[ms.Message], None]
     ) -> None:
         self.cursor = cursor
-        self._progress, self._lock, self._send = progress, lock, send
+        self._progress = progress
+        self._lock = lock
+        self._send = send
 
     def allot(self, count: int, num_queued: int, warmup_steps: int) -> Allotment:
         """Take up to ``count`` positions for a dataloader that has ``num_queued``, and renew the lease if due."""
-        cursor, progress = self.cursor, self._progress
+        cursor = self.cursor
+        progress = self._progress
         with self._lock:
             if cursor.lease is not None and len(cursor.lease.readers) > 1:  # leave to others what will not be read
                 count = min(count, self._steps_left * cursor.spec.step_size - num_queued)

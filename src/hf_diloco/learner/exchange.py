@@ -43,7 +43,8 @@ def decoded(
     arrival: Arrival, payload: Tensor, num_values: int, *, carries: bool
 ) -> tuple[Tensor | None, Tensor | None]:
     """The published value, None if it is not that; and what to add to the live one for it, if the run carries."""
-    message, anchor = arrival.publication, arrival.anchor
+    message = arrival.publication
+    anchor = arrival.anchor
     if message.base is None:
         value = decode(payload, message.wire_format, (num_values,))
     elif payload.numel():
@@ -59,7 +60,8 @@ def decoded(
         return value, None
     if arrival.merged is None:
         return value, torch.sub(value, anchor, out=new_buffer(num_values))
-    correction, update = new_buffer(num_values), arrival.merged
+    correction = new_buffer(num_values)
+    update = arrival.merged
     shipped = decoded_slabs(update.payload, update.update.wire_format, num_values)
     for part, new, old, own in zip(slabs(correction), slabs(value), slabs(anchor), shipped, strict=True):
         torch.sub(new, old, out=part).add_(own)
@@ -75,7 +77,8 @@ class Exchange:
         self.final_buffers = b""
         self.data: DataClient | None = None  # set when training begins, if the run distributes data
         self.fatal: Exception | None = None
-        self._learner_id, self._link = learner_id, link
+        self._learner_id = learner_id
+        self._link = link
         self._shapes = dict(hello.shapes)
         self._notices: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._bytes_sent = self._bytes_received = 0  # payloads
@@ -174,7 +177,8 @@ class Exchange:
             is_idle: all that was planned has been executed.
         """
         with self._changed:
-            has_news, self._has_news = self._has_news, False
+            has_news = self._has_news
+            self._has_news = False
             if not is_idle or not (self.progress.has_work or has_news):
                 self._changed.wait(_PAUSE_SECONDS if is_idle else _SHORT_PAUSE_SECONDS)
 

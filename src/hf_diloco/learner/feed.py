@@ -26,11 +26,13 @@ class DataFeed:
     def __init__(self, source: Source, learner: Leader | Follower, group: dist.ProcessGroup | None) -> None:
         plan = learner.data_plan
         assert plan is not None
-        self.source, self.spec = source, plan.spec
+        self.source = source
+        self.spec = plan.spec
         self.progress = 0  # positions that the whole run has read
         self.schedule_step = 0  # of the learning-rate schedule, in a run by epochs
         self.num_readers = 1  # learners that share the dataset
-        self._learner, self._group = learner, group
+        self._learner = learner
+        self._group = group
         self._reader = (StreamReader if plan.spec.order == "stream" else TableReader)(source, plan)
         self._batches: Generator[Batch, None, None] | None = None
         self._ahead: Batch | None = None  # as in Accelerate's dataloaders, which read one batch ahead
@@ -106,7 +108,9 @@ class DataFeed:
                 dropped=tuple(self._dropped),
                 epoch_ends=self._reader.epoch_ends,
             )
-        self._read, self._dropped, self._num_padded = SpanQueue(), SpanQueue(), 0
+        self._read = SpanQueue()
+        self._dropped = SpanQueue()
+        self._num_padded = 0
 
     def close(self) -> None:
         """Stop the DataLoader workers. Idempotent."""

@@ -154,7 +154,8 @@ class Upload:
 
     def send(self, message: ms.Message, payload: Tensor) -> None:
         """Wait for room in the send queue, then queue the message."""
-        exchange, progress = self._exchange, self._exchange.progress
+        exchange = self._exchange
+        progress = self._exchange.progress
         while progress.linked and progress.num_connections == self._connection:
             if exchange.queued_bytes() <= MAX_QUEUED_BYTES:
                 exchange.send(message, payload)
@@ -228,7 +229,8 @@ def rpc_link(plugin: DiLoCoPlugin, incarnation: str) -> LearnerLink:
 
     assert plugin.learner_id is not None
     host, port = plugin.address
-    token, learner_id = plugin.read_token(), plugin.learner_id
+    token = plugin.read_token()
+    learner_id = plugin.learner_id
 
     def connect(shard: ms.ShardEndpoint) -> LearnerLink:
         pinned = with_fingerprint(token, shard.fingerprint)

@@ -82,7 +82,8 @@ class Leader(Rank):
         super().__init__(parameters, plugin, ranks or OneRank(), optimizer)
         assert self._ranks.rank == 0
         self.clock.total_steps = total_steps or 0
-        self._files, self._resumed_at = dict(files or {}), resumed_at
+        self._files = dict(files or {})
+        self._resumed_at = resumed_at
         self._changed_files: dict[str, bytes] = {}
         self._data_spec = data
         self._incarnation = uuid.uuid4().hex[:12]
@@ -191,7 +192,9 @@ class Leader(Rank):
             LearnerRefusedError: another process has taken this learner's place.
             UnsupportedError: the optimizer undoes what is merged.
         """
-        began_at, exchange, progress = time.monotonic(), self._exchange, self._exchange.progress
+        began_at = time.monotonic()
+        exchange = self._exchange
+        progress = self._exchange.progress
         if seen := self._undone.after_step():
             exchange.do_later(partial(self._judge, seen))
         exchange.step(loss)
@@ -209,7 +212,8 @@ class Leader(Rank):
 
     @property
     def _is_over(self) -> bool:
-        progress, data = self._exchange.progress, self._exchange.data
+        progress = self._exchange.progress
+        data = self._exchange.data
         return progress.stopped or progress.released or (data is not None and data.cursor.is_complete)
 
     @property
@@ -297,7 +301,8 @@ class Leader(Rank):
             try:
                 word = ended()
             except Exception as error:
-                word, failure = Word.FAILED, error
+                word = Word.FAILED
+                failure = error
             room = self._ranks.room if word is Word.GO_ON else 0
             agreed = self._boundary(Plan(word, self._exchange.plan(room))).word
             if word is not Word.GO_ON and self._ranks.size > 1:
@@ -341,7 +346,8 @@ class Leader(Rank):
         return True
 
     def _waits_for_release(self) -> Word:
-        exchange, progress = self._exchange, self._exchange.progress
+        exchange = self._exchange
+        progress = self._exchange.progress
         if progress.released:
             return Word.DONE if progress.has_final_values and self._ranks.is_idle else Word.GO_ON
         if self.interrupted:
@@ -383,7 +389,8 @@ class Leader(Rank):
     def _drain(self, reason: str, deadline: float) -> None:
         """Have everything merged that is not, and apply the result."""
 
-        exchange, progress = self._exchange, self._exchange.progress
+        exchange = self._exchange
+        progress = self._exchange.progress
 
         def ended() -> Word:
             if exchange.fatal is not None or time.monotonic() >= deadline or not progress.unmerged_steps():

@@ -27,7 +27,8 @@ class Undone:
     """
 
     def __init__(self, trainable: Mapping[str, Tensor]) -> None:
-        self._trainable, self._snapshots = trainable, Snapshots()
+        self._trainable = trainable
+        self._snapshots = Snapshots()
         self._values: Tensor | None = None  # those that are looked at; None while no merge is
         self._before = self._after = torch.empty(0)
         self._num_undone = 0  # in a row

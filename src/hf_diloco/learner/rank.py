@@ -42,7 +42,9 @@ class Rank(ABC):
         assert plugin.learner_id is not None
         self.learner_id = plugin.learner_id
         self.clock = Clock()
-        self._parameters, self._plugin, self._ranks = parameters, plugin, ranks
+        self._parameters = parameters
+        self._plugin = plugin
+        self._ranks = ranks
         self._constants_digest = parameters.constants_digest()
         check_masters(parameters.trainable.values(), optimizer)
         self._optimizer = optimizer
@@ -76,12 +78,14 @@ class Rank(ABC):
 
     def starts_over(self) -> bool:
         """Whether the syncer refused so many updates that the model now holds the global parameters; said once."""
-        said, self._starts_over = self._starts_over, False
+        said = self._starts_over
+        self._starts_over = False
         return said
 
     def evaluates(self) -> bool:
         """Whether the syncer wants to know how good the global model is; said once."""
-        said, self._evaluates = self._evaluates, False
+        said = self._evaluates
+        self._evaluates = False
         return said
 
     @contextmanager
@@ -189,7 +193,8 @@ class Rank(ABC):
 
     def _apply(self, operation: Operation) -> Snapshot | None:
         """Put a publication into the model; read it back where it can be compared bit for bit."""
-        fragment, welcome = self._fragments[operation.fragment_index], self._welcome
+        fragment = self._fragments[operation.fragment_index]
+        welcome = self._welcome
         assert operation.payload is not None
         assert welcome is not None
         if operation.kind is Kind.ADD:

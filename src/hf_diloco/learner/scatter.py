@@ -52,7 +52,8 @@ class Scatter:
             fragment_index: The fragment.
             values: On rank 0, the whole fragment. On other ranks, a buffer of :meth:`num_values` elements.
         """
-        group, receivers = self._group, range(1, self._group.size())
+        group = self._group
+        receivers = range(1, self._group.size())
         if all(self.num_values(fragment_index, rank) == self._sizes[fragment_index] for rank in receivers):
             return group.broadcast(values, 0)
         if group.rank():

@@ -45,7 +45,8 @@ def warm_up(optimizer: Optimizer) -> int:
     Only while the step is made: what schedulers and loggers see is the schedule's own rate. It goes on if the learner
     that began it ends and another one takes the optimizer. A second one replaces it.
     """
-    num_steps, num_done = warm_up_steps(optimizer), 0
+    num_steps = warm_up_steps(optimizer)
+    num_done = 0
     rates: list[Any] = []
 
     def before() -> None:

@@ -33,7 +33,8 @@ from hf_diloco.links.port.token import read_token
 
 logger = logging.getLogger(__name__)
 
-_FIRST_RETRY_SECONDS, _LAST_RETRY_SECONDS = 0.1, 5.0
+_FIRST_RETRY_SECONDS = 0.1
+_LAST_RETRY_SECONDS = 5.0
 _PROVEN_SECONDS = 5.0  # a link that lived this long was a good one
 _IN_USE_EXTRA_SECONDS = 5.0
 _LAST_WORDS_SECONDS = 0.2  # for what a process said before it ended
@@ -47,7 +48,8 @@ class _Courier:
         self.channel: Channel
         self.is_up = False
         self.since = time.monotonic()
-        self.kind, self.reason = "lost", "the RPC client process exited"
+        self.kind = "lost"
+        self.reason = "the RPC client process exited"
 
 
 class RpcLearnerLink:
@@ -91,7 +93,8 @@ class RpcLearnerLink:
         with self._lock:
             if self._loop is not None or self._is_over:
                 return
-            self._loop, self._pool = Loop(), BufferPool(max_free_bytes=LEARNER_MAX_FREE_BYTES)
+            self._loop = Loop()
+            self._pool = BufferPool(max_free_bytes=LEARNER_MAX_FREE_BYTES)
             self._start_zygote()
             self._loop.every(LOCAL_TICK_SECONDS, self._tick)
             self._loop.start(f"hf-diloco-link-{self.learner_id}")
@@ -118,7 +121,9 @@ class RpcLearnerLink:
 
     def close(self, *, drain_seconds: float = 0.0) -> None:
         with self._lock:
-            loop, courier, closed = self._loop, self._courier, self._closed
+            loop = self._loop
+            courier = self._courier
+            closed = self._closed
             self._closed = True
             if loop is None or closed:
                 self._is_over = True
@@ -215,13 +220,15 @@ class RpcLearnerLink:
             self._received(courier, message["message"], payload, release)
         elif op == "up":
             with self._lock:
-                courier.is_up, courier.since = True, time.monotonic()
+                courier.is_up = True
+                courier.since = time.monotonic()
                 self._error = self._in_use_since = None
             self._inbox.put(courier.number, LinkUp(self.learner_id))
         elif op == "timeout":
             self._timeout = message["seconds"]
         elif op == "ended":
-            courier.kind, courier.reason = message["kind"], message["reason"]
+            courier.kind = message["kind"]
+            courier.reason = message["reason"]
         elif op == "drained":
             self._drained.set()
 

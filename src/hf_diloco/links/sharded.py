@@ -36,7 +36,8 @@ class _ShardConnection(threading.Thread):
         self.endpoint = endpoint
         self.link = connect(endpoint)
         self.retired = threading.Event()
-        self._connect, self._events = connect, events
+        self._connect = connect
+        self._events = events
 
     def run(self) -> None:
         while True:
@@ -51,12 +52,14 @@ class _ShardConnection(threading.Thread):
             self.link = self._connect(self.endpoint)
 
     def _forward(self) -> None:
-        is_up, warn_at = False, time.monotonic() + _WARN_EVERY_SECONDS
+        is_up = False
+        warn_at = time.monotonic() + _WARN_EVERY_SECONDS
         while not self.retired.is_set():
             event = self.link.receive(_POLL_SECONDS)
             if event is not None:
                 self._events.put((self, event))
-                is_up, warn_at = not isinstance(event, LinkDown), time.monotonic() + _WARN_EVERY_SECONDS
+                is_up = not isinstance(event, LinkDown)
+                warn_at = time.monotonic() + _WARN_EVERY_SECONDS
             if isinstance(event, LinkDown) and event.fatal is not None:
                 self._warn()
                 return
@@ -86,7 +89,8 @@ class ShardedLink:
     """
 
     def __init__(self, coordinator: LearnerLink, connect: Callable[[ms.ShardEndpoint], LearnerLink]) -> None:
-        self._coordinator, self._connect = coordinator, connect
+        self._coordinator = coordinator
+        self._connect = connect
         self._router = Router()
         self._shards: dict[int, _ShardConnection] = {}
         self._events: queue.Queue[tuple[_ShardConnection | None, LinkEvent]] = queue.Queue()

@@ -43,7 +43,8 @@ class _Link:
     """One admitted link of a learner."""
 
     def __init__(self, number: int, control: int, request: dict[str, Any], peer: str) -> None:
-        self.number, self.control = number, control
+        self.number = number
+        self.control = control
         self.learner_id: int = request["learner_id"]
         self.role = peer_role(self.learner_id)
         self.incarnation: str = request["incarnation"]
@@ -82,8 +83,11 @@ class RpcSyncerLinks:
         link_timeout_seconds: float = 10.0,
     ) -> None:
         require_linux()
-        self._listen, self._timeout = (listen_host, listen_port), link_timeout_seconds
-        self._secret, self._certificate, self._status = read_token(token).secret, certificate, status
+        self._listen = (listen_host, listen_port)
+        self._timeout = link_timeout_seconds
+        self._secret = read_token(token).secret
+        self._certificate = certificate
+        self._status = status
         self.address = join_address(listen_host, listen_port)
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
@@ -110,7 +114,8 @@ class RpcSyncerLinks:
         helper.raise_file_limit()
         self._listener = listen(*self._listen)
         self.address = join_address(self._listen[0], self._listener.getsockname()[1])
-        self._loop, self._pool = Loop(), BufferPool()
+        self._loop = Loop()
+        self._pool = BufferPool()
         self._start_door()
         self._start_zygote()
         self._loop.every(tick_seconds(self._timeout), self._tick)
@@ -224,7 +229,8 @@ class RpcSyncerLinks:
     def _zygote_gone(self, _reason: str) -> None:
         code = self._zygote.end()
         with self._changed:
-            was_ready, self._zygote_is_ready = self._zygote_is_ready, False
+            was_ready = self._zygote_is_ready
+            self._zygote_is_ready = False
             if self._is_over:
                 return
             if not was_ready and self._problem is None and not self._inbox.known:
@@ -300,7 +306,8 @@ class RpcSyncerLinks:
         now = time.monotonic()
         if text != self._refused or now - self._refused_at > _SAY_AGAIN_SECONDS:
             logger.warning("[syncer] %s", text)
-            self._refused, self._refused_at = text, now
+            self._refused = text
+            self._refused_at = now
 
     def _admit(self, link: _Link) -> None:
         assert self._loop is not None

@@ -59,7 +59,8 @@ class Copies:
             for key, value in self._optimizer.state.get(tensor, {}).items():
                 is_alike = torch.is_tensor(value) and value.shape == tensor.shape and value.dim() > 0  # `step` has none
                 if is_alike and found.get(key, True):
-                    live, copy = _first(tensor), _first(value)
+                    live = _first(tensor)
+                    copy = _first(value)
                     if bool(live.any()):  # weights of zero are equal to moments of zero
                         precision = torch.finfo(tensor.dtype).eps
                         found[key] = torch.allclose(live, copy.to(live.device), rtol=precision, atol=0.0)
@@ -74,8 +75,12 @@ class CopiedTensor(Stored):
     """
 
     def __init__(self, stored: Stored, copies: Copies) -> None:
-        self.tensor, self.shape, self.held, self.shipped = stored.tensor, stored.shape, stored.held, stored.shipped
-        self._stored, self._copies = stored, copies
+        self.tensor = stored.tensor
+        self.shape = stored.shape
+        self.held = stored.held
+        self.shipped = stored.shipped
+        self._stored = stored
+        self._copies = copies
 
     @property
     def copies(self) -> list[Tensor]:
@@ -84,13 +89,15 @@ class CopiedTensor(Stored):
 
     def rows(self, rows: Rows) -> Tensor:
         """A view; of a schedule-free optimizer that trains, x, which is computed."""
-        live, toward = self._stored.rows(rows), self._copies.toward_average(self.tensor)
+        live = self._stored.rows(rows)
+        toward = self._copies.toward_average(self.tensor)
         return live if toward is None else live.lerp(self._rows_of(toward[0], rows), toward[1])
 
     @contextmanager
     def changing(self, rows: Rows) -> Iterator[Tensor]:
         """The rows; what has changed when the context ends is carried over to the copies."""
-        live, copies = self._stored.rows(rows), self._copies.of(self.tensor)
+        live = self._stored.rows(rows)
+        copies = self._copies.of(self.tensor)
         if not copies:
             yield live
             return

@@ -69,7 +69,8 @@ class Gathering:
         if not targets:
             return
         assert self._group is not None
-        received, works = {}, []
+        received = {}
+        works = []
         for rank, parts in targets.items():
             size_bytes = sum(part.numel() * part.element_size() for part in parts)
             received[rank] = new_buffer(size_bytes, torch.uint8)

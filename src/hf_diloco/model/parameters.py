@@ -102,7 +102,8 @@ class ModelParameters:
         travel to pinned memory on a side stream; nothing waits on the host. Device memory: what this rank holds of the
         fragment in fp32, until it has arrived, and with DeepSpeed one whole tensor.
         """
-        tag, rank = self._gathering.new_tag(), self._gathering.rank
+        tag = self._gathering.new_tag()
+        rank = self._gathering.rank
         mine = self._shipped(fragment, rank)
         sizes = [last - first for first, last in mine]
         on_cuda = any(self._trainable[name].tensor.is_cuda for name in fragment.names)
@@ -194,7 +195,8 @@ class ModelParameters:
 
     def _held(self, fragment: Fragment, flat: Tensor) -> Iterator[tuple[Stored, Rows, Tensor]]:
         """All that this rank holds of the fragment: tensor, rows, and the part of ``flat`` that belongs to them."""
-        flat, spans = flat.detach().to(torch.float32), self.held_spans(fragment)
+        flat = flat.detach().to(torch.float32)
+        spans = self.held_spans(fragment)
         if flat.numel() == fragment.num_parameters:
             parts = [flat[first:last] for first, last in spans]
         else:

@@ -49,7 +49,9 @@ class Stash(ExitStack):
     def _write(self, tensor: Tensor) -> Callable[[], Tensor]:
         if self._file is None:
             self._file = self.enter_context(tempfile.TemporaryFile(buffering=0))  # noqa: SIM115
-        file, shape, dtype = self._file, tensor.shape, tensor.dtype
+        file = self._file
+        shape = tensor.shape
+        dtype = tensor.dtype
         offset = file.seek(0, 2)
         _transfer(file.write, tensor)
 

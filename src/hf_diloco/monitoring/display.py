@@ -92,7 +92,8 @@ class Display:
             lines = plain_lines(status)
             if lines != self._last_lines:
                 self.message("\n".join(lines))
-            self._last_lines, self._next_line = lines, time.monotonic() + _PLAIN_EVERY_SECONDS
+            self._last_lines = lines
+            self._next_line = time.monotonic() + _PLAIN_EVERY_SECONDS
 
     def message(self, text: str, style: str = "") -> None:
         """Print a message, above the table if there is one."""

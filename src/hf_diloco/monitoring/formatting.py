@@ -24,7 +24,8 @@ def plain_lines(status: StatusLike) -> list[str]:
     run = [f"{word(status.state)}{start_gate(status)}", steps_line(status), merges_line(status)]
     lines = [" · ".join(part for part in (*run, network_line(status), evaluation_line(status)) if part)]
     for learner in status.learners:
-        row, remark = cells(learner, status), note(learner)
+        row = cells(learner, status)
+        remark = note(learner)
         lines.append(
             f"  learner {row['learner']}: {row['state']}, step {row['step']}, loss {row['loss']}, "
             f"{row['tokens/s']} tokens/s, {tokens(learner)}{remark and f', {remark}'}"
@@ -87,7 +88,8 @@ def network_line(status: Status) -> str:
     """Describe the syncer's total traffic and, while it runs, its bandwidth use."""
     if not status.bytes_received and not status.bytes_sent:
         return ""
-    received, sent = f"{size(status.bytes_received)} received", f"{size(status.bytes_sent)} sent"
+    received = f"{size(status.bytes_received)} received"
+    sent = f"{size(status.bytes_sent)} sent"
     if status.state in ("waiting", "training", "finishing", "stopping"):
         received += f" ({size(status.bytes_received_per_second or 0)}/s)"
         sent += f" ({size(status.bytes_sent_per_second or 0)}/s)"
@@ -98,7 +100,8 @@ def network_of_learner(status: StatusLike) -> tuple[float, float, str]:
     """Return one learner's upload and download in bytes per second, and a remark if they will drop later."""
     status = as_status(status)
     num_training = sum(learner.state == "training" for learner in status.learners) or 1
-    received, sent = number(status.bytes_received_per_second) or 0.0, number(status.bytes_sent_per_second) or 0.0
+    received = number(status.bytes_received_per_second) or 0.0
+    sent = number(status.bytes_sent_per_second) or 0.0
     ratio = (status.sync_every or 1) / (status.effective_sync_every or 1)
     early = f" (merges become {ratio:.0f} times less frequent later in the run)" if ratio > 1.5 else ""
     return received / num_training, sent / num_training, early
@@ -145,7 +148,8 @@ def learner_state(learner: LearnerStatus, status: Status) -> str:
 
 def cells(learner: LearnerStatus, status: Status) -> dict[str, str]:
     """Return a learner's table row by column name."""
-    loss, computing = number(learner.loss), number(learner.computing)
+    loss = number(learner.loss)
+    computing = number(learner.computing)
     trains = learner.is_connected and learner.state != "joining"
     return {
         "learner": str(learner.learner_id),

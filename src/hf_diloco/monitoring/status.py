@@ -32,7 +32,8 @@ def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None
         ConfigError: ``run`` is not a run directory.
         DiLoCoError: The status cannot be read or, without ``watch``, has not been written yet.
     """
-    run_dir, was_silent = Path(run), False
+    run_dir = Path(run)
+    was_silent = False
     new_notices: Callable[[], list[str]] = list
     if watch:
         from hf_diloco.monitoring.notices import Notices

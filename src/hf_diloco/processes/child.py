@@ -134,7 +134,8 @@ class Child:
         """
         _kill(self._guard)
         self._log_offset = size_of(self.log)
-        standby, self._standby = self._standby, None
+        standby = self._standby
+        self._standby = None
         if standby and standby.poll() is None:
             self._leash.holder_end.sendall(b"\n")  # only the standby's guard is left to read this
             self._guard = standby

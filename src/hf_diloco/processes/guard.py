@@ -80,7 +80,8 @@ class Guard:
             signal.signal(number, self._on_signal)
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         main = self._spawn()
-        deadline, terminated = None, False
+        deadline = None
+        terminated = False
         while self._reap(main):
             self._wait_a_tick()
             died = self._exit_code is not None and self._exit_code > 128
@@ -140,7 +141,8 @@ class Guard:
         pass it on to be told twice. What they have started themselves is theirs to end; if they are dead, it is ended
         at once, since a restart waits for it.
         """
-        parents, told = _parents(), set()
+        parents = _parents()
+        told = set()
         if is_launcher(self._command):
             told = {pid for pid, parent in parents.items() if parent in (main, os.getpid())} - {main}
         elif self._is_of_launch:

@@ -52,7 +52,8 @@ class Target:
         Raises:
             ConfigError: The program does not exist.
         """
-        rest, attaches = list(words), True
+        rest = list(words)
+        attaches = True
         while rest and rest[0] in ("--", NO_ATTACH):
             attaches &= rest.pop(0) != NO_ATTACH
         if rest and rest[0].startswith("--module="):

@@ -13,7 +13,8 @@ from hf_diloco.report.timeline import Story
 
 Numbers = NDArray[np.float64]
 
-_MOST_BINS, _MERGES_A_BIN = 600, 4
+_MOST_BINS = 600
+_MERGES_A_BIN = 4
 _ORANGE, _TEAL, _GREY = "#f97316", "#14b8a6", "#94a3b8"  # these, and those below, are readable on light and on dark
 _STATES = {
     "training": ("training", "rgba(20, 184, 166, 0.35)"),
@@ -48,7 +49,8 @@ class _Time:
 
     def mean(self, at: ArrayLike, values: ArrayLike) -> Numbers:
         """Of the values in each bin; NaN, which is a gap in a line, where there are none."""
-        at, values = np.asarray(at), np.asarray(values)
+        at = np.asarray(at)
+        values = np.asarray(values)
         kept = np.isfinite(values)
         counts = self.sum(at[kept])
         return np.where(counts > 0, self.sum(at[kept], values[kept]) / np.maximum(counts, 1), np.nan)
@@ -95,7 +97,8 @@ def _draw_learners(figure: Figure, story: Story, time: _Time, rows: dict[int, in
     """What each was doing when, to the moment."""
     for state, (name, color) in _STATES.items():
         spells = [spell for spell in story.spells if spell.state == state]
-        begin, end = time.place([spell.begin for spell in spells]), time.place([spell.end for spell in spells])
+        begin = time.place([spell.begin for spell in spells])
+        end = time.place([spell.end for spell in spells])
         figure.add_bar(
             base=begin, x=end - begin, y=[rows[spell.learner_id] for spell in spells], orientation="h", name=name,
             width=width, marker={"color": color, "line": {"color": color, "width": 0.5}},
@@ -168,7 +171,8 @@ def _name(figure: Figure, name: str, **look: Any) -> None:
 
 def details(story: Story) -> list[Figure]:
     """Tokens, synchronization interval, staleness and network."""
-    time, at = _Time(story), _merges(story, "at")
+    time = _Time(story)
+    at = _merges(story, "at")
     tokens = _small("Tokens", time)
     for name, color in (("merged", _TEAL), ("under_way", _STATES["recovering"][1]), ("lost", _STATES["dead"][1])):
         values = [getattr(merge.tokens, name) for merge in story.merges]

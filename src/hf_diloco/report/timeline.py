@@ -140,7 +140,8 @@ class Story:
     @property
     def tokens(self) -> Tokens:
         """As of now."""
-        merged, left = 0.0, {True: 0.0, False: 0.0}
+        merged = 0.0
+        left = {True: 0.0, False: 0.0}
         for process in self._processes.values():
             merged += process.merged
             left[process.has_ended] += process.trained - process.merged
@@ -163,7 +164,8 @@ class Story:
             for learner in self._learners.values():
                 if learner.state in ("recovering", "training"):
                     self._turn(learner, "lost", self.end)
-        self._stopped_at, self.has_finished = None, False
+        self._stopped_at = None
+        self.has_finished = False
 
     def _on_join(self, event: events.Join, now: float) -> None:
         learner = self._learner(event.learner_id)
@@ -184,7 +186,8 @@ class Story:
         if learner.state == "lost":
             learner.state = "away" if is_same else "dead"
         self._turn(learner, "recovering", now)
-        learner.process, learner.last_sign = event.incarnation, now
+        learner.process = event.incarnation
+        learner.last_sign = now
         self._processes[learner.process].has_ended = False
 
     def _on_leave(self, event: events.Leave, now: float) -> None:
@@ -207,10 +210,12 @@ class Story:
         if learner.state != "gone" and now > learner.since:
             known = "dead" if learner.state == "lost" else learner.state
             self.spells.append(Spell(learner.learner_id, known, learner.since, now))
-        learner.state, learner.since = state, now
+        learner.state = state
+        learner.since = now
 
     def _on_finish(self, event: events.Finish, now: float) -> None:
-        self._stopped_at, self.has_finished = event.seconds, not event.stopped
+        self._stopped_at = event.seconds
+        self.has_finished = not event.stopped
         self.coverage = event.coverage or self.coverage
         last_merge = self.merges[-1].at if self.merges else 0.0
         for learner in self._learners.values():
@@ -228,7 +233,8 @@ class Story:
     # -------------------------------------------------------------------------------------------------- what was merged
 
     def _on_layout(self, event: events.Layout, now: float) -> None:
-        self._num_fragments, self.total_steps = event.num_fragments, event.total_steps
+        self._num_fragments = event.num_fragments
+        self.total_steps = event.total_steps
 
     def _on_round(self, event: events.Round, now: float) -> None:
         for participant in event.participants:
@@ -238,10 +244,13 @@ class Story:
             if learner.state == "recovering":
                 self._turn(learner, "training", now)
                 if learner.incident:
-                    learner.incident.merged_seconds, learner.incident = now - learner.incident.at, None
+                    learner.incident.merged_seconds = now - learner.incident.at
+                    learner.incident = None
         if self._outage:
-            self._outage.merged_seconds, self._outage = now - self._outage.at, None
-        index, step = event.fragment_index, event.version.outer_step
+            self._outage.merged_seconds = now - self._outage.at
+            self._outage = None
+        index = event.fragment_index
+        step = event.version.outer_step
         interval = step - self._merged_at_step.get(index, math.nan)
         self._merged_at_step[index] = step
         self.outer_step = max(self.outer_step, step)

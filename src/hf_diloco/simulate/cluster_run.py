@@ -48,8 +48,11 @@ class ClusterRun:
         self.now = 0.0
         self.num_failures = 0
         self.slice_steps = 0.0  # steps, each counted by the slices that made it
-        self._cluster, self._method, self._config = cluster, method, config or SyncerConfig()
-        self._random, self._on_stop = random.Random(seed), on_stop
+        self._cluster = cluster
+        self._method = method
+        self._config = config or SyncerConfig()
+        self._random = random.Random(seed)
+        self._on_stop = on_stop
         self._queue: list[tuple[float, int, Callable[[int], None], int]] = []
         self._order = itertools.count()
         num_learners = cluster.num_learners + cluster.num_scavenged_learners
@@ -154,7 +157,8 @@ class ClusterRun:
 
     def _scavenge(self, comes: int) -> None:
         """Learners that are here for a part of the day come, with nothing, or go."""
-        cluster, come_and_go = self._cluster, range(self._cluster.num_learners, len(self._up))
+        cluster = self._cluster
+        come_and_go = range(self._cluster.num_learners, len(self._up))
         self._is_here[come_and_go] = comes
         self._set_pace()
         if comes:
@@ -171,10 +175,8 @@ class ClusterRun:
 
     def _set_pace(self) -> None:
         """Seconds that each learner needs for a step."""
-        cluster, num_sites = (
-            self._cluster,
-            self._cluster.num_sites + int(self._is_here[self._cluster.num_learners :].sum()),
-        )
+        cluster = self._cluster
+        num_sites = self._cluster.num_sites + int(self._is_here[self._cluster.num_learners :].sum())
         self._step_seconds = np.resize(np.array(cluster.step_seconds, float), len(self._up)) * self._slowness
         slowest = float(self._step_seconds[self._is_here].max())
         stall = cluster.stall_seconds(self._method, self._config, num_sites=num_sites, step_seconds=slowest)
@@ -197,7 +199,8 @@ class ClusterRun:
         )
 
     def _pass_time(self, at: float) -> None:
-        seconds, self.now = at - self.now, at
+        seconds = at - self.now
+        self.now = at
         if self._method in (STREAMING, SYNCHRONOUS):
             before = self._steps
             self._steps = self._within_overlap(seconds) if self._method == STREAMING else self._past_barriers(seconds)
@@ -217,8 +220,10 @@ class ClusterRun:
 
     def _past_barriers(self, seconds: float) -> Numbers:
         """All wait for each other every H steps."""
-        here, every = self._is_here, self._config.sync_every
-        reached, rates = self._steps.copy(), self._rates[here]
+        here = self._is_here
+        every = self._config.sync_every
+        reached = self._steps.copy()
+        rates = self._rates[here]
         while True:
             missing = self._barrier - reached[here]
             with np.errstate(divide="ignore", invalid="ignore"):

@@ -95,7 +95,9 @@ class Needs:
     def __init__(
         self, shapes: Mapping[str, Sequence[int]], config: SyncerConfig, num_learners: int, num_ranks: int = 1
     ) -> None:
-        self.layout, self.config, self.num_learners = layout_of(config, shapes), config, num_learners
+        self.layout = layout_of(config, shapes)
+        self.config = config
+        self.num_learners = num_learners
         self._num_fragments = self.layout.num_fragments
         self._resolved = replace(
             config, num_fragments=self._num_fragments, expected_learners=num_learners, min_quorum=1
@@ -177,7 +179,8 @@ class Needs:
 
     def early_merges(self, site: Site) -> list[float]:
         """Return the number of fragment merges in each of the first steps, until the interval reaches H."""
-        due, limit = DueFragments(self._resolved), self._max_merges_per_step(site)
+        due = DueFragments(self._resolved)
+        limit = self._max_merges_per_step(site)
         counts: list[float] = []
         while True:
             due.advance(len(counts), len(counts) + 1)
@@ -306,7 +309,8 @@ def goodput(needs: Needs, site: Site, method: str) -> float:
         method: With decoupled DiLoCo, a failed learner loses its unmerged steps and downloads the model again. With
             elastic data-parallel training, all machines pause whenever one leaves or returns.
     """
-    up_seconds, away_seconds = site.machines.up_seconds, site.machines.away_seconds
+    up_seconds = site.machines.up_seconds
+    away_seconds = site.machines.away_seconds
     unmerged_seconds = (needs.config.sync_every / 2 + needs.config.overlap_steps) * site.step_seconds
     cluster = Cluster(
         num_chips=site.num_learners,

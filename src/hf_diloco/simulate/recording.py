@@ -137,8 +137,10 @@ class Recording:
 
     def _on_start(self, number: int, event: events.Start) -> None:
         if not self.initial[0]:  # else it goes on with the run
-            self.config, self.incarnation = config_from_dict(event.config), event.incarnation
-            self.lives, self._by_incarnation = {}, {}
+            self.config = config_from_dict(event.config)
+            self.incarnation = event.incarnation
+            self.lives = {}
+            self._by_incarnation = {}
 
     def _goes_back(self, event: events.Recovered) -> bool:
         newest = {merge.fragment_index: merge.version.outer_step for merge in self.merges}
@@ -166,13 +168,15 @@ class Recording:
             raise DiLoCoError(f"Line {number} of the tape was modified: its shapes do not match its fingerprint.")
 
     def _on_values(self, number: int, event: events.Values) -> None:
-        self.supplier, self.initial = self.lives[event.learner_id][-1], (number, event.digests)
+        self.supplier = self.lives[event.learner_id][-1]
+        self.initial = (number, event.digests)
 
     def _on_join(self, number: int, event: events.Join) -> None:
         if event.incarnation not in self._by_incarnation:
             fragments = range(self.config.num_fragments)
             life = Life(event.learner_id, event.incarnation)
-            life.arrivals, life.cuts = [[] for _ in fragments], [[] for _ in fragments]
+            life.arrivals = [[] for _ in fragments]
+            life.cuts = [[] for _ in fragments]
             self._by_incarnation[life.incarnation] = life
             self.lives.setdefault(life.learner_id, []).append(life)
         for index, (incarnation, outer_step, at_step) in enumerate(event.held):  # what it got as its link was lost
@@ -199,7 +203,8 @@ class Recording:
             arrivals.append(Arrival(version, at_step))
 
     def _on_round(self, number: int, event: events.Round) -> None:
-        index, round_id = event.fragment_index, event.round
+        index = event.fragment_index
+        round_id = event.round
         merge = Merge(number, index, event.version, event.digest, [])
         for one in event.participants:
             life = self._by_incarnation.get(one.incarnation)

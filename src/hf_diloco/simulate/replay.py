@@ -83,7 +83,10 @@ class Replay:
         on_merge: Callable[[], object] = lambda: None,
     ) -> None:
         self.supply = Supply()
-        self._recording, self._links, self._processes, self._on_merge = recording, links, processes, on_merge
+        self._recording = recording
+        self._links = links
+        self._processes = processes
+        self._on_merge = on_merge
         self._actors = {learner_id: _Actor(lives[0]) for learner_id, lives in recording.lives.items()}
         self._lives = {learner_id: deque(lives[1:]) for learner_id, lives in recording.lives.items()}
         self._merges: list[deque[Merge | Restart]] = [deque() for _ in range(recording.config.num_fragments)]
@@ -144,7 +147,8 @@ class Replay:
         elif not actor.is_here:
             return  # the last words of a process that was killed
         elif isinstance(message, ms.Progress):
-            actor.steps, actor.tokens = max(actor.steps, message.steps), message.tokens
+            actor.steps = max(actor.steps, message.steps)
+            actor.tokens = message.tokens
             if message.finished:
                 self._say(actor, ms.Released())
         elif isinstance(message, ms.Update):
@@ -162,12 +166,14 @@ class Replay:
     def _welcome(self, actor: _Actor, hello: ms.Hello) -> None:
         if self._recording.layout is None:
             self._recording.layout = layout_of(self._recording.config, dict(hello.shapes))
-        layout, learner_id = self._recording.layout, actor.life.learner_id
+        layout = self._recording.layout
+        learner_id = actor.life.learner_id
         difference = first_difference(layout.shapes, dict(hello.shapes))
         if difference:
             raise DiLoCoError(f"The script differs from the recorded run: {difference}.")
         if hello.incarnation != actor.incarnation:
-            actor.incarnation, actor.steps = hello.incarnation, 0
+            actor.incarnation = hello.incarnation
+            actor.steps = 0
         terms = Terms.from_first(self._recording.config, learner_id, hello)
         if objection := terms.objection(hello):
             raise DiLoCoError(f"The script differs from the recorded run: {objection}")
@@ -177,7 +183,8 @@ class Replay:
                 f"The training set of learner {learner_id} differs from the recorded one. Use the same data, and seed "
                 "every split and shuffle."
             )
-        actor.is_here, actor.halts_at = True, 0
+        actor.is_here = True
+        actor.halts_at = 0
         actor.ordered.clear()  # what was under way went down with the last link
         self._say(actor, terms.welcome(self._recording.incarnation, actor.life.begins_at or 0, plan))
         if actor.life is self._recording.supplier and not self.supply.complete:
@@ -208,7 +215,8 @@ class Replay:
                 "data, batch size and number of processes."
             )
         assert payload is not None
-        cut.payload, cut.update_id = payload.clone(), message.update_id
+        cut.payload = payload.clone()
+        cut.update_id = message.update_id
         self._done(actor, index)
         self._merge(index)
 
@@ -242,7 +250,8 @@ class Replay:
             self._keep(fragment_index)
 
     def _add_up(self, merge: Merge) -> None:
-        index, state = merge.fragment_index, self.state
+        index = merge.fragment_index
+        state = self.state
         accumulator = state.new_accumulator(index)
         for cut in merge.cuts:
             assert cut.payload is not None
@@ -263,8 +272,10 @@ class Replay:
 
     def _restart(self, restart: Restart) -> None:
         """What the last syncer had not written is lost: what rounding had left over, momentum since the checkpoint."""
-        index, state = restart.fragment_index, self.state
-        saved, now = self._saved[index, restart.checkpoint], state.save_fragment(index)
+        index = restart.fragment_index
+        state = self.state
+        saved = self._saved[index, restart.checkpoint]
+        now = state.save_fragment(index)
         assert saved is not None
         tensors = saved.tensors
         if saved.version.outer_step != now.version.outer_step:

@@ -77,7 +77,8 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
             "--tape does not support scavenged learners, slowdowns or limited bandwidth. Remove those options."
         )
     total_steps = config.total_steps or 0
-    tape, models = Tape(path), [Counted(config.num_fragments) for _ in range(cluster.num_learners)]
+    tape = Tape(path)
+    models = [Counted(config.num_fragments) for _ in range(cluster.num_learners)]
     seconds = itertools.islice(itertools.cycle(cluster.step_seconds), cluster.num_learners)
 
     def record(kind: str, **fields: Any) -> None:
@@ -114,7 +115,8 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
 
 
 def _begin_tape(record: Callable[..., None], terms: Terms) -> None:
-    layout, config = terms.layout, terms.config
+    layout = terms.layout
+    config = terms.config
     # No wall clock: the same seed gives the same tape.
     record(**events.to_line(events.Start(time=0.0, incarnation=1, address="", config=config_to_dict(config))))
     record(

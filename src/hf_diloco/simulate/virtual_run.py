@@ -253,7 +253,8 @@ class VirtualRun:
         self._write_line(fields.pop("kind"), **fields)
 
     def _record_merge(self, merge: MergeRound) -> None:
-        index, participants = merge.fragment_index, self._participants.pop(merge.round)
+        index = merge.fragment_index
+        participants = self._participants.pop(merge.round)
         num_bytes = encoded_size(self.terms.layout.fragments[index].num_parameters, self.terms.config.wire_format)
         self._record(
             events.Round(
@@ -274,7 +275,8 @@ class VirtualRun:
         )
 
     def _send(self, action: ms.Send) -> None:
-        message, payload = action.message, None
+        message = action.message
+        payload = None
         if isinstance(message, ms.Start):
             self._record(events.Begin(learner_ids=list(action.learner_ids), outer_step=message.outer_step))
         if isinstance(message, ms.Publication):
@@ -298,11 +300,15 @@ class VirtualLearner:
     """One learner process of one rank: drives :class:`Progress` as learner/leader.py and learner/exchange.py do."""
 
     def __init__(self, run: VirtualRun, learner_id: int, hello: ms.Hello, model: Model, speed: Speed) -> None:
-        self.learner_id, self.hello, self.model, self.speed = learner_id, hello, model, speed
+        self.learner_id = learner_id
+        self.hello = hello
+        self.model = model
+        self.speed = speed
         self.is_alive = True
         self.link: object | None = None  # what is under way when it ends is lost with it
         self.paused_seconds = 0.0  # to be added to the step that it is in
-        self._run, self._fragments = run, run.terms.layout.fragments
+        self._run = run
+        self._fragments = run.terms.layout.fragments
         self._progress = Progress(learner_id, hello, Clock())
         self._is_training = self._has_finished = False
 
@@ -391,14 +397,17 @@ class VirtualLearner:
 
     def _end_step(self) -> None:
         if self.paused_seconds:
-            seconds, self.paused_seconds = self.paused_seconds, 0.0
+            seconds = self.paused_seconds
+            self.paused_seconds = 0.0
             self._run.after(seconds, lambda: self._end_step() if self.is_alive else None)
             return
-        progress, tokens = self._progress, self.model.end_step()
+        progress = self._progress
+        tokens = self.model.end_step()
         progress.step(None, self._run.now)
         self._boundary(steps=1, tokens=tokens)
         if progress.stopped or progress.released or progress.clock.global_step >= progress.clock.total_steps:
-            self._is_training, self._has_finished = False, True
+            self._is_training = False
+            self._has_finished = True
             self._wait()
         else:
             self._begin_step()
@@ -409,7 +418,8 @@ class VirtualLearner:
             self._perform(action)
 
     def _execute(self, operation: Operation) -> Tensor | None:
-        progress, fragment = self._progress, self._fragments[operation.fragment_index]
+        progress = self._progress
+        fragment = self._fragments[operation.fragment_index]
         if operation.kind is Kind.WELCOME:
             assert progress.welcome is not None
             progress.clock.total_steps = progress.welcome.total_steps

@@ -70,15 +70,19 @@ class Account:
     def begin(self, hello: Hello) -> int:
         """A link of this learner is up; the tokens that went with its last process, if this is a new one."""
         lost_before = self.tokens_lost
-        self.host, self.has_ended = hello.host, False
+        self.host = hello.host
+        self.has_ended = False
         if hello.incarnation != self.incarnation:  # a new process
-            self.incarnation, self.paused_seconds, self.loss = hello.incarnation, 0.0, None
+            self.incarnation = hello.incarnation
+            self.paused_seconds = 0.0
+            self.loss = None
         return max(self.tokens_lost - lost_before, 0)
 
     def report(self, progress: Progress) -> None:
         self.trained[self.incarnation] = max(self.trained.get(self.incarnation, 0), progress.tokens)
         self.overwritten[self.incarnation] = progress.tokens_overwritten
-        self.steps, self.global_step = progress.steps, progress.global_step
+        self.steps = progress.steps
+        self.global_step = progress.global_step
         self.paused_seconds = progress.paused_seconds
         self.loss = self.loss if progress.loss is None else progress.loss
 
@@ -161,8 +165,10 @@ class Ledger:
     def restore(self, facts: Facts, history: History, merges: Iterable[events.Round]) -> None:
         """Go on from the facts of a checkpoint, and what has happened since; ``merges`` are those that are not lost."""
         self.accounts = {values["learner_id"]: Account(**values) for values in facts.accounts}
-        self.num_merges, self.num_participants = facts.num_merges, facts.num_participants
-        self.bytes_received, self.bytes_sent = facts.bytes_received, facts.bytes_sent
+        self.num_merges = facts.num_merges
+        self.num_participants = facts.num_participants
+        self.bytes_received = facts.bytes_received
+        self.bytes_sent = facts.bytes_sent
         self.evaluations = [*(Evaluation(*one) for one in facts.evaluations), *history.evaluations]
         for merge in merges:
             self.add_merge(merge.participants)
@@ -170,7 +176,8 @@ class Ledger:
             self.bytes_sent += merge.bytes_published * len(merge.participants)
             for participant in merge.participants:
                 account = self.account(participant.learner_id)
-                account.global_step, account.loss = merge.version.outer_step, participant.loss
+                account.global_step = merge.version.outer_step
+                account.loss = participant.loss
         for learner_id, incarnation in history.processes.items():
             self.account(learner_id).incarnation = incarnation
 

@@ -63,7 +63,8 @@ class Terms:
         Raises:
             ConfigError, MessageError: they were not written by this release.
         """
-        config, hello = config_from_dict(values["config"]), from_wire(values["hello"])
+        config = config_from_dict(values["config"])
+        hello = from_wire(values["hello"])
         assert isinstance(hello, Hello)
         layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments)
         return cls(config, layout, hello, int(values["learner_id"]))

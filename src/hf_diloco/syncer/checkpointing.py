@@ -40,7 +40,11 @@ class Checkpointer:
     def __init__(
         self, saver: Saver, shards: RemoteShards, state: GlobalState, tape: Tape, facts: Callable[[], Facts]
     ) -> None:
-        self._saver, self._shards, self._state, self._tape, self._facts = saver, shards, state, tape, facts
+        self._saver = saver
+        self._shards = shards
+        self._state = state
+        self._tape = tape
+        self._facts = facts
         self._coverage: tuple[Coverage, ...] = ()  # of the checkpoint in progress
 
     @property
@@ -83,7 +87,9 @@ class Checkpointer:
         Returns:
             The remote fragments, or ``None`` if the syncer was stopped and a shard could not deliver its own.
         """
-        shards, stopping, retry_at = self._shards, self._tape.stopping, 0.0
+        shards = self._shards
+        stopping = self._tape.stopping
+        retry_at = 0.0
         wait(lambda: not shards.is_saving)
         with contextlib.suppress(DiLoCoError):  # the next checkpoint supersedes it
             shards.checkpoint = self._saver.result(wait=True) or shards.checkpoint

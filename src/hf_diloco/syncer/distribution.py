@@ -32,7 +32,9 @@ class Distribution:
     """
 
     def __init__(self, terms: Terms, links: SyncerLinks, tape: Tape) -> None:
-        self._terms, self._links, self._tape = terms, links, tape
+        self._terms = terms
+        self._links = links
+        self._tape = tape
         self._ledger = DataLedger(terms.config)
         self._estimated_at = -math.inf
         self._unsharded: dict[str, int] = {}  # the first learner of each dataset that is not from shard_dataset
@@ -51,7 +53,8 @@ class Distribution:
             merges: Those of their merges that are in the restored parameters.
         """
         ledger = self._ledger = DataLedger(self._terms.config, copy.deepcopy(state))
-        kept, is_void = {(merge.fragment_index, merge.version) for merge in merges}, False
+        kept = {(merge.fragment_index, merge.version) for merge in merges}
+        is_void = False
         for event in since:
             match event:
                 case events.Start():
@@ -67,7 +70,9 @@ class Distribution:
 
     def objection(self, learner_id: int, hello: ms.Hello) -> str | None:
         """Why this learner's data does not fit the run, with the remedy, or None if it fits."""
-        spec, state, num_epochs = hello.data, self._ledger.state, self._terms.num_epochs
+        spec = hello.data
+        state = self._ledger.state
+        num_epochs = self._terms.num_epochs
         if num_epochs is not None and (spec is None or spec.num_epochs is None):
             return (
                 f"This run trains {num_epochs:g} epochs of distributed data, but this learner sets a number of steps "
@@ -120,7 +125,9 @@ class Distribution:
         reader = self._ledger.state.readers.get(learner_id)
         if reader is None:
             raise MessageError("This learner reports training data, but joined without a dataset.")
-        num_known, held, num_unmerged = reader.num_records, tuple(reader.held), len(reader.unmerged)
+        num_known = reader.num_records
+        held = tuple(reader.held)
+        num_unmerged = len(reader.unmerged)
         self._ledger.record(learner_id, message)
         lease = None
         if isinstance(message, ms.DataRequest):

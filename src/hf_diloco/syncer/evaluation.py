@@ -22,7 +22,10 @@ class EvaluationSchedule:
 
     def __init__(self, rounds: Rounds, links: SyncerLinks, tape: Tape, ledger: Ledger, outer_step: int) -> None:
         self.evaluator: int | None = None  # the learner that is evaluating
-        self._rounds, self._links, self._tape, self._ledger = rounds, links, tape, ledger
+        self._rounds = rounds
+        self._links = links
+        self._tape = tape
+        self._ledger = ledger
         self._last_step: float = outer_step  # infinite if the learners cannot evaluate
 
     def request_if_due(self, outer_step: int) -> None:

@@ -58,7 +58,8 @@ def export_model(
 
     for name in files:
         check_plain_name(name)
-    notes, shapes = ModelNotes.of(files), {**_shapes(values), **_shapes(constants)}
+    notes = ModelNotes.of(files)
+    shapes = {**_shapes(values), **_shapes(constants)}
 
     def read(name: str) -> Tensor:
         tensor = (constants[name] if name in constants else values[name]).detach().cpu()
@@ -109,14 +110,16 @@ def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tenso
         raise DiLoCoError(f"{min(missing)!r} is part of the adapter, but the run has no such tensor.")
     shapes = {name: all_shapes[source] for name, source in sources.items()}
     is_pretrained = part.is_pretrained and part.adapter_names is None
-    skeleton, notice = None, None
+    skeleton = None
+    notice = None
     if is_pretrained and (config := _read_config(directory)):
         (directory / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
         try:
             skeleton = _skeleton(config)
             aliases = _fit(shapes, skeleton)
         except _NotOneOfTransformersError as error:
-            skeleton, notice = None, f"{error}. Load the exported weights with the class that trained them."
+            skeleton = None
+            notice = f"{error}. Load the exported weights with the class that trained them."
 
     def save(names: list[str], scratch: Path) -> None:
         state = {name: read(sources[name]) for name in names}

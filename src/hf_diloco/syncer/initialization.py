@@ -33,7 +33,10 @@ class Supply:
         self._fragments: set[int] = set()
 
     def restore(self, constants: dict[str, Tensor], files: dict[str, bytes], running: Iterable[str]) -> None:
-        self.constants, self.files, self.running, self.complete = constants, files, set(running), True
+        self.constants = constants
+        self.files = files
+        self.running = set(running)
+        self.complete = True
 
     def take(self, learner_id: int, message: ms.Message, payload: Tensor | None, state: GlobalState) -> bool:
         """Take in one message; True when it was the last one.
@@ -48,8 +51,11 @@ class Supply:
                 self._take_file(message.name, payload)
             return False
         if learner_id != self._supplier:
-            self._supplier, self._fragments = learner_id, set()
-            self.constants, self.files, self.running = {}, {}, set()
+            self._supplier = learner_id
+            self._fragments = set()
+            self.constants = {}
+            self.files = {}
+            self.running = set()
         if payload is None:
             raise MessageError(f"{type(message).__name__} needs a payload")
         if isinstance(message, ms.SupplyFragment):
@@ -76,7 +82,8 @@ class Supply:
         """
         if payload is None:
             raise MessageError("Statistic needs a payload")
-        value, ours = _tensor(message, payload), self.constants.get(message.name)
+        value = _tensor(message, payload)
+        ours = self.constants.get(message.name)
         if ours is not None and ours.is_floating_point() and value.is_floating_point():
             value = value.to(ours.dtype)  # FSDP2 and DeepSpeed may hold buffers in another one
         if ours is None or (ours.dtype, ours.shape) != (value.dtype, value.shape):

@@ -35,7 +35,8 @@ def run_facts(
         The text of each line by its label.
     """
     accounts = list(accounts)
-    merged, trained = sum(item.tokens_merged for item in accounts), sum(item.tokens_trained for item in accounts)
+    merged = sum(item.tokens_merged for item in accounts)
+    trained = sum(item.tokens_trained for item in accounts)
     lost = sum(item.tokens_lost for item in accounts)
     mean = f", with {num_participants / num_merges:.2f} learners on average" if num_merges else ""
     momentum = "chosen automatically" if config.outer_momentum is None else config.outer_momentum

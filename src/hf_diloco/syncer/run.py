@@ -85,7 +85,8 @@ class Run:
         self.saved = False
         self.ledger = Ledger(terms.layout.num_fragments)
         self.data = Distribution(terms, links, tape)
-        self._links, self._tape = links, tape
+        self._links = links
+        self._tape = tape
         self._lost_until = 0  # step of the last merge that could not be restored
         self._undivided: set[int] = set()  # learners that may all be reading the same data
         journal = Journal(run_directory.journal, tape, overlap=True)
@@ -329,7 +330,8 @@ class Run:
                         self._actions.extend(self.rounds.saved(time.monotonic()))
 
     def _send(self, action: ms.Send) -> None:
-        message, payload = action.message, None
+        message = action.message
+        payload = None
         if isinstance(message, ms.Released):
             payload = self.supply.final_buffers
         if isinstance(message, ms.Start):

@@ -80,7 +80,8 @@ class Syncer:
         self._missing = ""  # a warning about deleted parts of the run
         if self._saved is None:
             earlier = traces(run_directory.tape)
-            before, self.has_ended = earlier.incarnation, False
+            before = earlier.incarnation
+            self.has_ended = False
             if earlier.merges:
                 self._missing = (
                     f"{run_directory.checkpoints} is empty, but the event tape has {len(earlier.merges):,} merges, so "
@@ -95,7 +96,8 @@ class Syncer:
             self._history = self._saved.history(run_directory.tape)
             if go_back_to is not None:
                 self._history.forget()
-            before, self.has_ended = self._history.incarnation, self._history.finished
+            before = self._history.incarnation
+            self.has_ended = self._history.finished
             if not self.has_ended:
                 check_resharding(config, run_directory, self._saved, self._history)
                 check_capacity(self._saved.terms.layout, config, COORDINATOR, None)
@@ -340,7 +342,9 @@ class Syncer:
             if self._saved is not None and self._history is not None:
                 status = _stored_status(self._saved, self._history, now)
                 status.syncer_restarts = self._incarnation - 1
-            status.state, status.learners_needed, status.learners_here = "waiting", config.expected_learners, 0
+            status.state = "waiting"
+            status.learners_needed = config.expected_learners
+            status.learners_here = 0
         else:
             config = self._run.terms.config  # completed by the first learner
             status = self._run.status(now)

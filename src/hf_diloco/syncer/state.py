@@ -73,7 +73,8 @@ class GlobalState:
         self.layout = layout
         self.owned = range(layout.num_fragments) if owned is None else owned
         self.remote = frozenset(range(layout.num_fragments)).difference(self.owned)
-        self._config, self._store_remote = config, store_remote
+        self._config = config
+        self._store_remote = store_remote
         sizes = [0 if fragment.index in self.remote else fragment.num_parameters for fragment in layout.fragments]
         self.num_owned_parameters = sum(sizes)
         self.values = [torch.zeros(size) for size in sizes]
@@ -127,7 +128,8 @@ class GlobalState:
         Under `carry` it is the pseudogradient. Under `overwrite` the pseudogradient is taken from the current
         published value (paper App. D.2), which is one version ahead of the anchor if that is stale.
         """
-        published, previous = self.published[fragment_index], self._previous[fragment_index]
+        published = self.published[fragment_index]
+        previous = self._previous[fragment_index]
         if self._config.on_arrival == "carry" or not stale_anchor or previous is None:
             return shipped
         return lambda: (
@@ -149,7 +151,8 @@ class GlobalState:
 
     def _publish(self, value: Iterable[Tensor], published: Tensor) -> Tensor:
         """Move the published value to the true one, as near as the wire format can; what is sent for it."""
-        wire_format, room = self._config.wire_format, new_slab(published)
+        wire_format = self._config.wire_format
+        room = new_slab(published)
         difference = new_buffer(encoded_size(len(published), wire_format), torch.uint8)
         for true, known, encoded in zip(value, slabs(published), encoded_slabs(difference, wire_format), strict=True):
             encode_slab(torch.sub(true, known, out=room[: len(known)]), wire_format, encoded)
@@ -181,7 +184,8 @@ class GlobalState:
 
     def release_optimizer(self) -> None:
         """Free everything but the published values. No merge or checkpoint may follow."""
-        self.values, self._outer = self.published, []
+        self.values = self.published
+        self._outer = []
         self._previous = [None] * len(self.published)
 
     def settle(self) -> None:

@@ -73,8 +73,12 @@ class Updates:
         outer_step: Callable[[], int],
         send_remote: Callable[[int, sm.MergeCommand], None] | None = None,
     ) -> None:
-        self._state, self._links, self._tape, self._ledger = state, links, tape, ledger
-        self._outer_step, self._send_remote = outer_step, send_remote
+        self._state = state
+        self._links = links
+        self._tape = tape
+        self._ledger = ledger
+        self._outer_step = outer_step
+        self._send_remote = send_remote
         self.owner = FragmentOwner(state, journal)  # shard 0
         self.inspector = Inspector(state.layout)
         self._refused_in_a_row: dict[int, int] = {}  # by learner
@@ -100,7 +104,8 @@ class Updates:
         Raises:
             MessageError: The update is malformed.
         """
-        self._arrived, message = arrived, arrived.update
+        self._arrived = arrived
+        message = arrived.update
         if message.steps < 0 or message.tokens < 0:
             raise MessageError(f"an update cannot have {message.steps} steps and {message.tokens} tokens")
         if not message.steps:
@@ -129,9 +134,11 @@ class Updates:
 
     def accept(self, *, stale_anchor: bool) -> None:
         """Add the update that is being handled to its round."""
-        arrived, self._arrived = self._arrived, None
+        arrived = self._arrived
+        self._arrived = None
         assert arrived is not None
-        learner_id, message = arrived.learner_id, arrived.update
+        learner_id = arrived.learner_id
+        message = arrived.update
         weight = token_weight(message.tokens, message.steps)
         self._command(message.fragment_index, sm.AddUpdate(arrived.ticket, weight, stale_anchor))
         collected = self._collected.setdefault(message.round, _Collected(message.fragment_index))
@@ -146,7 +153,8 @@ class Updates:
 
     def drop(self) -> None:
         """Release the update that is being handled, unless it was accepted."""
-        arrived, self._arrived = self._arrived, None
+        arrived = self._arrived
+        self._arrived = None
         if arrived is not None:
             self._command(arrived.update.fragment_index, sm.DropUpdate(arrived.ticket))
 
@@ -163,7 +171,8 @@ class Updates:
 
     def commit(self, report: sm.Merged) -> events.Round:
         """Write a merge to the tape. It may be published after this returns."""
-        action, collected = self._merging.pop(report.round), self._collected.pop(report.round)
+        action = self._merging.pop(report.round)
+        collected = self._collected.pop(report.round)
         for one, norm in zip(collected.participants, report.norms, strict=True):
             one.norm = norm  # differs from the norm on arrival if the anchor was stale
         event = events.Round(

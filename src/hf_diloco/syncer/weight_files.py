@@ -63,7 +63,8 @@ def write_weights(
         if len(shards) <= 1:
             _concatenate(files, target)
             return
-        weight_map, total_bytes = {}, 0
+        weight_map = {}
+        total_bytes = 0
         for number, shard in enumerate(shards, start=1):
             path = target.with_stem(f"{target.stem}-{number:05d}-of-{len(shards):05d}")
             for entry in _concatenate(shard, path):
@@ -80,7 +81,8 @@ def _pack(items: Iterable[T], size: Callable[[T], int], limit: float) -> Iterato
     for item in items:
         if group and total + size(item) > limit:
             yield group
-            group, total = [], 0
+            group = []
+            total = 0
         group.append(item)
         total += size(item)
     if group:
@@ -104,7 +106,8 @@ def _concatenate(sources: Sequence[Path], target: Path) -> list[_Entry]:
     header: dict[str, object] = {"__metadata__": {"format": "pt"}}
     end = 0
     for entry in entries:
-        start, end = end, end + entry.size_bytes
+        start = end
+        end = end + entry.size_bytes
         header[entry.name] = {"dtype": entry.dtype, "shape": entry.shape, "data_offsets": [start, end]}
     encoded = json.dumps(header, separators=(",", ":")).encode()
     encoded += b" " * (-len(encoded) % 8)

@@ -28,7 +28,8 @@ class _Hooks:
 
     def patch_trainer(self, module: Any) -> None:
         """Attach in ``train()``, because the script can add its own callback until then."""
-        original_init, original_train = module.Trainer.__init__, module.Trainer.train
+        original_init = module.Trainer.__init__
+        original_train = module.Trainer.train
 
         @functools.wraps(original_init)
         def init(trainer: Any, *args: Any, **kwargs: Any) -> None:
@@ -45,7 +46,8 @@ class _Hooks:
                 self._attach(trainer, is_search=kwargs.get("trial") is not None)
             return original_train(trainer, *args, **kwargs)
 
-        module.Trainer.__init__, module.Trainer.train = init, train
+        module.Trainer.__init__ = init
+        module.Trainer.train = train
 
     def _needs_callback(self, trainer: Any) -> bool:
         from hf_diloco.integrations.transformers import DiLoCoCallback

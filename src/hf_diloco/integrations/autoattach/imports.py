@@ -24,7 +24,8 @@ def when_imported(name: str, hook: Callable[[Any], None]) -> None:
 
 class _Finder:
     def __init__(self, name: str, hook: Callable[[Any], None]) -> None:
-        self._name, self._hook = name, hook
+        self._name = name
+        self._hook = hook
         self._is_searching = False
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:

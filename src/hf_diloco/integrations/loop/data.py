@@ -37,9 +37,13 @@ class LoopData:
 
     def __init__(self, accelerator: Any, dataloader: Any, member: Membership) -> None:
         assert member.feed is not None
-        self._loader, self._member, self._feed = dataloader, member, member.feed
-        self._kind, self._epoch = type(dataloader), 0
-        self._accelerator, self._num_skipped = accelerator, 0
+        self._loader = dataloader
+        self._member = member
+        self._feed = member.feed
+        self._kind = type(dataloader)
+        self._epoch = 0
+        self._accelerator = accelerator
+        self._num_skipped = 0
         accelerator.skip_first_batches = self._skip_first_batches
         self._first_step: Iterator[Batch] | None = None
         self._num_trained = 0  # batches
@@ -82,9 +86,12 @@ class LoopData:
         return batch and batch._replace(inputs=copy.copy(batch.inputs))  # the loop may pop its labels
 
     def _batches(self) -> Iterator[Any]:
-        loader, feed, is_by_epochs = self._loader, self._feed, self._member.is_by_epochs
+        loader = self._loader
+        feed = self._feed
+        is_by_epochs = self._member.is_by_epochs
         self._epoch = max(self._epoch, feed.next_epoch)
-        first, self._num_skipped = self._num_skipped + 1, 0
+        first = self._num_skipped + 1
+        self._num_skipped = 0
         loader.begin()
         try:
             for number in count(first):

@@ -42,7 +42,8 @@ def agree_on_source(
     describe: Callable[[], Source], plugin: DiLoCoPlugin, group: dist.ProcessGroup | None
 ) -> Source | None:
     """Describe the training data on all ranks. If it cannot be distributed, log why and return None."""
-    source, reason = None, "the ranks of this learner have different datasets"
+    source = None
+    reason = "the ranks of this learner have different datasets"
     try:
         source = describe()
     except NotDistributableError as error:

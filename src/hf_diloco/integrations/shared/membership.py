@@ -96,11 +96,13 @@ class Membership:
     ) -> None:
         _check_alone(plugin)
         mark_joined()
-        self._is_training, self._thread = is_training, threading.get_ident()
+        self._is_training = is_training
+        self._thread = threading.get_ident()
         self.preemption = Preemption(is_training)
         self.has_ended = False  # the rest of the loop needs no more of the learner
         self.holds_global = False  # ... because the model holds the final global values
-        self._plugin, self._scheduler = plugin, scheduler
+        self._plugin = plugin
+        self._scheduler = scheduler
         self._optimizer = inner_optimizer(optimizer)
         self._counter = TokenCounter(model)
         self._num_tokens, self._num_tokenless = 0, 0  # in all; updates in a row without
@@ -200,7 +202,8 @@ class Membership:
             UnsupportedError: updates without tokens, or of parameters that are not synced; they would be lost.
         """
         feed = self.feed
-        tokens, goes_on = self._counter.take(wait=is_last or (feed is not None and feed.is_at_break)), True
+        tokens = self._counter.take(wait=is_last or (feed is not None and feed.is_at_break))
+        goes_on = True
         self._parameters.check_frozen()
         self._check_tokens(tokens, is_last)
         if not self._has_stepped:
@@ -264,7 +267,8 @@ class Membership:
 
     def end_loop(self) -> None:
         """The loop makes no more updates: wait for the final values. Warns if the run was to be much longer."""
-        step, total = self.learner.global_step, self.learner.total_steps
+        step = self.learner.global_step
+        total = self.learner.total_steps
         if self.is_by_epochs and self._ranks.rank == 0:
             warnings.warn(
                 f"The training loop of learner {self._plugin.learner_id} ended before the run had trained its epochs. "
@@ -340,7 +344,8 @@ class Membership:
         self._counter.detach()
         if self.feed is not None:
             self.feed.close()
-        group, self._data_group = self._data_group, None
+        group = self._data_group
+        self._data_group = None
         if group is not None and dist.is_initialized():
             dist.destroy_process_group(group)
         self._close()  # runs Leader.close once, now or earlier

@@ -55,7 +55,8 @@ def changed_files(parameters: ModelParameters, known: Mapping[str, bytes]) -> di
 def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[str, bytes]:
     model = parameters.model
     parts: tuple[ModelPart, ...] = ()
-    files, paths = {}, {}
+    files = {}
+    paths = {}
     with tempfile.TemporaryDirectory(prefix="hf-diloco-") as directory:
         root = Path(directory)
         if is_sentence_model(model):

@@ -29,7 +29,8 @@ def find_preprocessors(model: nn.Module) -> list[Any]:
     collators = [trainer.data_collator for trainer in _instances(variables, Trainer)[:1]]
     collators = collators or [loader.collate_fn for loader in _instances(variables, DataLoader)]
     in_collators = [getattr(collator, name, None) for collator in collators for name in ("tokenizer", "processor")]
-    origin, found = getattr(model, "name_or_path", None), []
+    origin = getattr(model, "name_or_path", None)
+    found = []
     for kind in _KINDS:
         candidates = _instances(in_collators, kind) or _instances(variables, kind)
         matching = [one for one in candidates if origin and getattr(one, "name_or_path", None) == origin] or candidates

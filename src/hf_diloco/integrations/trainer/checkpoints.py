@@ -83,7 +83,8 @@ def load_all(trainer: Trainer, checkpoint: str) -> None:
     Raises:
         DiLoCoError: the checkpoint does not hold the whole model.
     """
-    model, names = trainer.model, _names_in(Path(checkpoint))
+    model = trainer.model
+    names = _names_in(Path(checkpoint))
     by_ranks = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled  # saved and loaded under the names in memory
     if by_ranks or not names or not isinstance(model, PreTrainedModel) or names <= model.state_dict().keys():
         return

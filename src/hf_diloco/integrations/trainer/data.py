@@ -28,7 +28,8 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
         NotDistributableError: The Trainer must keep its own sampling.
         ConfigError: The training set has no batch.
     """
-    args, state = trainer.args, trainer.state
+    args = trainer.args
+    state = trainer.state
     stream = trainer.train_dataset if type(trainer).get_train_dataloader is Trainer.get_train_dataloader else None
     source = source_of(dataloader, trainer.accelerator, args.gradient_accumulation_steps, stream)
     saved = cast(dict[str, Any], state.stateful_callbacks).get(_PROGRESS, {})
@@ -84,8 +85,11 @@ class TrainerData:
     def __init__(self, trainer: Trainer, member: Membership, *, ends_epochs: bool) -> None:
         assert member.feed is not None
         self._trainer: Trainer = weakref.proxy(trainer)
-        self._member, self._feed, self._ends_epochs = member, member.feed, ends_epochs
-        self._epoch, self._num_batches = self._feed.next_epoch, 0
+        self._member = member
+        self._feed = member.feed
+        self._ends_epochs = ends_epochs
+        self._epoch = self._feed.next_epoch
+        self._num_batches = 0
         self._first_step, self._first_progress = trainer.state.global_step, self._feed.progress
         self._hooks = [
             MethodHook(trainer, "get_batch_samples", self._get_batch_samples),
@@ -108,7 +112,8 @@ class TrainerData:
                 "Use DiLoCoCallback(distribute_data=False) and shard_dataset."
             )
         feed = self._feed
-        progress, size = feed.progress, feed.spec.epoch_size
+        progress = feed.progress
+        size = feed.spec.epoch_size
         cast(dict[str, Any], state.stateful_callbacks)[_PROGRESS] = {"position": progress}
         if size is not None:
             state.epoch = progress / size

@@ -21,7 +21,8 @@ _assigned: set[Path] = set()
 
 def learner_directory(output_dir: str | os.PathLike[str], learner_id: int | str | None) -> Path:
     """Return the learner's directory, given either that directory or the script's ``output_dir``."""
-    directory, name = Path(os.environ.get(REPLAY_OUTPUTS) or output_dir), f"learner-{learner_id}"
+    directory = Path(os.environ.get(REPLAY_OUTPUTS) or output_dir)
+    name = f"learner-{learner_id}"
     return directory if directory.name == name else directory / name
 
 
@@ -72,7 +73,8 @@ def redirect_get_last_checkpoint(trainer_utils: Any) -> None:
 
     @functools.wraps(original)
     def get_last_checkpoint(folder: str | os.PathLike[str]) -> str | None:
-        own, shared = current_learner_directory(folder), Path(folder)
+        own = current_learner_directory(folder)
+        shared = Path(folder)
         if own is not None and (checkpoint := newest_checkpoint(own)):
             return checkpoint
         # A checkpoint directly in output_dir comes from training without hf-diloco, which the run continues.

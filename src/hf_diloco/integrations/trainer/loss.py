@@ -38,7 +38,8 @@ class RecentLoss:
         self._num_steps += 1
         if isinstance(self._sum, Tensor) and (self.value is None or self._num_steps >= _WINDOW_STEPS):
             self.update(self._sum.item() / self._num_steps)
-            self._sum, self._num_steps = 0.0, 0
+            self._sum = 0.0
+            self._num_steps = 0
         return self.value
 
     def close(self) -> None:

@@ -72,8 +72,11 @@ class Outputs:
             is_global: Whether the model holds the final global parameters.
             uploads: Whether the syncer chose this learner to upload the model.
         """
-        self._has_result, self._is_global, self._uploads = True, is_global, is_global and uploads
-        self._args.push_to_hub, self._pushes = self._pushes, False
+        self._has_result = True
+        self._is_global = is_global
+        self._uploads = is_global and uploads
+        self._args.push_to_hub = self._pushes
+        self._pushes = False
         atexit.register(self.copy_results)
 
     def copy_results(self) -> None:
@@ -114,7 +117,8 @@ class Outputs:
         return 0
 
     def _copy(self, name: Path) -> bool:
-        source, target = self._own / name, self._own.parent / name
+        source = self._own / name
+        target = self._own.parent / name
         if target.exists():
             written = target.stat().st_mtime_ns
             if not self._is_global and written >= self._began_ns and written != self._replaceable.get(name):
@@ -148,7 +152,8 @@ class Outputs:
             yield
 
     def _wrap(self, trainer: Trainer, name: str, wrapper: Callable[..., Any]) -> None:
-        reference, override = weakref.ref(trainer), vars(trainer).get(name)
+        reference = weakref.ref(trainer)
+        override = vars(trainer).get(name)
         function = getattr(type(trainer), name)
 
         def method(*args: Any, **kwargs: Any) -> Any:

@@ -30,13 +30,16 @@ class Collector:
     """
 
     def __init__(self, run_dir: Path, reporter: Reporter, is_cancelled: Callable[[], bool]) -> None:
-        self._run_dir, self._reporter, self._is_cancelled = run_dir, reporter, is_cancelled
+        self._run_dir = run_dir
+        self._reporter = reporter
+        self._is_cancelled = is_cancelled
         self._task = ray.remote(_apply)
 
     def collect(self, workspaces: list[Workspace], destination: Path) -> None:
         """Copy the files from the nodes that are still alive to `destination`."""
         self._reporter.message("Collecting the learners' files from their nodes. Press Ctrl-C to skip.")
-        listings, copied = {}, set()
+        listings = {}
+        copied = set()
         found: list[tuple[Workspace, Output]] = []
         nodes = cache(ray.nodes)  # called in the loop, where a failure is reported with the location of the files
         for workspace in workspaces:
@@ -46,7 +49,8 @@ class Collector:
         for workspace, listing in listings.items():
             with self._reporting_failure(workspace):
                 found += [(workspace, output) for output in self._get(listing)]
-        chosen, replaced = newest(found), self._run_dir / "replaced" / time.strftime("%Y-%m-%d_%H-%M-%S")
+        chosen = newest(found)
+        replaced = self._run_dir / "replaced" / time.strftime("%Y-%m-%d_%H-%M-%S")
         for workspace in listings:
             outputs = [output for source, output in chosen if source == workspace]
             with self._reporting_failure(workspace):

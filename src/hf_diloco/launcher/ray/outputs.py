@@ -44,7 +44,8 @@ class Workspace(NamedTuple):
             ]
             for path in (Path(parent, file) for file in files):
                 with contextlib.suppress(FileNotFoundError):  # another job may share the directory
-                    info, name = path.lstat(), path.relative_to(self.path)
+                    info = path.lstat()
+                    name = path.relative_to(self.path)
                     if self._is_new(info) and not self._is_duplicate(name):
                         found.append(Output(name, info.st_size, info.st_mtime_ns))
         return found

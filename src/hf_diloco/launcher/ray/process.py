@@ -140,7 +140,8 @@ class RayProcess:
         for call in [self._start(agent, rank, endpoints[0]) for rank, agent in enumerate(agents)]:
             self._on_started(self._get(call, self._abandoned.is_set))
         self._report(f"{self.name} is running on {', '.join(hosts)}.")
-        running, failure = list(agents), 0
+        running = list(agents)
+        failure = 0
         while running:
             if self._abandoned.wait(_POLL_SECONDS):
                 raise _Abandoned
@@ -149,7 +150,8 @@ class RayProcess:
                 try:
                     code, output = self._get(call, self._abandoned.is_set)
                 except (ray.exceptions.RayActorError, ray.exceptions.OutOfMemoryError) as error:
-                    code, output = NODE_LOST, f"\n{error}\n".encode()
+                    code = NODE_LOST
+                    output = f"\n{error}\n".encode()
                 self._write(output)
                 if code is not None:
                     running.remove(agent)

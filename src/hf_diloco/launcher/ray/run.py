@@ -71,7 +71,8 @@ class RayRun(Supervisor):
         def start(agent: Any, node_rank: int, main: Endpoint) -> Any:
             return agent.start_learner.remote(spec, self._script, environment, self._working_directory, node_rank, main)
 
-        name, placement = f"Learner {learner_id}", LearnerPlacement(spec)
+        name = f"Learner {learner_id}"
+        placement = LearnerPlacement(spec)
         return RayProcess(
             name,
             log,
@@ -89,7 +90,8 @@ class RayRun(Supervisor):
             arguments = shard_arguments(dial_address(address, self._host), index, self.directory.path, node[0])
             return agent.start_shard.remote([*CLI, *arguments], self._token())
 
-        name, placement = f"Syncer shard {index}", ShardPlacement(index, self.directory.path)
+        name = f"Syncer shard {index}"
+        placement = ShardPlacement(index, self.directory.path)
         return RayProcess(name, log, placement, start, grace_seconds=SYNCER_GRACE_SECONDS, report=self._placements.put)
 
     def describe_learners(self) -> str:

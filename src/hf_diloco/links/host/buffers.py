@@ -33,9 +33,12 @@ _MAX_FREE = 8  # as many as there may be open rounds
 
 # Portable Python builds (conda-forge, older uv) lack os.memfd_create and these constants of the Linux ABI.
 _LIBC = ctypes.CDLL(None, use_errno=True)
-_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
-_F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
-_F_SEAL_SHRINK, _F_SEAL_GROW = 2, 4
+_MFD_CLOEXEC = 1
+_MFD_ALLOW_SEALING = 2
+_F_ADD_SEALS = 1033
+_F_GET_SEALS = 1034
+_F_SEAL_SHRINK = 2
+_F_SEAL_GROW = 4
 
 
 class Borrower(Protocol):
@@ -73,7 +76,9 @@ class Buffer:
     """One region of this process. ``holds`` counts who still reads or writes it."""
 
     def __init__(self, number: int, size: int) -> None:
-        self.number, self.size, self.holds = number, size, 1
+        self.number = number
+        self.size = size
+        self.holds = 1
         self.fd = _create_memory_file()
         try:
             os.ftruncate(self.fd, size)

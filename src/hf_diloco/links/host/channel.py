@@ -48,7 +48,9 @@ class FrameReader:
     """Takes frames and descriptors off a unix stream socket."""
 
     def __init__(self, sock: socket.socket) -> None:
-        self._sock, self._bytes, self._fds = sock, bytearray(), deque[int]()
+        self._sock = sock
+        self._bytes = bytearray()
+        self._fds = deque[int]()
 
     def read(self) -> list[Frame] | None:
         """The frames completed by one recvmsg; None at the end of the stream.
@@ -125,8 +127,11 @@ class Channel:
         pool: BufferPool | None = None,
     ) -> None:
         sock.setblocking(False)
-        self._sock, self._loop, self._pool = sock, loop, pool
-        self._on_message, self._on_closed = on_message, on_closed
+        self._sock = sock
+        self._loop = loop
+        self._pool = pool
+        self._on_message = on_message
+        self._on_closed = on_closed
         self._reader = FrameReader(sock)
         self._lock = threading.RLock()
         self._out: deque[tuple[memoryview, list[int]]] = deque()
@@ -250,7 +255,8 @@ class Channel:
         if op == "forget":
             self._mapped.pop(message["buffer"], None)
             return
-        payload, release = None, _nothing
+        payload = None
+        release = _nothing
         if "buffer" in message:
             try:
                 payload, release = self._map(message, fds)
@@ -302,7 +308,8 @@ class Channel:
                 return
             self.closed = True
             self._drop_output()
-            lent, self._lent = self._lent, {}
+            lent = self._lent
+            self._lent = {}
         self._loop.forget(self._sock)
         self._sock.close()
         self._reader.close()

@@ -30,7 +30,8 @@ logger = logging.getLogger(__name__)
 
 PARENT_POLL_SECONDS = 0.2
 _THREAD_STACK_BYTES = 8 << 20
-_PR_SET_PDEATHSIG, _PR_SET_NAME = 1, 15
+_PR_SET_PDEATHSIG = 1
+_PR_SET_NAME = 15
 
 
 def begin(name: str) -> tuple[socket.socket, int]:

@@ -15,7 +15,8 @@ from collections.abc import Callable
 
 logger = logging.getLogger(__name__)
 
-READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
+READ = selectors.EVENT_READ
+WRITE = selectors.EVENT_WRITE
 
 
 UNTOLD_TIMEOUT_SECONDS = 10.0  # what a learner goes by until the door has told it the run's link_timeout_seconds

@@ -28,14 +28,17 @@ from hf_diloco.links.port.token import Token
 LINK_PROTOCOL = 2
 _RELEASE_OF_PROTOCOL = {1: "hf-diloco 0.1.0"}
 # A learner's liveness connection; one that is relayed to its gateway; a question about the run.
-CONTROL, DATA, INQUIRY = b"C", b"D", b"I"
+CONTROL = b"C"
+DATA = b"D"
+INQUIRY = b"I"
 MAX_REQUEST_BYTES = 1 << 14
 
 _MAGIC, _MAGIC_TLS = b"HFDL", b"HFDT"  # the second answers who must come with TLS
 _GREETING = struct.Struct("!4sHc1x")  # magic, protocol, kind
 _ANSWER = struct.Struct("!4sH16s")  # magic, protocol, library version
 _NONCE_BYTES = _PROOF_BYTES = 32
-_ACCEPTED, _REJECTED = b"+", b"-"
+_ACCEPTED = b"+"
+_REJECTED = b"-"
 _COPY_TOKEN = (
     "Copy the file `token` from the syncer's run directory to this machine, and check HF_DILOCO_TOKEN_FILE (or "
     "HF_DILOCO_TOKEN)."
@@ -125,7 +128,8 @@ def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> None:
             f"This machine has hf-diloco {__version__} (protocol {LINK_PROTOCOL}), but the syncer at {where} has "
             f"hf-diloco {other} (protocol {protocol}). Install the same version on both."
         )
-    server_nonce, client_nonce = _receive(sock, _NONCE_BYTES), secrets.token_bytes(_NONCE_BYTES)
+    server_nonce = _receive(sock, _NONCE_BYTES)
+    client_nonce = secrets.token_bytes(_NONCE_BYTES)
     sock.sendall(client_nonce + _proof(token.secret, b"learner", kind, server_nonce, client_nonce))
     if _receive(sock, 1) != _ACCEPTED:
         raise AuthenticationError(

@@ -80,7 +80,8 @@ class _Door:
     def _told(self, message: dict[str, Any], _payload: object, _release: object) -> None:
         op = message["op"]
         if op == "start":
-            self._secret, self._timeout = message["secret"], message["timeout"]
+            self._secret = message["secret"]
+            self._timeout = message["timeout"]
             certificate = message["certificate"]
             self._status = Path(message["status"]) if message["status"] else None
             self._tls = tls.door_context(Path(certificate)) if certificate else None
@@ -210,7 +211,8 @@ class _Door:
         return secured
 
     def _control(self, sock: socket.socket, peer: str, request: dict[str, Any]) -> None:
-        number, control = next(self._numbers), _Control(sock)
+        number = next(self._numbers)
+        control = _Control(sock)
         with self._lock:
             self._controls[number] = control
         self._channel.post({"op": "hello", "control": number, "peer": peer, "request": request})
@@ -258,7 +260,9 @@ class _Door:
             self._num_unsaid += is_soon
             if is_soon:
                 return
-            num_unsaid, self._num_unsaid, self._last_log = self._num_unsaid, 0, now
+            num_unsaid = self._num_unsaid
+            self._num_unsaid = 0
+            self._last_log = now
         logger.warning(text + (f" ({num_unsaid} earlier warnings suppressed)" if num_unsaid else ""), *args)
 
 

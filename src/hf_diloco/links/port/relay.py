@@ -150,7 +150,8 @@ class _Flow:
     """
 
     def __init__(self, source: socket.socket, sink: socket.socket) -> None:
-        self._source, self._sink = source, sink
+        self._source = source
+        self._sink = sink
         self._block = memoryview(bytearray(_TLS_BLOCK_BYTES))
         self._first = self._last = 0
         self._source_ended = False

@@ -76,7 +76,8 @@ def make_certificate() -> str:
         .not_valid_after(datetime.datetime(9999, 12, 31))
         .sign(key, hashes.SHA256())
     )
-    pem, unencrypted = serialization.Encoding.PEM, serialization.NoEncryption()
+    pem = serialization.Encoding.PEM
+    unencrypted = serialization.NoEncryption()
     key_text = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, unencrypted)
     return (key_text + certificate.public_bytes(pem)).decode("ascii")
 

@@ -88,7 +88,8 @@ class Courier:
         self._loop.start("trainer-channel")
         try:
             control, answer = self._knock()
-            self._token, port = str(answer["token"]), int(answer["port"])
+            self._token = str(answer["token"])
+            port = int(answer["port"])
         except AuthenticationError as error:
             self._end(str(error), kind="authentication")
         except LearnerRefusedError as error:

@@ -32,7 +32,9 @@ class _Zygote:
 
     def __init__(self, sock: socket.socket, parent: int, name: str) -> None:
         sock.settimeout(helper.PARENT_POLL_SECONDS)
-        self._sock, self._parent, self._name = sock, parent, name
+        self._sock = sock
+        self._parent = parent
+        self._name = name
         self._reader = FrameReader(sock)
         self._pids: dict[int, int] = {}  # of the children that live, by the parent's number for them
 

@@ -58,14 +58,23 @@ _FORBIDDEN: dict[str, tuple[int, int | None]] = {
     "sethostname": (170, 161), "setrlimit": (160, 164), "prctl": (157, 167), "personality": (135, 92),
     "seccomp": (317, 277),
 }  # fmt: skip
-_CLONE, _CLONE3, _TGKILL, _PRLIMIT, _SECCOMP = (56, 220), (435, 435), (234, 131), (302, 261), (317, 277)
+_CLONE = (56, 220)
+_CLONE3 = (435, 435)
+_TGKILL = (234, 131)
+_PRLIMIT = (302, 261)
+_SECCOMP = (317, 277)
 _MACHINES = {"x86_64": (0, 0xC000003E), "aarch64": (1, 0xC00000B7)}  # column above, AUDIT_ARCH_*
 
 _LOAD, _EQUAL, _AT_LEAST, _ANY_BIT, _RETURN = 0x20, 0x15, 0x35, 0x45, 0x06  # BPF
-_ALLOW, _EPERM, _ENOSYS, _KILL = 0x7FFF0000, 0x00050001, 0x00050026, 0x80000000
+_ALLOW = 0x7FFF0000
+_EPERM = 0x00050001
+_ENOSYS = 0x00050026
+_KILL = 0x80000000
 _X32 = 0x40000000  # numbers from here on are those of x86_64's other ABI
 _CLONE_THREAD = 0x10000
-_PR_SET_NO_NEW_PRIVS, _SET_MODE_FILTER, _ALL_THREADS = 38, 1, 1
+_PR_SET_NO_NEW_PRIVS = 38
+_SET_MODE_FILTER = 1
+_ALL_THREADS = 1
 
 
 def before_agent() -> None:

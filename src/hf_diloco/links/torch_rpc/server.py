@@ -65,12 +65,14 @@ class Gateway:
     """The endpoints, and the traffic with the syncer's main process."""
 
     def __init__(self, sock: socket.socket, token: str, timeout_seconds: float) -> None:
-        self._token, self._timeout = token, timeout_seconds
+        self._token = token
+        self._timeout = timeout_seconds
         self._loop, self._pool = Loop(), BufferPool(self._answer_puts)
         self._lock = threading.RLock()
         self._called = time.monotonic()
         self._is_up = False
-        self._next_told, self._next_transfer = 0, 0
+        self._next_told = 0
+        self._next_transfer = 0
         self._transfers: dict[int, _Transfer] = {}
         self._unanswered: list[tuple[int, bool, wire.Future]] = []  # puts: payload, whether its last piece, answer
         self._items: deque[tuple[int, int, dict[str, Any]]] = deque()  # number, bytes, item: not seen by the courier
@@ -271,7 +273,8 @@ class Gateway:
             has_room = self._pool.held_bytes < MAX_HELD_BYTES
             waiting = []
             for number, is_last, future in self._unanswered:
-                is_delivered, is_oldest = number < self._next_transfer, number == self._next_transfer
+                is_delivered = number < self._next_transfer
+                is_oldest = number == self._next_transfer
                 if (is_delivered and has_room) or (not is_last and (has_room or is_oldest)):
                     future.set_result(None)
                 else:

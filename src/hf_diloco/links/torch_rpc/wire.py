@@ -158,5 +158,7 @@ def install() -> None:
         )
     codec = _Codec()
     internal._internal_rpc_pickler = api._internal_rpc_pickler = api._default_pickler = codec
-    internal.serialize, internal.deserialize = codec.serialize, codec.deserialize
-    internal._run_function, internal._handle_exception = _run_function, _handle_exception
+    internal.serialize = codec.serialize
+    internal.deserialize = codec.deserialize
+    internal._run_function = _run_function
+    internal._handle_exception = _handle_exception

@@ -152,7 +152,9 @@ def _read_index(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
     index_path = path / _INDEX
     try:
         index = json.loads(index_path.read_text(encoding="utf-8"))
-        kind, outer_step, sums = index["format"], int(index["outer_step"]), dict(index["files"])
+        kind = index["format"]
+        outer_step = int(index["outer_step"])
+        sums = dict(index["files"])
         meta = dict(index["meta"])
     except FileNotFoundError:
         raise DiLoCoError(f"{path} is not a complete checkpoint: {_INDEX} is missing.") from None

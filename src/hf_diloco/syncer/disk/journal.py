@@ -45,14 +45,16 @@ class Journal:
     """
 
     def __init__(self, directory: Path, tape: Warns, *, overlap: bool = False) -> None:
-        self._directory, self._tape = directory, tape
+        self._directory = directory
+        self._tape = tape
         self._background = ThreadPoolExecutor(1, "hf-diloco journal") if overlap else None
         self._path: Path | None = None  # None: what is merged now is lost with the syncer, until the next `begin`
         self.size_bytes = 0  # written since then
 
     def begin(self, outer_step: int) -> None:
         """Start the file that follows the checkpoint of this step."""
-        self._path, self.size_bytes = self._directory / step_name(outer_step), 0
+        self._path = self._directory / step_name(outer_step)
+        self.size_bytes = 0
         try:
             self._directory.mkdir(exist_ok=True)
             self._path.touch()  # it may be there, with what an earlier syncer has written
@@ -131,7 +133,8 @@ def replay_journal(directory: Path, state: GlobalState, entries: Iterable[Journa
     """
     torn: set[int] = set()
     for entry in entries:
-        index, result = entry.fragment_index, entry.result
+        index = entry.fragment_index
+        result = entry.result
         if index in torn or result.version <= state.versions[index]:
             continue
         if index in state.remote:

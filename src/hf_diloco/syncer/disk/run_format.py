@@ -56,7 +56,8 @@ def current_format() -> str:
 
 def upgrade_metadata(meta: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the metadata of a checkpoint from the first release. Later metadata is returned unchanged."""
-    terms, facts = meta["terms"], meta["facts"]
+    terms = meta["terms"]
+    facts = meta["facts"]
     if "learner_checkpoints" not in facts:  # both releases of format 1 have the version number 0.1.0
         return dict(meta)
     hello = {name: value for name, value in terms["hello"].items() if name not in ("averaged", "shard")}
@@ -75,7 +76,8 @@ def upgrade_metadata(meta: Mapping[str, Any]) -> dict[str, Any]:
 def _upgrade_account(old: Mapping[str, Any]) -> dict[str, Any]:
     """Split a learner's token totals between its last process and all earlier ones. The totals stay the same."""
     last = old["incarnation"]
-    trained, merged = {last: old["tokens"]}, {last: old["tokens_merged"]}
+    trained = {last: old["tokens"]}
+    merged = {last: old["tokens_merged"]}
     if old["tokens_before"]:
         trained["earlier"] = old["tokens_before"]
         merged["earlier"] = min(old["tokens_before"], old["tokens_merged"])

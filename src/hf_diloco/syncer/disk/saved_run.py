@@ -256,7 +256,8 @@ class SavedRun:
 
 def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerConfig) -> None:
     """Protect a checkpoint from regular pruning if it is the first one after a multiple of ``save_every``."""
-    every, name = config.save_every, step_name(outer_step)
+    every = config.save_every
+    name = step_name(outer_step)
     if every and outer_step // every > max(checkpoints_by_step(directory.joint), default=0) // every:
         link_tree(directory.checkpoints / name, directory.joint / name)
         prune_checkpoints(directory.joint, config.keep_checkpoints)
@@ -325,7 +326,8 @@ class History:
         for event in events.as_events(lines):
             match event:
                 case events.Start():
-                    self.incarnation, self.finished = event.incarnation, False
+                    self.incarnation = event.incarnation
+                    self.finished = False
                 case events.Join():
                     self.known_learners.add(event.learner_id)
                     self.gone_learners.discard(event.learner_id)
@@ -347,8 +349,11 @@ class History:
 
     def forget(self) -> None:
         """Go back to the checkpoint itself: what was merged after it is void, and nobody is waited for."""
-        self.merges, self.evaluations, self.processes = [], [], {}
-        self.known_learners, self.gone_learners = set(), set()
+        self.merges = []
+        self.evaluations = []
+        self.processes = {}
+        self.known_learners = set()
+        self.gone_learners = set()
         self.final = self.finished = False
         self.is_forgotten = True
 

@@ -45,8 +45,12 @@ class Saver:
         journal: Journal,
         earlier: Path | None = None,
     ) -> None:
-        self._directory, self._terms, self._state, self._supply = run_directory, terms, state, supply
-        self._journal, self._earlier = journal, earlier
+        self._directory = run_directory
+        self._terms = terms
+        self._state = state
+        self._supply = supply
+        self._journal = journal
+        self._earlier = earlier
         self._results: queue.SimpleQueue[Path | Exception] = queue.SimpleQueue()
         self._last_step = 0  # of the last checkpoint that was started
         self._thread: threading.Thread | None = None
@@ -66,7 +70,8 @@ class Saver:
         )
 
     def _has_passed_save_every(self) -> bool:
-        every, total_steps = self._terms.config.save_every, self._terms.config.total_steps
+        every = self._terms.config.save_every
+        total_steps = self._terms.config.total_steps
         if every is None or total_steps is None:
             return False
         step = min(max(version.outer_step for version in self._state.versions), total_steps)

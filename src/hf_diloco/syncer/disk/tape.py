@@ -46,7 +46,8 @@ class Tape:
     """
 
     def __init__(self, path: Path, stopping: threading.Event | None = None, *, least_bytes: int = 0) -> None:
-        self._path, self.stopping = path, stopping or threading.Event()
+        self._path = path
+        self.stopping = stopping or threading.Event()
         self.on_merge: Callable[[Round], None] = lambda merge: None  # called once a merge is recorded
         try:
             self._file = path.open("ab", buffering=0)
@@ -146,7 +147,8 @@ def follow_tape(path: Path, first_byte: int = 0) -> Iterator[tuple[int, Line]]:
     with path.open("rb") as file:
         file.seek(first_byte)
         for written in file:
-            begin, first_byte = first_byte, first_byte + len(written)
+            begin = first_byte
+            first_byte = first_byte + len(written)
             if not written.endswith(b"\n"):
                 return  # the line is being written; reading on would yield its rest as another line
             if written.strip():

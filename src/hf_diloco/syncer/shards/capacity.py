@@ -60,7 +60,8 @@ def check_capacity(layout: FragmentLayout, config: SyncerConfig, shard_index: in
     owned = fragments_of(shard_index, config.syncer_shards, layout.num_fragments)
     num_parameters = sum(layout.fragments[index].num_parameters for index in owned)
     who = "The syncer" if config.syncer_shards == 1 else f"Syncer shard {shard_index}"
-    needed, limit = num_parameters * state_bytes_per_parameter(config), memory_limit_bytes()
+    needed = num_parameters * state_bytes_per_parameter(config)
+    limit = memory_limit_bytes()
     if needed > limit:
         raise ConfigError(
             f"{who} needs at least {needed / 1e9:,.2f} GB of memory for {num_parameters:,} parameters, but its host "

@@ -55,7 +55,8 @@ class FragmentOwner:
     """Executes the coordinator's merge commands for the fragments in ``state``. Use it from one thread."""
 
     def __init__(self, state: GlobalState, journal: Journal) -> None:
-        self.state, self.journal = state, journal
+        self.state = state
+        self.journal = journal
         self._tickets = itertools.count()
         self._held: dict[int, _Held] = {}
         self._sums: dict[ms.RoundId, _Sum] = {}
@@ -79,7 +80,9 @@ class FragmentOwner:
         release: Callable[[], None] = lambda: None,
     ) -> sm.UpdateArrived:
         """Check an update and hold it until the coordinator decides. ``release`` is called after that."""
-        checked, norm, problem = None, 0.0, None
+        checked = None
+        norm = 0.0
+        problem = None
         if update.steps > 0:
             try:
                 checked, norm = self._check(update, payload)
@@ -122,7 +125,8 @@ class FragmentOwner:
 
     def poll(self) -> list[sm.Merged]:
         """Return the merges that have reached the disk since the last call."""
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for command in waiting:
             self._merge(command)
         reports = []
@@ -157,7 +161,8 @@ class FragmentOwner:
         release()
 
     def _merge(self, command: sm.Merge) -> None:
-        index, started_at = command.fragment_index, time.monotonic()
+        index = command.fragment_index
+        started_at = time.monotonic()
         if not self.state.gate.begin_merge(index):
             self._waiting.append(command)
             return

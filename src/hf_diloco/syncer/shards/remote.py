@@ -99,7 +99,10 @@ class RemoteShards:
         self.reports: deque[Report] = deque()  # to be drained after each event
         self.checkpoint: Path | None = None  # the coordinator's latest, from which a shard can be seeded
         self.incoming = directory.path / INCOMING
-        self._config, self._links, self._directory, self._tape = config, links, directory, tape
+        self._config = config
+        self._links = links
+        self._directory = directory
+        self._tape = tape
         self._keep_alive = keep_alive
         self._peers = {index: _Peer(index) for index in range(1, config.syncer_shards)}
         self._terms: Terms | None = None
@@ -185,7 +188,8 @@ class RemoteShards:
             reason = f"Learner id {event.learner_id} is reserved. Use an id below {FIRST_SHARD_LINK_ID}."
             self._links.send([event.learner_id], ms.Refused(reason=reason))
             return
-        message, peer = sm.unpack(event.message), self._peers.get(index)
+        message = sm.unpack(event.message)
+        peer = self._peers.get(index)
         if isinstance(message, sm.Register):
             self._register(index, message)
         elif peer is not None and peer.phase != "disconnected":
@@ -268,7 +272,8 @@ class RemoteShards:
 
     def begin(self, terms: Terms, state: GlobalState) -> None:
         """Hand out the fragments. :attr:`checkpoint` must be set."""
-        self._terms, self._state = terms, state
+        self._terms = terms
+        self._state = state
         for peer in self._peers.values():
             peer.fragments = fragments_of(peer.index, self._config.syncer_shards, terms.layout.num_fragments)
             self._assign(peer)
@@ -309,7 +314,8 @@ class RemoteShards:
     def _assign(self, peer: _Peer) -> None:
         if self._terms is None or peer.phase != "connected":
             return
-        committed, seed = {index: self._state.info(index) for index in peer.fragments}, None
+        committed = {index: self._state.info(index) for index in peer.fragments}
+        seed = None
         if self.checkpoint is not None and stored_fragments(self.checkpoint, committed).keys() == committed.keys():
             seed = sm.Seed(read_meta(self.checkpoint)["facts"]["outer_step"], self._tape.size_bytes)
         peer.phase = "restoring"
@@ -325,7 +331,8 @@ class RemoteShards:
         self._send(peer.index, sm.ReplayJournal([journal_entry(merge) for merge in peer.merges]))
 
     def _on_restored(self, peer: _Peer, restored: sm.Restored) -> None:
-        peer.phase, peer.restored = "restored", restored
+        peer.phase = "restored"
+        peer.restored = restored
         if self._is_resuming:
             return
         for index, info in restored.fragments.items():
@@ -343,7 +350,8 @@ class RemoteShards:
         self._serve(peer)
 
     def _serve(self, peer: _Peer) -> None:
-        peer.phase, peer.merges = "serving", []
+        peer.phase = "serving"
+        peer.merges = []
         logger.info("[syncer] Shard %d is serving %d fragments.", peer.index, len(peer.fragments))
         versions = {index: self._state.versions[index] for index in peer.fragments}
         self._send(peer.index, sm.Serve(versions, is_new_incarnation=self._is_resuming))
@@ -387,7 +395,8 @@ class RemoteShards:
 
     def close(self) -> None:
         """Fail a checkpoint that is still waiting for shards."""
-        saving, self._saving = self._saving, None
+        saving = self._saving
+        self._saving = None
         if saving is not None:
             saving.result.set_exception(DiLoCoError("The syncer shut down during a checkpoint."))
 

@@ -71,7 +71,9 @@ class ShardService:
         coordinator: LearnerLink,
         listen: Callable[[float], tuple[SyncerLinks, ms.ShardEndpoint]],
     ) -> None:
-        self._index, self._coordinator, self._listen = shard_index, coordinator, listen
+        self._index = shard_index
+        self._coordinator = coordinator
+        self._listen = listen
         self._storage = ShardStorage(directory, shard_index)
         self._learners: SyncerLinks | None = None
         self._endpoint: ms.ShardEndpoint  # set with `_learners`
@@ -150,7 +152,8 @@ class ShardService:
         for report in loaded.owner.poll():
             self._send(report)
         if loaded.saving is not None and loaded.saving.done():
-            saving, loaded.saving = loaded.saving, None
+            saving = loaded.saving
+            loaded.saving = None
             try:
                 loaded.checkpoint = saving.result()
             except (DiLoCoError, OSError) as error:
@@ -230,7 +233,8 @@ class ShardService:
     # ------------------------------------------------------------------------------------------------------- restoring
 
     def _on_assign(self, assign: sm.Assign) -> None:
-        terms, directory = Terms.from_dict(assign.terms), self._storage.directory.path
+        terms = Terms.from_dict(assign.terms)
+        directory = self._storage.directory.path
         checkpoint = self._storage.find(assign)
         if checkpoint is None and assign.seed is None:
             step = max(info.version.outer_step for info in assign.committed.values())
@@ -282,7 +286,9 @@ class ShardService:
             self._announce(loaded, learner_id)
 
     def _unload(self) -> None:
-        loaded, self._loaded, self._download = self._loaded, None, None
+        loaded = self._loaded
+        self._loaded = None
+        self._download = None
         if loaded is not None:
             loaded.owner.close()
             if loaded.saving is not None:
@@ -292,7 +298,8 @@ class ShardService:
     # --------------------------------------------------------------------------------------------------------- learners
 
     def _on_learner_event(self, event: LinkEvent) -> None:
-        learner_id, session = event.learner_id, self._sessions.get(event.learner_id)
+        learner_id = event.learner_id
+        session = self._sessions.get(event.learner_id)
         serving = self._loaded if self._loaded is not None and self._loaded.is_serving else None
         match event:
             case LinkDown() if session is not None:
