@@ -8,7 +8,7 @@ class ScriptedLearner:
 
     instances: list["ScriptedLearner"] = []  # noqa: RUF012
     starts_at = None
-    jumps = {}
+    jumps = {}  # noqa: RUF012
     ends_at = None
     finishes = True
     join_error = None

@@ -1,6 +1,6 @@
 """The syncer's one port: who holds the token may come in, nobody else reaches a byte of torch.
 
-A process of its own, without torch. ``python -m hf_diloco.links.port.listener <fd> <parent pid>``; the syncer passes it the
+A process without torch: ``python -m hf_diloco.links.port.listener <fd> <parent pid>``; the syncer passes it the
 listening socket and the token. A control connection stays open as long as its link (it tells both sides at once when
 the other has gone); data connections are relayed to the link's gateway on loopback.
 """

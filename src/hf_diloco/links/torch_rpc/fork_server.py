@@ -1,6 +1,6 @@
 """Imports torch once, then forks a disposable courier or gateway for each link, in milliseconds.
 
-``python -m hf_diloco.links.torch_rpc.fork_server <fd> <parent pid> courier|gateway``. Started by exec and single-threaded,
+``python -m hf_diloco.links.torch_rpc.fork_server <fd> <ppid> courier|gateway``. Started by exec, with one thread,
 so the forks are safe whatever the trainer does (CUDA, threads, notebooks).
 """
 
