@@ -1,4 +1,4 @@
-"""What the tests of integrations share."""
+"""Fixtures for the integration tests."""
 
 import pytest
 from scripted import ScriptedLearner
@@ -15,7 +15,7 @@ def _no_environment(monkeypatch):
 
 @pytest.fixture
 def scripted(monkeypatch):
-    """A fresh ScriptedLearner class in the place of Learner."""
+    """Replace the learner with a new ScriptedLearner subclass."""
     script = type("Script", (ScriptedLearner,), {"instances": []})
     monkeypatch.setattr(membership, "Leader", script)
     return script
@@ -23,7 +23,7 @@ def scripted(monkeypatch):
 
 @pytest.fixture
 def run(tmp_path, request):
-    """Starts syncers in this process, with the given settings."""
+    """Return a factory for in-process syncers."""
 
     def make(path="run", **settings):
         (tmp_path / path).mkdir(exist_ok=True)

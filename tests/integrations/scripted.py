@@ -1,10 +1,10 @@
-"""A learner that follows a script."""
+"""A fake learner whose progress is set by the test."""
 
 import torch
 
 
 class ScriptedLearner:
-    """Stands for Learner: jumps the clock and ends the run where the test says."""
+    """Replaces the learner, skipping global steps and ending the run where the test specifies."""
 
     instances: list["ScriptedLearner"] = []  # noqa: RUF012
     starts_at = None
@@ -14,7 +14,7 @@ class ScriptedLearner:
     join_error = None
     uploads = True
     data_plan = None  # a run without data distribution
-    run_steps = None  # of the run; None: as many as the learner says
+    run_steps = None  # the run's length; None uses the learner's
 
     def __init__(
         self,

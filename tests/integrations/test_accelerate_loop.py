@@ -1,4 +1,4 @@
-"""DiLoCo in real Accelerate loops, each a learner of a real run: links inside the process."""
+"""Accelerate training loops as learners of an in-process run."""
 
 import itertools
 import logging
@@ -41,7 +41,7 @@ class Run:
         self.thread = threading.Thread(target=self.syncer.run, name="syncer")
         self.thread.start()
 
-    def over(self):
+    def has_ended(self):
         self.thread.join(DEADLINE_SECONDS)
         return not self.thread.is_alive()
 
@@ -56,7 +56,7 @@ class Run:
 
 
 class Loop:
-    """What a script prepares; ``train`` is its loop. Without a run it trains by itself."""
+    """A prepared model, optimizer and dataloader with a training loop. It trains locally if no run is given."""
 
     def __init__(
         self,
@@ -112,8 +112,8 @@ class Loop:
             yield from self.loader
 
     def train(self, micro_batches, at=None):
-        """At most so many; returns what the last ``diloco.step()`` said. ``at`` is called before each."""
-        goes_on = True
+        """Train up to ``micro_batches``, calling ``at`` before each ``diloco.step()``, and return the last result."""
+        should_continue = True
         with self.diloco as diloco:
             for _, batch in zip(range(micro_batches), self.micro_batches(), strict=False):
                 with self.accelerator.accumulate(self.model):
@@ -126,11 +126,11 @@ class Loop:
                 self.num_tokens += int(batch["attention_mask"].sum())
                 if at:
                     at(self)
-                goes_on = diloco.step(loss.item())
+                should_continue = diloco.step(loss.item())
                 self.rates.append(self.scheduler.get_last_lr()[0])
-                if not goes_on:
+                if not should_continue:
                     break
-        return goes_on
+        return should_continue
 
     def holds(self, values):
         return all(torch.equal(parameter, values[name]) for name, parameter in self.model.named_parameters())
@@ -145,19 +145,19 @@ def start(tmp_path, request):
     def make(name="a", **settings):
         (tmp_path / name).mkdir()
         run = Run(tmp_path / name, **settings)
-        request.addfinalizer(run.over)
+        request.addfinalizer(run.has_ended)
         request.addfinalizer(run.syncer.stop)
         return run
 
     return make
 
 
-# ---------------------------------------------------------------------------------------------------------- whole runs
+# Complete runs
 
 
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
-def test_one_learner_alone_is_the_plain_loop(start, tmp_path, on_arrival):
-    """And with ``overwrite`` it is not: the steps that are lost then are seen by the same comparison."""
+def test_single_learner_equals_plain_training(start, tmp_path, on_arrival):
+    """The ``overwrite`` case loses steps, which shows that the comparison can fail."""
     steps, micro_batches = 60, 120
     options = {"accumulate": 2, "max_steps": steps}
     plain = Loop(**options)
@@ -174,7 +174,7 @@ def test_one_learner_alone_is_the_plain_loop(start, tmp_path, on_arrival):
     assert not loop.train(10 * micro_batches, at=log)
     log(loop)
     loop.accelerator.end_training()
-    assert run.over()
+    assert run.has_ended()
     assert loop.diloco.holds_global
     assert loop.holds(run.model())
     assert loop.diloco.global_step == 60
@@ -201,17 +201,17 @@ def test_one_learner_alone_is_the_plain_loop(start, tmp_path, on_arrival):
     assert [event.value for event in events.Scalars("diloco/participants")][-1] == 1
 
 
-def test_a_compiled_model(start):
+def test_compiled_model(start):
     run = start(total_steps=10)
     loop = Loop(run, compiled=True)
     assert not loop.train(100)
-    assert run.over()
+    assert run.has_ended()
     assert all(torch.equal(p, run.model()[name]) for name, p in loop.model._orig_mod.named_parameters())
     assert run.account()["tokens_trained"] == loop.num_tokens
 
 
-def test_gradients_accumulated_by_hand(start):
-    """The optimizer steps with every third batch, and Accelerate is not told; ``diloco.step()`` comes with each."""
+def test_manual_gradient_accumulation(start):
+    """The optimizer steps on every third batch without ``accelerator.accumulate``."""
     run = start()
     loop = Loop(run, total_steps=10)
     with loop.diloco as diloco:
@@ -224,7 +224,7 @@ def test_gradients_accumulated_by_hand(start):
                 loop.optimizer.zero_grad()
             if not diloco.step():
                 break
-    assert run.over()
+    assert run.has_ended()
     assert loop.holds(run.model())
     assert loop.updates <= 10
     assert number == 3 * loop.updates
@@ -232,33 +232,33 @@ def test_gradients_accumulated_by_hand(start):
     assert (account["steps"], account["tokens_trained"]) == (loop.updates, loop.num_tokens)
 
 
-def test_when_the_data_runs_out_it_waits_for_the_end_of_the_run(start):
+def test_exhausted_data_waits_for_final_model(start):
     run = start(finish_wait_seconds=0.1)
     loop = Loop(run, total_steps=1000)
     with pytest.warns(DiLoCoWarning, match=r"Learner 0 ran out of .* at step 12 of 1000\. .*max_steps=1000"):
         assert loop.train(12)
-    assert run.over()
+    assert run.has_ended()
     assert loop.diloco.holds_global
     assert loop.holds(run.model())
 
 
-def test_what_changes_the_model_before_the_block_ends_is_undone_and_said(start):
+def test_changes_after_the_run_are_reverted_with_a_warning(start):
     run = start(total_steps=3)
     loop = Loop(run)
 
     def train():
         with loop.diloco as diloco:
-            goes_on = True
-            while goes_on:
+            should_continue = True
+            while should_continue:
                 loop.accelerator.backward(loop.model(**next(iter(loop.loader))).loss)
                 loop.optimizer.step()
                 loop.scheduler.step()
-                goes_on = diloco.step()
+                should_continue = diloco.step()
             loop.optimizer.step()  # one too many
 
     with pytest.warns(DiLoCoWarning, match="tensors of the model changed after"):
         train()
-    assert run.over()
+    assert run.has_ended()
     assert loop.holds(run.model())
 
 
@@ -271,7 +271,7 @@ def test_early_stopping(start):
             loop.diloco.leave()
 
     assert not loop.train(100, at=stop)
-    assert run.over(), "all have left for good"
+    assert run.has_ended(), "all learners have left permanently"
     assert loop.updates == 12
     assert not loop.diloco.holds_global
     assert loop.diloco.metrics()["diloco/goodput"] == pytest.approx(1.0, abs=0.1)
@@ -279,7 +279,7 @@ def test_early_stopping(start):
 
 
 @pytest.mark.parametrize("error", [ValueError("a mistake"), KeyboardInterrupt()], ids=["mistake", "interrupted cell"])
-def test_training_again_after(start, error):
+def test_training_again_after_an_exception(start, error):
     run = start(total_steps=20)
     loop = Loop(run, max_steps=20)
     hooks = len(loop.model._forward_pre_hooks)
@@ -292,20 +292,20 @@ def test_training_again_after(start, error):
         loop.train(100, at=fail)
     assert not loop.diloco.step()
     assert not loop.train(100)
-    assert run.over()
+    assert run.has_ended()
     assert len(run.lines("join")) == 2
-    assert loop.updates < 8 + 20, "the clock of the run went on"
+    assert loop.updates < 8 + 20, "the global step continued"
     assert loop.holds(run.model())
     assert loop.rates[-1] == pytest.approx(0.0, abs=1e-9), "the learning rate too: cosine, to its end"
     assert len(loop.model._forward_pre_hooks) == hooks
 
 
-# --------------------------------------------------------------------------------------------------- preemption, resume
+# Preemption and resume
 
 
 @pytest.mark.parametrize(("accumulate", "batch"), [(1, 8), (2, 15)], ids=["at an update", "before the update"])
 @pytest.mark.parametrize("distributes", [True, False])
-def test_preempted_saved_and_resumed(start, tmp_path, accumulate, batch, distributes, caplog):
+def test_preempted_loop_saves_and_resumes(start, tmp_path, accumulate, batch, distributes, caplog):
     run = start(total_steps=40)
     checkpoint = str(tmp_path / "checkpoint")
     loop = Loop(
@@ -326,13 +326,15 @@ def test_preempted_saved_and_resumed(start, tmp_path, accumulate, batch, distrib
     assert raised.value.code == 0
     assert (loop.updates, len(loop.batches)) == (8, 8 * accumulate), "what is accumulated goes into an update"
     assert run.lines("leave")[0]["reason"] == "told to stop (SIGTERM)"
-    assert run.account()["tokens_merged"] == pytest.approx(loop.num_tokens, abs=1), "it was merged before it left"
+    assert run.account()["tokens_merged"] == pytest.approx(loop.num_tokens, abs=1), (
+        "the steps were merged before leaving"
+    )
 
     again = Loop(run, max_steps=40, own_order=True, accumulate=accumulate, distribute_data=distributes)
     again.accelerator.load_state(checkpoint)
     with caplog.at_level("INFO", "hf_diloco"):
         assert not again.train(100)
-    assert run.over()
+    assert run.has_ended()
     assert again.holds(run.model())
     if distributes:
         plain = Loop(own_order=True)
@@ -343,7 +345,7 @@ def test_preempted_saved_and_resumed(start, tmp_path, accumulate, batch, distrib
     assert "resuming with the restored optimizer state" in caplog.text
 
 
-def test_without_distribution_the_order_of_the_data_is_the_learners_own(start):
+def test_undistributed_data_order_depends_on_learner_id(start):
     orders = []
     for learner_id in (0, 1, 0):
         run = start(f"{learner_id} {len(orders)}", total_steps=5)
@@ -369,10 +371,10 @@ def test_each_learner_reads_its_own_shard(start, is_stream):
     assert not any({*one} & {*other} for one, other in itertools.combinations(read, 2))
 
 
-# -------------------------------------------------------------------------------------------- without a run, and misuse
+# Running without a syncer, and misuse
 
 
-def test_without_a_syncer_nothing_happens_and_it_is_said_once(caplog, tmp_path):
+def test_disabled_without_a_syncer(caplog, tmp_path):
     with caplog.at_level(logging.INFO, "hf_diloco"):
         loop = Loop()
         assert loop.train(20)
@@ -386,7 +388,7 @@ def test_without_a_syncer_nothing_happens_and_it_is_said_once(caplog, tmp_path):
     loop.accelerator.load_state(str(tmp_path / "saved"))
 
 
-def test_a_scheduler_that_comes_too_late_is_warned_about(start):
+def test_late_scheduler_step_warns(start):
     run = start(total_steps=3)
     loop = Loop(run)
     with loop.diloco as diloco:
@@ -398,17 +400,17 @@ def test_a_scheduler_that_comes_too_late_is_warned_about(start):
         diloco.leave()
 
 
-def test_a_model_that_is_left_in_evaluation_mode_is_merged_all_the_same(start):
+def test_model_in_eval_mode_is_merged(start):
     run = start(total_steps=12)
     loop = Loop(run)
     loop.model.eval()
     loop.train(12)
-    assert run.over()
+    assert run.has_ended()
     assert run.account()["tokens_merged"] == run.account()["tokens_trained"] > 0
 
 
 class Gan(torch.nn.Module):
-    """Two models in one."""
+    """A generator and a critic in one module."""
 
     def __init__(self):
         super().__init__()
@@ -428,9 +430,9 @@ def test_two_models_in_one_module_with_one_optimizer(start):
     model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=0.01))
     before = [one.detach().clone() for one in model.parameters()]
     updates = 0
-    goes_on = True
+    should_continue = True
     with DiLoCo(accelerator, model, optimizer, plugin=plugin(0), link=lambda: run.hub.connect(0)) as diloco:
-        while goes_on:
+        while should_continue:
             part, real = (model.generator, None) if updates % 2 else (model.critic, torch.randn(8, 8))
             other = model.critic if updates % 2 else model.generator
             kept = [one.detach().clone() for one in other.parameters()]
@@ -439,16 +441,16 @@ def test_two_models_in_one_module_with_one_optimizer(start):
             optimizer.zero_grad()
             updates += 1
             assert all(map(torch.equal, kept, other.parameters()))
-            goes_on = diloco.step()
+            should_continue = diloco.step()
     assert updates == 12
-    assert run.over()
+    assert run.has_ended()
     assert run.account()["tokens_merged"] == 12 * 8 * 4
     assert not any(map(torch.equal, before, model.parameters()))
     assert all(torch.equal(value, run.model()[name]) for name, value in model.named_parameters())
 
 
 class Forward:
-    """A model of which only the forward method is called."""
+    """Calls a model's ``forward`` directly, which bypasses its hooks."""
 
     def __init__(self, model):
         self.forward = model.forward
@@ -458,8 +460,8 @@ class Forward:
 
 
 @pytest.mark.parametrize("counted", [0, 12])
-def test_updates_without_tokens_would_be_lost_and_are_an_error(start, counted):
-    """From the start, or from some step on."""
+def test_updates_without_counted_tokens_raise(start, counted):
+    """Token counting can stop at the start or during training."""
     loop = Loop(start(total_steps=1000, link_timeout_seconds=1))
     model, loop.model = loop.model, loop.model if counted else Forward(loop.model)
 
@@ -472,7 +474,7 @@ def test_updates_without_tokens_would_be_lost_and_are_an_error(start, counted):
     assert loop.updates == counted + 10
 
 
-def test_what_is_unfrozen_in_mid_run_is_named(start):
+def test_unfreezing_during_training_raises(start):
     loop = Loop(start(total_steps=1000, link_timeout_seconds=1))
     loop.model.lm_head.requires_grad_(False)
     loop.model.model.norm.requires_grad_(False)
@@ -486,13 +488,13 @@ def test_what_is_unfrozen_in_mid_run_is_named(start):
     assert loop.updates == 5
 
 
-def test_a_cell_of_a_notebook_that_runs_again(tmp_path):
+def test_rerun_notebook_cell_registers_once(tmp_path):
     loop = Loop()
     again = DiLoCo(loop.accelerator, loop.model, loop.optimizer)
     assert loop.accelerator._custom_objects == [again]
 
 
-def test_state_is_loaded_before_joining(start, tmp_path):
+def test_load_state_after_joining_raises(start, tmp_path):
     run = start(total_steps=3)
     loop = Loop(run)
     loop.accelerator.save_state(str(tmp_path / "saved"))

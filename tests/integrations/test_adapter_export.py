@@ -1,4 +1,4 @@
-"""Of a PEFT model exactly what PEFT itself would save is exported, and nothing of the base model is shipped."""
+"""The export of a PEFT model equals what PEFT saves, and the base model is never uploaded."""
 
 import copy
 import json
@@ -47,28 +47,28 @@ def base(tmp_path):
 
 
 def adapted(base, config):
-    return peft.get_peft_model(base, copy.deepcopy(config))  # PEFT writes into it
+    return peft.get_peft_model(base, copy.deepcopy(config))  # PEFT modifies the config
 
 
-def supplied(model):
+def export_inputs(model):
     parameters = ModelParameters(model)
     values = {name: tensor.detach().clone() for name, tensor in parameters.trainable.items()}
     return values, dict(parameters.constants()), model_files(parameters)
 
 
 def config_in(directory):
-    """Lists in one order: PEFT writes sets, whose order hangs on the hash seed."""
+    """Load the adapter config with sorted lists, because PEFT writes sets in hash order."""
     config = json.loads((directory / "adapter_config.json").read_text())
     return {name: sorted(value) if isinstance(value, list) else value for name, value in config.items()}
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_files_are_those_that_peft_writes(base, tmp_path, kind):
+def test_export_matches_peft(base, tmp_path, kind):
     model = adapted(base, KINDS[kind])
     for parameter in model.parameters():
         if parameter.requires_grad:
             nn.init.normal_(parameter)
-    values, constants, files = supplied(model)
+    values, constants, files = export_inputs(model)
     export_model(values, constants, files, tmp_path / "ours")
     model.save_pretrained(tmp_path / "theirs")
 
@@ -86,7 +86,7 @@ def test_the_files_are_those_that_peft_writes(base, tmp_path, kind):
         assert torch.equal(loaded(input_ids=ids).logits, model.eval()(input_ids=ids).logits)
 
 
-def test_a_sharded_model_has_the_same_files(base, tmp_path):
+def test_sharded_model_exports_the_same_files(base, tmp_path):
     model = adapted(base, KINDS["dora, no task"])
     plain = [ModelParameters(base), ModelParameters(model)]
     expected = [{**model_files(parameters), "names": parameters.adapter_names} for parameters in plain]
@@ -101,7 +101,7 @@ def test_a_sharded_model_has_the_same_files(base, tmp_path):
         torch.distributed.destroy_process_group()
 
 
-def test_the_base_model_is_in_the_digest_all_the_same(base):
+def test_digest_covers_the_base_model(base):
     config = KINDS["lora"]
     before = ModelParameters(adapted(base, config)).constants_digest()
     with torch.no_grad():
@@ -109,45 +109,45 @@ def test_the_base_model_is_in_the_digest_all_the_same(base):
     assert ModelParameters(base).constants_digest() != before
 
 
-def test_the_base_model_is_noted_if_others_can_find_it(base, tmp_path):
+def test_model_card_names_a_hub_base_model(base, tmp_path):
     assert ModelNotes.of(model_files(ModelParameters(base))).base_model is None, "a directory of this machine"
     base.config._name_or_path = "some/model"
-    values, constants, files = supplied(adapted(base, KINDS["lora"]))
+    values, constants, files = export_inputs(adapted(base, KINDS["lora"]))
     export_model(values, constants, files, tmp_path / "model", {"learners": 2})
     card = ModelCard.load(tmp_path / "model" / "README.md")
     assert (card.data.base_model, card.data.library_name) == ("some/model", "peft")
     assert "- learners: 2" in card.text
 
 
-def test_trained_tensors_outside_the_adapter_are_named(base):
+def test_trained_tensors_outside_the_adapter_warn(base):
     model = adapted(base, KINDS["lora"])
     base.model.norm.weight.requires_grad_(True)
     with pytest.warns(DiLoCoWarning, match=r"1 trained tensors are not part .*model\.norm\.weight"):
         ModelParameters(model)
 
 
-def test_a_trained_prompt_is_refused(base):
+def test_prompt_tuning_is_rejected(base):
     config = peft.PromptTuningConfig(task_type=CAUSAL, num_virtual_tokens=2)
     with pytest.raises(UnsupportedError, match="PROMPT_TUNING"):
         ModelParameters(adapted(base, config))
 
 
-def test_an_adapter_inside_a_model_of_transformers_is_refused(base):
+def test_injected_adapter_is_rejected(base):
     peft.inject_adapter_in_model(copy.deepcopy(KINDS["lora"]), base)
     base._hf_peft_config_loaded = True  # as model.add_adapter does, for which transformers wants a later PEFT
     with pytest.raises(UnsupportedError, match="get_peft_model"):
         ModelParameters(base)
 
 
-def test_the_second_adapter_is_left_alone(base):
-    """As DPO has one that stays as it was."""
+def test_inactive_adapter_is_not_exported(base):
+    """DPO keeps a second adapter as its frozen reference."""
     model = adapted(base, KINDS["lora"])
     model.add_adapter("reference", copy.deepcopy(KINDS["lora"]))
     assert not [name for name in ModelParameters(model).adapter_names.values() if "reference" in name]
 
 
 def test_a_missing_tensor_is_an_error(base, tmp_path):
-    values, constants, files = supplied(adapted(base, KINDS["lora"]))
+    values, constants, files = export_inputs(adapted(base, KINDS["lora"]))
     name = sorted(values)[0]
     del values[name]
     with pytest.raises(DiLoCoError, match=name.replace(".", r"\.")):
@@ -164,22 +164,22 @@ def test_a_missing_tensor_is_an_error(base, tmp_path):
         b'{"base_model": null, "adapter_names": {"a": 1}}',
     ],
 )
-def test_broken_notes_are_an_error(content):
+def test_malformed_model_notes_raise(content):
     with pytest.raises(MessageError, match=r"hf-diloco\.json"):
         ModelNotes.of({NOTES_FILE: content})
 
 
-def test_notes_travel_unchanged():
+def test_model_notes_round_trip():
     notes = ModelNotes(base_model="some/model", adapter_names={"a": "b"})
     assert ModelNotes.of({NOTES_FILE: notes.to_bytes()}) == notes
     assert ModelNotes.of({}) == ModelNotes()
 
 
-def test_an_adapter_in_bf16_gets_a_warning_that_helps(base):
-    model = adapted(base, KINDS["lora"]).to(torch.bfloat16)  # as TRL makes that of a quantised model
+def test_bf16_adapter_warns_with_a_working_remedy(base):
+    model = adapted(base, KINDS["lora"]).to(torch.bfloat16)  # as TRL does for quantized models
     with pytest.warns(DiLoCoWarning, match=r"trainable tensors are bfloat16 .*parameter\.data\.float\(\)"):
         ModelParameters(model)
     for parameter in model.parameters():
         if parameter.requires_grad:
             parameter.data = parameter.data.float()
-    ModelParameters(model)  # without a warning: those are errors here
+    ModelParameters(model)  # a warning would fail the test

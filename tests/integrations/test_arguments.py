@@ -1,4 +1,4 @@
-"""Wrong arguments are refused where they are given, with what was given and what to do."""
+"""Invalid arguments are rejected immediately, with the value and the remedy."""
 
 import contextlib
 import dataclasses
@@ -46,7 +46,7 @@ pytestmark = pytest.mark.fast
 
 @pytest.fixture
 def loop():
-    """Accelerator, model and optimizer, prepared."""
+    """Return an accelerator with a prepared model and optimizer."""
     AcceleratorState._reset_state(reset_partial_state=True)
     accelerator, model = Accelerator(cpu=True), make_model()
     return accelerator, *accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
@@ -54,7 +54,7 @@ def loop():
 
 @pytest.fixture
 def start(tmp_path, request):
-    """Starts a syncer in a thread."""
+    """Return a factory that starts a syncer in a thread."""
 
     def make(**settings):
         hub = InProcessHub()
@@ -69,7 +69,7 @@ def start(tmp_path, request):
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "message"),
     [
         ({"learner_id": "0"}, r"learner_id must be int or None, not '0' \(str\)"),
         ({"learner_id": True}, "learner_id must be int or None, not True"),
@@ -81,12 +81,12 @@ def start(tmp_path, request):
         ({"token": b"secret"}, "token must be str or None, not bytes"),
     ],
 )
-def test_a_plugin(given, said):
-    with pytest.raises(ConfigError, match=said):
+def test_invalid_plugin_arguments(given, message):
+    with pytest.raises(ConfigError, match=message):
         DiLoCoPlugin(**{"syncer": "host:29600", "learner_id": 0, "token": "secret", **given})
 
 
-def test_what_is_given_wins_over_the_environment(monkeypatch):
+def test_arguments_override_the_environment(monkeypatch):
     for name, value in {"SYNCER": "host:1", "LEARNER_ID": "3", "JOIN_TIMEOUT_SECONDS": "5", "TOKEN": "secret"}.items():
         monkeypatch.setenv(f"HF_DILOCO_{name}", value)
     filled = DiLoCoPlugin()
@@ -100,7 +100,7 @@ def test_what_is_given_wins_over_the_environment(monkeypatch):
     assert "join_timeout_seconds: 'float' = 60.0" in str(inspect.signature(DiLoCoPlugin))
 
 
-def test_a_path_is_as_good_as_its_name(tmp_path):
+def test_token_file_accepts_a_path(tmp_path):
     assert DiLoCoPlugin(token_file=pathlib.Path(tmp_path)).token_file == str(tmp_path)
 
 
@@ -111,7 +111,7 @@ def test_settings_of_the_wrong_type(given):
 
 
 @pytest.mark.parametrize(
-    ("given", "error", "said"),
+    ("given", "error", "message"),
     [
         ({"total_steps": "5000"}, TypeError, "total_steps must be an integer.*'5000'"),
         ({"total_steps": 2.5}, TypeError, r"not 2\.5"),
@@ -122,18 +122,18 @@ def test_settings_of_the_wrong_type(given):
         ({"scheduler": [0.1]}, TypeError, "scheduler must be a learning rate scheduler, not a list"),
     ],
 )
-def test_a_loop(loop, given, error, said):
-    with pytest.raises(error, match=said):
+def test_invalid_loop_arguments(loop, given, error, message):
+    with pytest.raises(error, match=message):
         DiLoCo(*loop, **{"plugin": plugin(), **given})
 
 
-def test_several_optimizers(loop):
+def test_multiple_optimizers_are_rejected(loop):
     accelerator, model, optimizer = loop
     with pytest.raises(TypeError, match=r"one optimizer, not a list.* Create one for all parameters"):
         DiLoCo(accelerator, model, [optimizer, optimizer], plugin=plugin())
 
 
-def test_the_order_of_a_loops_arguments(loop):
+def test_swapped_loop_arguments_are_rejected(loop):
     accelerator, model, optimizer = loop
     scheduler = accelerator.prepare(get_scheduler("constant", optimizer.optimizer))
     for wrong, name in [
@@ -149,7 +149,7 @@ def test_the_order_of_a_loops_arguments(loop):
     DiLoCo(accelerator, model, optimizer, scheduler, plugin=plugin(), link=object)
 
 
-def test_a_dataloader_that_was_not_prepared(loop):
+def test_unprepared_dataloader_is_rejected(loop):
     accelerator, model, optimizer = loop
     loader = DataLoader(make_data(8), batch_size=2, shuffle=True)
     with pytest.raises(TypeError, match=r"returned by accelerator\.prepare, not a DataLoader"):
@@ -159,8 +159,8 @@ def test_a_dataloader_that_was_not_prepared(loop):
         DiLoCo(accelerator, model, optimizer, plugin=plugin(), dataloader=good, link=object)
 
 
-def test_settings_on_a_command_line(monkeypatch):
-    """As Hugging Face's scripts parse theirs: what is not given comes from the environment all the same."""
+def test_settings_parse_with_hf_argument_parser(monkeypatch):
+    """Settings that are missing from the command line still come from the environment."""
     monkeypatch.setenv("HF_DILOCO_DRAIN_SECONDS", "3")
     words = ["--learner_id", "1", "--token", "secret", "--join_timeout_seconds", "60"]
     (own,) = HfArgumentParser(DiLoCoPlugin).parse_args_into_dataclasses(words)
@@ -170,7 +170,7 @@ def test_settings_on_a_command_line(monkeypatch):
     assert type("Own", (DiLoCoPlugin,), {})().drain_seconds == 3.0
 
 
-def test_another_platform(loop, start, monkeypatch):
+def test_unsupported_platform(loop, start, monkeypatch):
     hub, _ = start(total_steps=1)
     monkeypatch.setattr(sys, "platform", "darwin")
     with pytest.raises(UnsupportedError, match=r"on Linux only; this is darwin"):
@@ -181,7 +181,7 @@ def test_another_platform(loop, start, monkeypatch):
         diloco.leave()
 
 
-def test_a_callback(tmp_path, scripted):
+def test_invalid_or_duplicate_callback(tmp_path, scripted):
     with pytest.raises(TypeError, match="plugin must be a DiLoCoPlugin, not 'host:1'"):
         DiLoCoCallback("host:1")
     with pytest.raises(ConfigError, match="2 DiLoCoCallbacks"):
@@ -193,10 +193,10 @@ def test_a_callback(tmp_path, scripted):
     with pytest.raises(ConfigError, match="2 DiLoCoCallbacks"):
         DiLoCoCallback(plugin(0)).attach(make_trainer(tmp_path, DiLoCoCallback(plugin(0))))
     assert not scripted.instances
-    make_trainer(tmp_path, DiLoCoCallback(), DiLoCoCallback(plugin(1)))  # one of them does nothing
+    make_trainer(tmp_path, DiLoCoCallback(), DiLoCoCallback(plugin(1)))  # the first one is disabled
 
 
-def test_the_optimizer_of_another_model(loop, tmp_path, scripted):
+def test_optimizer_of_another_model_is_rejected(loop, tmp_path, scripted):
     accelerator, model, _ = loop
     other = torch.optim.SGD(make_model().parameters(), lr=0.1)
     wrong = DiLoCo(accelerator, model, accelerator.prepare(other), plugin=plugin(), total_steps=3, link=object)
@@ -213,7 +213,7 @@ def test_the_optimizer_of_another_model(loop, tmp_path, scripted):
 TWICE = r"already learner 2 of the run at localhost:29600.*one optimizer"
 
 
-def test_a_process_is_a_learner_only_once_at_a_time(loop, tmp_path, scripted):
+def test_process_cannot_join_twice(loop, tmp_path, scripted):
     def diloco(own=None):
         return DiLoCo(*loop, plugin=own or plugin(), link=object)
 
@@ -234,8 +234,8 @@ def test_a_process_is_a_learner_only_once_at_a_time(loop, tmp_path, scripted):
     assert [one.calls[-1] for one in scripted.instances] == ["close"] * 5
 
 
-class Trains(TrainerCallback):
-    """Another model, at the first step."""
+class TrainsAnother(TrainerCallback):
+    """Trains another Trainer after the first step."""
 
     def __init__(self, other):
         self.other = other
@@ -244,16 +244,16 @@ class Trains(TrainerCallback):
         self.other.train()
 
 
-def test_a_trainer_within_a_trainer(tmp_path, scripted):
+def test_nested_trainer_is_rejected(tmp_path, scripted):
     inner = make_trainer(tmp_path, DiLoCoCallback(plugin(), link=object))
-    outer = make_trainer(tmp_path, DiLoCoCallback(plugin(), link=object), Trains(inner))
+    outer = make_trainer(tmp_path, DiLoCoCallback(plugin(), link=object), TrainsAnother(inner))
     with pytest.raises(ConfigError, match=TWICE):
         outer.train()
-    inner.train()  # the other one, still there, has raised
+    inner.train()  # allowed, because the outer Trainer has failed
     assert [one.calls for one in scripted.instances] == [["join", "close"], ["join", "finish", "close"]]
 
 
-def test_masters_in_fp32_of_a_model_in_bf16_are_not_refused(loop, scripted):
+def test_bf16_model_with_fp32_master_weights_is_accepted(loop, scripted):
     accelerator, _, _ = loop
     model = make_model().to(torch.bfloat16)
     masters = torch.optim.SGD([parameter.detach().float() for parameter in model.parameters()], lr=0.1)
@@ -262,20 +262,20 @@ def test_masters_in_fp32_of_a_model_in_bf16_are_not_refused(loop, scripted):
     assert scripted.instances
 
 
-def test_a_loop_without_the_block(loop):
+def test_step_outside_the_context_raises(loop):
     diloco = DiLoCo(*loop, plugin=plugin(), link=object)
     with pytest.raises(DiLoCoError, match="`with DiLoCo"):
         diloco.step()
     assert DiLoCo(*loop).step()
 
 
-def test_a_run_whose_length_nobody_says(loop, start):
+def test_missing_total_steps(loop, start):
     hub, _ = start()
     with pytest.raises(LearnerRefusedError, match=r"DiLoCo\(\.\.\., total_steps=.*max_steps in.*--total-steps"):
         DiLoCo(*loop, plugin=plugin(0), link=lambda: hub.connect(0)).__enter__()
 
 
-def test_joining_again_when_the_run_has_ended(loop, start, monkeypatch):
+def test_rejoining_a_finished_run_raises(loop, start, monkeypatch):
     hub, syncer_thread = start(total_steps=1)
     monkeypatch.setattr(joining, "_AFTER_THE_END_SECONDS", 0.5)
     accelerator, model, optimizer = loop
@@ -291,9 +291,9 @@ def test_joining_again_when_the_run_has_ended(loop, start, monkeypatch):
         diloco.__enter__()
 
 
-def test_a_malformed_hello_is_not_said_again_and_again():
+def test_malformed_hello_is_not_retried():
     class Link:
-        """Comes up once."""
+        """A link that connects once."""
 
         def __init__(self):
             self.sent, self.events = [], queue.SimpleQueue()
@@ -330,23 +330,23 @@ def test_a_malformed_hello_is_not_said_again_and_again():
     assert not link.sent
 
 
-def test_sigterm_after_a_training_that_raised_and_in_one_that_goes_on():
-    """The first one's handler stays, for nobody told it that training had ended; the second one's calls it."""
+def test_sigterm_reaches_only_the_active_training():
+    """The handler of a failed training stays installed, and the active training's handler calls it."""
     heard = []
     before = signal.signal(signal.SIGTERM, lambda number, frame: heard.append(number))
-    raised, goes_on = Preemption(lambda frame: False), Preemption(lambda frame: True)
+    raised, active = Preemption(lambda frame: False), Preemption(lambda frame: True)
     try:
         raised.watch()
-        goes_on.watch()
+        active.watch()
         os.kill(os.getpid(), signal.SIGTERM)
-        assert goes_on.reason == "SIGTERM"
+        assert active.reason == "SIGTERM"
         assert raised.reason is None
         assert heard == [signal.SIGTERM]
         raised.end()
-        goes_on.end()
-        os.kill(os.getpid(), signal.SIGTERM)  # the first one's handler is the one that stays
+        active.end()
+        os.kill(os.getpid(), signal.SIGTERM)  # the first handler is still installed
         assert heard == [signal.SIGTERM] * 2
     finally:
         raised.end()
-        goes_on.end()
+        active.end()
         signal.signal(signal.SIGTERM, before)

@@ -1,4 +1,4 @@
-"""Trainers and Accelerate loops that are given the whole dataset, in a real run inside this process."""
+"""Data distribution for Trainers and Accelerate loops in an in-process run."""
 
 import itertools
 import random
@@ -52,7 +52,7 @@ def connection(run, learner_id):
 
 
 def learner(run, learner_id, data, **arguments):
-    """A Trainer with a ``recorder``; a plain one if ``learner_id`` is None."""
+    """Create a Trainer with a ``recorder``, without DiLoCo if ``learner_id`` is None."""
     callbacks = [Recorder()]
     if learner_id is not None:
         callbacks.insert(0, DiLoCoCallback(**connection(run, learner_id)))
@@ -97,7 +97,7 @@ def test_a_run_of_one_learner_equals_plain_training(run, make, arguments):
     torch.testing.assert_close(alone.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)
 
 
-def test_a_rollback_forgets_what_was_read_since(run):
+def test_rollback_rewinds_data_coverage(run):
     for go_back_to in (None, 0):
         attempt = run(go_back_to=go_back_to, keep_checkpoints=100)
         attempt.train(trainer := learner(attempt, 0, table(20)))
@@ -105,7 +105,7 @@ def test_a_rollback_forgets_what_was_read_since(run):
         assert coverage(attempt) == [(40, 0, 0)]
 
 
-def test_a_step_with_fewer_batches_than_trainer_asks_for_has_their_gradient(run):
+def test_short_accumulation_step_has_the_right_gradient(run):
     """The stream ends after one batch of the three."""
     run, arguments = run(), {"max_steps": 1, "logging_steps": 1}
     plain = learner(run, None, stream(4), **arguments)
@@ -150,7 +150,7 @@ def test_a_new_run_continues_the_epoch_of_a_checkpoint(run):
     assert (batches(resumed), resumed.recorder.rates) == (batches(plain)[14:], plain.recorder.rates[14:])
 
 
-def test_a_callback_that_is_added_later_distributes_the_data(run):
+def test_callback_added_later_distributes_data(run):
     run = run(expected_learners=2, min_quorum=2)
     trainers = [learner(run, None, table(40)) for _ in range(2)]
     for who, trainer in enumerate(trainers):
@@ -159,7 +159,7 @@ def test_a_callback_that_is_added_later_distributes_the_data(run):
     assert reads(*trainers) == dict.fromkeys(range(40), 2)
 
 
-def test_distribution_can_be_turned_off_and_the_status_has_a_loss_without_logging(run, monkeypatch):
+def test_distribution_off_and_loss_without_logging(run, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_DISTRIBUTE_DATA", "0")
     run = run()
     trainer = learner(run, 0, table(8), logging_steps=500, max_steps=1)
@@ -303,7 +303,7 @@ def test_bad_arguments_are_rejected(run, make, options, error):
         Loop(run(), 0, make(8), **options)
 
 
-def test_a_fingerprint_follows_content_and_ignores_location_and_augmentation(tmp_path):
+def test_fingerprint_depends_only_on_content(tmp_path):
     class Augmented(list):
         def __getitem__(self, index):
             return random.SystemRandom().random(), torch.rand(2), super().__getitem__(index)

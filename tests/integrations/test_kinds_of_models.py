@@ -1,4 +1,4 @@
-"""Any model: two Trainers train it, and what is exported loads with its public class, bit for bit the syncer's."""
+"""Two Trainers train each model type, and the export loads with the syncer's exact parameters."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = [
 
 @pytest.fixture
 def train(run: Any, tmp_path: Any) -> Any:
-    """Trains a kind of model with two learners, and checks what holds for all of them."""
+    """Return a function that trains a model type with two learners and runs the common checks."""
 
     def run_to_the_end(kind: str) -> tuple[Run, list[hf.Trainer]]:
         here = run(expected_learners=2)
@@ -52,11 +52,11 @@ def train(run: Any, tmp_path: Any) -> Any:
 
 
 def check_statistics(trainers: list[hf.Trainer], values: dict[str, torch.Tensor]) -> None:
-    """Of batch norms: an average over the learners, not what the model began with."""
+    """Check that batch norm statistics are averaged over the learners."""
     held = [dict(trainer.model.named_buffers()) for trainer in trainers]
     names = [name for name in held[0] if name.endswith("running_mean")]
     assert names
-    for name in names:  # whatever the weights were: the last reports of tokens may have come later
+    for name in names:  # only bounds are checked, because the final token counts can arrive after the average
         low, high = (which(held[0][name], held[1][name]) for which in (torch.minimum, torch.maximum))
         assert bool(((values[name] >= low - 1e-6) & (values[name] <= high + 1e-6)).all())
         assert bool(values[name].any()), "the model began with zeros"
@@ -66,7 +66,7 @@ def check_statistics(trainers: list[hf.Trainer], values: dict[str, torch.Tensor]
 
 
 @pytest.mark.parametrize("kind", [kind for kind in model_kinds.WHOLE if kind != "llama"])
-def test_a_whole_model(train: Any, tmp_path: Any, kind: str) -> None:
+def test_full_model_export(train: Any, tmp_path: Any, kind: str) -> None:
     here, trainers = train(kind)
     model, info = model_kinds.WHOLE[kind][1].from_pretrained(tmp_path / "model", output_loading_info=True)
     assert not any(info.values()), info
@@ -89,8 +89,7 @@ def test_a_whole_model(train: Any, tmp_path: Any, kind: str) -> None:
 
 @pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16")  # TRL's choice for quantised models
 @pytest.mark.parametrize("kind", ["lora-dpo", "lora-grpo", "lora-head", "lora-quantised"])
-def test_an_adapter(train: Any, tmp_path: Any, kind: str) -> None:
-    """It is what the run has, as PEFT loads it."""
+def test_adapter_export(train: Any, tmp_path: Any, kind: str) -> None:
     if kind == "lora-quantised":
         pytest.importorskip("bitsandbytes", reason="bitsandbytes is not installed: pip install -e '.[dev-long]'")
     model_kinds.save_base(tmp_path / "base")

@@ -8,7 +8,7 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("length", [{"max_steps": 4}, {"max_steps": -1, "num_train_epochs": 1}])
-def test_it_gets_the_final_model(tmp_path, length):
+def test_late_learner_gets_the_final_model(tmp_path, length):
     run = Run(tmp_path, linger_seconds=3600)
     first, late = (run.trainer(learner_id, **length) for learner_id in (0, 1))
     run.thread.start()

@@ -54,7 +54,7 @@ class FailsOnFirstBatch(TrainerCallback):
 
 
 @pytest.mark.fast
-def test_the_configuration_of_a_script_that_never_trained_is_replaced(run):
+def test_config_of_a_failed_script_is_replaced(run):
     run = run(expected_learners=1)
     broken, fixed = run.trainer(0, FailsOnFirstBatch()), run.trainer(0)
     broken.model.config.attempt, fixed.model.config.attempt = "broken", "fixed"
@@ -69,7 +69,7 @@ def test_the_configuration_of_a_script_that_never_trained_is_replaced(run):
 
 
 @pytest.mark.fast
-def test_the_tokenizer_of_a_loop_is_found_unless_it_is_ambiguous(tmp_path, caplog):
+def test_tokenizer_is_found_unless_ambiguous(tmp_path, caplog):
     tokenizer = make_tokenizer()
     tokenizer.chat_template = {"default": "one", "tool use": "two"}  # the second is saved in a subdirectory
     loaded = AutoTokenizer.from_pretrained(export(make_model(), tmp_path / "model"))
@@ -98,7 +98,7 @@ def test_custom_model_code_is_exported(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["dense", "router", "static", "lora"])
-def test_a_sentence_transformer_is_counted_and_encodes_the_same_after_export(tmp_path, monkeypatch, kind):
+def test_sentence_transformer_token_count_and_export(tmp_path, monkeypatch, kind):
     from peft import LoraConfig
     from sentence_transformers import SentenceTransformer
     from sentence_transformers.sentence_transformer import modules

@@ -1,4 +1,4 @@
-"""SIGTERM while a real Trainer trains in this process, with a learner that follows a script."""
+"""SIGTERM handling in a real Trainer with a scripted learner."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LEFT = "away: told to stop (SIGTERM)"
 
 
 class SendSigterm(TrainerCallback):
-    """Sends it to this process at one event."""
+    """Sends SIGTERM to this process at one callback event."""
 
     def __init__(self, event, step=3):
         self._step, self.ended = step, 0
@@ -44,7 +44,7 @@ def learners(monkeypatch):
 
 @pytest.fixture(autouse=True)
 def handled():
-    """What the script that uses Trainer has done about SIGTERM: here, noted it."""
+    """Install the script's own SIGTERM handler, which records the signal."""
     seen = []
 
     def handler(number, frame):
@@ -56,7 +56,7 @@ def handled():
     signal.signal(signal.SIGTERM, before)
 
 
-def run_out(trainer):
+def train_until_exit(trainer):
     with pytest.raises(SystemExit) as raised:
         trainer.train()
     return raised.value.code
@@ -67,19 +67,19 @@ def checkpoints(trainer):
 
 
 @pytest.mark.parametrize("event", ["on_step_begin", "on_optimizer_step"])
-def test_it_drains_saves_and_exits(tmp_path, learners, handled, event):
+def test_sigterm_drains_saves_and_exits(tmp_path, learners, handled, event):
     sender = SendSigterm(event)
     trainer = make_trainer(tmp_path, sender, DiLoCoCallback(plugin()))
-    assert run_out(trainer) == 0
+    assert train_until_exit(trainer) == 0
     assert learners[0].calls == ["join", LEFT, "close"]
     assert checkpoints(trainer) == ["checkpoint-4"]
     assert handled == [signal.SIGTERM]
     assert sender.ended == 1
 
 
-def test_the_checkpoint_can_be_resumed_from(tmp_path, learners):
+def test_preemption_checkpoint_resumes(tmp_path, learners):
     trainer = make_trainer(tmp_path, SendSigterm("on_step_begin"), DiLoCoCallback(plugin()))
-    assert run_out(trainer) == 0
+    assert train_until_exit(trainer) == 0
     again = make_trainer(tmp_path, DiLoCoCallback(plugin()))
     again.train(resume_from_checkpoint=True)
     assert learners[1].resumed_at == 4
@@ -87,8 +87,8 @@ def test_the_checkpoint_can_be_resumed_from(tmp_path, learners):
     assert len(learners[1].tokens) == 2
 
 
-def test_no_time_is_lost_with_evaluations(tmp_path, learners):
-    """Neither with that of the step, nor with that of an epoch that ends there, nor with the best model."""
+def test_preemption_skips_evaluation(tmp_path, learners):
+    """Both step and epoch evaluations are skipped."""
     evaluations = []
 
     class Watch(TrainerCallback):
@@ -100,13 +100,13 @@ def test_no_time_is_lost_with_evaluations(tmp_path, learners):
             tmp_path / str(number), SendSigterm("on_step_begin", 9), DiLoCoCallback(plugin()), Watch(),
             max_steps=30, **strategy,
         )  # fmt: skip
-        assert run_out(trainer) == 0
+        assert train_until_exit(trainer) == 0
         assert checkpoints(trainer) == ["checkpoint-10"]
     assert evaluations == [4, 8]
 
 
 @pytest.mark.parametrize("order", [0, 1])
-def test_an_evaluation_is_cut_short(tmp_path, learners, order):
+def test_preemption_interrupts_evaluation(tmp_path, learners, order):
     predictions = []
 
     class Watch(TrainerCallback):
@@ -119,29 +119,29 @@ def test_an_evaluation_is_cut_short(tmp_path, learners, order):
         tmp_path, *(callbacks if order else callbacks[::-1]), eval_strategy="steps", eval_steps=3,
         per_device_eval_batch_size=1,
     )  # fmt: skip
-    assert run_out(trainer) == 0
+    assert train_until_exit(trainer) == 0
     assert len(predictions) <= 2
     assert learners[0].calls == ["join", LEFT, "close"]
     assert checkpoints(trainer) == ["checkpoint-3"]
     assert sender.ended == 1
 
 
-def test_at_the_last_step_it_does_not_wait_for_the_end_of_the_run(tmp_path, learners):
+def test_preemption_at_last_step_does_not_wait(tmp_path, learners):
     trainer = make_trainer(tmp_path, SendSigterm("on_step_begin", 5), DiLoCoCallback(plugin()))
-    assert run_out(trainer) == 0
+    assert train_until_exit(trainer) == 0
     assert learners[0].calls == ["join", "finish", LEFT, "close"]
     assert checkpoints(trainer) == ["checkpoint-6"]
 
 
 @pytest.mark.parametrize("event", ["on_log", "on_epoch_end"])
-def test_after_the_end_of_the_run_the_global_model_is_saved(tmp_path, learners, event):
+def test_preemption_after_the_run_saves_the_global_model(tmp_path, learners, event):
     trainer = make_trainer(tmp_path, SendSigterm(event, 6), DiLoCoCallback(plugin()))
-    assert run_out(trainer) == 0
+    assert train_until_exit(trainer) == 0
     assert learners[0].calls == ["join", "finish", "close"]
     assert checkpoints(trainer) == ["checkpoint-6"]
 
 
-def test_at_the_start_gate_nothing_is_saved(tmp_path, learners):
+def test_preemption_while_joining_saves_nothing(tmp_path, learners):
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
 
     class Early(ScriptedLearner):
@@ -152,32 +152,32 @@ def test_at_the_start_gate_nothing_is_saved(tmp_path, learners):
             return super().join(interrupted=interrupted)
 
     membership.Leader = Early
-    assert run_out(trainer) == 0
+    assert train_until_exit(trainer) == 0
     assert learners[0].calls == ["join", LEFT, "close"]
     assert checkpoints(trainer) == []
 
 
-def test_with_jit_checkpoints_of_trainer(tmp_path, learners, handled):
+def test_preemption_with_jit_checkpoints(tmp_path, learners, handled):
     trainer = make_trainer(tmp_path, SendSigterm("on_step_begin"), DiLoCoCallback(plugin()), enable_jit_checkpoint=True)
-    assert run_out(trainer) == 0
+    assert train_until_exit(trainer) == 0
     assert checkpoints(trainer) == ["checkpoint-4"]
 
 
-def test_a_handler_that_exits_waits_for_its_turn(tmp_path, learners):
+def test_exiting_handler_runs_after_the_checkpoint(tmp_path, learners):
     def handler(number, frame):
         raise SystemExit(7)
 
     before = signal.signal(signal.SIGTERM, handler)
     try:
         trainer = make_trainer(tmp_path, SendSigterm("on_step_begin"), DiLoCoCallback(plugin()))
-        assert run_out(trainer) == 7
+        assert train_until_exit(trainer) == 7
     finally:
         signal.signal(signal.SIGTERM, before)
     assert learners[0].calls == ["join", LEFT, "close"]
     assert checkpoints(trainer) == ["checkpoint-4"]
 
 
-def test_when_training_has_failed_sigterm_does_what_it_did_before(tmp_path, learners, handled):
+def test_previous_handler_runs_after_a_failure(tmp_path, learners, handled):
     class Fail(TrainerCallback):
         def on_step_begin(self, *args, **kwargs):
             raise RuntimeError("a mistake")
@@ -187,10 +187,10 @@ def test_when_training_has_failed_sigterm_does_what_it_did_before(tmp_path, lear
         trainer.train()
     os.kill(os.getpid(), signal.SIGTERM)
     assert handled == [signal.SIGTERM]
-    assert trainer.callback_handler.callbacks  # the callback, and its learner, are still there
+    assert trainer.callback_handler.callbacks  # the callback and its learner still exist
 
 
-def test_a_signal_that_is_ignored_stays_ignored(tmp_path, learners):
+def test_ignored_signal_stays_ignored(tmp_path, learners):
     before = signal.signal(signal.SIGTERM, signal.SIG_IGN)
     try:
         trainer = make_trainer(tmp_path, SendSigterm("on_step_begin"), DiLoCoCallback(plugin()))
@@ -200,7 +200,7 @@ def test_a_signal_that_is_ignored_stays_ignored(tmp_path, learners):
     assert learners[0].calls == ["join", "finish", "close"]
 
 
-def test_learners_that_are_threads_leave_signals_alone(tmp_path, learners, handled):
+def test_threaded_learner_installs_no_handler(tmp_path, learners, handled):
     trainer = make_trainer(tmp_path, SendSigterm("on_step_begin"), DiLoCoCallback(plugin()))
     thread = threading.Thread(target=trainer.train)
     thread.start()

@@ -29,7 +29,7 @@ def schedule(kind, options):
 
 
 @pytest.mark.parametrize(("kind", "options"), SCHEDULES)
-def test_the_learning_rate_is_that_of_the_global_step(tmp_path, scripted, kind, options):
+def test_learning_rate_follows_the_global_step(tmp_path, scripted, kind, options):
     whole = Recorder()
     make_trainer(tmp_path, whole, **schedule(kind, options)).train()
     rates = [whole.first_rate, *whole.rates]  # by number of steps done
@@ -50,7 +50,7 @@ def test_the_learning_rate_is_that_of_the_global_step(tmp_path, scripted, kind, 
     (40, {"lr_scheduler_type": "constant"}, False),
     (40, {"max_steps": 40}, False),
 ])  # fmt: skip
-def test_epochs_of_another_length_than_the_runs_are_warned_of(tmp_path, scripted, run_steps, options, is_warned):
+def test_schedule_length_mismatch_warns(tmp_path, scripted, run_steps, options, is_warned):
     scripted.run_steps, scripted.ends_at = run_steps, 2
     options = {"max_steps": -1, "num_train_epochs": 1, "lr_scheduler_type": "cosine", **options}
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), **options)
@@ -72,7 +72,7 @@ def test_epochs_of_another_length_than_the_runs_are_warned_of(tmp_path, scripted
         milestones=[4],
     ),
 ])  # fmt: skip
-def test_schedulers_of_torch_follow_step_by_step(make):
+def test_torch_schedulers_can_skip_steps(make):
     def rates(steps):
         optimizer = torch.optim.AdamW([nn.Parameter(torch.zeros(1))], lr=1e-3)
         scheduler = make(optimizer)
@@ -83,7 +83,7 @@ def test_schedulers_of_torch_follow_step_by_step(make):
     assert rates([7, 13, 13, 14]) == pytest.approx(rates(range(15)), rel=1e-12)
 
 
-@pytest.mark.long  # where DeepSpeed is
+@pytest.mark.long  # DeepSpeed is only installed for long tests
 @pytest.mark.parametrize(("kind", "options"), [
     ("WarmupLR", {"warmup_max_lr": 1e-2, "warmup_num_steps": 5}),
     ("WarmupDecayLR", {"total_num_steps": 24, "warmup_max_lr": 1e-2, "warmup_num_steps": 5}),
@@ -91,8 +91,8 @@ def test_schedulers_of_torch_follow_step_by_step(make):
     ("LRRangeTest", {"lr_range_test_step_size": 4}),
     ("OneCycle", {"cycle_min_lr": 1e-3, "cycle_max_lr": 1e-2, "cycle_first_step_size": 6}),
 ])  # fmt: skip
-def test_schedulers_of_deepspeed(kind, options):
-    """Their engine steps them after each update, and what a learner has done may be ahead of it."""
+def test_deepspeed_schedulers_can_skip_steps(kind, options):
+    """The DeepSpeed engine steps its scheduler after each update, and the global step can be ahead of it."""
     pytest.importorskip("deepspeed", reason="DeepSpeed is not installed: pip install -e '.[dev-long]'")
     from deepspeed.runtime import lr_schedules
 
@@ -120,7 +120,7 @@ def test_schedulers_of_deepspeed(kind, options):
 
 
 @pytest.mark.parametrize("kind", ["reduce_lr_on_plateau", "greedy"])
-def test_a_schedule_that_cannot_jump_is_warned_about_once(tmp_path, scripted, kind):
+def test_metric_based_schedule_warns_once(tmp_path, scripted, kind):
     scripted.starts_at, scripted.jumps = 3, {1: 5}
     trainer = make_trainer(
         tmp_path, DiLoCoCallback(plugin()), lr_scheduler_type=kind, eval_strategy="steps", eval_steps=1

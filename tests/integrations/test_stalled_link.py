@@ -1,4 +1,4 @@
-"""No step waits for the network: a link that stalls in mid-transfer holds up nothing but itself."""
+"""Training steps do not wait for a connection that stalls during a transfer."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ STEPS_MEANWHILE = 30
 
 
 class StalledLink(InProcessLearnerLink):
-    """From the third update on neither sends payloads nor receives, until ``released``."""
+    """Blocks payloads and receives from the third update until ``released`` is set."""
 
     def __init__(self, hub: InProcessHub, learner_id: int) -> None:
         super().__init__(hub, learner_id, "0")
         self.stalled, self.released = threading.Event(), threading.Event()
-        self.was_released: list[bool] = []  # of those who had to wait
+        self.was_released: list[bool] = []  # one entry per blocked call
         self._num_updates = 0
 
     def send(self, message: Message, payload: Tensor | None = None) -> None:
@@ -60,9 +60,9 @@ class Steps(TrainerCallback):
                 self.link.released.set()
 
 
-def test_steps_go_on_while_the_link_stalls(tmp_path: Path) -> None:
+def test_training_continues_while_the_link_stalls(tmp_path: Path) -> None:
     hub = InProcessHub()
-    # H is larger than the stall lasts: nothing is given up as too old (after 4 H).
+    # H is longer than the stall, so no update expires (which takes 4 H steps).
     syncer = Syncer(SyncerConfig(num_fragments=3, sync_every=12), hub, RunDirectory(tmp_path / "run"))
     link = StalledLink(hub, 0)
     steps = Steps(link)

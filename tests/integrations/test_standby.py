@@ -1,4 +1,4 @@
-"""The next process of a learner, which has imported torch and transformers before its time."""
+"""The standby process, which imports torch and Transformers before it replaces a learner."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ print(__name__, constants.HF_HUB_ETAG_TIMEOUT, sys.argv)
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("word", ["--keep", "--change"])
-def test_libraries_see_the_environment_that_the_script_makes(tmp_path, word):
-    """A script that changes it begins again, in a process that has imported nothing."""
+def test_libraries_see_the_scripts_environment_changes(tmp_path, word):
+    """A script that changes the environment is restarted in a fresh process."""
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     command = [sys.executable, "-m", "hf_diloco.integrations.standby", script, word]

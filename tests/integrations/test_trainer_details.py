@@ -1,4 +1,4 @@
-"""What Trainer can do besides stepping, as a learner of a real run."""
+"""Trainer's logging, evaluation, retries and schedules in an in-process run."""
 
 import json
 import threading
@@ -27,7 +27,7 @@ METRICS = {
 
 
 class Raises(TrainerCallback):
-    """Once, after a step."""
+    """Raises once, after the given step."""
 
     def __init__(self, error, step=5):
         self.error, self.step = error, step
@@ -50,8 +50,8 @@ def scalars(directory):
     return {tag: events.Scalars(tag) for tag in events.Tags()["scalars"]}
 
 
-def test_what_is_logged(run):
-    """By a callback that was given as ``callbacks=[DiLoCoCallback()]``: it comes after the reporters at first."""
+def test_logged_metrics(run):
+    """A callback passed in ``callbacks`` initially comes after the reporting callbacks."""
     run = run()
     trainer = run.trainer(
         0, max_steps=15, gradient_accumulation_steps=2, include_num_input_tokens_seen="non_padding", logging_steps=5,
@@ -86,7 +86,7 @@ def test_what_is_logged(run):
 
 
 @pytest.mark.filterwarnings("ignore:load_best_model_at_end:hf_diloco.errors.DiLoCoWarning")
-def test_the_best_model_is_not_what_stays(run):
+def test_global_model_replaces_best_local_checkpoint(run):
     run = run()
     best = {"save_strategy": "steps", "eval_strategy": "steps", "eval_steps": 4, "save_steps": 4}
     trainer = run.trainer(0, max_steps=10, load_best_model_at_end=True, **best)
@@ -96,14 +96,14 @@ def test_the_best_model_is_not_what_stays(run):
 
 
 class MovesWeights(TrainerCallback):
-    """As an optimizer does that shows other weights when the model is evaluated, by a state of its own."""
+    """Changes the weights for evaluation, as schedule-free optimizers do."""
 
     def on_evaluate(self, args, state, control, model=None, **kwargs):
         with torch.no_grad():
             model.lm_head.weight.mul_(0.5)
 
 
-def test_what_changes_the_model_after_the_run_is_undone_and_said(run):
+def test_changes_after_the_run_are_reverted_with_a_warning(run):
     run = run()
     trainer = run.trainer(0, MovesWeights(), max_steps=4, eval_strategy="steps", eval_steps=4)
     with pytest.warns(DiLoCoWarning, match=r"^1 tensors .* changed after the run ended .*'lm_head.weight'"):
@@ -112,7 +112,7 @@ def test_what_changes_the_model_after_the_run_is_undone_and_said(run):
 
 
 class AtTheEnd(TrainerCallback):
-    """Remembers the model as it was after the last step."""
+    """Records the parameters after the last step."""
 
     def on_step_end(self, args, state, control, model=None, **kwargs):
         self.values = {name: value.detach().clone() for name, value in model.named_parameters()}
@@ -120,8 +120,7 @@ class AtTheEnd(TrainerCallback):
 
 @pytest.mark.filterwarnings("ignore:training ended early:hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("model", [make_model, mixtral])
-def test_what_is_merged_of_a_learner_that_loads_its_best_checkpoint(run, model):
-    """It stops early; the run ends with what it had at its last step, and its own model is the best that it had."""
+def test_early_stop_merges_last_step_and_loads_best_checkpoint(run, model):
     run = run(outer_lr=1.0, outer_momentum=0.0, wire_format="fp32")
     last = AtTheEnd()
     trainer = run.trainer(
@@ -141,7 +140,7 @@ def test_what_is_merged_of_a_learner_that_loads_its_best_checkpoint(run, model):
 
 
 class StepRates(TrainerCallback):
-    """The learning rates that the optimizer steps with, for each attempt."""
+    """Records the optimizer's learning rates in each training attempt."""
 
     def __init__(self):
         self.attempts = []
@@ -153,7 +152,7 @@ class StepRates(TrainerCallback):
         optimizer.optimizer.register_step_post_hook(lambda *_: None)
 
 
-def test_an_attempt_in_mid_run_is_warmed_up_once(run):
+def test_warmup_continues_across_retries(run):
     run, rates = run(), StepRates()
     arguments = {"max_steps": 60, "learning_rate": 1e-3, "lr_scheduler_type": "constant"}
     killed = run.trainer(0, Raises(ValueError("killed")), **arguments)
@@ -162,7 +161,7 @@ def test_an_attempt_in_mid_run_is_warmed_up_once(run):
     run.thread.start()
     with pytest.raises(ValueError, match="killed"):
         killed.train()
-    callback(killed)._end()  # as its process would have ended
+    callback(killed)._end()  # simulates the exit of its process
     again.train()
     run.thread.join(DEADLINE_SECONDS)
     assert not run.thread.is_alive()
@@ -172,8 +171,8 @@ def test_an_attempt_in_mid_run_is_warmed_up_once(run):
     assert second[:20] == [*rising[3:], *[1e-3] * 3]
 
 
-def test_a_batch_size_that_is_too_large(run):
-    """Trainer begins anew with half of it, and does not say that the first attempt has ended."""
+def test_batch_size_retry_rejoins(run):
+    """Trainer restarts with a smaller batch size and sends no event for the failed attempt."""
     run = run()
     trainer = run.trainer(0, Raises(RuntimeError("CUDA out of memory.")), max_steps=20, auto_find_batch_size=True)
     run.train(trainer)
@@ -181,11 +180,11 @@ def test_a_batch_size_that_is_too_large(run):
     assert len(joined) == 2
     assert len({line["incarnation"] for line in joined}) == 2
     assert holds_the_runs_model(trainer, run)
-    assert 10 <= trainer.state.global_step <= 15 + 5, "the clock of the run went on from where the first attempt was"
+    assert 10 <= trainer.state.global_step <= 15 + 5, "the global step continues from the first attempt"
 
 
 @pytest.mark.parametrize("error", [ValueError("a mistake"), KeyboardInterrupt()], ids=["mistake", "interrupted cell"])
-def test_training_again_after(run, error):
+def test_training_again_after_an_exception(run, error):
     run = run()
     trainer = run.trainer(0, Raises(error), max_steps=20)
     run.thread.start()
@@ -195,13 +194,13 @@ def test_training_again_after(run, error):
     run.thread.join(DEADLINE_SECONDS)
     assert not run.thread.is_alive()
     assert len(run.lines("join")) == 2
-    assert trainer.state.global_step < 20, "its own count began anew, the run's did not"
+    assert trainer.state.global_step < 20, "only the local step count restarts"
     assert holds_the_runs_model(trainer, run)
     assert run.syncer.status()["outer_step"] == 20
 
 
-def test_a_cell_that_makes_the_trainer_and_raised_is_run_again(run):
-    """While the exception, which a notebook keeps, holds the first Trainer."""
+def test_rerun_notebook_cell_after_an_exception(run):
+    """The notebook keeps the exception, which references the first Trainer."""
     run = run()
     run.thread.start()
 
@@ -220,7 +219,7 @@ def test_a_cell_that_makes_the_trainer_and_raised_is_run_again(run):
     assert holds_the_runs_model(again, run)
 
 
-def test_training_in_one_run_and_then_in_another(run, tmp_path):
+def test_trainer_joins_two_runs_in_sequence(run, tmp_path):
     runs = iter([run("first"), run("second")])
     both = []
 
@@ -240,16 +239,16 @@ def test_training_in_one_run_and_then_in_another(run, tmp_path):
     assert any(not torch.equal(first[name], second[name]) for name in first)
 
 
-# --------------------------------------------------------------------------------------------------------- late joiners
+# Late joiners
 
 
 class Rates(TrainerCallback):
-    """Learning rates by the run's step; after its first step, or at step ``hold_at``, it lets others know and waits."""
+    """Records learning rates by global step. Sets ``reached`` at the start, or at ``hold_at`` and then waits."""
 
-    def __init__(self, learner_id, *, hold_at=None, said=None, waits_for=None):
+    def __init__(self, learner_id, *, hold_at=None, reached=None, waits_for=None):
         self.rates = {}
         self.held = hold_at
-        self.said = said
+        self.reached = reached
         self.waits_for = waits_for
         self.callback = self.last = None
 
@@ -257,7 +256,7 @@ class Rates(TrainerCallback):
         self.begins_at = self.callback._membership.learner.global_step
         self.rates[self.begins_at] = lr_scheduler.get_last_lr()[0]
         if self.held is None:
-            self.said.set()
+            self.reached.set()
 
     def on_step_end(self, args, state, control, lr_scheduler=None, **kwargs):
         self.last = self.callback._membership.learner.global_step
@@ -265,7 +264,7 @@ class Rates(TrainerCallback):
         if state.global_step < (self.held or 0):
             threading.Event().wait(0.02)  # so that the syncer is told of nearly every step
         elif state.global_step == self.held:
-            self.said.set()
+            self.reached.set()
             assert self.waits_for.wait(DEADLINE_SECONDS)
 
 
@@ -278,9 +277,9 @@ class Rates(TrainerCallback):
         ("warmup_stable_decay", {"num_decay_steps": 12}),
     ],
 )
-def test_who_joins_late_has_the_learning_rate_of_the_others_and_stops_with_them(run, request, tmp_path, kind, options):
+def test_late_joiner_follows_the_schedule_and_stops_with_the_run(run, request, tmp_path, kind, options):
     schedule = {"lr_scheduler_type": kind, "lr_scheduler_kwargs": options, "warmup_steps": 4, "max_steps": 40}
-    arguments = {**schedule, "optim": "sgd"}  # without state there is nothing to take over from the one that waits
+    arguments = {**schedule, "optim": "sgd"}  # a stateless optimizer needs no warmup
     whole = Recorder()
     make_trainer(tmp_path, whole, **arguments).train()
     expected = dict(enumerate([whole.first_rate, *whole.rates]))
@@ -289,9 +288,9 @@ def test_who_joins_late_has_the_learning_rate_of_the_others_and_stops_with_them(
     joined = threading.Event()
     ahead = threading.Event()
     for event in (joined, ahead):
-        request.addfinalizer(event.set)  # nobody waits any more
-    first = Rates(0, hold_at=10, said=ahead, waits_for=joined)
-    late = Rates(1, said=joined)
+        request.addfinalizer(event.set)  # release the threads if the test fails
+    first = Rates(0, hold_at=10, reached=ahead, waits_for=joined)
+    late = Rates(1, reached=joined)
     trainers = [run.trainer(number, rates, **arguments) for number, rates in enumerate((first, late))]
     for trainer, rates in zip(trainers, (first, late), strict=True):
         rates.callback = next(one for one in trainer.callback_handler.callbacks if isinstance(one, DiLoCoCallback))

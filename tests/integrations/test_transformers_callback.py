@@ -1,4 +1,4 @@
-"""DiLoCoCallback in a real Trainer, with a learner that follows a script."""
+"""DiLoCoCallback in a real Trainer with a scripted learner."""
 
 import contextlib
 import gc
@@ -30,10 +30,10 @@ def holds_global(model):
     return all(bool((parameter == 0.25).all()) for parameter in model.parameters())
 
 
-# ------------------------------------------------------------------------------------------------------- off, and names
+# Setup
 
 
-def test_without_a_syncer_nothing_happens_and_it_is_said_once(tmp_path, scripted, caplog):
+def test_disabled_without_a_syncer(tmp_path, scripted, caplog):
     with caplog.at_level(logging.INFO, "hf_diloco"):
         trainer = make_trainer(tmp_path, DiLoCoCallback())
         trainer.train()
@@ -49,14 +49,14 @@ def test_without_a_syncer_nothing_happens_and_it_is_said_once(tmp_path, scripted
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_an_unusable_token_is_found_before_there_is_a_model(tmp_path, monkeypatch, is_first):
+def test_unusable_token_fails_at_construction(tmp_path, monkeypatch, is_first):
     monkeypatch.setenv("RANK", "0" if is_first else "1")
     (tmp_path / "token").write_text("secret\n")
     (tmp_path / "token").chmod(0o644)
     learner = DiLoCoPlugin(syncer="localhost:29600", learner_id=0, token_file=str(tmp_path / "token"))
     with pytest.raises(ConfigError, match="chmod 600") if is_first else contextlib.nullcontext():
         DiLoCoCallback(learner)
-    DiLoCoCallback(learner, link=object)  # another link has no token
+    DiLoCoCallback(learner, link=object)  # a custom link needs no token
 
 
 def test_each_learner_has_its_own_directory_and_run_name(tmp_path, scripted):
@@ -73,7 +73,7 @@ def test_each_learner_has_its_own_directory_and_run_name(tmp_path, scripted):
     assert named.args.run_name == "mine-learner-0"
 
 
-def test_attach_puts_it_before_the_reporters(tmp_path, scripted):
+def test_attach_inserts_before_reporting_callbacks(tmp_path, scripted):
     trainer = make_trainer(tmp_path)
     callback = DiLoCoCallback(plugin())
     callback.attach(trainer)
@@ -85,7 +85,7 @@ def test_attach_puts_it_before_the_reporters(tmp_path, scripted):
     assert late.args.output_dir.endswith("learner-2")
 
 
-def test_what_cannot_work_is_refused_when_the_trainer_is_made(tmp_path, monkeypatch):
+def test_data_parallel_is_rejected_at_construction(tmp_path, monkeypatch):
     monkeypatch.setattr(TrainingArguments, "n_gpu", property(lambda self: 4, lambda self, new: None))
     args = TrainingArguments(output_dir=str(tmp_path), use_cpu=True)
     with pytest.raises(UnsupportedError, match=r"4 GPUs.*CUDA_VISIBLE_DEVICES"):
@@ -93,10 +93,10 @@ def test_what_cannot_work_is_refused_when_the_trainer_is_made(tmp_path, monkeypa
     DiLoCoCallback().on_init_end(args, None, None)
 
 
-# --------------------------------------------------------------------------------------------- what the learner is told
+# Values passed to the learner
 
 
-def test_tokens_are_those_that_trainer_counts(tmp_path, scripted):
+def test_token_count_matches_trainer(tmp_path, scripted):
     trainer = make_trainer(
         tmp_path, DiLoCoCallback(plugin()), gradient_accumulation_steps=2, eval_strategy="steps", eval_steps=2,
         include_num_input_tokens_seen="non_padding",
@@ -111,7 +111,7 @@ def test_tokens_are_those_that_trainer_counts(tmp_path, scripted):
     assert not trainer.model._forward_pre_hooks
 
 
-def test_files_of_the_exported_model(tmp_path, scripted):
+def test_exported_model_files(tmp_path, scripted):
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel()
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
@@ -123,7 +123,7 @@ def test_files_of_the_exported_model(tmp_path, scripted):
     assert json.loads(files["config.json"]) == json.loads((tmp_path / "saved" / "config.json").read_text())
 
 
-def test_learners_read_in_different_orders_and_each_again_in_its_own(tmp_path, scripted):
+def test_data_order_is_reproducible_and_differs_by_learner(tmp_path, scripted):
     def batches(learner_id, **arguments):
         recorder = Recorder()
         make_trainer(tmp_path, DiLoCoCallback(plugin(learner_id)), recorder, **arguments).train()
@@ -146,7 +146,7 @@ def test_learners_read_in_different_orders_and_each_again_in_its_own(tmp_path, s
     )
 
 
-def test_who_begins_in_mid_run_reads_in_another_order_and_who_resumes_in_the_same(tmp_path, scripted):
+def test_late_join_reshuffles_and_resume_keeps_the_order(tmp_path, scripted):
     def batches(path, starts_at, resume=None, **arguments):
         scripted.starts_at = starts_at
         recorder = Recorder()
@@ -171,7 +171,7 @@ def test_who_begins_in_mid_run_reads_in_another_order_and_who_resumes_in_the_sam
         assert sorted(epoch) == sorted(row.tolist() for batch in whole[:10] for row in batch), "each example once"
 
 
-def test_who_resumes_from_a_newer_checkpoint_than_the_run_trains_to_its_end(tmp_path, scripted):
+def test_resume_ahead_of_the_run_trains_to_the_end(tmp_path, scripted):
     """Trainer's own loop would end four steps early."""
     arguments = {"max_steps": 25, "save_strategy": "steps", "save_steps": 16}  # 10 batches are an epoch
     scripted.starts_at, scripted.jumps = 2, {16: 25}
@@ -184,10 +184,10 @@ def test_who_resumes_from_a_newer_checkpoint_than_the_run_trains_to_its_end(tmp_
     assert (len(second.tokens), second.global_step, trainer.state.global_step) == (13, 25, 29)
 
 
-# -------------------------------------------------------------------------------------------------------------- the end
+# End of training
 
 
-def test_the_run_ends_when_the_clock_says_so(tmp_path, scripted):
+def test_training_ends_at_the_last_global_step(tmp_path, scripted):
     scripted.starts_at, scripted.jumps = 2, {2: 5}
     recorder = Recorder()
     trainer = make_trainer(
@@ -204,7 +204,7 @@ def test_the_run_ends_when_the_clock_says_so(tmp_path, scripted):
     assert [log["step"] for log in trainer.state.log_history if "eval_loss" in log] == [3]
 
 
-def test_trainers_own_last_step_ends_it_too(tmp_path, scripted):
+def test_training_ends_at_max_steps(tmp_path, scripted):
     scripted.ends_at = 100
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
     trainer.train()
@@ -213,7 +213,7 @@ def test_trainers_own_last_step_ends_it_too(tmp_path, scripted):
     assert holds_global(trainer.model)
 
 
-def test_epochs_end_it_too(tmp_path, scripted):
+def test_training_ends_after_the_last_epoch(tmp_path, scripted):
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), max_steps=-1, num_train_epochs=2)
     trainer.train()
     assert scripted.instances[0].total_steps == len(scripted.instances[0].tokens) == 2 * NUM_SAMPLES // 4
@@ -221,7 +221,7 @@ def test_epochs_end_it_too(tmp_path, scripted):
     assert scripted.instances[0].calls == ["join", "finish", "close"]
 
 
-def test_when_the_syncer_is_lost_the_local_model_stays(tmp_path, scripted):
+def test_lost_syncer_keeps_the_local_model(tmp_path, scripted):
     scripted.finishes = False
     trainer = make_trainer(
         tmp_path, DiLoCoCallback(plugin()), save_strategy="steps", eval_strategy="steps", eval_steps=3, save_steps=3,
@@ -233,7 +233,7 @@ def test_when_the_syncer_is_lost_the_local_model_stays(tmp_path, scripted):
 
 
 @pytest.mark.parametrize("finishes", [True, False])
-def test_an_evaluation_after_training_says_of_which_model_it_is(tmp_path, scripted, finishes):
+def test_final_evaluation_reports_whether_the_model_is_global(tmp_path, scripted, finishes):
     scripted.finishes = finishes
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
     assert "eval_of_global_model" not in trainer.evaluate()
@@ -242,7 +242,7 @@ def test_an_evaluation_after_training_says_of_which_model_it_is(tmp_path, script
     assert trainer.state.log_history[-1]["eval_of_global_model"] == finishes
 
 
-def test_the_global_model_wins_over_the_best_one(tmp_path, scripted):
+def test_global_model_replaces_best_local_model(tmp_path, scripted):
     trainer = make_trainer(
         tmp_path, DiLoCoCallback(plugin()), save_strategy="steps", eval_strategy="steps", eval_steps=3, save_steps=3,
         load_best_model_at_end=True,
@@ -270,7 +270,7 @@ def test_early_stopping_leaves_and_keeps_the_local_model(tmp_path, scripted, cap
     assert not holds_global(trainer.model)
 
 
-def test_a_second_train_closes_the_first_link(tmp_path, scripted):
+def test_second_train_closes_the_first_link(tmp_path, scripted):
     links = iter(["first", "second"])
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin(), link=lambda: next(links)))
     trainer.train()
@@ -296,7 +296,7 @@ def test_an_out_of_memory_retry_joins_again(tmp_path, scripted):
     assert len(trainer.model._forward_pre_hooks) == 0
 
 
-def test_after_an_exception_the_link_ends_with_the_callback(tmp_path, scripted):
+def test_link_closes_when_a_failed_callback_is_collected(tmp_path, scripted):
     class Broken(TrainerCallback):
         def on_step_end(self, args, state, control, **kwargs):
             if state.global_step == 2:
@@ -314,7 +314,7 @@ def test_after_an_exception_the_link_ends_with_the_callback(tmp_path, scripted):
     assert scripted.instances[0].calls == ["join", "close"]
 
 
-def test_when_joining_fails_the_link_is_closed(tmp_path, scripted):
+def test_failed_join_closes_the_link(tmp_path, scripted):
     scripted.join_error = LearnerRefusedError("no")
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
     with pytest.raises(LearnerRefusedError):
@@ -322,10 +322,10 @@ def test_when_joining_fails_the_link_is_closed(tmp_path, scripted):
     assert scripted.instances[0].calls == ["join", "close"]
 
 
-def test_a_step_without_an_update_does_not_count(tmp_path, scripted):
+def test_skipped_optimizer_step_does_not_count(tmp_path, scripted):
     class Skipped(TrainerCallback):
         def on_optimizer_step(self, args, state, control, optimizer=None, **kwargs):
-            optimizer._is_overflow = state.global_step == 1  # what step_was_skipped shows (fp16 overflow)
+            optimizer._is_overflow = state.global_step == 1  # sets step_was_skipped, as an fp16 overflow does
 
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), Skipped(), include_num_input_tokens_seen="non_padding")
     with pytest.warns(DiLoCoWarning, match="ran out of epochs, steps or data at step 5 of 6"):

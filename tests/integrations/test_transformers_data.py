@@ -1,4 +1,4 @@
-"""Trainers whose training set is divided by shard_dataset: each reads its own part, however it is prepared."""
+"""Trainers read disjoint parts of a dataset that shard_dataset has split."""
 
 import json
 from itertools import chain
@@ -18,7 +18,7 @@ ROWS, BATCH = 24, 4
 
 @pytest.fixture
 def files(tmp_path):
-    """Each row has its own number as its text."""
+    """Write JSONL files in which each row's text is its index."""
     for file in range(3):
         rows = range(file * ROWS // 3, (file + 1) * ROWS // 3)
         (tmp_path / f"{file}.jsonl").write_text("".join(json.dumps({"text": f"w{row}"}) + "\n" for row in rows))
@@ -41,7 +41,7 @@ def rows_read(recorder):
 
 @pytest.mark.parametrize("num_workers", [0, 2])
 @pytest.mark.parametrize("kind", ["table", "list", "stream"])
-def test_learners_read_all_rows_between_them_and_each_its_own(files, tmp_path, scripted, kind, num_workers):
+def test_shards_are_disjoint_and_complete(files, tmp_path, scripted, kind, num_workers):
     read = []
     for learner_id in range(3):
         recorder = Recorder()
@@ -57,7 +57,7 @@ def test_learners_read_all_rows_between_them_and_each_its_own(files, tmp_path, s
     assert sorted(chain(*first)) == sorted(chain(*second)) == list(range(ROWS))
 
 
-def test_a_learner_that_resumes_goes_on_in_its_shard_of_a_stream(files, tmp_path, scripted):
+def test_resume_continues_in_the_stream_shard(files, tmp_path, scripted):
     def read(resume=None):
         recorder = Recorder()
         trainer = make_trainer(
@@ -74,7 +74,7 @@ def test_a_learner_that_resumes_goes_on_in_its_shard_of_a_stream(files, tmp_path
     assert read(resume=str(tmp_path / "out" / "learner-0" / "checkpoint-2")) == whole[2 * BATCH :]
 
 
-@pytest.mark.long  # TRL takes its time to import
+@pytest.mark.long  # importing TRL is slow
 @pytest.mark.filterwarnings("default")  # TRL's own
 @pytest.mark.parametrize(("kind", "packing"), [("table", False), ("table", True), ("stream", False)])
 def test_sft_trainer_prepares_and_reads_a_shard(files, tmp_path, scripted, kind, packing):

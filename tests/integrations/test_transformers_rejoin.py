@@ -1,4 +1,4 @@
-"""Trainers that come back in mid-run, with their own checkpoint or without one."""
+"""Trainers that rejoin a run, with or without their own checkpoint."""
 
 import threading
 
@@ -18,11 +18,11 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning"),  # PEFT's
 ]
 
-STEPS = 1000  # of the run; nobody gets there
+STEPS = 1000  # the run's length, which no test reaches
 
 
 class Dies(TrainerCallback):
-    """Raises after a step, as if the process had ended there: nobody takes leave."""
+    """Raises after a step without leaving the run, as if the process had been killed."""
 
     def __init__(self, step):
         self.step = step
@@ -42,7 +42,7 @@ class LeavesWhen(TrainerCallback):
 
 
 class AtStart(TrainerCallback):
-    """Remembers what a Trainer begins with, after DiLoCoCallback has joined the run."""
+    """Records the Trainer's state just after DiLoCoCallback has joined the run."""
 
     def on_train_begin(self, args, state, control, optimizer=None, lr_scheduler=None, **kwargs):
         self.state = {index: dict(entry) for index, entry in optimizer.state_dict()["state"].items()}
@@ -50,16 +50,16 @@ class AtStart(TrainerCallback):
         self.rate, self.trainer_step = lr_scheduler.get_last_lr()[0], state.global_step
         learner = self.callback._membership.learner
         self.global_step = learner.global_step
-        self.held = {  # digests of what is in the model, by fragment and version
+        self.held = {  # digests of the model's values, by fragment and version
             (own.index, own.version.outer_step): digest(learner._parameters.read(fragment).result())
             for own, fragment in zip(learner._exchange.progress.fragments, learner._exchange.fragments, strict=True)
         }
 
 
 class RejoinRun(Run):
-    """Two learners, of which the second one has died.
+    """A run of two learners in which the second has died.
 
-    All Trainers are made before the first one trains: making one resets what Accelerate keeps for the process.
+    All Trainers are created before any trains, because creating one resets Accelerate's process-wide state.
     """
 
     def __init__(self, tmp_path, model=make_model, **arguments):
@@ -72,7 +72,7 @@ class RejoinRun(Run):
         self.began = AtStart()
         other = self.trainer(0, LeavesWhen(self.over), save_strategy="no")
         self.first = self.trainer(1, Dies(10))
-        self.again = self.trainer(1, self.began, Tells(self.stepped), LeavesWhen(self.over))
+        self.again = self.trainer(1, self.began, SignalsStep(self.stepped), LeavesWhen(self.over))
         self.began.callback = callback(self.again)
         self.thread.start()
         self.begin(other)
@@ -97,7 +97,7 @@ class RejoinRun(Run):
         self.threads[-1].start()
 
     def rejoin(self, **options):
-        """The second learner in a new Trainer; returns what it began with."""
+        """Restart the second learner with a new Trainer, and return its initial state."""
         self.begin(self.again, **options)
         assert self.stepped.wait(DEADLINE_SECONDS)
         self.over.set()
@@ -108,7 +108,7 @@ class RejoinRun(Run):
         return self.began
 
 
-class Tells(TrainerCallback):
+class SignalsStep(TrainerCallback):
     def __init__(self, event):
         self.event = event
 
@@ -128,7 +128,7 @@ def start(tmp_path, request):
 
 
 def lora(seed):
-    """An adapter on a base model that all learners have."""
+    """Create an adapter on a base model that is the same for all learners."""
     base = make_model(0)
     torch.manual_seed(seed)
     return peft.get_peft_model(base, peft.LoraConfig(task_type="CAUSAL_LM", r=2, target_modules=["q_proj", "v_proj"]))
@@ -137,7 +137,7 @@ def lora(seed):
 @pytest.mark.parametrize(
     ("model", "by_path"), [(make_model, False), (mixtral, True), (lora, False)], ids=["llama", "mixtral", "lora"]
 )
-def test_its_own_checkpoint_gives_the_state_and_the_syncer_the_values(start, model, by_path, caplog):
+def test_rejoin_uses_local_optimizer_state_and_global_parameters(start, model, by_path, caplog):
     run = start(model=model)
     checkpoint = last_checkpoint(run.first.args.output_dir)
     assert checkpoint.endswith("out/learner-1/checkpoint-8")
@@ -160,7 +160,7 @@ def test_its_own_checkpoint_gives_the_state_and_the_syncer_the_values(start, mod
 
 
 @pytest.mark.parametrize("arguments", [{"save_strategy": "no"}, {"save_only_model": True}], ids=["nothing", "weights"])
-def test_without_optimizer_state_its_learning_rate_is_warmed_up(start, arguments, caplog):
+def test_rejoin_without_optimizer_state_warms_up(start, arguments, caplog):
     run = start(**arguments)
     with caplog.at_level("INFO", "hf_diloco"):
         began = run.rejoin(resume_from_checkpoint=last_checkpoint(run.first.args.output_dir))
@@ -169,7 +169,7 @@ def test_without_optimizer_state_its_learning_rate_is_warmed_up(start, arguments
     assert began.trainer_step == (0 if "save_strategy" in arguments else 8)
 
 
-def test_resuming_without_anything_to_resume_says_where_it_looked(start, tmp_path):
+def test_missing_checkpoint_error_names_the_directory(start, tmp_path):
     run = start(save_strategy="no")
     again = run.again
     with pytest.raises(ValueError, match=r"No valid checkpoint found in output directory \(.*out/learner-1\)"):
@@ -179,7 +179,7 @@ def test_resuming_without_anything_to_resume_says_where_it_looked(start, tmp_pat
     run.rejoin(resume_from_checkpoint=last_checkpoint(again.args.output_dir))
 
 
-def test_a_schedule_free_learner_goes_on_from_its_own_state_at_the_values_of_the_run(start):
+def test_schedule_free_rejoin_keeps_moments_and_moves_iterate(start):
     run = start(optim="schedule_free_adamw", lr_scheduler_type="constant")
     began = run.rejoin(resume_from_checkpoint=True)
     saved = torch.load(f"{run.first.args.output_dir}/checkpoint-8/optimizer.pt")["state"]

@@ -1,4 +1,4 @@
-"""Trainers as learners of a real run: the real learner and syncer, joined by links inside the process."""
+"""Trainers as learners of an in-process run."""
 
 import contextlib
 import json
@@ -19,9 +19,9 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("optim", ["adamw_torch", "schedule_free_adamw"])
-def test_two_trainers_end_with_the_model_of_the_syncer(run, optim):
+def test_two_trainers_end_with_the_global_model(run, optim):
     run = run(expected_learners=2)
-    # A schedule-free optimizer moves the weights for each evaluation, by its own state, and back for the next step.
+    # A schedule-free optimizer changes the weights for each evaluation and restores them for the next step.
     options = {"max_steps": 30, "optim": optim, "eval_strategy": "steps", "eval_steps": 10}
     first, second = (run.trainer(learner_id, **options) for learner_id in (0, 1))
     run.train(first, second)
@@ -40,7 +40,7 @@ def test_two_trainers_end_with_the_model_of_the_syncer(run, optim):
 
 
 class Evaluations(TrainerCallback):
-    """Waits for one in its third step, and for another one in its sixth."""
+    """Waits for an evaluation request in the third and the sixth step."""
 
     def __init__(self, run):
         self.run = run
@@ -49,7 +49,7 @@ class Evaluations(TrainerCallback):
         if state.global_step in (2, 5):
             exchange = callback(trainer_above())._membership.learner._exchange
             progress, wanted = exchange.progress, 1 + (state.global_step == 5)
-            exchange.send(progress.report())  # the last steps may have been too quick for one, and no other comes
+            exchange.send(progress.report())  # fast steps may have skipped their progress report
             wait_until(lambda: progress.must_evaluate or len(self.answers()) >= wanted, "the request")
 
     def answers(self):
@@ -57,8 +57,8 @@ class Evaluations(TrainerCallback):
 
 
 @pytest.mark.parametrize("optim", ["adamw_torch", "schedule_free_adamw"])
-def test_the_global_model_is_evaluated_while_the_run_goes_on(run, monkeypatch, optim):
-    """In place of the learner's own, which is afterwards as it was."""
+def test_global_model_is_evaluated_during_training(run, monkeypatch, optim):
+    """The global parameters replace the local ones, which are restored afterwards."""
     run, same = run(eval_every=1), []
     published = Rank.published
 
@@ -83,11 +83,11 @@ def test_the_global_model_is_evaluated_while_the_run_goes_on(run, monkeypatch, o
     assert [line["loss"] for line in run.lines("evaluation")] == [logs["eval_global_loss"] for logs in evaluations]
     assert all(logs["eval_of_global_model"] for logs in evaluations)
     assert run.syncer.status()["evaluations"][-1][1] == evaluations[-1]["eval_global_loss"]
-    assert sum("eval_loss" in logs for logs in trainer.state.log_history) == 10, "Trainer's own go on"
+    assert sum("eval_loss" in logs for logs in trainer.state.log_history) == 10, "the regular evaluations continue"
 
 
 @pytest.mark.parametrize(("better", "kept"), [("higher", -1), ("lower", 0)])
-def test_the_best_global_model_is_kept_by_trainers_own_metric(run, better, kept):
+def test_best_global_model_uses_the_trainer_metric(run, better, kept):
     run, saved = run(eval_every=1), []
 
     class Rising(Evaluations):  # each evaluation is higher than the one before
@@ -107,7 +107,7 @@ def test_the_best_global_model_is_kept_by_trainers_own_metric(run, better, kept)
     assert run.syncer.status()["best_evaluation"][0] == run.lines("evaluation")[kept]["outer_step"]
 
 
-def test_a_learner_without_an_evaluation_set_says_so(run):
+def test_missing_eval_dataset_warns(run):
     run = run(eval_every=1)
     trainer = run.trainer(0, Evaluations(run), max_steps=4)
     trainer.eval_dataset = None
@@ -116,14 +116,14 @@ def test_a_learner_without_an_evaluation_set_says_so(run):
 
 
 class AtStart(TrainerCallback):
-    """Remembers the model as it is when the run starts."""
+    """Records the parameters at the start of the run."""
 
     def on_train_begin(self, args, state, control, model=None, **kwargs):
         self.values = {name: value.detach().clone() for name, value in model.named_parameters()}
 
 
-@pytest.mark.filterwarnings("ignore:Learner 0 ran out of")  # Trainer counts on from 3
-def test_a_run_begins_with_all_of_the_checkpoint_that_its_first_learner_resumes(run, tmp_path):
+@pytest.mark.filterwarnings("ignore:Learner 0 ran out of")  # Trainer's step count starts at 3
+def test_run_starts_from_first_learners_checkpoint(run, tmp_path):
     before = make_trainer(tmp_path / "before", model=mixtral(0), max_steps=3, save_strategy="steps", save_steps=3)
     before.train()
     run, start = run(), AtStart()
@@ -133,7 +133,7 @@ def test_a_run_begins_with_all_of_the_checkpoint_that_its_first_learner_resumes(
 
 
 @pytest.mark.filterwarnings("ignore:training ended early at this learner")
-def test_a_learner_that_stops_early_leaves_and_the_other_goes_on(run):
+def test_run_continues_after_a_learner_stops_early(run):
     class StopAt(TrainerCallback):
         def on_step_end(self, args, state, control, **kwargs):
             if state.global_step == 5:
@@ -153,7 +153,7 @@ def test_a_learner_that_stops_early_leaves_and_the_other_goes_on(run):
     assert row["tokens_trained"] > 0
 
 
-def test_merged_tokens_are_trained_tokens(run):
+def test_all_trained_tokens_are_merged(run):
     run = run()
     trainer = run.trainer(0, max_steps=30, include_num_input_tokens_seen="non_padding")
     run.train(trainer)
@@ -162,14 +162,14 @@ def test_merged_tokens_are_trained_tokens(run):
     assert row["tokens_merged"] == pytest.approx(row["tokens_trained"], abs=1)
 
 
-def test_no_warnings_reach_a_user_who_did_nothing_wrong(run):
+def test_valid_script_gets_no_warnings(run):
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         run = run()
         run.train(run.trainer(0, warmup_steps=2))
 
 
-def test_after_an_out_of_memory_retry_the_run_is_as_long_as_the_epochs_that_are_trained(run):
+def test_batch_size_retry_updates_the_run_length(run):
     """With auto_find_batch_size the first attempt fails, and smaller batches are more steps."""
     run = run()
     trainer = run.trainer(0, max_steps=-1, num_train_epochs=5, auto_find_batch_size=True)

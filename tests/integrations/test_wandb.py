@@ -1,4 +1,4 @@
-"""Weights & Biases, offline: each learner is a run of its own, and those of one script are a group."""
+"""Offline Weights & Biases logging: one run per learner, grouped by script."""
 
 import pytest
 from test_trainer_details import METRICS
@@ -7,7 +7,7 @@ from trainers import Run
 pytestmark = pytest.mark.long
 
 
-def test_what_is_logged(tmp_path, monkeypatch):
+def test_metrics_and_run_names(tmp_path, monkeypatch):
     wandb = pytest.importorskip("wandb", reason="wandb is not installed: pip install -e '.[dev-long]'")
     for name, value in {"MODE": "offline", "DIR": str(tmp_path), "SILENT": "true", "RUN_GROUP": ""}.items():
         monkeypatch.setenv(f"WANDB_{name}", value)

@@ -1,4 +1,4 @@
-"""Small Trainers, and a run in this process whose learners they are: real learners and a real syncer."""
+"""Small Trainers, and an in-process run with real learners and a real syncer."""
 
 import threading
 import time
@@ -41,7 +41,7 @@ def make_model(seed=0):
 
 
 def mixtral(seed):
-    """One of the models whose parameters have other names in files: Trainer itself does not restore its experts."""
+    """Create a model whose parameters are renamed in checkpoints, so that Trainer does not restore its experts."""
     torch.manual_seed(seed)
     return MixtralForCausalLM(
         MixtralConfig(
@@ -76,7 +76,7 @@ def make_trainer(tmp_path, *callbacks, model=None, **arguments):
 
 
 class Recorder(TrainerCallback):
-    """What Trainer shows at each step, after the callbacks before it."""
+    """Records learning rates, batches and stop flags, after the preceding callbacks have run."""
 
     def __init__(self):
         self.rates = []
@@ -97,7 +97,7 @@ class Recorder(TrainerCallback):
 
 
 def callback(trainer):
-    """The DiLoCoCallback of a Trainer."""
+    """Return the Trainer's DiLoCoCallback."""
     return next(one for one in trainer.callback_handler.callbacks if isinstance(one, DiLoCoCallback))
 
 
@@ -106,7 +106,7 @@ def plugin(learner_id=2):
 
 
 class Run:
-    """A syncer in a thread; learners are Trainers in threads."""
+    """A run whose syncer and Trainers are threads."""
 
     def __init__(self, tmp_path, go_back_to=None, **settings):
         self.path, self.hub = tmp_path, InProcessHub()
@@ -139,7 +139,7 @@ class Run:
             assert not thread.is_alive(), thread
 
     def end(self):
-        """Nothing goes on when the test has failed: learners fail where they wait, or at their next step."""
+        """Stop the syncer and make the learners fail, so that no thread outlives a failed test."""
         self.syncer.stop()
         with self.hub._changed:
             for link in self.hub._ends:
