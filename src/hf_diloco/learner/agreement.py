@@ -1,11 +1,9 @@
-"""The ranks of one learner: how they agree on what to do at a step boundary, without waiting for each other.
+"""Agree on the operations of each step boundary across the ranks of a learner, without blocking.
 
-Rank 0 holds the link to the syncer and plans. At each boundary all ranks start one small ``all_reduce``, the header:
-rank 0 puts into it what it plans, every rank what it has to tell. They wait for it at the *next* boundary, when it has
-long arrived, and do what it says. A payload is sent when its operation has been announced; the operation is
-executed at the first boundary whose header says that all ranks hold it. So all ranks do the same at the same step,
-and none waits for the network. All collectives are started by the thread that trains, in the same order on all ranks,
-in two gloo groups that nobody else uses.
+Rank 0 is connected to the syncer and plans the operations. At each boundary, all ranks start one small ``all_reduce``,
+the header, with that plan and their own status. They read it at the *next* boundary, when it has long completed. An
+announced operation's payload is then sent, and the operation runs at the first boundary whose header shows that all
+ranks hold it. The training thread starts all collectives, in the same order on all ranks, in two dedicated gloo groups.
 """
 
 from __future__ import annotations
@@ -28,37 +26,37 @@ from hf_diloco.learner.groups import new_gloo_group
 from hf_diloco.learner.scatter import Scatter, Spans, Transfer
 
 _MIN_WINDOW = 8  # operations that may be planned and not yet executed; more with many fragments
-_WINDOW = 128  # the most that a header holds
-_FIELDS = 3  # of an operation in the header: kind (0: none), fragment index, outer step
-_SCALARS = 4  # before them: word, steps, tokens, told to stop
-_HELD = slice(_SCALARS, _SCALARS + _WINDOW)  # how many ranks hold the payload of the first pending operation, ...
+_WINDOW = 128  # capacity of a header
+_FIELDS = 3  # per operation: kind (0: none), fragment index, outer step
+_SCALARS = 4  # at the start of the header: word, steps, tokens, interrupted
+_HELD = slice(_SCALARS, _SCALARS + _WINDOW)  # per pending operation, the number of ranks that hold its payload
 _SIZE = _SCALARS + _WINDOW + _FIELDS * _WINDOW
 
 
 class Ranks(Protocol):
-    """The processes of one learner, as one of them sees them."""
+    """The processes of one learner."""
 
     rank: int
     size: int
     lag_steps: int  # boundaries between planning an operation with a payload and executing it
-    bulk: dist.ProcessGroup | None  # for payloads, and for the rows of sharded models; None with one rank
+    bulk: dist.ProcessGroup | None  # for payloads and shards; None with one rank
 
     @property
     def room(self) -> int:
-        """How many operations may be planned now."""
+        """The number of operations that may be planned now."""
 
     @property
     def is_idle(self) -> bool:
-        """Nothing is planned that has not been executed."""
+        """Whether all planned operations have been executed."""
 
     def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
         """Register the fragment sizes and the parts that this rank holds (default: everything); waits."""
 
     def agree(self, plan: Plan) -> Plan:
-        """What to do at this boundary; ``plan`` is for this one or a later one. All ranks call it at all boundaries."""
+        """Submit ``plan`` and return what to do at this boundary. All ranks must call this at every boundary."""
 
     def share(self, content: bytes | None) -> bytes:
-        """Rank 0's content, on all ranks; waits."""
+        """Broadcast rank 0's content; waits."""
 
     def share_fragment(self, fragment_index: int, values: Tensor) -> Tensor:
         """Return this rank's part of rank 0's fragment; waits. Other ranks use ``values`` as their buffer."""
@@ -67,14 +65,14 @@ class Ranks(Protocol):
         """Wait for all ranks."""
 
     def any(self, is_true: bool) -> bool:
-        """Whether it is true on some rank; waits."""
+        """Return whether the value is true on any rank; waits."""
 
     def close(self) -> None:
-        """The learner has ended on all ranks. Idempotent."""
+        """Release the resources, after all ranks have finished. Idempotent."""
 
 
 class OneRank:
-    """A learner of one process agrees with itself, at once."""
+    """A single-process learner, whose plans take effect immediately."""
 
     rank = 0
     size = 1
@@ -84,7 +82,7 @@ class OneRank:
     is_idle = True
 
     def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
-        """Nothing to prepare."""
+        """Do nothing."""
 
     def agree(self, plan: Plan) -> Plan:
         return plan
@@ -97,18 +95,18 @@ class OneRank:
         return values
 
     def barrier(self) -> None:
-        """There is no other rank to wait for."""
+        """Do nothing."""
 
     def any(self, is_true: bool) -> bool:
         return is_true
 
     def close(self) -> None:
-        """Nothing to end."""
+        """Do nothing."""
 
 
 @dataclass(eq=False)
 class _Pending:
-    """An operation that all ranks know of and have not executed."""
+    """An announced operation that has not been executed."""
 
     operation: Operation
     arriving: Transfer | None = None
@@ -119,12 +117,7 @@ class _Pending:
 
 
 class SeveralRanks:
-    """A learner of several processes.
-
-    Args:
-        control: a gloo group for headers.
-        bulk: a gloo group for payloads, of the same processes.
-    """
+    """A learner of several processes, with one gloo group for headers (``control``) and one for payloads (``bulk``)."""
 
     def __init__(self, control: dist.ProcessGroup, bulk: dist.ProcessGroup) -> None:
         self.rank = control.rank()
@@ -136,7 +129,7 @@ class SeveralRanks:
         self._fragment_sizes: Sequence[int] = ()
         self._scatter = Scatter(bulk, (), None)
         self._window = _MIN_WINDOW
-        self._header = torch.zeros(_SIZE, dtype=torch.int64)  # the last one
+        self._header = torch.zeros(_SIZE, dtype=torch.int64)  # the most recent one
         self._arriving: dist.Work | None = None
         self._announced: list[Operation] = []  # in the last header; known on rank 0 only
         self._pending: list[_Pending] = []
@@ -161,11 +154,7 @@ class SeveralRanks:
         self._window = min(max(len(fragment_sizes) // 3, _MIN_WINDOW), _WINDOW)
 
     def agree(self, plan: Plan) -> Plan:
-        """What the last header says; ``plan`` goes into the next one.
-
-        Raises:
-            DiLoCoError: another rank is gone.
-        """
+        """Return the previous header's plan and submit ``plan``. Raises ``DiLoCoError`` if another rank has exited."""
         agreed = self._read()
         agreed.operations = self._executable()
         header = torch.zeros(_SIZE, dtype=torch.int64)
@@ -183,7 +172,7 @@ class SeveralRanks:
         return agreed
 
     def share(self, content: bytes | None) -> bytes:
-        for pending in self._pending:  # this is a learner's last call: no transfer may outlive it
+        for pending in self._pending:  # this may be the learner's last call, and no transfer may outlive it
             if pending.arriving is not None:
                 self._wait(pending.arriving)
         return self._broadcast(content, 0)
@@ -213,15 +202,15 @@ class SeveralRanks:
         return int(num_true) > 0
 
     def close(self) -> None:
-        """Give up the groups, unless something is under way in them (an error cut the learner short)."""
+        """Destroy the groups, unless an error left transfers in flight."""
         if self._arriving is not None and self._arriving.is_completed() and not self._pending:
             self._arriving = None
             for group in (self._control, self._payloads):
-                with contextlib.suppress(ValueError):  # it is gone already, with the default group
+                with contextlib.suppress(ValueError):  # already destroyed with the default group
                     dist.destroy_process_group(group)
 
     def _read(self) -> Plan:
-        """Wait for the last header; the operations that it announces become pending."""
+        """Wait for the previous header and queue the operations that it announces."""
         if self._arriving is None:
             return Plan()
         self._wait(self._arriving)
@@ -234,7 +223,7 @@ class SeveralRanks:
         return Plan(Word(word), [], steps, tokens, interrupted > 0)
 
     def _begin(self, operation: Operation) -> _Pending:
-        """Have its payload on its way to all ranks."""
+        """Start sending the operation's payload to all ranks."""
         if not operation.kind.has_payload:
             return _Pending(operation)
         if self.rank:
@@ -245,7 +234,7 @@ class SeveralRanks:
         return _Pending(operation, self._scatter.start(operation.fragment_index, operation.payload))
 
     def _executable(self) -> list[Operation]:
-        """Take those out of the queue whose payload is everywhere; operations on one fragment keep their order."""
+        """Dequeue the operations whose payload all ranks hold, preserving the order within each fragment."""
         num_holders = self._header[_HELD].tolist()
         now: list[Operation] = []
         later: list[_Pending] = []
@@ -275,28 +264,28 @@ class SeveralRanks:
 
 
 def ranks_of_this_learner() -> Ranks:
-    """The processes of the default group; all of them call this at the same time."""
+    """Return the ranks of the default process group. All of them must call this together."""
     if not dist.is_available() or not dist.is_initialized() or dist.get_world_size() == 1:
         return OneRank()
     return SeveralRanks(new_gloo_group(), new_gloo_group())
 
 
 class Word(IntEnum):
-    """What rank 0 says of the loop that all ranks are in."""
+    """Rank 0's decision about the loop that all ranks are in."""
 
     GO_ON = 0
-    STOP = 1  # training: it ends with this step
-    DONE = 2  # waiting: it is over
-    GIVE_UP = 3  # waiting: it is over, in vain
-    FAILED = 4  # an error that rank 0 raises
+    STOP = 1  # training ends with this step
+    DONE = 2  # the wait succeeded
+    GIVE_UP = 3  # the wait failed
+    FAILED = 4  # rank 0 raises an error
 
 
 @dataclass
 class Plan:
-    """A step boundary: as one rank sees it, or as all ranks agreed on it."""
+    """One rank's proposal for a step boundary, or the result that all ranks agreed on."""
 
     word: Word = Word.GO_ON
     operations: list[Operation] = field(default_factory=list)
-    steps: int = 0  # inner steps since the last boundary; rank 0 says it
-    tokens: int = 0  # trained in them
-    interrupted: bool = False  # told to stop
+    steps: int = 0  # inner steps since the last boundary, set by rank 0
+    tokens: int = 0  # trained in those steps
+    interrupted: bool = False  # a stop was requested

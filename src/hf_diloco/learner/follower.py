@@ -1,4 +1,4 @@
-"""All ranks of a learner but rank 0: they do what rank 0 plans, at the same step boundaries."""
+"""The ranks other than rank 0, which execute its plans at the same step boundaries."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from hf_diloco.model.snapshots import Snapshot
 
 
 class Follower(Rank):
-    """Has the methods of :class:`~hf_diloco.learner.leader.Leader`, but no link, and decides nothing."""
+    """The counterpart of :class:`~hf_diloco.learner.leader.Leader` on ranks without a connection to the syncer."""
 
     uploads = False
 
     def join(self, *, interrupted: Callable[[], bool] = never) -> bool:
-        """As rank 0 does; it has the values from there."""
+        """Wait for rank 0 to join, and receive the global parameters from it."""
         self._interrupted = interrupted
         if self._follow() is Word.GIVE_UP:
             return False
@@ -34,7 +34,7 @@ class Follower(Rank):
         return not self.interrupted
 
     def step(self, tokens: int, *, loss: float | None = None) -> bool:
-        """Count one inner step; do what rank 0 planned. ``loss`` is for rank 0 to tell."""
+        """Count one inner step and execute rank 0's plan. Only rank 0 reports ``loss``."""
         self.clock.step()
         word = self._boundary(Plan(tokens=tokens)).word
         self._check(word)
@@ -45,18 +45,18 @@ class Follower(Rank):
         return self._follow() is Word.DONE
 
     def metrics(self) -> dict[str, float]:
-        """Rank 0 has them, and it is the one that logs."""
+        """Return no metrics, because only rank 0 logs."""
         return {}
 
     def is_best(self, score: float) -> bool:
-        """Rank 0 knows."""
+        """Return rank 0's result."""
         return self._ranks.any(False)
 
     def tell_evaluation(self, loss: float | None, score: float | None) -> None:
-        """Rank 0 says it."""
+        """Do nothing, because rank 0 reports evaluations."""
 
     def finish(self, *, interrupted: Callable[[], bool] = never) -> bool:
-        """Wait until rank 0 has the final global values, and take them from there."""
+        """Wait for the final global parameters and receive them from rank 0."""
         self._interrupted = interrupted
         if self._follow() is Word.GIVE_UP:
             return False
@@ -66,12 +66,12 @@ class Follower(Rank):
         return True
 
     def leave(self, reason: str, *, drain_seconds: float = 0.0, for_good: bool = True) -> None:
-        """Go on with rank 0 until that has taken leave."""
+        """Follow rank 0 until it has left the run."""
         self._follow()
         self._ranks.share(None)
 
     def _follow(self) -> Word:
-        """Boundary after boundary, until rank 0 says how its loop ended."""
+        """Process boundaries until rank 0 ends its loop."""
         word = Word.GO_ON
         while word not in (Word.DONE, Word.GIVE_UP):
             word = self._boundary(Plan()).word
@@ -86,7 +86,7 @@ class Follower(Rank):
             )
 
     def _settle(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
-        """Rank 0 keeps the accounts."""
+        """Do nothing, because rank 0 tracks progress."""
 
     def _on_welcome(self) -> tuple[ms.Welcome, Sequence[Fragment]]:
         welcome: Any = from_wire(json.loads(self._ranks.share(None)))

@@ -1,4 +1,4 @@
-"""One rank of a learner: what every one of them does at a step boundary."""
+"""The work that every rank of a learner does at a step boundary."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ logger = logging.getLogger(__name__)
 
 
 def never() -> bool:
-    """The answer of a learner that nobody can interrupt."""
+    """Return False: the default for ``interrupted``."""
     return False
 
 
 class Rank(ABC):
-    """One process of a learner. All methods are for the thread that trains, and all ranks call them alike."""
+    """One process of a learner. All ranks call the same methods in the same order, from the training thread."""
 
     def __init__(
         self, parameters: ModelParameters, plugin: DiLoCoPlugin, ranks: Ranks, optimizer: Optimizer | None
@@ -54,16 +54,16 @@ class Rank(ABC):
         self._interrupted: Callable[[], bool] = never
         self._was_interrupted = False
         self._starts_over = self._evaluates = False
-        self._checksums: dict[str, int] = {}  # of the tensors of the model, when it was last restored
+        self._checksums: dict[str, int] = {}  # by parameter name, after the last restore
 
     @property
     def global_step(self) -> int:
-        """g: the run's clock, as this learner knows it."""
+        """The run's global step, identical across ranks."""
         return self.clock.global_step
 
     @property
     def total_steps(self) -> int:
-        """How long the run is; before this learner has joined it, how long its script means to train."""
+        """The length of the run or, before joining, the length that the script requested."""
         return self.clock.total_steps
 
     @property
@@ -73,26 +73,26 @@ class Rank(ABC):
 
     @property
     def interrupted(self) -> bool:
-        """Whether this learner was told to stop: with several ranks, any of them, as all knew at the last boundary."""
+        """Whether a stop was requested: with several ranks, on any of them as of the last boundary."""
         return self._was_interrupted or (self._ranks.size == 1 and self._interrupted())
 
     def starts_over(self) -> bool:
-        """Whether the syncer refused so many updates that the model now holds the global parameters; said once."""
-        said = self._starts_over
+        """Return True once after repeated rejections have reset the model to the global parameters."""
+        was_set = self._starts_over
         self._starts_over = False
-        return said
+        return was_set
 
     def evaluates(self) -> bool:
-        """Whether the syncer wants to know how good the global model is; said once."""
-        said = self._evaluates
+        """Return True once after the syncer has requested an evaluation of the global model."""
+        was_set = self._evaluates
         self._evaluates = False
-        return said
+        return was_set
 
     @contextmanager
     def published(self) -> Iterator[None]:
-        """A context in which the model holds the global values, as this learner last received them; then its own."""
+        """Temporarily load the most recently received global parameters into the model."""
         toggle = {name: getattr(self._optimizer, name, lambda: None) for name in ("eval", "train")}
-        toggle["eval"]()  # schedule-free optimizers train other values than those that they show
+        toggle["eval"]()  # schedule-free optimizers train and evaluate at different points
         with Stash() as stash:
             copies = [(copy, stash.put(copy)) for copy in self._parameters.copies()]
             local = [self._set_aside(fragment, stash) for fragment in self._fragments]
@@ -118,12 +118,12 @@ class Rank(ABC):
             write(fragment, self._ranks.share_fragment(index, values(index)))
 
     def restore(self) -> None:
-        """Write the global values, as this learner last received them, into the model."""
+        """Write the most recently received global parameters into the model."""
         self._write(self._value, self._parameters.reset_)
         self._checksums = {name: checksum(tensor) for name, tensor in self._parameters.trainable.items()}
 
     def put_back(self) -> list[str]:
-        """Restore the global values if something has changed them since; the names of what had changed on this rank."""
+        """Undo changes made since :meth:`restore`, and return the names of the tensors that changed on this rank."""
         trainable = self._parameters.trainable.items()
         changed = [name for name, tensor in trainable if checksum(tensor) != self._checksums[name]]
         if self._ranks.any(bool(changed)):
@@ -131,7 +131,7 @@ class Rank(ABC):
         return changed
 
     def close(self) -> None:
-        """End the link without a word, as after an exception; the syncer counts this learner as absent. Idempotent."""
+        """Disconnect without notice, as after an exception. The syncer marks this learner absent. Idempotent."""
         self._ranks.close()
 
     def _begin_midway(self) -> None:
@@ -151,7 +151,7 @@ class Rank(ABC):
     # ------------------------------------------------------------------------------------------------ step boundaries
 
     def _boundary(self, plan: Plan) -> Plan:
-        """Agree with the other ranks, and do what was agreed."""
+        """Agree on a plan with the other ranks and execute it."""
         plan.interrupted = self._interrupted()
         agreed = self._ranks.agree(plan)
         if self._ranks.size > 1:
@@ -167,7 +167,7 @@ class Rank(ABC):
         return every is not None and self.global_step // every > before // every
 
     def _execute(self, operation: Operation) -> Snapshot | None:
-        """Do it to the model; what was read is complete on rank 0."""
+        """Execute an operation on the model. A returned snapshot is complete only on rank 0."""
         if operation.kind is Kind.WELCOME:
             self._welcome, self._fragments = self._on_welcome()
             self.clock.total_steps = self._welcome.total_steps
@@ -192,7 +192,7 @@ class Rank(ABC):
         return None
 
     def _apply(self, operation: Operation) -> Snapshot | None:
-        """Put a publication into the model; read it back where it can be compared bit for bit."""
+        """Apply a published fragment, and read it back if it can be verified bitwise."""
         fragment = self._fragments[operation.fragment_index]
         welcome = self._welcome
         assert operation.payload is not None
@@ -216,28 +216,28 @@ class Rank(ABC):
         exact = welcome.on_arrival == "overwrite" and welcome.wire_format == "fp32" and not welcome.local_mix
         return self._parameters.read(fragment) if exact else None
 
-    # -------------------------------------------------------------------------------- what differs from rank to rank
+    # ------------------------------------------------------------------------------------------ rank-specific methods
 
     @abstractmethod
     def is_best(self, score: float) -> bool:
-        """Whether none of the run's evaluations before had such a low score."""
+        """Return whether the score is lower than all earlier ones of the run."""
 
     @abstractmethod
     def tell_evaluation(self, loss: float | None, score: float | None) -> None:
-        """Say what the global model has come to; None: there is nothing to evaluate with."""
+        """Report an evaluation of the global model. None means that there is no evaluation set."""
 
     @abstractmethod
     def _settle(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
-        """A boundary is over, at which this was executed, and this read from the model."""
+        """Record the operations executed at a boundary and the snapshots that they took."""
 
     @abstractmethod
     def _on_welcome(self) -> tuple[ms.Welcome, Sequence[Fragment]]:
-        """What the syncer has said: the settings, and what follows from them."""
+        """Return the syncer's welcome and the fragment layout that it implies."""
 
     @abstractmethod
     def _supply(self) -> None:
-        """Send the syncer all there is in the model."""
+        """Upload the model as the initial state of the run."""
 
     @abstractmethod
     def _value(self, fragment_index: int) -> Tensor:
-        """The published value of a fragment, or room for it."""
+        """Return the published value of a fragment on rank 0, and a receive buffer on other ranks."""

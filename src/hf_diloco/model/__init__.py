@@ -1,1 +1,1 @@
-"""The live model: its parameters read and written, however they are stored."""
+"""Read and write the parameters of a live model, however they are sharded."""

@@ -1,4 +1,4 @@
-"""PEFT models: which of their tensors make up the adapter, and what its file calls them."""
+"""Find the tensors of a PEFT adapter and their names in the saved file."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from hf_diloco.errors import UnsupportedError
 
 
 def adapter_name(model: nn.Module) -> str | None:
-    """The adapter that a PEFT model trains; None for any other model.
+    """Return the name of a PEFT model's active adapter, or None for other models.
 
     Raises:
-        UnsupportedError: it is not one adapter of tensors inside the model.
+        UnsupportedError: The model does not train exactly one adapter that adds weights to its layers.
     """
-    peft = sys.modules.get("peft")  # whoever made such a model has imported it
+    peft = sys.modules.get("peft")  # already imported if this is a PEFT model
     if peft is None or not isinstance(model, peft.PeftModel):
         if getattr(model, "_hf_peft_config_loaded", False):
             raise UnsupportedError(
@@ -40,12 +40,10 @@ def adapter_name(model: nn.Module) -> str | None:
 
 
 def adapter_file_names(model: nn.Module) -> dict[str, str] | None:
-    """Of a PEFT model: name in the adapter's file -> name in memory, as ``model.named_parameters`` has it (or buffers).
-
-    None for any other model.
+    """Map the names in a PEFT model's adapter file to parameter and buffer names. Returns None for other models.
 
     Raises:
-        UnsupportedError: the adapter is not made up of tensors of the model.
+        UnsupportedError: The saved adapter contains computed tensors.
     """
     adapter = adapter_name(model)
     return None if adapter is None else _file_names(model, adapter)

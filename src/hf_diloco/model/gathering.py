@@ -1,4 +1,4 @@
-"""Rows of a sharded model on their way to rank 0 of a learner."""
+"""Gather the shards of a model on rank 0 of a learner."""
 
 from __future__ import annotations
 
@@ -16,19 +16,18 @@ from hf_diloco.model.snapshots import Snapshot
 
 logger = logging.getLogger(__name__)
 
-# Of the process, not of one object: a message that an earlier object never took must not be taken for a new one.
+# Process-wide, so that a message left over from an earlier instance is never mistaken for a new one.
 _tags = itertools.count(1)
 
 
 class Gathering:
-    """Sends what a rank holds to rank 0, in messages that are known by a tag.
+    """Sends shards to rank 0 as tagged point-to-point messages.
 
-    These are messages between two ranks and no collectives: they may be under way in any order, beside the
-    collectives of the thread that trains, and a rank that holds nothing takes no part. So a rank sends from a thread
-    of its own, when a copy from the GPU has arrived, and nobody's training step waits for it.
+    Unlike collectives, these may run in any order and concurrently with the training thread's collectives. A rank
+    sends from a background thread once its copy from the GPU is complete, so no training step waits.
 
     Args:
-        group: a gloo group of all ranks of the learner; None with one rank.
+        group: A gloo group of the learner's ranks, or None if it has one rank.
     """
 
     def __init__(self, group: dist.ProcessGroup | None) -> None:
@@ -36,7 +35,7 @@ class Gathering:
         self.rank = dist.get_rank(group) if group is not None else 0
 
     def rank_of(self, global_rank: int) -> int:
-        """Rank in the group; -1 if it is not in there."""
+        """Return the rank in the group, or -1 for a process outside it."""
         if self._group is None:
             return 0 if not dist.is_initialized() or global_rank == dist.get_rank() else -1
         try:
@@ -45,27 +44,27 @@ class Gathering:
             return -1
 
     def new_tag(self) -> int:
-        """For one gathering; all ranks have to take their tags in the same order."""
+        """Return the tag of the next gather. All ranks must call this in the same order."""
         return 0 if self._group is None else next(_tags)
 
     def send(self, snapshot: Snapshot, tag: int) -> None:
-        """Send it to rank 0, in the background."""
+        """Send a snapshot to rank 0 in the background."""
         name = f"hf-diloco send {tag}"
         threading.Thread(target=self._send, args=(snapshot, tag), name=name, daemon=True).start()
 
     def _send(self, snapshot: Snapshot, tag: int) -> None:
         try:
             self.send_now(snapshot.result(), tag)
-        except RuntimeError as error:  # rank 0 is gone: the thread that trains will see that by itself
+        except RuntimeError as error:  # rank 0 has exited, which the training thread detects too
             logger.warning("rank %d could not send its rows of a fragment to rank 0: %s", self.rank, error)
 
     def send_now(self, values: Tensor, tag: int) -> None:
-        """Send a contiguous CPU tensor to rank 0; returns when it is gone."""
+        """Send a contiguous CPU tensor to rank 0 and wait for completion."""
         assert self._group is not None
         dist.send(_bytes(values), dist.get_global_rank(self._group, 0), self._group, tag)
 
     def receive(self, targets: Mapping[int, Sequence[Tensor]], tag: int) -> None:
-        """Fill contiguous CPU tensors with what each rank has sent under the tag, one after the other."""
+        """Receive each rank's message and split it across that rank's contiguous CPU tensors."""
         if not targets:
             return
         assert self._group is not None

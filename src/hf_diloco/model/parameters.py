@@ -27,28 +27,26 @@ from hf_diloco.model.stored import LOW_PRECISION, Rows, ShardedTensor, Stored, W
 from hf_diloco.model.zero import ZeroTensor, check_engine, is_zero
 
 _WRAPPER_PREFIXES = ("_orig_mod.", "_checkpoint_wrapped_module.")  # torch.compile, activation checkpointing
-_HASHED_AT_ONCE = 1 << 24  # values
+_HASH_CHUNK_SIZE = 1 << 24  # values
 
 
 class ModelParameters:
-    """The trainable tensors of a model, by names that do not depend on how it is wrapped; tied tensors once.
+    """The trainable tensors of a model, under names that do not depend on its wrappers. Tied tensors appear once.
 
-    Values are read and written in place, in fp32 arithmetic whatever the model's dtype: the tensors stay the same
-    objects at the same addresses, as optimizers, compiled graphs and tied layers need it.
+    Updates use fp32 arithmetic and happen in place, as optimizers, compiled graphs and tied layers require.
 
-    Call :meth:`read`, :meth:`add_` and :meth:`write_` between two training steps (Trainer: ``on_step_end``), from the
-    thread that trains: earlier, gradients or saved activations still belong to the old values. In a learner of several
-    ranks all ranks make the same calls in the same order; what is read is complete on rank 0 of ``group`` only.
+    Call :meth:`read`, :meth:`add_` and :meth:`write_` from the training thread between two steps, when no gradients or
+    saved activations refer to the old values. All ranks must make the same calls in the same order.
 
     Args:
-        model: The model; DDP, DataParallel and ``torch.compile`` wrappers are looked through.
-        group: A gloo group of all ranks of this learner, for the rows that rank 0 does not hold; None with one rank.
-        optimizer: That trains it; copies of the weights that it keeps are changed with them.
+        model: The model, optionally wrapped by DDP, DataParallel, DeepSpeed or ``torch.compile``.
+        group: A gloo group of the learner's ranks, or None if it has one rank.
+        optimizer: The inner optimizer. Its copies of the weights are updated together with the model.
 
     Raises:
-        UnsupportedError: the parameters are out of reach (FSDP version 1, DeepSpeed's pipelines and experts, or its
-            fp32 masters without ZeRO), without data (meta device), or not real numbers.
-        NoTrainableParametersError: no parameter has ``requires_grad=True``.
+        UnsupportedError: The parameters are inaccessible (FSDP1, DeepSpeed pipelines or experts, fp32 master weights
+            without ZeRO), on the meta device or not real floating-point numbers.
+        NoTrainableParametersError: No parameter has ``requires_grad=True``.
     """
 
     def __init__(self, model: nn.Module, group: dist.ProcessGroup | None = None, optimizer: object = None) -> None:
@@ -67,22 +65,18 @@ class ModelParameters:
                 f"{type(self._model).__name__} has nothing to train: none of its {len(parameters)} parameters has "
                 "requires_grad=True. Unfreeze some of them, or attach an adapter, before training starts."
             )
-        self.adapter_names = self._adapter_names()  # of a PEFT model: name in the adapter's file -> canonical name
+        self.adapter_names = self._adapter_names()  # PEFT only: saved name -> canonical name
         self._snapshots = Snapshots()
         self._buffers_at_start: dict[str, tuple[tuple[int, ...], bytes]] = {}  # shape and hash, by constants_digest()
         self._warn_of_low_precision()
 
     def _reshard(self) -> None:
-        """After an evaluation, FSDP2 modules may hold whole copies, which the next forward pass would still use."""
+        """Drop the unsharded copies that FSDP2 may keep after an evaluation. The next forward pass would use them."""
         for module in self._fsdp_modules:
             module.reshard()
 
     def check_frozen(self) -> None:
-        """What was frozen when training started still is.
-
-        Raises:
-            UnsupportedError: some of it is trained now; it would be another one at each learner.
-        """
+        """Raise ``UnsupportedError`` if a frozen parameter became trainable, since learners would diverge."""
         found = [name for name, of in self._frozen.items() if of.tensor.requires_grad]
         if found:
             raise UnsupportedError(
@@ -94,13 +88,11 @@ class ModelParameters:
     # ------------------------------------------------------------------------------------------------ one fragment
 
     def read(self, fragment: Fragment) -> Snapshot:
-        """Copy the fragment's current values. The copy is complete when ``result()`` of what is returned returns.
+        """Start copying the fragment's current values. Training may change them as soon as this returns.
 
-        For rank 0, which has to call ``result()`` each time; on other ranks that is an error. Each rank copies what it
-        holds at once, so that training may change it right away; rows that rank 0 does not hold travel to it in the
-        background (so no rank may end before rank 0 has its results). On CUDA the values are cloned on the device and
-        travel to pinned memory on a side stream; nothing waits on the host. Device memory: what this rank holds of the
-        fragment in fp32, until it has arrived, and with DeepSpeed one whole tensor.
+        Only rank 0 may call ``result()`` on the snapshot, and it must. The other ranks send their parts in the
+        background, so they must not exit before then. On CUDA, the host does not wait, and the device holds an fp32
+        clone of this rank's part (with DeepSpeed, also one whole tensor) until the transfer completes.
         """
         tag = self._gathering.new_tag()
         rank = self._gathering.rank
@@ -114,23 +106,23 @@ class ModelParameters:
         if rank:
             if sizes:
                 self._gathering.send(snapshot, tag)
-            return Snapshot(_elsewhere)
+            return Snapshot(_not_on_this_rank)
         return snapshot if sum(sizes) == size else Snapshot(lambda: self._completed(fragment, snapshot, tag))
 
     def _shipped(self, fragment: Fragment, rank: int) -> list[tuple[int, int]]:
-        """First and last place, in the flat vector, of all that this rank sends to rank 0 (rank 0: has itself)."""
+        """Return the offsets in the flat vector of the parts that ``rank`` contributes to a read."""
         pieces = [(piece, self._trainable[piece.name].shipped.get(rank)) for piece in fragment.slices]
         overlaps = [(piece, held.overlap(piece.first_row, piece.last_row)) for piece, held in pieces if held]
-        return [_places(piece, rows) for piece, rows in overlaps if rows.num_rows]
+        return [_offsets(piece, rows) for piece, rows in overlaps if rows.num_rows]
 
     def _sources(self, fragment: Fragment, targets: Iterable[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
-        """Each of the targets with the rows that belong there."""
+        """Pair each target with its source rows."""
         remaining = iter(targets)
         for piece in fragment.slices:
             stored = self._trainable[piece.name]
             rows = stored.held.overlap(piece.first_row, piece.last_row)
             if rows.num_rows:
-                source = stored.rows(rows)  # also if it is not shipped: DeepSpeed needs all ranks for that
+                source = stored.rows(rows)  # with DeepSpeed, a collective that every rank must join
                 if self._gathering.rank in stored.shipped:
                     yield next(remaining).view(source.shape), source
 
@@ -144,23 +136,23 @@ class ModelParameters:
         return values
 
     def add_(self, fragment: Fragment, correction: Tensor) -> None:
-        """theta += correction (flat, on any device), added in fp32 and rounded once to the dtype of the weights."""
+        """Add a flat correction in fp32, and round the sum once to the dtype of the weights."""
         with torch.no_grad():
             for live, part in self._changing(fragment, correction):
                 live.add_(part)  # computed in the wider dtype of the two, then cast
 
     def write_(self, fragment: Fragment, value: Tensor, local_mix: float = 0.0) -> None:
-        """theta = local_mix * theta + (1 - local_mix) * value (flat, on any device), rounded to the weights' dtype."""
+        """Set the weights to ``local_mix * weights + (1 - local_mix) * value``."""
         with torch.no_grad():
             for live, part in self._changing(fragment, value):
                 live.copy_(part.lerp(live.to(part.dtype), local_mix) if local_mix else part)
 
     def reset_(self, fragment: Fragment, value: Tensor) -> None:
-        """theta = value, and so are all copies that the optimizer keeps of it."""
+        """Set the weights, and the optimizer's copies of them, to ``value``."""
         with torch.no_grad():
             self._reshard()
             for stored, rows, part in self._held(fragment, value):
-                stored.reset(rows, _beside(stored.tensor, part))
+                stored.reset(rows, _to_device_of(stored.tensor, part))
 
     def copies(self) -> list[Tensor]:
         """Return this rank's part of every copy of the weights that the optimizer keeps."""
@@ -172,7 +164,7 @@ class ModelParameters:
 
         Methods that take a flat vector accept either the whole vector or the concatenation of these spans.
         """
-        return [_places(piece, rows) for piece, rows in self._held_rows(fragment)]
+        return [_offsets(piece, rows) for piece, rows in self._held_rows(fragment)]
 
     def _held_rows(self, fragment: Fragment) -> Iterator[tuple[FragmentSlice, Rows]]:
         for piece in fragment.slices:
@@ -181,7 +173,7 @@ class ModelParameters:
                 yield piece, rows
 
     def holds(self, fragment: Fragment, value: Tensor) -> bool:
-        """Whether what this rank holds of the fragment is ``value``, rounded to its dtype; without communication."""
+        """Return whether this rank's part of the fragment equals ``value`` after rounding. Does not communicate."""
         return all(stored.equals(rows, part) for stored, rows, part in self._held(fragment, value))
 
     @property
@@ -194,7 +186,7 @@ class ModelParameters:
         return {name: stored.tensor for name, stored in self._trainable.items()}
 
     def _held(self, fragment: Fragment, flat: Tensor) -> Iterator[tuple[Stored, Rows, Tensor]]:
-        """All that this rank holds of the fragment: tensor, rows, and the part of ``flat`` that belongs to them."""
+        """Yield each tensor of the fragment with this rank's rows and their part of ``flat``."""
         flat = flat.detach().to(torch.float32)
         spans = self.held_spans(fragment)
         if flat.numel() == fragment.num_parameters:
@@ -205,19 +197,18 @@ class ModelParameters:
             yield self._trainable[piece.name], rows, part.view((rows.num_rows, *piece.shape[1:]) if piece.shape else ())
 
     def _changing(self, fragment: Fragment, flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """The same to be changed in place: rows, and the part of ``flat`` that belongs to them, on the same device."""
+        """Yield this rank's rows for an in-place update, with their part of ``flat`` on the same device."""
         self._reshard()
         for stored, rows, part in self._held(fragment, flat):
             with stored.changing(rows) as live:
-                yield live, _beside(live, part)
+                yield live, _to_device_of(live, part)
 
-    # --------------------------------------------------------------------------------------- what does not change
+    # --------------------------------------------------------------------------------------------------- constants
 
     def constants(self) -> Iterator[tuple[str, Tensor]]:
-        """Frozen parameters and persistent buffers by name, each as a CPU copy: what a saved model needs besides.
+        """Yield CPU copies of the frozen parameters and persistent buffers; for PEFT, only those of the adapter.
 
-        Of a PEFT model only those that the adapter's file holds; the base model is saved already. All ranks have to
-        exhaust it, but it yields on rank 0 only.
+        All ranks must exhaust the iterator, but it yields only on rank 0.
         """
         for name, stored, _ in self._saved_constants():
             whole = stored.whole()
@@ -225,7 +216,7 @@ class ModelParameters:
                 yield name, whole
 
     def running(self) -> frozenset[str]:
-        """Names of those of the constants that are running statistics (batch norm)."""
+        """Return the names of the constants that are running statistics (batch norm)."""
         return frozenset(name for name, _, is_running in self._saved_constants() if is_running)
 
     def load_buffers(self, content: bytes) -> None:
@@ -237,10 +228,9 @@ class ModelParameters:
                 buffer.data.copy_(value)
 
     def statistics(self) -> Iterator[tuple[str, Tensor]]:
-        """Running statistics (batch norm), and the other persistent buffers that changed since ``constants_digest``.
+        """Yield the running statistics, and other persistent buffers that changed since ``constants_digest``.
 
-        What no average can be made of is left out, with a warning. Each rank holds buffers whole, so rank 0 may call
-        this alone.
+        Buffers that cannot be averaged are skipped with a warning. Rank 0 may call this alone.
         """
         unusable = []
         for name, stored, is_running in self._saved_constants():
@@ -267,12 +257,10 @@ class ModelParameters:
         return (found for found in self._constants() if wanted is None or found[0] in wanted)
 
     def constants_digest(self) -> str:
-        """32 hex digits over names, shapes and values of the constants; "" on all ranks but 0.
+        """Hash the names, shapes and values of the constants. Returns 32 hex digits on rank 0, and "" on other ranks.
 
-        The dtype of floating ones does not count as long as the values are the same: FSDP2 and DeepSpeed may hold the
-        weights of a bf16 checkpoint in fp32. Running statistics (batch norm) are left out: they are saved with the
-        model, but change as it trains, and a learner that resumes from its own checkpoint still has the same base
-        model.
+        Floating-point dtypes are ignored, because FSDP2 and DeepSpeed may hold a bf16 checkpoint in fp32. Running
+        statistics are skipped, because they differ in a learner that resumes from its own checkpoint.
         """
         digest = hashlib.blake2b(digest_size=16)
         for name, stored, is_running in self._constants():
@@ -286,7 +274,7 @@ class ModelParameters:
         return "" if self._gathering.rank else digest.hexdigest()
 
     def _constants(self) -> list[tuple[str, Stored, bool]]:
-        """Name, tensor, and whether it is a running statistic; sorted by name."""
+        """Return each constant's name, tensor and whether it is a running statistic, sorted by name."""
         found: list[tuple[str, Stored, bool]] = [(name, stored, False) for name, stored in self._frozen.items()]
         seen: set[int] = set()
         for prefix, module in self._model.named_modules():
@@ -334,26 +322,26 @@ class ModelParameters:
 def _hash(stored: Stored, whole: Tensor) -> bytes:
     dtype = torch.float32 if whole.dtype in LOW_PRECISION else whole.dtype
     digest = hashlib.blake2b(f"{dtype}\0{stored.shape}\0".encode(), digest_size=16)
-    for values in torch.split(whole.reshape(-1), _HASHED_AT_ONCE):
+    for values in torch.split(whole.reshape(-1), _HASH_CHUNK_SIZE):
         digest.update(values.to(dtype).view(torch.uint8).numpy().data)
     return digest.digest()
 
 
-def _places(piece: FragmentSlice, rows: Rows) -> tuple[int, int]:
-    """First and last place of these rows of a slice in the fragment's flat vector."""
+def _offsets(piece: FragmentSlice, rows: Rows) -> tuple[int, int]:
+    """Return the start and end offsets of a slice's rows in the fragment's flat vector."""
     row_size = math.prod(piece.shape[1:])
     first = piece.offset + (rows.first - piece.first_row) * row_size
     return first, first + rows.num_rows * row_size
 
 
-def _beside(live: Tensor, part: Tensor) -> Tensor:
-    """The part on the device of the rows it belongs to."""
+def _to_device_of(live: Tensor, part: Tensor) -> Tensor:
+    """Copy ``part`` to the device of ``live``."""
     if live.is_cuda and not part.is_cuda and not part.is_pinned():
         part = part.pin_memory()  # from pageable memory the copy would wait for the whole stream
     return part.to(live.device, non_blocking=live.is_cuda)
 
 
-def _elsewhere() -> Tensor:
+def _not_on_this_rank() -> Tensor:
     raise AssertionError("what is read is on rank 0 only")
 
 
@@ -364,7 +352,7 @@ def _canonical(name: str) -> str:
 
 
 def _unwrapped(model: nn.Module) -> nn.Module:
-    """The user's own module inside DDP, DataParallel, a DeepSpeed engine and torch.compile."""
+    """Remove DDP, DataParallel, DeepSpeed and ``torch.compile`` wrappers."""
     while True:
         if isinstance(model, DistributedDataParallel | DataParallel):
             model = model.module

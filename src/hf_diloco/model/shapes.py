@@ -1,4 +1,4 @@
-"""What a model would train, without loading or allocating it."""
+"""Find the trainable shapes of a model without loading or allocating it."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _UNITS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "t": 10**12}
 
 
 def trained_shapes(model: str, lora_rank: int | None = None) -> dict[str, tuple[int, ...]]:
-    """Names and shapes of the tensors that training changes; tied ones once.
+    """Return the shapes of the trainable tensors by name. Tied tensors appear once.
 
     Args:
-        model: a directory with a ``config.json``, such a file, a name on the hub, or a number of parameters (7B).
-        lora_rank: train LoRA adapters of this rank, on all linear layers, instead of the model.
+        model: A ``config.json``, its directory, a Hub model id or a parameter count (7B).
+        lora_rank: If given, describe LoRA adapters of this rank on all linear layers.
 
     Raises:
-        ConfigError: there is no such model, or a number was given where adapters are to be trained.
+        ConfigError: The model does not exist, or a parameter count was combined with ``lora_rank``.
     """
     if (number := _NUMBER.fullmatch(model)) and not Path(model).exists():
         if lora_rank is not None:

@@ -1,4 +1,4 @@
-"""How a tensor of a model is stored in the processes of a learner, and how some of its rows are read and changed."""
+"""Row-wise access to a tensor that is replicated or sharded across the ranks of a learner."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hf_diloco.model.gathering import Gathering
 
 LOW_PRECISION = (torch.bfloat16, torch.float16)
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
-_SUMMED_AT_ONCE = 1 << 20  # values; summing makes an int64 copy
+_SUM_CHUNK_SIZE = 1 << 20  # values; summing makes an int64 copy
 _SUPPORTED = "Use a single process, DDP, FSDP2 or DeepSpeed ZeRO within a learner."
 
 
@@ -32,7 +32,7 @@ class Rows(NamedTuple):
         return self.last - self.first
 
     def overlap(self, first: int, last: int) -> Rows:
-        """Those that are also in ``first`` to ``last``; ``num_rows`` is 0 if none is."""
+        """Return the intersection with ``first`` to ``last``, which may be empty."""
         first = max(self.first, first)
         return Rows(first, max(first, min(self.last, last)))
 
@@ -40,53 +40,53 @@ class Rows(NamedTuple):
 class Stored(ABC):
     """One tensor of the model. All ranks of the learner make the same calls in the same order."""
 
-    tensor: Any  # as the model has it: a Tensor, or a kind of it with more attributes
+    tensor: Any  # the model's own object: a Tensor or a subclass
     shape: tuple[int, ...]  # of the whole tensor
-    held: Rows  # what this rank can change
-    shipped: dict[int, Rows]  # what each rank sends to rank 0 (rank 0: what it has itself); together all rows, once
+    held: Rows  # the rows that this rank can update
+    shipped: dict[int, Rows]  # by rank, the rows that it contributes to a read; each row appears once
 
     @property
     def keeps_small_updates(self) -> bool:
-        """Whether changes are not rounded to bf16 or fp16."""
+        """Whether updates are stored with more precision than bf16 or fp16."""
         return self.tensor.dtype not in LOW_PRECISION
 
     @property
     def copies(self) -> list[Tensor]:
-        """Those that an optimizer keeps in its state."""
+        """The copies of this tensor in the optimizer's state."""
         return []
 
     @abstractmethod
     def rows(self, rows: Rows) -> Tensor:
-        """These rows, all of them held here; perhaps a view."""
+        """Return locally held rows, possibly as a view."""
 
     @contextmanager
     def changing(self, rows: Rows) -> Iterator[Tensor]:
-        """A context in which these rows, all of them held here, can be changed in place."""
+        """Yield locally held rows for an in-place update."""
         yield self.rows(rows)
 
     def reset(self, rows: Rows, values: Tensor) -> None:
-        """Set these rows, all of them held here, and whatever is kept of them elsewhere."""
+        """Set locally held rows and all copies of them."""
         with self.changing(rows) as live:
             live.copy_(values)
 
     def beside(self, tensor: Tensor) -> Stored:
-        """Another tensor that is laid out as this one: of an optimizer's state."""
+        """Wrap another tensor with the same layout, such as optimizer state."""
         other = copy.copy(self)
         other.tensor = tensor
         return other
 
     def equals(self, rows: Rows, values: Tensor) -> bool:
-        """Whether what is held here of these rows is the values, rounded to its dtype; without communication."""
+        """Return whether the local rows equal ``values`` after rounding. Does not communicate."""
         live = self.rows(rows)
         return torch.equal(live, values.to(live.device).to(live.dtype))
 
     @abstractmethod
     def whole(self) -> Tensor | None:
-        """A CPU copy of the whole tensor in its dtype on rank 0; None on other ranks."""
+        """Return a CPU copy of the whole tensor on rank 0, and None on other ranks."""
 
 
 class WholeTensor(Stored):
-    """A tensor that each rank holds whole: one process, DDP."""
+    """A tensor that every rank holds in full, as in a single process or DDP."""
 
     def __init__(self, tensor: Tensor, gathering: Gathering) -> None:
         self.tensor = tensor
@@ -139,7 +139,7 @@ class ShardedTensor(Stored):
             )
 
     def _local(self) -> Tensor:
-        with torch.no_grad():  # else it would be a copy in the graph
+        with torch.no_grad():  # otherwise autograd would record a copy
             local: Tensor = self.tensor.to_local()
             return local
 
@@ -165,20 +165,20 @@ class ShardedTensor(Stored):
 
 
 def checksum(tensor: Any) -> int:
-    """Sum of the bits that this process holds of a tensor of the model: another one if a value has changed."""
-    held = getattr(tensor, "ds_tensor", tensor)  # DeepSpeed's part of it, with ZeRO-3
+    """Sum the bit patterns of this rank's part of a tensor, to detect changes."""
+    held = getattr(tensor, "ds_tensor", tensor)  # the ZeRO-3 partition
     held = held.to_local() if isinstance(held, DTensor) else held
     bits = held.detach().view(_INTEGERS[held.element_size()]).reshape(-1)
-    return int(sum(part.sum() for part in torch.split(bits, _SUMMED_AT_ONCE)))
+    return int(sum(part.sum() for part in torch.split(bits, _SUM_CHUNK_SIZE)))
 
 
 def rows_of(tensor: Tensor, rows: Rows) -> Tensor:
-    """A view of some of its rows."""
+    """Return a view of some rows."""
     return tensor[rows.first : rows.last] if tensor.dim() else tensor
 
 
 def all_rows(shape: tuple[int, ...]) -> Rows:
-    """Those of a whole tensor."""
+    """Return all rows of a tensor of this shape."""
     return Rows(0, shape[0] if shape else 1)
 
 

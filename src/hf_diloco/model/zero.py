@@ -1,4 +1,4 @@
-"""Tensors of a DeepSpeed ZeRO model: low-precision weights and fp32 masters, both spread over the ranks."""
+"""Access the partitioned weights and fp32 master weights of a DeepSpeed ZeRO model."""
 
 from __future__ import annotations
 
@@ -16,19 +16,18 @@ from hf_diloco.model.stored import LOW_PRECISION, Rows, Stored, all_rows, rows_o
 
 
 def is_zero(tensor: Tensor) -> bool:
-    """Whether DeepSpeed keeps the tensor, or its fp32 master, in pieces: stage 3, or stages 1 and 2."""
+    """Return whether DeepSpeed partitions the tensor (stage 3) or its master weights (stages 1 and 2)."""
     return hasattr(tensor, "ds_id") or hasattr(tensor, "_hp_mapping")
 
 
 class ZeroTensor(Stored):
-    """A parameter of a DeepSpeed engine, ZeRO stage 1, 2 or 3.
+    """A parameter of a DeepSpeed engine with ZeRO stage 1, 2 or 3.
 
-    It is read and written through DeepSpeed's public functions, which gather one tensor whole on each rank, in
-    DeepSpeed's own groups. The value is that of the fp32 master. What is changed has to be written twice: a master
-    alone leaves old weights for the next forward pass, weights alone are lost at the next step of the optimizer.
+    DeepSpeed's public functions gather the fp32 master weights on every rank. Updates must reach both copies: the next
+    forward pass uses the weights, and the next optimizer step overwrites them from the master weights.
 
     Raises:
-        UnsupportedError: each rank has its own values (experts), or there is no optimizer to hold fp32 masters.
+        UnsupportedError: The parameter is an expert, or no optimizer holds its master weights.
     """
 
     def __init__(self, name: str, tensor: Any, gathering: Gathering) -> None:
@@ -58,7 +57,7 @@ class ZeroTensor(Stored):
 
     @contextmanager
     def changing(self, rows: Rows) -> Iterator[Tensor]:
-        """Rows of a copy of the master; afterwards the copy is written to the master and to the weights."""
+        """Yield rows of a copy of the master weights, then write the copy to the master weights and the weights."""
         master = self._master()
         yield rows_of(master, rows)
         if self._is_stage_3:
@@ -70,7 +69,7 @@ class ZeroTensor(Stored):
             self.tensor.copy_(master)
 
     def equals(self, rows: Rows, values: Tensor) -> bool:
-        """Of the weights (stages 1 and 2: they are whole), or of this rank's part of the master."""
+        """Compare the weights (stages 1 and 2) or this rank's partition of the master weights (stage 3)."""
         if not self._is_stage_3:
             live = rows_of(self.tensor.detach(), rows)
             return torch.equal(live, values.to(live.device).to(live.dtype))
@@ -78,7 +77,7 @@ class ZeroTensor(Stored):
         from deepspeed.utils import safe_get_local_fp32_param
 
         local = safe_get_local_fp32_param(self.tensor).reshape(-1)
-        first_here = local.numel() * comm.get_rank(self.tensor.ds_process_group)  # in the whole tensor, raveled
+        first_here = local.numel() * comm.get_rank(self.tensor.ds_process_group)  # in the flattened tensor
         first = rows.first * math.prod(self.shape[1:])
         here = Rows(first_here, first_here + local.numel()).overlap(first, first + values.numel())
         wanted = values.reshape(-1)[here.first - first : here.last - first] if here.num_rows else values.new_empty(0)
@@ -101,8 +100,8 @@ class ZeroTensor(Stored):
         from deepspeed.runtime.zero import GatheredParameters
         from deepspeed.utils import safe_get_local_fp32_param, safe_set_local_fp32_param
 
-        # Not safe_set_full_fp32_param: it fails where the ranks do not share the values evenly.
-        size = safe_get_local_fp32_param(self.tensor).numel()  # the same on all ranks, the last ones padded
+        # safe_set_full_fp32_param fails on uneven partitions.
+        size = safe_get_local_fp32_param(self.tensor).numel()  # equal on all ranks because of padding
         group = self.tensor.ds_process_group
         padded = nn.functional.pad(master.reshape(-1), (0, size * comm.get_world_size(group) - master.numel()))
         safe_set_local_fp32_param(self.tensor, padded.narrow(0, size * comm.get_rank(group), size))
@@ -112,22 +111,14 @@ class ZeroTensor(Stored):
 
 
 def check_engine(engine: Any) -> None:
-    """Refuse an engine whose weights cannot be reached.
-
-    Raises:
-        UnsupportedError: it runs a pipeline, or keeps fp32 masters without ZeRO.
-    """
+    """Raise ``UnsupportedError`` if the engine runs a pipeline, or keeps fp32 master weights without ZeRO."""
     if type(engine).__name__ == "PipelineEngine":
         raise UnsupportedError("DeepSpeed's pipeline parallelism is not supported; use ZeRO, or FSDP2.")
     check_masters(engine.module.parameters(), engine)
 
 
 def check_masters(weights: Iterable[Tensor], keeper: object) -> None:
-    """Refuse weights that are copies of fp32 masters which DeepSpeed keeps to itself: a write would be lost.
-
-    Raises:
-        UnsupportedError: they are (bf16 or fp16 without ZeRO).
-    """
+    """Raise ``UnsupportedError`` for bf16 or fp16 without ZeRO, where hidden master weights would undo each merge."""
     if not type(keeper).__module__.startswith("deepspeed."):
         return
     if any(weight.requires_grad and weight.dtype in LOW_PRECISION and not is_zero(weight) for weight in weights):
