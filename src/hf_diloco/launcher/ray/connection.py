@@ -5,20 +5,18 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import re
 import signal
 import socket
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import ray
 
 from hf_diloco.config import split_address
 from hf_diloco.errors import ConfigError
-from hf_diloco.launcher.instructions import TOKEN_COPY
 from hf_diloco.launcher.ray.backend import RayBackend
+from hf_diloco.launcher.ray.upload import runtime_environment
 
 _CONNECT_SECONDS = 10.0
 _REMEDY = "Run this command on a node of a running cluster (`ray start --head`), and check --ray-address."
@@ -57,7 +55,7 @@ def _connect(backend: RayBackend, run_dir: Path) -> None:
     try:
         if address != "auto":  # Ray itself would retry for minutes
             socket.create_connection(split_address(address, name="--ray-address"), _CONNECT_SECONDS).close()
-        runtime_env = _upload(run_dir) if backend.upload else None
+        runtime_env = runtime_environment(Path.cwd(), run_dir) if backend.upload else None
         ray.init(address, runtime_env=runtime_env, log_to_driver=False, logging_level=logging.WARNING)
     except ConfigError:
         raise
@@ -73,14 +71,3 @@ def _connect(backend: RayBackend, run_dir: Path) -> None:
     finally:
         if handler is not None and signal.getsignal(signal.SIGTERM) is not handler:
             signal.signal(signal.SIGTERM, handler)  # Ray's handler would exit without a graceful stop
-
-
-def _upload(run_dir: Path) -> dict[str, Any]:
-    """Return a runtime environment with the working directory, without run directories and their auth tokens."""
-    root = Path.cwd()
-    if run_dir.resolve() == root:
-        raise ConfigError("--run-dir is the working directory, which is uploaded to all nodes. Use a subdirectory.")
-    run_dirs = {root / "runs", run_dir.resolve(), *(tape.parent for tape in root.glob("*/tape.jsonl"))}
-    relative = sorted(str(path.relative_to(root)) for path in run_dirs if path.is_relative_to(root))
-    patterns = ["/" + re.sub(r"([][*?\\])", r"\\\1", path) + "/" for path in relative]
-    return {"working_dir": str(root), "excludes": [".git", ".venv", TOKEN_COPY, *patterns]}

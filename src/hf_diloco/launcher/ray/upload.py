@@ -1,0 +1,62 @@
+"""Selects what to upload to a Ray cluster, leaving out runs and their secrets."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.instructions import TOKEN_COPY
+
+_NEVER_UPLOADED = (".git", ".venv", TOKEN_COPY)
+_MAX_SECRET_BYTES = 4096
+_TOKEN = re.compile(r"[0-9a-f]{64}(\.[0-9a-f]{64})?")
+_PRIVATE_KEY = "PRIVATE KEY-----"
+
+
+def runtime_environment(root: Path, run_dir: Path) -> dict[str, Any]:
+    """Return a runtime environment that uploads `root` without run directories, auth tokens and TLS keys.
+
+    Raises:
+        ConfigError: `root` is the run directory.
+    """
+    if run_dir.resolve() == root:
+        raise ConfigError("--run-dir is the working directory, which is uploaded to all nodes. Use a subdirectory.")
+    private = sorted(str(path.relative_to(root)) for path in _private_paths(root, {root / "runs", run_dir.resolve()}))
+    patterns = ["/" + re.sub(r"([][*?\\ ])", r"\\\1", path) for path in private]
+    return {"working_dir": str(root), "excludes": [*_NEVER_UPLOADED, *patterns]}
+
+
+def _private_paths(directory: Path, run_dirs: set[Path], parents: frozenset[Path] = frozenset()) -> Iterator[Path]:
+    """Search at any depth and, as Ray does, through symbolic links."""
+    parents |= {directory.resolve()}
+    try:
+        entries = [path for path in directory.iterdir() if path.name not in _NEVER_UPLOADED]
+    except OSError:  # Ray cannot read it either
+        return
+    for path in entries:
+        if not os.path.isdir(path):
+            if _is_secret(path):
+                yield path
+        elif path in run_dirs or path.resolve() in run_dirs | parents or os.path.exists(path / "tape.jsonl"):
+            yield path
+        else:
+            yield from _private_paths(path, run_dirs, parents)
+
+
+def _is_secret(path: Path) -> bool:
+    """Recognize an auth token or a syncer's key by its content, because users copy tokens under other names."""
+    try:
+        info = path.stat()
+        if not stat.S_ISREG(info.st_mode) or info.st_size > _MAX_SECRET_BYTES:
+            return False
+        text = path.read_bytes().decode("ascii", errors="ignore").replace("\0", "").strip()  # also UTF-16
+    except OSError:
+        return False
+    if token := _TOKEN.fullmatch(text):  # without TLS, a token looks like a checksum
+        return bool(token[1]) or "token" in path.name or not info.st_mode & 0o077
+    return "certificate.pem" in path.name and _PRIVATE_KEY in text
