@@ -1,1 +1,1 @@
-"""The Ray backend. `backend`, `outputs` and `resources` can be imported without Ray."""
+"""The Ray backend. `backend`, `options`, `outputs`, `resources` and `upload` can be imported without Ray."""

@@ -1,4 +1,4 @@
-"""The public options of the Ray backend."""
+"""The public entry point of the Ray backend."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ from dataclasses import dataclass
 
 from hf_diloco.config import split_address
 from hf_diloco.errors import ConfigError
-from hf_diloco.launcher.backend import LaunchPlan, require_count
+from hf_diloco.launcher.backend import LaunchPlan
 from hf_diloco.launcher.instructions import is_loopback
+from hf_diloco.launcher.ray.options import RayOptions
 from hf_diloco.launcher.supervisor import Supervisor
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 
 @dataclass(frozen=True, kw_only=True)
-class RayBackend:
+class RayBackend(RayOptions):
     """Runs learners and syncer shards on an existing Ray cluster. Pass it as `Run(..., backend=RayBackend())`.
 
     Start the run on a node of the cluster, usually the head node. That node runs the syncer and holds the run
@@ -34,17 +35,6 @@ class RayBackend:
     Raises:
         ConfigError: A value is out of range.
     """
-
-    address: str | None = None
-    nodes_per_learner: int = 1
-    cpus_per_learner: int | None = None
-    wait_for_resources: bool = False
-    upload: bool = True
-
-    def __post_init__(self) -> None:
-        require_count("nodes_per_learner", self.nodes_per_learner, 1)
-        if self.cpus_per_learner is not None:
-            require_count("cpus_per_learner", self.cpus_per_learner, self.nodes_per_learner)
 
     def supervisor(self, directory: RunDirectory, plan: LaunchPlan) -> Supervisor:
         """Connect to the cluster and check that the learners fit on it. Called by `Run`."""

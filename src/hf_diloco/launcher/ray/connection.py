@@ -15,7 +15,7 @@ import ray
 
 from hf_diloco.config import split_address
 from hf_diloco.errors import ConfigError
-from hf_diloco.launcher.ray.backend import RayBackend
+from hf_diloco.launcher.ray.options import RayOptions
 from hf_diloco.launcher.ray.upload import runtime_environment
 
 _CONNECT_SECONDS = 10.0
@@ -26,7 +26,7 @@ _num_users = 0  # Ray allows one connection per process, so concurrent runs shar
 
 
 @contextlib.contextmanager
-def connected(backend: RayBackend, run_dir: Path) -> Iterator[None]:
+def connected(backend: RayOptions, run_dir: Path) -> Iterator[None]:
     """Keep a connection to the cluster. A connection that the user opened is left open.
 
     Raises:
@@ -47,7 +47,7 @@ def connected(backend: RayBackend, run_dir: Path) -> Iterator[None]:
                 ray.shutdown()
 
 
-def _connect(backend: RayBackend, run_dir: Path) -> None:
+def _connect(backend: RayOptions, run_dir: Path) -> None:
     address = backend.address or os.environ.get("RAY_ADDRESS") or "auto"  # "auto" never starts a new cluster
     if "://" in address:
         raise ConfigError(f"The Ray address {address} is not supported; use the head node's host:port. {_REMEDY}")

@@ -10,7 +10,7 @@ from pathlib import Path
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.backend import LaunchPlan
 from hf_diloco.launcher.commands import config_file_of_each, processes_of, read_accelerate_config
-from hf_diloco.launcher.ray.backend import RayBackend
+from hf_diloco.launcher.ray.options import RayOptions
 
 Resources = Mapping[str, float]
 
@@ -35,7 +35,7 @@ class LearnerSpec:
         return f"{self.num_nodes} x ({_describe(self.bundle)})"
 
 
-def learner_specs(plan: LaunchPlan, backend: RayBackend, *, has_gpus: bool) -> list[LearnerSpec]:
+def learner_specs(plan: LaunchPlan, backend: RayOptions, *, has_gpus: bool) -> list[LearnerSpec]:
     """Return the requirements of each learner.
 
     Raises:
@@ -44,7 +44,7 @@ def learner_specs(plan: LaunchPlan, backend: RayBackend, *, has_gpus: bool) -> l
     return [_spec(plan, backend, path, has_gpus) for path in config_file_of_each(plan.num_learners, plan.config_files)]
 
 
-def _spec(plan: LaunchPlan, backend: RayBackend, config_file: Path | None, has_gpus: bool) -> LearnerSpec:
+def _spec(plan: LaunchPlan, backend: RayOptions, config_file: Path | None, has_gpus: bool) -> LearnerSpec:
     config = read_accelerate_config(config_file)
     num_nodes = backend.nodes_per_learner if backend.nodes_per_learner > 1 else max(config.num_machines or 1, 1)
     num_processes = plan.num_processes or (processes_of(config, config_file) if config_file else num_nodes)

@@ -15,9 +15,9 @@ from hf_diloco.launcher.backend import LaunchPlan
 from hf_diloco.launcher.commands import CLI, shard_arguments
 from hf_diloco.launcher.instructions import dial_address
 from hf_diloco.launcher.ray.agent import Endpoint
-from hf_diloco.launcher.ray.backend import RayBackend
 from hf_diloco.launcher.ray.collector import Collector
 from hf_diloco.launcher.ray.connection import connected
+from hf_diloco.launcher.ray.options import RayOptions
 from hf_diloco.launcher.ray.outputs import Workspace
 from hf_diloco.launcher.ray.placement import LearnerPlacement, ShardPlacement
 from hf_diloco.launcher.ray.process import RayProcess
@@ -36,7 +36,7 @@ class RayRun(Supervisor):
         ConfigError: The cluster is unreachable or cannot offer a learner's resources.
     """
 
-    def __init__(self, directory: RunDirectory, plan: LaunchPlan, backend: RayBackend) -> None:
+    def __init__(self, directory: RunDirectory, plan: LaunchPlan, backend: RayOptions) -> None:
         with contextlib.ExitStack() as stack:
             stack.enter_context(connected(backend, directory.path))
             nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
