@@ -108,7 +108,7 @@ class World:
         self.after(seconds, self.resume, rolls_back)
 
     def lose_journal(self, fragment_index, num_kept):
-        """A shard loses merges that the checkpoint counts, so the ledger is rebuilt from the whole tape."""
+        """Lose merges that the checkpoint counts, so that the ledger is rebuilt from the whole tape."""
         for merge in [merge for merge in self.merges() if merge.fragment_index == fragment_index][num_kept:]:
             merge.digest = "void"
         self.saved = msgspec.json.encode(DataState()), 0
@@ -184,11 +184,11 @@ class World:
         return [event for event in self.tape[first:] if isinstance(event, events.Round) and event.digest != "void"]
 
     def reads(self):
-        """How often a model received each (epoch, example)."""
+        """Count how often a model received each (epoch, example)."""
         return Counter(example for learner in self.processes.values() for batch in learner.batches for example in batch)
 
     def in_global_model(self):
-        """The (epoch, example) pairs of the steps that are merged in every fragment."""
+        """Return the (epoch, example) pairs of the steps that are merged in every fragment."""
         steps = Counter(
             (one.incarnation, step)
             for merge in self.merges()

@@ -41,7 +41,7 @@ def finish(world):
 
 @ORDERS
 @pytest.mark.parametrize("min_quorum", [1, 3])
-def test_learners_take_data_by_their_speed_without_waiting(order, min_quorum):
+def test_data_is_divided_by_speed_without_waiting(order, min_quorum):
     world = make_world(order, min_quorum=min_quorum)
     assert finish(world) == (0, 0)
     fast, middle, slow = learners = world.learners.values()
@@ -54,7 +54,7 @@ def test_learners_take_data_by_their_speed_without_waiting(order, min_quorum):
 
 
 @ORDERS
-def test_learners_keep_training_without_collisions_while_the_syncer_is_down(order):
+def test_syncer_outage_causes_no_repeats(order):
     world = make_world(order, size=1200, num_epochs=1, speeds=(0.25, 0.25))
     world.after(5, world.crash, 12)
     repeated, reported = finish(world)
@@ -116,7 +116,7 @@ def test_no_example_is_unread_after_many_random_faults():
         check_random_faults(seed)
 
 
-def test_a_rollback_trains_the_discarded_data_again_even_after_a_second_restart():
+def test_rollback_retrains_discarded_data():
     world = make_world()
     world.after(5, world.checkpoint)
     world.after(15, world.crash, 1, False, True)
@@ -128,7 +128,7 @@ def test_a_rollback_trains_the_discarded_data_again_even_after_a_second_restart(
 
 
 @ORDERS
-def test_data_whose_merges_one_shard_lost_is_trained_again(order):
+def test_data_lost_by_a_shard_is_retrained(order):
     world = make_world(order)
     world.after(15, world.crash, 1)
     world.after(15.2, world.lose_journal, 1, 3)
@@ -138,7 +138,7 @@ def test_data_whose_merges_one_shard_lost_is_trained_again(order):
     assert repeated == pytest.approx(12 * 7 * BATCH, abs=3 * SYNC_EVERY * BATCH)
 
 
-def test_a_gap_far_into_a_stream_is_filled_at_the_end_of_the_epoch(monkeypatch):
+def test_distant_stream_gap_is_filled_at_epoch_end(monkeypatch):
     monkeypatch.setattr(data_ledger, "_MAX_REWIND", 10)
     world = make_world("stream", speeds=(0.25, 0.25))
     world.after(3, world.kill, 1)
@@ -148,11 +148,11 @@ def test_a_gap_far_into_a_stream_is_filled_at_the_end_of_the_epoch(monkeypatch):
 
 
 @pytest.mark.parametrize("size", [1, 2, 9])
-def test_fewer_examples_than_learners_can_use(size):
+def test_tiny_dataset(size):
     assert finish(make_world(size=size)) == (0, 0)
 
 
-def test_overwriting_progress_by_design_repeats_nothing():
+def test_overwrite_mode_repeats_no_data():
     world = make_world(on_arrival="overwrite")
     world.run()
     assert world.reads().total() == len(world.reads()) == world.data.coverage()[0].num_trained == 806
@@ -177,7 +177,7 @@ def test_a_run_by_steps_covers_an_epoch_before_it_repeats(order):
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_a_learner_with_its_own_data_resumes_in_place_or_its_rest_is_reported(returns):
+def test_private_dataset_resumes_or_is_reported_unread(returns):
     world = make_world(size=100, num_epochs=1, speeds=(0.25,))
     world.start(1, 0.5, dataset="other")
     world.after(6, world.kill, 1)
@@ -204,7 +204,7 @@ def test_a_learner_with_its_own_data_resumes_in_place_or_its_rest_is_reported(re
         ({"order": "by_length"}, "same sampler"),
     ],
 )
-def test_a_learner_whose_data_does_not_fit_is_rejected(change, reason):
+def test_mismatched_data_is_rejected(change, reason):
     world = make_world(size=9)
     world.run()
     assert world.data.objection(0, hello("again", world.spec._replace(step_size=8, seed=5))) is None

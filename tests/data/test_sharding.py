@@ -1,4 +1,4 @@
-"""Shards of a training set: disjoint and covering whatever the learners are doing, and ordinary data sets."""
+"""Static shards are disjoint, complete and usable as ordinary datasets."""
 
 import logging
 import pickle
@@ -32,7 +32,7 @@ def _no_environment(monkeypatch):
 
 
 class Stream(torch.utils.data.IterableDataset):
-    """Splits itself over the workers of a DataLoader, as torch asks for."""
+    """Splits itself across DataLoader workers, as PyTorch requires."""
 
     def __iter__(self):
         worker = torch.utils.data.get_worker_info()
@@ -62,7 +62,7 @@ def values(examples):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("num_shards", [1, 2, 4, 7])
-def test_shards_are_disjoint_and_cover(kind, num_shards):
+def test_shards_are_disjoint_and_complete(kind, num_shards):
     shards = [values(shard_dataset(make(kind), plugin=plugin(one, num_shards))) for one in range(num_shards)]
     assert all(shards)
     assert sorted(chain(*shards)) == list(range(SIZE))
@@ -79,7 +79,7 @@ def test_workers_of_a_data_loader_read_a_shard_once(kind):
 
 @given(size=st.integers(1, 60), num_shards=st.integers(1, 60))
 @settings(max_examples=60)
-def test_shards_of_examples_are_even_or_refused(size, num_shards):
+def test_shards_are_balanced_or_rejected(size, num_shards):
     for whole in (list(range(size)), datasets.Dataset.from_dict({"x": list(range(size))})):
         if size < num_shards:
             with pytest.raises(ConfigError, match=f"{size} examples, fewer than num_shards={num_shards}.*Lower num_sh"):
@@ -243,13 +243,13 @@ def test_shard_out_of_range(shard):
         shard_dataset(make("list"), num_shards=3, shard=shard)
 
 
-def test_without_a_syncer_the_dataset_is_as_it_was():
+def test_dataset_is_unchanged_without_syncer():
     dataset = make("table")
     assert shard_dataset(dataset) is dataset
     assert shard_dataset(dataset, num_shards=3) is dataset
 
 
-def test_the_environment_says_which_shard(monkeypatch):
+def test_shard_from_environment(monkeypatch):
     monkeypatch.setenv("HF_DILOCO_SYNCER", "localhost:29600")
     monkeypatch.setenv("HF_DILOCO_LEARNER_ID", "1")
     with pytest.raises(ConfigError, match="Set HF_DILOCO_NUM_SHARDS"):
@@ -264,7 +264,7 @@ def test_the_environment_says_which_shard(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_more_learners_than_shards_read_one_twice_and_that_is_said(kind, caplog):
+def test_more_learners_than_shards_warns(kind, caplog):
     with caplog.at_level(logging.WARNING, "hf_diloco"):
         own = values(shard_dataset(make(kind), plugin=plugin(1, 3)))
         assert not caplog.records
@@ -281,7 +281,7 @@ def test_num_shards_out_of_range():
         shard_dataset(make("table"), num_shards=0, plugin=plugin(0))
 
 
-def test_what_cannot_be_split_is_named():
+def test_unsupported_dataset_type():
     with pytest.raises(TypeError, match="cannot split a generator"):
         shard_dataset((number for number in range(3)), plugin=plugin(0, 2))
     for text in ("imdb", b"imdb"):
@@ -291,7 +291,7 @@ def test_what_cannot_be_split_is_named():
         shard_dataset(datasets.DatasetDict(train=make("table"), test=make("table")), plugin=plugin(0, 2))
 
 
-def test_seeds_do_not_meet_in_later_epochs():
+def test_seeds_do_not_collide_across_epochs():
     seeds = {data_seed(seed, learner) + epoch for seed in (0, 42) for learner in range(32) for epoch in range(100)}
     assert len(seeds) == 2 * 32 * 100
     assert all(0 <= seed < 2**31 + 100 for seed in seeds)

@@ -1,4 +1,4 @@
-"""How learners are started: words for `accelerate launch`, as accelerate itself understands them; GPUs; environment."""
+"""Launch commands as Accelerate parses them, GPU assignment and the learners' environment."""
 
 import json
 
@@ -27,8 +27,8 @@ def config(tmp_path):
     return write
 
 
-def understood(launcher):
-    """What accelerate makes of it."""
+def parsed(launcher):
+    """Parse the launcher's options with Accelerate."""
     given = launch_command_parser().parse_args([*launcher.words, "train.py", "--lr", "1"])
     args, _, _ = _validate_launch_command(given)
     assert args.main_process_port == 0
@@ -36,7 +36,7 @@ def understood(launcher):
     return args
 
 
-def test_an_outer_job_does_not_leak_into_learners(monkeypatch):
+def test_outer_job_variables_are_removed(monkeypatch):
     for name in [*OUTER_JOB, "HF_TOKEN", "SLURM_JOB_ID"]:
         monkeypatch.setenv(name, "1")
     assert not clean_environment().keys() & set(OUTER_JOB)
@@ -49,7 +49,7 @@ def test_an_outer_job_does_not_leak_into_learners(monkeypatch):
 )
 def test_two_processes_without_a_file(gpus, environment):
     (launcher,) = plan_launchers(1, [], 2, gpus)
-    args = understood(launcher)
+    args = parsed(launcher)
     assert launcher.environment == environment
     assert (args.num_processes, args.multi_gpu) == (2, True)
 
@@ -60,41 +60,41 @@ def test_one_process_without_a_file_needs_no_launcher():
     assert launcher.command(["train.py", "--lr", "1"]) == ["-m", RUNNER, "train.py", "--lr", "1"]
 
 
-def test_the_nth_file_is_for_learner_n_and_the_last_for_the_rest(config):
+def test_config_files_are_assigned_in_order(config):
     first, second = config("a.yaml", num_processes=2), config("b.yaml", distributed_type="NO", use_cpu=True)
     launchers = plan_launchers(4, [first, second], None, ["0", "1"])
     assert [launcher.config_file for launcher in launchers] == [first, second, second, second]
     assert [launcher.num_processes for launcher in launchers] == [2, 1, 1, 1]
     assert [launcher.gpus for launcher in launchers] == [("0", "1"), (), (), ()]
-    assert understood(launchers[0]).num_processes == 2
-    assert understood(launchers[0]).multi_gpu
-    assert understood(launchers[1]).use_cpu
+    assert parsed(launchers[0]).num_processes == 2
+    assert parsed(launchers[0]).multi_gpu
+    assert parsed(launchers[1]).use_cpu
     with pytest.raises(ConfigError, match="3 times for 2 learners"):
         plan_launchers(2, [first] * 3, None, [])
 
 
 def test_numbers_may_be_quoted(config):
     (launcher,) = plan_launchers(1, [config(num_machines="1", num_processes="2")], None, ["0", "1"])
-    assert (understood(launcher).num_machines, understood(launcher).num_processes) == (1, 2)
+    assert (parsed(launcher).num_machines, parsed(launcher).num_processes) == (1, 2)
 
 
-def test_nproc_per_learner_is_above_the_file(config):
+def test_nproc_per_learner_overrides_config(config):
     gpu, cpu = config("gpu.yaml", num_processes=8), config("cpu.yaml", distributed_type="NO", use_cpu=True)
     first, second = plan_launchers(2, [gpu, cpu], 2, ["0", "1"])
-    assert understood(first).num_processes == understood(second).num_processes == 2
-    assert understood(first).multi_gpu
-    assert understood(second).multi_gpu  # a file for one process, which accelerate would start as one
+    assert parsed(first).num_processes == parsed(second).num_processes == 2
+    assert parsed(first).multi_gpu
+    assert parsed(second).multi_gpu  # a file for one process, which accelerate would start as one
     assert second.environment == {"ACCELERATE_USE_CPU": "true"}
-    assert understood(plan_launchers(1, [gpu], 1, ["0"])[0]).num_processes == 1
+    assert parsed(plan_launchers(1, [gpu], 1, ["0"])[0]).num_processes == 1
 
 
 @pytest.mark.parametrize("values", [
     {"distributed_type": "FSDP", "fsdp_config": {"fsdp_version": 2}},
     {"distributed_type": "DEEPSPEED", "deepspeed_config": {"zero_stage": 3}},
 ])  # fmt: skip
-def test_sharded_learners_keep_their_kind(config, values):
+def test_distributed_type_is_preserved(config, values):
     (launcher,) = plan_launchers(1, [config(**values, num_processes=4)], 2, ["0", "1"])
-    args = understood(launcher)
+    args = parsed(launcher)
     assert (args.num_processes, args.multi_gpu) == (2, False)
     assert args.use_fsdp == (values["distributed_type"] == "FSDP")
     assert args.use_deepspeed == (values["distributed_type"] == "DEEPSPEED")
@@ -110,13 +110,13 @@ def test_sharded_learners_keep_their_kind(config, values):
         (3, 2, "0 1 2", ["0 1", "2 0", "1 2"]),
     ],
 )
-def test_each_learner_has_its_gpus(num_learners, nproc, gpus, expected):
+def test_gpu_assignment(num_learners, nproc, gpus, expected):
     launchers = plan_launchers(num_learners, [], nproc, gpus.split())
     assert [" ".join(launcher.gpus) for launcher in launchers] == expected
 
 
 @pytest.mark.parametrize(
-    ("values", "nproc", "said"),
+    ("values", "nproc", "message"),
     [
         ({"num_processes": 8}, None, "needs as many GPUs; this machine has 2"),
         ({"num_processes": 1}, 3, "needs as many GPUs; this machine has 2"),
@@ -125,13 +125,13 @@ def test_each_learner_has_its_gpus(num_learners, nproc, gpus, expected):
         ({"num_processes": 16, "num_machines": 2}, None, "num_machines: 2"),
     ],
 )
-def test_what_cannot_be_started_here(config, values, nproc, said):
-    with pytest.raises(ConfigError, match=said):
+def test_unsupported_launch_is_rejected(config, values, nproc, message):
+    with pytest.raises(ConfigError, match=message):
         plan_launchers(1, [config(**values)], nproc, ["0", "1"])
 
 
 @pytest.mark.parametrize("text", ["[", "- a", "num_processes: 2", "\x00"])
-def test_what_is_no_config(tmp_path, text):
+def test_invalid_config_file(tmp_path, text):
     (tmp_path / "a.yaml").write_text(text)
     with pytest.raises(ConfigError, match=r"a\.yaml (cannot be read|is not an Accelerate config file)"):
         plan_launchers(1, [tmp_path / "a.yaml"], None, [])

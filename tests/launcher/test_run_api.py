@@ -40,7 +40,7 @@ def test_invalid_arguments_leave_nothing_behind(tmp_path, arguments, message):
 
 
 @pytest.mark.fast
-def test_runs_created_together_have_their_own_directories():
+def test_run_directories_are_unique():
     assert len({Run(TRAIN, num_learners=1).run_dir for _ in range(3)}) == 3
 
 

@@ -66,6 +66,6 @@ def test_a_deterministic_error_ends_with_its_traceback(tmp_path):
 
 
 @pytest.mark.distributed
-def test_a_script_that_cannot_be_attached_is_not_restarted(tmp_path):
+def test_unattachable_script_is_not_restarted(tmp_path):
     (message,) = supervise(f"print('no Trainer'); exit({NOT_ATTACHABLE})", tmp_path / "log", 10)
     assert message.endswith("  | no Trainer")

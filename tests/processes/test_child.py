@@ -17,7 +17,7 @@ def python(script: str, path: Path, **options: Any) -> Child:
     return Child("It", [sys.executable, "-c", script, str(path)], path / "log", os.environ, grace_seconds=1, **options)
 
 
-# Prints a line whenever there is a new file "go-N", then says so.
+# Prints a line for each new file "go-N", then creates "done-N".
 PRINTS = """
 import pathlib, sys, time
 for number in range(3):
@@ -29,20 +29,20 @@ for number in range(3):
 
 
 @pytest.mark.distributed
-def test_a_full_disk_is_not_felt_and_what_it_cost_is_in_the_log(tmp_path, small_disk):
+def test_full_disk_drops_output_and_reports_it(tmp_path, small_disk):
     (tmp_path / "log").symlink_to(small_disk.path / "log")
     child = python(PRINTS, tmp_path)
 
-    def go_on(number: int) -> None:
+    def print_line(number: int) -> None:
         (tmp_path / f"go-{number}").touch()
         wait_until((tmp_path / f"done-{number}").exists, f"line {number}")
 
-    go_on(0)
+    print_line(0)
     wait_until(lambda: (tmp_path / "log").read_text().endswith("x\n"), "the first line")
     small_disk.fill()
-    go_on(1)
+    print_line(1)
     small_disk.make_room()
-    go_on(2)
+    print_line(2)
     assert child.wait(60)
     assert child.poll() == 0
     text = (tmp_path / "log").read_text()
@@ -51,8 +51,8 @@ def test_a_full_disk_is_not_felt_and_what_it_cost_is_in_the_log(tmp_path, small_
 
 
 @pytest.mark.distributed
-def test_all_that_is_printed_is_in_the_log_when_the_child_has_ended(tmp_path):
-    """What it leaves behind is ended with it, though it has the output open."""
+def test_log_is_complete_after_exit(tmp_path):
+    """A leftover process that holds the output pipe is killed."""
     script = (
         "import subprocess, sys; subprocess.Popen(['sleep', '600'], start_new_session=True)\n"
         "sys.stderr.write('first\\n'); sys.stdout.write('x' * 10_000_000 + '\\nlast\\n'); sys.exit(3)"

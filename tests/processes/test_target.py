@@ -27,7 +27,7 @@ def python(directory, *words, **environment):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("program", [["package/train.py"], ["-m", "package.train"]])
-def test_the_program_sees_what_it_sees_under_python(tmp_path, program):
+def test_program_environment_matches_python(tmp_path, program):
     (tmp_path / "package").mkdir()
     (tmp_path / "package" / "train.py").write_text(PROGRAM)
     words = [*program, "-m", "two words", "--", "--no-attach"]
@@ -38,7 +38,7 @@ def test_the_program_sees_what_it_sees_under_python(tmp_path, program):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("options", [[], ["--no-attach"]])
-def test_python_below_a_shell_script_gets_the_hooks_and_its_own_sitecustomize(tmp_path, options):
+def test_shell_script_children_get_hooks_and_sitecustomize(tmp_path, options):
     (tmp_path / "sitecustomize.py").write_text("value = 7")
     (tmp_path / "train.py").write_text(
         "import sitecustomize, sys\n"
@@ -51,7 +51,7 @@ def test_python_below_a_shell_script_gets_the_hooks_and_its_own_sitecustomize(tm
 
 
 @pytest.mark.fast
-def test_a_console_command_is_found_without_path_and_beside_a_directory_of_its_name(tmp_path, monkeypatch):
+def test_console_command_lookup(tmp_path, monkeypatch):
     (tmp_path / "trl").mkdir()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", "")
@@ -70,7 +70,7 @@ def test_a_console_command_is_found_without_path_and_beside_a_directory_of_its_n
         (["train.sh"], "chmod"),
     ],
 )
-def test_a_program_that_cannot_run_is_named(tmp_path, monkeypatch, words, message):
+def test_invalid_program_is_rejected(tmp_path, monkeypatch, words, message):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.sh").write_text("#!/bin/sh\n")
     with pytest.raises(ConfigError, match=message):

@@ -1,1 +1,1 @@
-"""Who reads what."""
+"""Divides the training data among learners and reads it."""

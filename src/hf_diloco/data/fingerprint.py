@@ -53,7 +53,7 @@ def _head(dataset: Any) -> Iterator[Any]:
 
 
 def _digests(examples: Iterator[Any], seed: int) -> dict[str, bytes]:
-    """One digest for each column."""
+    """Return one digest for each column."""
     digests: dict[str, bytes] = {}
     with _seeded(seed):
         for example in examples:
@@ -86,7 +86,7 @@ def _content(value: Any) -> bytes:
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether an attribute is data. Other objects may refer back to their owner or describe the machine."""
+    """Return whether an attribute is data. Other objects may refer back to their owner or describe the machine."""
     if isinstance(value, list | tuple):
         return all(map(_is_plain, value))
     return isinstance(value, str | int | float | torch.Tensor | np.ndarray)

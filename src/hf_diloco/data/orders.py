@@ -38,7 +38,7 @@ def epoch_order(spec: DataSpec, epoch: int, size: int, lengths: Sequence[int] = 
 
 
 def permute(index: int, *, size: int, seed: int) -> int:
-    """A seeded permutation of ``range(size)`` in constant memory: a Feistel network with cycle walking."""
+    """Permute ``range(size)`` in constant memory, using a Feistel network with cycle walking."""
     num_bits = ((size - 1).bit_length() + 1) // 2
     mask = (1 << num_bits) - 1
     while True:

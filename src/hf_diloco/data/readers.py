@@ -37,13 +37,13 @@ class Source:
     warmup_steps: int = 0  # of the learning-rate schedule, if given as a number of steps
 
     def own_part(self, batch: list[_T], filler: Iterator[_T]) -> tuple[list[_T], int]:
-        """This rank's part of a batch, and how many examples were added to give all ranks a full one."""
+        """Return this rank's part of a batch, and the number of examples added to fill all ranks."""
         num_padded = self.batch_size - len(batch) if self.num_ranks > 1 or self.drop_last else 0
         size = self.batch_size // self.num_ranks
         return [*batch, *islice(filler, num_padded)][self.rank * size : (self.rank + 1) * size], num_padded
 
     def worker_options(self) -> dict[str, Any]:
-        """The DataLoader arguments that configure its workers."""
+        """Return the DataLoader arguments that configure its workers."""
         return {name: getattr(self.loader, name) for name in _WORKER_OPTIONS}
 
 
@@ -162,7 +162,7 @@ class StreamReader:
         self._examples = iter(())
 
     def _read(self, epoch: int, span: Span, position: int) -> list[Any]:
-        """The example at ``position``, or none if the epoch turns out to end before it."""
+        """Return the example at ``position`` in a list, which is empty if the epoch ends before it."""
         if epoch != self._epoch or position < self._position:
             if hasattr(self._source.dataset, "set_epoch"):
                 self._source.dataset.set_epoch(epoch)

@@ -37,7 +37,7 @@ def shard_mask(num_shards: int, shard: int) -> Iterator[bool]:
 
 
 def _rotations(blocks: NDArray[np.int64], num_shards: int) -> NDArray[np.int64]:
-    """SplitMix64 of each block number, modulo ``num_shards``."""
+    """Hash each block number with SplitMix64, modulo ``num_shards``."""
     bits = blocks.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15)
     bits = (bits ^ (bits >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     bits = (bits ^ (bits >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)

@@ -105,13 +105,8 @@ def data_seed(seed: int, learner_id: int, from_step: int = 0) -> int:
     """Return a per-learner seed for the data order.
 
     It is hashed because samplers use seed + epoch: with seed + learner_id, one learner's second epoch would be
-    another's first.
-
-    Args:
-        seed: The training script's seed.
-        learner_id: The learner's id.
-        from_step: The global step at which the learner starts reading. Each restart gets a new order, so a learner
-            that fails repeatedly does not keep training on the same first batches.
+    another's first. ``from_step``, the global step at which the learner starts reading, gives each restart a new
+    order, so a learner that fails repeatedly does not keep training on the same first batches.
     """
     text = f"hf-diloco data order {seed} {learner_id}" + (f" from step {from_step}" if from_step else "")
     digest = hashlib.blake2b(text.encode(), digest_size=8).digest()

@@ -72,7 +72,7 @@ def shard_stream(
 
 
 def _is_per_example(stage: Any) -> bool:
-    """Whether sharding the input of this stage gives a shard of its output."""
+    """Return whether sharding the input of this stage gives a shard of its output."""
     name = type(stage).__name__
     if name in ("MappedExamplesIterable", "FilteredExamplesIterable"):
         return not stage.batched and not stage.with_indices
@@ -82,7 +82,7 @@ def _is_per_example(stage: Any) -> bool:
 
 
 def _is_split_by_files(stage: Any) -> bool:
-    """Whether reading each file separately yields the same examples as reading the whole pipeline."""
+    """Return whether reading each file separately yields the same examples as reading the whole pipeline."""
     while _is_per_example(stage):
         stage = stage.ex_iterable
     return type(stage).__name__ in _FILE_READERS

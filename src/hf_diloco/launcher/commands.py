@@ -94,11 +94,7 @@ class Launcher:
 
 
 def training_command(words: Sequence[str | os.PathLike[str]], *, attach: bool = True) -> list[str]:
-    """Check a script, `-m module` or program with its arguments, and return it as the runner takes it.
-
-    Raises:
-        ConfigError: The script, module or program does not exist.
-    """
+    """Return a training command in the runner's format, or raise `ConfigError` if its program does not exist."""
     command = [str(word) for word in words]
     Target.parse(command)
     return command if attach else [NO_ATTACH, *command]
@@ -147,11 +143,7 @@ def plan_launchers(
 
 
 def config_file_of_each(num_learners: int, config_files: Sequence[Path]) -> list[Path | None]:
-    """Return each learner's Accelerate config file, repeating the last one.
-
-    Raises:
-        ConfigError: There are more files than learners.
-    """
+    """Return each learner's Accelerate config file, repeating the last one. Raise `ConfigError` for too many."""
     if len(config_files) > num_learners:
         raise ConfigError(
             f"--accelerate-config is given {len(config_files)} times for {num_learners} learners. Pass at most one "
@@ -179,11 +171,7 @@ def read_accelerate_config(config_file: Path | None) -> AccelerateConfig:
 
 
 def processes_of(config: AccelerateConfig, config_file: Path | None) -> int:
-    """Return the number of processes that a config file asks for.
-
-    Raises:
-        ConfigError: The file does not specify a positive number.
-    """
+    """Return a config file's number of processes, or raise `ConfigError` if it is not positive."""
     if config.num_processes is None and config.starts_one_process:
         return 1
     if config.num_processes is None or config.num_processes < 1:

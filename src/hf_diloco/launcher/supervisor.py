@@ -190,7 +190,7 @@ class Supervisor(abc.ABC):
     def _syncer_worker(
         self, process: Process, last_merged: Callable[[], object], confirms_stop: Callable[[], bool] = lambda: False
     ) -> Worker:
-        """The run depends on the syncer, so it is restarted even if learners are not."""
+        """Restart syncer processes even if learners are not restarted, because the run depends on them."""
         return Worker(
             process,
             max_restarts=max(self._max_restarts, DEFAULT_MAX_RESTARTS),
@@ -296,11 +296,11 @@ class Supervisor(abc.ABC):
         return all(shard.exit_code is None for shard in self.shards)
 
     def _has_learners(self) -> bool:
-        """Whether a launched learner is running, or one that joined from elsewhere is connected."""
+        """Return whether a launched learner is running, or one that joined from elsewhere is connected."""
         return not self._all_learners_exited() or any(row.is_connected for row in self.directory.load_status().learners)
 
     def _cancel_late_learners(self) -> None:
-        """A learner that is still starting when the run finishes would wait for a syncer that is gone."""
+        """Cancel the learners that are still starting, which would wait for a syncer that is gone."""
         status = self.directory.load_status()
         states = {row.learner_id: row.state for row in status.learners}
         for learner_id, learner in enumerate(self.learners):

@@ -59,15 +59,11 @@ class DataFeed:
         return self.spec.epoch_at(self._reader.queue.head, self._reader.epoch_ends)[0] if self._reader.queue else -1
 
     def epoch_size(self, batch: Batch) -> int:
-        """The number of examples in the epoch of a batch; very large for a stream whose end is not known yet."""
+        """Return the size of a batch's epoch, which is very large for a stream whose end is not known yet."""
         return size_of([self.spec.epoch_at(batch.spans[0][0], self._reader.epoch_ends)[1]])
 
     def refill(self) -> bool:
-        """Queue the data of the next step. If there is none, wait until some is free or the run is complete.
-
-        Returns:
-            False if training ends here.
-        """
+        """Queue the next step's data, waiting for some if necessary. Return False if training ends here."""
         self._allot()
         while not self._num_queued:
             if self._read or self._dropped:
@@ -79,7 +75,7 @@ class DataFeed:
         return True
 
     def next_batch(self) -> Batch | None:
-        """The next batch, on its device, or None if training ends here."""
+        """Return the next batch on its device, or None if training ends here."""
         if self._num_queued < self.source.batch_size + self._reserve and not self._is_short:
             self._allot()  # the loop takes more batches per step than it declared
         while self._ahead is None:

@@ -1,1 +1,1 @@
-"""Processes that are started, watched and ended."""
+"""Starts, monitors and stops processes on one machine."""

@@ -1,17 +1,9 @@
-"""``python -m hf_diloco.processes.guard GRACE_SECONDS COMMAND...``: runs a command and leaves nothing of it behind.
+"""``python -m hf_diloco.processes.guard GRACE_SECONDS COMMAND...``: run a command and clean up all its processes.
 
-``accelerate launch`` does not pass SIGTERM on to the training script, and whoever started both may be killed with
--9. So each child of ``hf-diloco launch`` has a guard above it, which adopts what its parents leave behind
-(PR_SET_CHILD_SUBREAPER). When its standard input ends, because launch closed it or is dead, or a signal tells it to,
-it sends SIGTERM to the training processes, and SIGKILL to all that is still there after the grace time, or at another
-signal. It ends when the last process is gone, with the command's exit code (128 + n for one killed by signal n).
-What the command prints comes to it through a pipe, and it writes that to its own standard output, the log: who trains
-would die of a ``print`` on a full disk.
-
-``hf-diloco guard`` is the same for a learner that is started by hand or is the first process of a container; its
-standard input does not matter, and the command prints where it does.
-
-Only the standard library is loaded here: a guard costs 10 MB.
+``accelerate launch`` does not forward SIGTERM, and the launcher itself may be killed. A guard therefore adopts orphans
+(PR_SET_CHILD_SUBREAPER) and stops the command when its standard input closes or it receives a signal: SIGTERM goes to
+the training processes, and SIGKILL follows after the grace period or a second signal. The guard copies the command's
+output to the log, so that ``print`` cannot fail on a full disk. It loads only the standard library and uses 10 MB.
 """
 
 from __future__ import annotations
@@ -31,33 +23,32 @@ from typing import Any
 
 _PR_SET_CHILD_SUBREAPER = 36
 _TICK_SECONDS = 0.1
-_LEFTOVER_SECONDS = 5.0  # for what a command that ended by itself has left running
-_LOG_SECONDS = 5.0  # for the last lines, on a disk that hangs
+_LEFTOVER_SECONDS = 5.0  # grace period for processes that outlive a normal exit
+_LOG_SECONDS = 5.0  # limits the wait for the last output if the disk hangs
 _CHUNK_BYTES = 2**16
-_SAME_REQUEST_SECONDS = 3.0  # SIGTERM to all processes of a job, and passed on by somebody, comes twice
+_SAME_REQUEST_SECONDS = 3.0  # a job-wide SIGTERM that is also forwarded arrives twice
 _TERMINATED = 128 + signal.SIGTERM
 _PROGRAMS = ("accelerate", "accelerate-launch", "torchrun")
 _MODULES = ("accelerate.commands.launch", "accelerate.commands.accelerate_cli", "torch.distributed.run")
-STANDBY = "hf_diloco.integrations.standby"  # the module that waits for the end of its standard input
-_NUM_WORDS = 6  # `python -u -m module` or `python /venv/bin/accelerate launch`; after these come the script's own
+STANDBY = "hf_diloco.integrations.standby"  # the module that input_end for the end of its standard input
+_NUM_WORDS = 6  # `python -u -m module` or `python /venv/bin/accelerate launch`; the script's arguments follow
 
 
 def stop_signals() -> list[signal.Signals]:
-    """Those that ask for an end: not SIGHUP where it is ignored already, which is what ``nohup`` does."""
-    is_deaf = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    return [signal.SIGTERM, signal.SIGINT, *([] if is_deaf else [signal.SIGHUP])]
+    """Return the signals that request a stop. SIGHUP is left out if it is ignored, as under ``nohup``."""
+    ignores_hangup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    return [signal.SIGTERM, signal.SIGINT, *([] if ignores_hangup else [signal.SIGHUP])]
 
 
 class Guard:
-    """The processes of one command.
+    """Supervises the process tree of one command.
 
     Args:
-        command: program and arguments.
-        grace_seconds: from SIGTERM (or the violent death of the command) to SIGKILL for what is left.
-        on_leash: the end of standard input is a request to stop, and what the command prints is copied into a log.
-            Otherwise this is a foreground process, and the command gets a process group of its own: Ctrl-C in the
-            terminal is for the guard alone.
-        stopped_exit_code: if not 0, the exit code for a command that ended because it was asked to stop.
+        command: Program and arguments.
+        grace_seconds: Time from SIGTERM, or from a signal that killed the command, to SIGKILL.
+        on_leash: Stop when standard input closes, and copy the command's output. ``hf-diloco guard`` turns this off;
+            the command then gets its own process group, so that Ctrl-C reaches only the guard.
+        stopped_exit_code: If not 0, the exit code after a requested stop.
     """
 
     def __init__(
@@ -65,17 +56,17 @@ class Guard:
     ) -> None:
         self._command = command
         self._grace_seconds = grace_seconds
-        self._is_of_launch = self._on_leash = on_leash  # the leash may end
+        self._is_managed = self._on_leash = on_leash  # _on_leash is cleared when the leash is cut
         self._stopped_exit_code = stopped_exit_code
-        self._told_at: float | None = None
-        self._at_once = False
+        self._stop_requested_at: float | None = None
+        self._kill_now = False
         self._exit_code: int | None = None
         self._log: threading.Thread | None = None
-        self._input: int | None = None  # of a command that stands by
-        self._heirs: dict[int, int | None] = {}  # exit codes of what the command left to us when it died
+        self._input: int | None = None  # closing this pipe activates a standby
+        self._orphans: dict[int, int | None] = {}  # exit codes of the children that outlived the command
 
     def run(self) -> int:
-        """Run the command to its end, and all that it started. Returns its exit code."""
+        """Run the command until all its processes have exited. Return its exit code, or 128 + n after signal n."""
         for number in stop_signals():
             signal.signal(number, self._on_signal)
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -83,15 +74,15 @@ class Guard:
         deadline = None
         terminated = False
         while self._reap(main):
-            self._wait_a_tick()
+            self._wait_for_tick()
             died = self._exit_code is not None and self._exit_code > 128
-            if (died or self._told_at is not None) and not terminated:
+            if (died or self._stop_requested_at is not None) and not terminated:
                 terminated = True
                 self._terminate(main)
             if deadline is None and (terminated or self._exit_code is not None):
                 seconds = self._grace_seconds if terminated else min(self._grace_seconds, _LEFTOVER_SECONDS)
                 deadline = time.monotonic() + seconds
-            if self._at_once or (deadline is not None and time.monotonic() >= deadline):
+            if self._kill_now or (deadline is not None and time.monotonic() >= deadline):
                 _send(signal.SIGKILL, _descendants())
         if self._log:
             self._log.join(_LOG_SECONDS)
@@ -108,50 +99,49 @@ class Guard:
         if not self._on_leash:
             return os.posix_spawn(program, self._command, environment, file_actions=[no_input], setpgroup=0)
         if STANDBY in self._command[:_NUM_WORDS]:
-            waits, self._input = os.pipe()
-            no_input = (os.POSIX_SPAWN_DUP2, waits, 0)
-        printed, output = os.pipe()
+            input_end, self._input = os.pipe()
+            no_input = (os.POSIX_SPAWN_DUP2, input_end, 0)
+        read_end, output = os.pipe()
         outputs = [(os.POSIX_SPAWN_DUP2, output, number) for number in (1, 2)]
         main = os.posix_spawn(program, self._command, environment, file_actions=[no_input, *outputs])
         os.close(output)
-        self._log = threading.Thread(target=_copy, args=(printed,), daemon=True)  # a disk that hangs holds up no end
+        self._log = threading.Thread(target=_copy, args=(read_end,), daemon=True)  # a hung disk cannot block exit
         self._log.start()
         return main
 
-    def _wait_a_tick(self) -> None:
+    def _wait_for_tick(self) -> None:
         if not self._on_leash:
             time.sleep(_TICK_SECONDS)
         elif select.select([0], [], [], _TICK_SECONDS)[0]:
             if not os.read(0, 1):
                 self._on_leash = False
-                self._told_at = -math.inf  # any signal after this is another request
+                self._stop_requested_at = -math.inf  # any signal after this is another request
             elif self._input is not None:
-                os.close(self._input)  # it is its turn
+                os.close(self._input)
                 self._input = None
 
     def _on_signal(self, *_: object) -> None:
         now = time.monotonic()
-        self._at_once = self._told_at is not None and now - self._told_at > _SAME_REQUEST_SECONDS
-        self._told_at = self._told_at or now
+        self._kill_now = self._stop_requested_at is not None and now - self._stop_requested_at > _SAME_REQUEST_SECONDS
+        self._stop_requested_at = self._stop_requested_at or now
 
     def _terminate(self, main: int) -> None:
-        """SIGTERM to the training processes: the children of a launcher, or what ``hf-diloco launch`` runs without one.
+        """Send SIGTERM to the ranks of a launcher, or to a learner that runs without one.
 
-        A launcher that is left alone ends when they do, with their exit code; if it got SIGTERM it would die, or
-        pass it on to be told twice. What they have started themselves is theirs to end; if they are dead, it is ended
-        at once, since a restart waits for it.
+        A launcher exits with its ranks' code; on SIGTERM it would die or signal them a second time. Ranks stop their
+        own children. If no rank is alive, those are killed immediately, because a restart input_end for them.
         """
         parents = _parents()
-        told = set()
+        targets = set()
         if is_launcher(self._command):
-            told = {pid for pid, parent in parents.items() if parent in (main, os.getpid())} - {main}
-        elif self._is_of_launch:
-            told = {main} & parents.keys()
-            self._at_once = self._at_once or not told
-        _send(signal.SIGTERM, told or _descendants())
+            targets = {pid for pid, parent in parents.items() if parent in (main, os.getpid())} - {main}
+        elif self._is_managed:
+            targets = {main} & parents.keys()
+            self._kill_now = self._kill_now or not targets
+        _send(signal.SIGTERM, targets or _descendants())
 
     def _reap(self, main: int) -> bool:
-        """Whether any process is left; notes exit codes."""
+        """Collect exit codes, and return whether any process is left."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -163,26 +153,26 @@ class Guard:
             code = code if code >= 0 else 128 - code
             if pid == main:
                 self._exit_code = code
-                self._heirs = {pid: None for pid, parent in _parents().items() if parent == os.getpid()}
-            elif pid in self._heirs:
-                self._heirs[pid] = code
+                self._orphans = {pid: None for pid, parent in _parents().items() if parent == os.getpid()}
+            elif pid in self._orphans:
+                self._orphans[pid] = code
 
     def _result(self) -> int:
-        """The command's exit code; for a launcher that died of SIGTERM, how the training processes have ended."""
+        """Return the command's exit code, or that of the ranks if their launcher died of SIGTERM."""
         code = self._exit_code or 0
-        if code == _TERMINATED and self._heirs and is_launcher(self._command):
-            code = max(code or 0 for code in self._heirs.values())
+        if code == _TERMINATED and self._orphans and is_launcher(self._command):
+            code = max(code or 0 for code in self._orphans.values())
         # A launcher that receives SIGTERM itself exits with 1 or 143, however its ranks ended.
         is_stopped = code in (0, _TERMINATED) or (code == 1 and is_launcher(self._command))
-        if self._stopped_exit_code and self._told_at is not None and is_stopped:
+        if self._stopped_exit_code and self._stop_requested_at is not None and is_stopped:
             return self._stopped_exit_code
         return code
 
 
-def _copy(printed: int) -> None:
-    """Write to standard output what comes through this pipe; what a full disk does not take is lost."""
+def _copy(read_end: int) -> None:
+    """Copy a pipe to standard output, dropping what does not fit on the disk."""
     num_lost = 0
-    while chunk := os.read(printed, _CHUNK_BYTES):
+    while chunk := os.read(read_end, _CHUNK_BYTES):
         try:
             if num_lost:
                 os.write(1, f"\n[hf-diloco: {num_lost:,} bytes of output are lost: this log was full]\n".encode())
@@ -199,7 +189,7 @@ def _parents() -> dict[int, int]:
             try:
                 stat = (entry / "stat").read_text()
             except OSError:
-                continue  # it ended just now
+                continue  # it has just exited
             parents[int(entry.name)] = int(stat.rpartition(")")[2].split()[1])
     return parents
 
@@ -221,12 +211,12 @@ def _send(number: int, pids: Iterable[int]) -> None:
 
 
 def is_launcher(command: Sequence[str]) -> bool:
-    """Whether this command line is that of ``accelerate launch`` or ``torchrun``."""
+    """Return whether a command line runs ``accelerate launch`` or ``torchrun``."""
     return any(os.path.basename(word) in _PROGRAMS or word in _MODULES for word in command[:_NUM_WORDS])
 
 
 def main() -> int:
-    """A guard on the leash of ``hf-diloco launch``. Returns its exit code."""
+    """Run a guard for ``hf-diloco launch`` and return its exit code."""
     return Guard(sys.argv[2:], float(sys.argv[1])).run()
 
 

@@ -44,10 +44,7 @@ class Target:
 
     @classmethod
     def parse(cls, words: Sequence[str]) -> Target:
-        """Find the program that a command line names, without importing it.
-
-        Args:
-            words: ``[--no-attach] (SCRIPT | -m MODULE | COMMAND) [ARGUMENT ...]``.
+        """Find the program in ``[--no-attach] (SCRIPT | -m MODULE | COMMAND) [ARGUMENT ...]`` without importing it.
 
         Raises:
             ConfigError: The program does not exist.
@@ -115,7 +112,7 @@ def _check_module(name: str) -> None:
 
 
 def _is_executable(path: Path) -> bool:
-    """Whether the file is a program in a language other than Python."""
+    """Return whether the file is a program in a language other than Python."""
     if path.suffix == ".py":
         return False
     try:

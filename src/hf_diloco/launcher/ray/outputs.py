@@ -60,7 +60,7 @@ class Workspace(NamedTuple):
         return stat.S_ISREG(info.st_mode) and info.st_ctime_ns >= self.started_ns
 
     def _is_duplicate(self, name: Path) -> bool:
-        """Whether this is `output_dir/learner-N/FILE`, and an equal `output_dir/FILE` is among the outputs."""
+        """Return whether this is `output_dir/learner-N/FILE`, and an equal `output_dir/FILE` is among the outputs."""
         shared = self.path.joinpath(*(part for part in name.parts if not _LEARNER_DIRECTORY.fullmatch(part)))
         if shared == self.path / name or not shared.exists():
             return False

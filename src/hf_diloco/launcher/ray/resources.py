@@ -1,4 +1,4 @@
-"""Works out what each learner needs, and compares that with a cluster's nodes."""
+"""Computes each learner's resources and compares them with a cluster's nodes."""
 
 from __future__ import annotations
 

@@ -131,7 +131,7 @@ class RayRun(Supervisor):
         collector.collect(list(first_of_node.values()), self._destination)
 
     def _token(self) -> dict[str, str]:
-        """Sent as a call argument, because Ray's dashboard and logs show runtime environments."""
+        """Return the token as a call argument, because Ray's dashboard and logs show runtime environments."""
         return {"HF_DILOCO_TOKEN": read_secret_file(self.directory.token)}
 
 
