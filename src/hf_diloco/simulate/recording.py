@@ -8,7 +8,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from msgspec import UNSET
-from torch import Tensor
 
 from hf_diloco.core.data_records import DataPlan, StepData
 from hf_diloco.core.fragments import FragmentLayout
@@ -16,6 +15,7 @@ from hf_diloco.core.messages import RoundId, Version
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.merging import CheckedUpdate
 
 
 @dataclass(eq=False)
@@ -28,8 +28,7 @@ class Cut:
     at_step: int
     steps: int
     tokens: int
-    update_id: str = ""
-    payload: Tensor | None = None
+    received: CheckedUpdate | None = None  # from its arrival in the replay until it is merged
 
 
 @dataclass(frozen=True)

@@ -11,14 +11,13 @@ import logging
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Protocol
 
 import torch
 from torch import Tensor
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import decoded_slabs
 from hf_diloco.core.fragments import first_difference
 from hf_diloco.core.merge import token_weight
 from hf_diloco.core.messages import Version
@@ -27,6 +26,7 @@ from hf_diloco.links.base import LinkDown, Received, SyncerLinks
 from hf_diloco.simulate.recording import Arrival, Cut, Life, Merge, Recording, Restart
 from hf_diloco.syncer.admission import Terms, layout_of
 from hf_diloco.syncer.initialization import Supply
+from hf_diloco.syncer.merging import MergeExecutor
 from hf_diloco.syncer.state import GlobalState, SavedFragment
 
 logger = logging.getLogger(__name__)
@@ -112,6 +112,10 @@ class Replay:
         """The global parameters; of a simulated tape when the first learner has joined, and not before."""
         assert self._recording.layout is not None
         return GlobalState(self._recording.layout, self._recording.config, self._recording.incarnation)
+
+    @cached_property
+    def _executor(self) -> MergeExecutor:
+        return MergeExecutor(self.state)
 
     def run(self) -> None:
         """Do all of it again.
@@ -215,8 +219,7 @@ class Replay:
                 "data, batch size and number of processes."
             )
         assert payload is not None
-        cut.payload = payload.clone()
-        cut.update_id = message.update_id
+        cut.received = self._executor.check(message, payload.clone())
         self._done(actor, index)
         self._merge(index)
 
@@ -242,7 +245,7 @@ class Replay:
             event = events[0]
             if isinstance(event, Restart):
                 self._restart(event)
-            elif all(cut.payload is not None for cut in event.cuts):
+            elif all(cut.received is not None for cut in event.cuts):
                 self._add_up(event)
             else:
                 return
@@ -251,19 +254,16 @@ class Replay:
 
     def _add_up(self, merge: Merge) -> None:
         index = merge.fragment_index
-        state = self.state
-        accumulator = state.new_accumulator(index)
+        updates = {}
         for cut in merge.cuts:
-            assert cut.payload is not None
-            size = state.layout.fragments[index].num_parameters
-            shipped = partial(decoded_slabs, cut.payload, self._recording.config.wire_format, size)
-            pseudogradient = state.pseudogradient(index, shipped, stale_anchor=cut.anchor != state.versions[index])
-            accumulator.add(pseudogradient, token_weight(cut.tokens, cut.steps))
-            cut.payload = None
-            self._actors[cut.learner_id].merged.setdefault(index, []).append((merge.version, cut.update_id))
-        updates = {cut.learner_id: cut.update_id for cut in merge.cuts}
-        state.merge(index, accumulator.result(), merge.version, updates)
-        if state.digests[index] != merge.digest and not self._recording.is_simulated:
+            assert cut.received is not None
+            is_stale = cut.anchor != self.state.versions[index]
+            self._executor.add(cut.received, token_weight(cut.tokens, cut.steps), stale_anchor=is_stale)
+            updates[cut.learner_id] = update_id = cut.received.update.update_id
+            self._actors[cut.learner_id].merged.setdefault(index, []).append((merge.version, update_id))
+            cut.received = None
+        self._executor.merge(merge.cuts[0].round, index, merge.version, updates)
+        if self.state.digests[index] != merge.digest and not self._recording.is_simulated:
             raise DiLoCoError(
                 f"The replay diverged at {merge}: the parameters differ. Bitwise identical results require "
                 "the same script, data, seed, number of threads, library versions and processor type."

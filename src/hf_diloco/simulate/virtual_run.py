@@ -12,18 +12,17 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Protocol
 
 from torch import Tensor
 
 import hf_diloco
 from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import Slabs, decoded_slabs, digest, encode, encoded_size
+from hf_diloco.core.codec import digest, encode, encoded_size
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.local_fragment import Arrival, Cut, Settled, Shipped
-from hf_diloco.core.merge import MergeAccumulator, token_weight
+from hf_diloco.core.merge import token_weight
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, Kind, Operation, Progress
@@ -32,6 +31,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.learner.exchange import decoded
 from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.merging import MergeExecutor
 from hf_diloco.syncer.state import GlobalState
 from hf_diloco.syncer.updates import participant
 
@@ -95,9 +95,9 @@ class VirtualRun:
         self.terms = Terms.from_first(config, 0, hello)
         self.state = GlobalState(self.terms.layout, self.terms.config)
         self._rounds = Rounds(self.terms.config)
-        self._accepted: dict[ms.RoundId, MergeAccumulator] = {}
+        self._executor = MergeExecutor(self.state)
         self._participants: dict[ms.RoundId, list[events.Participant]] = {}  # as the tape shows them
-        self._arrived: tuple[VirtualLearner, ms.Update, Slabs] | None = None  # the update that is being handled
+        self._arrived: tuple[VirtualLearner, ms.Update, Tensor | None] | None = None  # the update that is being handled
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
         self._ticks_at: float | None = None
@@ -191,10 +191,8 @@ class VirtualRun:
             self._record(events.Values(learner_id=learner.learner_id, digests=list(self.state.digests)))
             self._do(self._rounds.saved(self.now))
             return
-        elif isinstance(message, ms.Update) and message.steps:
-            assert payload is not None
-            size = self.terms.layout.fragments[message.fragment_index].num_parameters
-            self._arrived = learner, message, partial(decoded_slabs, payload, message.wire_format, size)
+        elif isinstance(message, ms.Update):
+            self._arrived = learner, message, payload
         elif isinstance(message, ms.Applied):
             self._record(
                 events.Applied(
@@ -223,13 +221,12 @@ class VirtualRun:
             elif isinstance(action, AcceptUpdate):
                 self._accept(stale_anchor=action.stale_anchor)
             elif isinstance(action, MergeRound):
-                merged = self._accepted.pop(action.round).result()
-                self.state.merge(action.fragment_index, merged, action.version, dict(action.participants))
+                self._executor.merge(action.round, action.fragment_index, action.version, dict(action.participants))
                 self._record_merge(action)
                 self.participants[len(action.participants)] += 1
                 actions.extend(self._rounds.merged(action.round, self.now))
             elif isinstance(action, DiscardRound):
-                self._accepted.pop(action.round, None)
+                self._executor.discard(action.round)
                 self._participants.pop(action.round, None)
             elif isinstance(action, SaveFinal):
                 self.state.settle()
@@ -238,12 +235,9 @@ class VirtualRun:
 
     def _accept(self, *, stale_anchor: bool) -> None:
         assert self._arrived is not None
-        learner, update, shipped = self._arrived
-        index = update.fragment_index
-        accumulator = self._accepted.setdefault(update.round, self.state.new_accumulator(index))
-        pseudogradient = self.state.pseudogradient(index, shipped, stale_anchor=stale_anchor)
+        learner, update, payload = self._arrived
         weight = token_weight(update.tokens, update.steps)
-        norm = accumulator.add(pseudogradient, weight)
+        norm = self._executor.add(self._executor.check(update, payload), weight, stale_anchor=stale_anchor)
         self._participants.setdefault(update.round, []).append(
             participant(learner.learner_id, update, tokens_trained=learner.tokens, loss=None, weight=weight, norm=norm)
         )

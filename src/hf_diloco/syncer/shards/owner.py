@@ -1,14 +1,12 @@
-"""The tensor work of a syncer shard: checking and summing updates, the outer step and the journal."""
+"""Executes the coordinator's merge commands on one syncer shard, and journals the results."""
 
 from __future__ import annotations
 
 import itertools
-import math
 import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
@@ -17,32 +15,18 @@ from torch import Tensor
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
-from hf_diloco.core.codec import Slabs, decoded_slabs
-from hf_diloco.core.memory import MERGE_CACHE_BYTES, new_buffer
-from hf_diloco.core.merge import MergeAccumulator, row_norms
+from hf_diloco.core.memory import MERGE_CACHE_BYTES
 from hf_diloco.errors import MessageError
 from hf_diloco.syncer.disk.journal import Journal, Place
+from hf_diloco.syncer.merging import CheckedUpdate, MergeExecutor
 from hf_diloco.syncer.state import GlobalState
 
 POLL_SECONDS = 0.004  # how often to call `FragmentOwner.poll` while it is busy
-_LARGEST_NORM = 1e18  # squares and outer steps of this size are still far from the fp32 limit of 3e38
-
-
-class _Payload(NamedTuple):
-    slabs: Slabs  # decodes the update each time it is called
-    norms: Tensor  # per row
 
 
 class _Held(NamedTuple):
-    update: ms.Update
-    payload: _Payload | None
+    checked: CheckedUpdate | None
     release: Callable[[], None]
-
-
-@dataclass
-class _Sum:
-    accumulator: MergeAccumulator
-    norms: list[float] = field(default_factory=list)
 
 
 class _Syncing(NamedTuple):
@@ -59,11 +43,10 @@ class FragmentOwner:
         self.journal = journal
         self._tickets = itertools.count()
         self._held: dict[int, _Held] = {}
-        self._sums: dict[ms.RoundId, _Sum] = {}
+        self._executor = MergeExecutor(state)
+        self._norms: dict[ms.RoundId, list[float]] = {}  # of the updates added to each open round
         self._waiting: list[sm.Merge] = []  # for a checkpoint to finish writing their fragment
         self._syncing: deque[_Syncing] = deque()
-        self._largest = max(state.layout.fragments[index].num_parameters for index in state.owned)
-        self._spare: list[Tensor] = []  # accumulator memory; reusing it is cheaper than page faults
         self._cached: dict[int, tuple[Place, int]] = {}  # journal location of differences in memory, oldest first
 
     @property
@@ -80,33 +63,17 @@ class FragmentOwner:
         release: Callable[[], None] = lambda: None,
     ) -> sm.UpdateArrived:
         """Check an update and hold it until the coordinator decides. ``release`` is called after that."""
-        checked = None
-        norm = 0.0
-        problem = None
+        checked = problem = None
         if update.steps > 0:
             try:
-                checked, norm = self._check(update, payload)
+                checked = self._executor.check(update, payload)
             except (MessageError, ValueError) as error:
                 problem = str(error)
         ticket = next(self._tickets)
-        self._held[ticket] = _Held(update, checked, release)
+        self._held[ticket] = _Held(checked, release)
         num_bytes = 0 if payload is None else payload.numel()
+        norm = 0.0 if checked is None else checked.norm
         return sm.UpdateArrived(ticket, learner_id, session, update, num_bytes, norm, problem)
-
-    def _check(self, update: ms.Update, payload: Tensor | None) -> tuple[_Payload, float]:
-        if update.fragment_index not in self.state.owned:
-            raise MessageError(f"this syncer has no fragment {update.fragment_index}")
-        if payload is None:
-            raise MessageError("it has no payload")
-        fragment = self.state.layout.fragments[update.fragment_index]
-        shipped = partial(decoded_slabs, payload, update.wire_format, fragment.num_parameters)
-        norms = row_norms(fragment, shipped)
-        norm = float(norms.norm())
-        if not math.isfinite(norm):
-            raise MessageError("it contains NaN or infinite values")
-        if norm > _LARGEST_NORM:
-            raise MessageError(f"its norm of {norm:.3g} could make the global parameters infinite")
-        return _Payload(shipped, norms), norm
 
     def handle(self, command: sm.MergeCommand) -> None:
         """Execute a command. :meth:`poll` reports the result of a merge."""
@@ -116,8 +83,8 @@ class FragmentOwner:
             case sm.DropUpdate():
                 self._held.pop(command.ticket).release()
             case sm.Discard():
-                if discarded := self._sums.pop(command.round, None):
-                    self._recycle(discarded)
+                self._executor.discard(command.round)
+                self._norms.pop(command.round, None)
             case sm.Merge():
                 self._merge(command)
             case sm.Commit():
@@ -142,22 +109,15 @@ class FragmentOwner:
         for held in self._held.values():
             held.release()
         self._held.clear()
-        self._sums.clear()
-        self._spare.clear()
+        self._executor.clear()
         self.state.gate.close()
         self.journal.close()
 
     def _add(self, command: sm.AddUpdate) -> None:
-        update, payload, release = self._held.pop(command.ticket)
-        assert payload is not None
-        index = update.fragment_index
-        if update.round not in self._sums:
-            room = self._spare.pop() if self._spare else new_buffer(self._largest)
-            self._sums[update.round] = _Sum(self.state.new_accumulator(index, room))
-        total = self._sums[update.round]
-        pseudogradient = self.state.pseudogradient(index, payload.slabs, stale_anchor=command.stale_anchor)
-        norms = payload.norms if pseudogradient is payload.slabs else None
-        total.norms.append(total.accumulator.add(pseudogradient, command.weight, norms, in_place=True))
+        checked, release = self._held.pop(command.ticket)
+        assert checked is not None
+        norm = self._executor.add(checked, command.weight, stale_anchor=command.stale_anchor)
+        self._norms.setdefault(checked.update.round, []).append(norm)
         release()
 
     def _merge(self, command: sm.Merge) -> None:
@@ -168,23 +128,18 @@ class FragmentOwner:
             return
         self._cached.pop(index, None)
         self._evict_differences()
-        total = self._sums.pop(command.round)
-        self.state.merge(index, total.accumulator.result(), command.version, command.updates)
-        self._recycle(total)
+        self._executor.merge(command.round, index, command.version, command.updates)
+        norms = self._norms.pop(command.round)
         merged_at = time.monotonic()
         difference, _ = self.state.payload(index, full=False)
         place, synced = self.journal.submit(difference)
         if place is not None:
             self._cached[index] = place, difference.numel()
         digest = self.state.digests[index]
-        report = sm.Merged(command.round, digest, total.norms, difference.numel(), place, merged_at - started_at)
+        report = sm.Merged(command.round, digest, norms, difference.numel(), place, merged_at - started_at)
         self._syncing.append(_Syncing(report, merged_at, synced))
 
     def _evict_differences(self) -> None:
         while sum(num_bytes for _, num_bytes in self._cached.values()) > MERGE_CACHE_BYTES:
             oldest = next(iter(self._cached))
             self.state.offload_difference(oldest, partial(self.journal.read, *self._cached.pop(oldest)))
-
-    def _recycle(self, total: _Sum) -> None:
-        if sum(room.nbytes for room in self._spare) < MERGE_CACHE_BYTES:
-            self._spare.append(total.accumulator.room)

@@ -1,0 +1,80 @@
+"""The merge executor that real runs, simulation and replay share."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from functools import partial
+from typing import NamedTuple
+
+from torch import Tensor
+
+from hf_diloco.core import messages as ms
+from hf_diloco.core.codec import Slabs, decoded_slabs
+from hf_diloco.core.memory import MERGE_CACHE_BYTES, new_buffer
+from hf_diloco.core.merge import MergeAccumulator, row_norms
+from hf_diloco.errors import MessageError
+from hf_diloco.syncer.state import GlobalState
+
+_LARGEST_NORM = 1e18  # squares and outer steps of this size are still far from the fp32 limit of 3e38
+
+
+class CheckedUpdate(NamedTuple):
+    """A valid update. It references the payload without copying it."""
+
+    update: ms.Update
+    slabs: Slabs  # decodes the payload each time it is called
+    row_norms: Tensor
+    norm: float
+
+
+class MergeExecutor:
+    """Sums the updates of each open round and applies the outer step to ``state``."""
+
+    def __init__(self, state: GlobalState) -> None:
+        self._state = state
+        self._sums: dict[ms.RoundId, MergeAccumulator] = {}
+        self._largest = max(state.layout.fragments[index].num_parameters for index in state.owned)
+        self._spare: list[Tensor] = []  # accumulator memory; reusing it is cheaper than page faults
+
+    def check(self, update: ms.Update, payload: Tensor | None) -> CheckedUpdate:
+        """Validate an update. Raise ``MessageError`` or ``ValueError`` if it cannot be merged."""
+        if update.fragment_index not in self._state.owned:
+            raise MessageError(f"this syncer has no fragment {update.fragment_index}")
+        if payload is None:
+            raise MessageError("it has no payload")
+        fragment = self._state.layout.fragments[update.fragment_index]
+        slabs = partial(decoded_slabs, payload, update.wire_format, fragment.num_parameters)
+        norms = row_norms(fragment, slabs)
+        norm = float(norms.norm())
+        if not math.isfinite(norm):
+            raise MessageError("it contains NaN or infinite values")
+        if norm > _LARGEST_NORM:
+            raise MessageError(f"its norm of {norm:.3g} could make the global parameters infinite")
+        return CheckedUpdate(update, slabs, norms, norm)
+
+    def add(self, checked: CheckedUpdate, weight: float, *, stale_anchor: bool) -> float:
+        """Add an update to its round and return the pseudogradient's norm. The payload is then no longer needed."""
+        update = checked.update
+        if update.round not in self._sums:
+            buffer = self._spare.pop() if self._spare else new_buffer(self._largest)
+            self._sums[update.round] = self._state.new_accumulator(update.fragment_index, buffer)
+        pseudogradient = self._state.pseudogradient(update.fragment_index, checked.slabs, stale_anchor=stale_anchor)
+        norms = checked.row_norms if pseudogradient is checked.slabs else None
+        return self._sums[update.round].add(pseudogradient, weight, norms, in_place=True)
+
+    def merge(self, round_id: ms.RoundId, fragment_index: int, version: ms.Version, updates: Mapping[int, str]) -> None:
+        """Close a round with an outer step. ``updates`` maps its learners to their update ids."""
+        self._state.merge(fragment_index, self._sums[round_id].result(), version, updates)
+        self.discard(round_id)
+
+    def discard(self, round_id: ms.RoundId) -> None:
+        """Drop the sum of a round, if it has one."""
+        accumulator = self._sums.pop(round_id, None)
+        if accumulator is not None and sum(buffer.nbytes for buffer in self._spare) < MERGE_CACHE_BYTES:
+            self._spare.append(accumulator.room)
+
+    def clear(self) -> None:
+        """Drop all open rounds and free their memory."""
+        self._sums.clear()
+        self._spare.clear()
