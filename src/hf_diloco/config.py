@@ -75,6 +75,7 @@ class DiLoCoPlugin:
     drain_seconds: float = _fillable(
         10.0, "How long a learner that leaves early (SIGTERM, early stopping) waits for its updates to be merged."
     )
+    epochs: float | None = _fillable(None, "Length of the run in epochs. Overrides the length that the script sets.")
 
     def __post_init__(self) -> None:
         for name, annotation in annotations_of(self).items():
@@ -87,6 +88,7 @@ class DiLoCoPlugin:
         require_types(self)
         for name in ("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds"):
             require(self, name, getattr(self, name) >= 0, "at least 0")
+        require(self, "epochs", self.epochs is None or 0 < self.epochs < float("inf"), "a finite number above 0")
         if not self.syncer:
             return
         self.syncer = self.syncer.strip()

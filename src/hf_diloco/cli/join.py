@@ -68,6 +68,7 @@ def join(
             rich_help_panel=options.LEARNERS,
         ),
     ] = None,
+    epochs: options.Epochs = None,
 ) -> None:
     """Add a learner on this machine to a run, and restart it if it fails.
 
@@ -82,7 +83,8 @@ def join(
     split_address(address, name="HOST:PORT")
     command = training_command(options.script_words(script, script_args, module), attach=not no_attach)
     token: dict[str, Any] = {"token_file": str(token_file), "token": None} if token_file else {}
-    connection = DiLoCoPlugin(syncer=address, learner_id=learner_id or 0, **token)
+    length: dict[str, Any] = {} if epochs is None else {"epochs": epochs}
+    connection = DiLoCoPlugin(syncer=address, learner_id=learner_id or 0, **token, **length)
     if not (connection.token or connection.token_file):
         raise ConfigError(
             "The auth token is missing. Copy the file `token` from the syncer's run directory to this machine, and "

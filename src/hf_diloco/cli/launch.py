@@ -134,6 +134,7 @@ def launch(
     advertise: options.Advertise = None,
     report_to: options.ReportTo = None,
     metrics_port: options.MetricsPort = None,
+    epochs: options.Epochs = None,
 ) -> None:
     """Start a syncer and learners, and train.
 
@@ -169,6 +170,7 @@ def launch(
         num_learners=num_learners,
         run_dir=run_dir,
         config=settings,
+        epochs=epochs,
         resume=resume,
         rollback_to=rollback_to,
         backend=ray if backend == "ray" else None,

@@ -52,6 +52,14 @@ NoAttach = Annotated[
     bool,
     typer.Option("--no-attach", help="Do not add DiLoCoCallback to the script's Trainer.", rich_help_panel=LEARNERS),
 ]
+Epochs = Annotated[
+    float | None,
+    typer.Option(
+        metavar="N",
+        show_default="the script's length",
+        help="Train N passes over the data with all learners together. Overrides the script's epochs and max_steps.",
+    ),
+]
 ShutdownSeconds = Annotated[
     float,
     typer.Option(

@@ -12,6 +12,7 @@ import psutil
 
 from hf_diloco.config import split_address
 from hf_diloco.launcher.commands import shard_arguments
+from hf_diloco.launcher.epochs import epochs_option
 from hf_diloco.links.port.handshake import join_address
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
@@ -26,10 +27,11 @@ def join_command(address: str, token_file: str, arguments: Sequence[str] = ("tra
 def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: int = 1) -> str:
     """Return the steps that add learners, and any further shards, to the syncer listening on `address`."""
     host, port = split_address(address)
+    arguments = [*epochs_option(directory), "train.py"]
     if is_loopback(host) and not directory.advertised.exists():
         return (
             f"The syncer at {address} accepts local connections only. Use --listen 0.0.0.0:29600 for other machines.\n"
-            f"Run this command once for each learner:\n  {join_command(address, str(directory.token))}"
+            f"Run this command once for each learner:\n  {join_command(address, str(directory.token), arguments)}"
         ) + _shard_instructions(address, directory, num_syncer_shards, host, str(directory.token))
     others: list[str] = []
     if directory.advertised.exists():
@@ -40,7 +42,7 @@ def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: 
     lines = [
         "On each learner's machine, copy the auth token and start your training script:",
         f"  {shlex.join(['scp', f'{socket.gethostname()}:{directory.token}', TOKEN_COPY])}",
-        f"  {join_command(address, TOKEN_COPY)}",
+        f"  {join_command(address, TOKEN_COPY, arguments)}",
     ]
     if others:
         lines.append(f"If {address} is unreachable, try this machine's other addresses: {', '.join(others)}.")

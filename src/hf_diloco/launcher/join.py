@@ -191,6 +191,8 @@ class JoinedLearner:
             "HF_DILOCO_TOKEN": self._connection.token or "",
             **self._launcher.environment,
         }
+        if self._connection.epochs is not None:
+            environment["HF_DILOCO_EPOCHS"] = str(self._connection.epochs)
         if self._connection.token_file:
             environment["HF_DILOCO_TOKEN_FILE"] = os.path.abspath(self._connection.token_file)
         return Child(

@@ -22,6 +22,7 @@ from hf_diloco.launcher.commands import (
     syncer_environment,
 )
 from hf_diloco.launcher.devices import names_of_gpus
+from hf_diloco.launcher.epochs import epochs_option
 from hf_diloco.launcher.instructions import dial_address, join_command
 from hf_diloco.launcher.supervisor import SYNCER_GRACE_SECONDS, Supervisor
 from hf_diloco.processes.child import Child
@@ -129,6 +130,7 @@ class LocalRun(Supervisor):
         launcher = self._launchers[learner_id]
         devices = " ".join(f"{name}={shlex.quote(value)}" for name, value in launcher.environment.items())
         options = ["--learner-id", str(learner_id), "--nproc-per-learner", str(launcher.num_processes)]
+        options += epochs_option(self.directory)
         if launcher.config_file:
             options += ["--accelerate-config", str(launcher.config_file)]
         return f"{devices} {join_command(self._address, str(self.directory.token), [*options, *self._script])}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import dataclasses
 import math
 import os
 import threading
@@ -15,6 +16,7 @@ from hf_diloco.core.settings import SyncerConfig, config_from_dict, minimal_sett
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.launcher.backend import Backend, LaunchPlan
 from hf_diloco.launcher.commands import training_command
+from hf_diloco.launcher.epochs import store_epochs, stored_epochs
 from hf_diloco.launcher.instructions import advertised_address
 from hf_diloco.launcher.local import LocalBackend
 from hf_diloco.launcher.reporter import LogReporter, Reporter
@@ -49,6 +51,7 @@ class Run:
         run_dir: Directory for logs, checkpoints and the global model. Defaults to `runs/<date-time>`.
         config: A `SyncerConfig`, of which the non-default fields are used, or a dict of its fields.
             `expected_learners` and `num_shards` default to `num_learners`.
+        epochs: Passes over the data by all learners together. Overrides the script's epochs and `max_steps`.
         resume: Resume the run in `run_dir` with its stored settings.
         rollback_to: With `resume`, continue from the checkpoint of this global step and discard later progress.
         backend: A `RayBackend` to train on a Ray cluster. By default, all processes run on this machine.
@@ -80,6 +83,7 @@ class Run:
         num_learners: int,
         run_dir: StrPath | None = None,
         config: SyncerConfig | Mapping[str, Any] | None = None,
+        epochs: float | None = None,
         resume: bool = False,
         rollback_to: int | None = None,
         backend: Backend | None = None,
@@ -101,6 +105,8 @@ class Run:
             raise ConfigError("--rollback-to requires --resume.")
         if not isinstance(shutdown_seconds, int | float) or not 0 <= shutdown_seconds < math.inf:
             raise ConfigError(f"shutdown_seconds={shutdown_seconds!r} must be a finite number of at least 0.")
+        if epochs is not None and (not isinstance(epochs, int | float) or not 0 < epochs < math.inf):
+            raise ConfigError(f"--epochs {epochs!r} must be a finite number above 0.")
         if listen is not None:
             split_address(listen, name="--listen", any_port=True)
         if advertise is not None:
@@ -118,6 +124,9 @@ class Run:
         )
         self._backend: Backend = backend or LocalBackend()
         self._settings = _explicit_settings(config)
+        if epochs is not None and "total_steps" in self._settings:
+            raise ConfigError("--epochs and --total-steps both set the length of the run. Pass only one of them.")
+        self._epochs = epochs
         self._resume = resume
         self._syncer_options = {
             "advertise": advertise,
@@ -150,8 +159,11 @@ class Run:
             raise DiLoCoError("This run was already started. Create a new Run with resume=True to continue it.")
         with RunDirectory(self.run_dir) as directory:  # a new directory is removed again after an error
             stored = self._stored_settings(directory)
-            supervisor = self._backend.supervisor(directory, self._plan)
+            epochs = str(self._epochs or "") or (stored_epochs(directory) if self._resume else "")
+            environment = self._plan.environment | ({"HF_DILOCO_EPOCHS": epochs} if epochs else {})
+            supervisor = self._backend.supervisor(directory, dataclasses.replace(self._plan, environment=environment))
             settings = stored or self._new_settings(supervisor.num_startable_learners)
+            store_epochs(directory, epochs)
             directory.address.unlink(missing_ok=True)  # the learners are given the new port
         self._stale_status_time = directory.load_status().time
         self._supervisor = supervisor

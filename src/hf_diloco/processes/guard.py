@@ -30,7 +30,7 @@ _SAME_REQUEST_SECONDS = 3.0  # a job-wide SIGTERM that is also forwarded arrives
 _TERMINATED = 128 + signal.SIGTERM
 _PROGRAMS = ("accelerate", "accelerate-launch", "torchrun")
 _MODULES = ("accelerate.commands.launch", "accelerate.commands.accelerate_cli", "torch.distributed.run")
-STANDBY = "hf_diloco.integrations.standby"  # the module that input_end for the end of its standard input
+STANDBY = "hf_diloco.integrations.standby"  # the module that waits for the end of its standard input
 _NUM_WORDS = 6  # `python -u -m module` or `python /venv/bin/accelerate launch`; the script's arguments follow
 
 
@@ -129,7 +129,7 @@ class Guard:
         """Send SIGTERM to the ranks of a launcher, or to a learner that runs without one.
 
         A launcher exits with its ranks' code; on SIGTERM it would die or signal them a second time. Ranks stop their
-        own children. If no rank is alive, those are killed immediately, because a restart input_end for them.
+        own children. If no rank is alive, those are killed immediately, because a restart waits for them.
         """
         parents = _parents()
         targets = set()

@@ -1,0 +1,26 @@
+"""Applies ``--epochs`` to a Trainer."""
+
+from __future__ import annotations
+
+from collections.abc import Sized
+
+from transformers import Trainer
+
+from hf_diloco.errors import ConfigError
+
+
+def apply_epochs(trainer: Trainer, epochs: float | None) -> None:
+    """Replace the length in the Trainer's arguments, before ``train()`` builds its schedule. None keeps it.
+
+    Raises:
+        ConfigError: The training set has no length.
+    """
+    if epochs is None:
+        return
+    if trainer.train_dataset is not None and not isinstance(trainer.train_dataset, Sized):
+        raise ConfigError(
+            f"--epochs {epochs:g} needs a training set with a length, but this one is a stream. Omit --epochs "
+            "(HF_DILOCO_EPOCHS) and set max_steps, or turn streaming off."
+        )
+    trainer.args.num_train_epochs = epochs
+    trainer.args.max_steps = -1
