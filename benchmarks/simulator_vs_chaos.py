@@ -28,7 +28,8 @@ from hf_diloco.cli.chaos import DEFAULT_SCRIPT
 from hf_diloco.core.settings import config_from_dict
 from hf_diloco.simulate.taped_run import Counted
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
-from hf_diloco.syncer.disk.tape import Line, read_tape
+from hf_diloco.syncer.disk.events import Line
+from hf_diloco.syncer.disk.tape import read_tape
 
 NUM_LEARNERS = 3
 STEP_SECONDS = 1.0

@@ -1,4 +1,4 @@
-"""Storms: the same for the same seed, every kind as often as any other."""
+"""Fault schedules are seeded and balanced."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from hf_diloco.errors import ConfigError
 pytestmark = pytest.mark.fast
 
 
-def long_storm(seed: int = 1) -> list[Fault]:
+def long_schedule(seed: int = 1) -> list[Fault]:
     return storm(seed, seconds=100_000, every_seconds=20, num_learners=3)
 
 
-def test_a_seed_is_a_storm_that_spares_nobody():
-    faults = long_storm()
-    assert faults == long_storm()
-    assert faults != long_storm(2)
+def test_schedule_is_seeded_and_balanced():
+    faults = long_schedule()
+    assert faults == long_schedule()
+    assert faults != long_schedule(2)
     counts = Counter((fault.kind, fault.victim) for fault in faults)
     assert set(counts) == set(KINDS)
     assert max(counts.values()) - min(counts.values()) <= 1
@@ -30,14 +30,14 @@ def test_a_seed_is_a_storm_that_spares_nobody():
 
 
 def test_arrivals_are_poisson():
-    pauses = [later.at_seconds - earlier.at_seconds for earlier, later in itertools.pairwise(long_storm())]
+    pauses = [later.at_seconds - earlier.at_seconds for earlier, later in itertools.pairwise(long_schedule())]
     mean = sum(pauses) / len(pauses)
     assert mean == pytest.approx(20, rel=0.1)
     assert sum(pause > mean for pause in pauses) / len(pauses) == pytest.approx(0.368, abs=0.05)  # 1/e
 
 
 def test_stops_and_cuts_last_10_to_30_seconds():
-    lasting = [fault.seconds for fault in long_storm() if fault.kind in ("stop", "cut", "late", "one_way", "slow")]
+    lasting = [fault.seconds for fault in long_schedule() if fault.kind in ("stop", "cut", "late", "one_way", "slow")]
     assert 10 <= min(lasting) < 12
     assert 28 < max(lasting) <= 30
 
@@ -51,6 +51,6 @@ def test_kinds_are_chosen_by_name():
             choose([word, "kill"])
 
 
-def test_a_deprecated_name_selects_its_replacement():
+def test_deprecated_name_selects_replacement():
     with pytest.warns(FutureWarning, match="Injecting 'stop:rank' instead"):
         assert choose(["stop:trainer", "disk_full"]) == (("stop", "rank"), ("disk_full", "syncer"))

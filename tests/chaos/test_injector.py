@@ -1,4 +1,4 @@
-"""Who is hit, and that all is undone."""
+"""Faults hit the right processes and are reverted."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ NAMES = {None: ("syncer", "hfd-gateway", "hfd-door"), 0: ("learner", "hfd-courie
 
 
 @pytest.fixture
-def everybody() -> Iterator[dict[int | None, list[psutil.Process]]]:
-    """Processes with the names of those of a run."""
+def running() -> Iterator[dict[int | None, list[psutil.Process]]]:
+    """Start idle processes that are named like those of a run."""
     started = {
         who: [
             subprocess.Popen([sys.executable, "-c", NAMED.format(name)], stdout=subprocess.PIPE, text=True)
@@ -33,20 +33,20 @@ def everybody() -> Iterator[dict[int | None, list[psutil.Process]]]:
         ]
         for who, names in NAMES.items()
     }
-    everyone = [process for processes in started.values() for process in processes]
-    for process in everyone:
+    children = [process for processes in started.values() for process in processes]
+    for process in children:
         assert process.stdout is not None
         assert process.stdout.readline() == "here\n"
     yield {who: [psutil.Process(process.pid) for process in processes] for who, processes in started.items()}
-    for process in everyone:
+    for process in children:
         process.kill()
         process.communicate()
 
 
-def killed(everybody: dict[int | None, list[psutil.Process]]) -> set[tuple[int | None, int]]:
+def killed(running: dict[int | None, list[psutil.Process]]) -> set[tuple[int | None, int]]:
     return {
         (who, number)
-        for who, processes in everybody.items()
+        for who, processes in running.items()
         for number, process in enumerate(processes)
         if process.status() == psutil.STATUS_ZOMBIE
     }
@@ -66,19 +66,19 @@ def killed(everybody: dict[int | None, list[psutil.Process]]) -> set[tuple[int |
         ("late", "learner", {(None, 0)}),
     ],
 )
-def test_who_is_killed(everybody, tmp_path: Path, kind: str, victim: str, hit: set[tuple[int | None, int]]) -> None:
-    said: list[str] = []
-    storm = Storm([Fault(kind, victim, 1, seconds=20)], lambda: everybody, tmp_path, said.append)
+def test_kill_targets(running, tmp_path: Path, kind: str, victim: str, hit: set[tuple[int | None, int]]) -> None:
+    logged: list[str] = []
+    storm = Storm([Fault(kind, victim, 1, seconds=20)], lambda: running, tmp_path, logged.append)
     storm.look()
-    wait_until(lambda: killed(everybody) == hit, f"{kind}:{victim} to hit {hit}")
-    assert said[0].startswith(f"Fault: {kind}:{victim}")
+    wait_until(lambda: killed(running) == hit, f"{kind}:{victim} to hit {hit}")
+    assert logged[0].startswith(f"Fault: {kind}:{victim}")
     network = tmp_path / "learner-1"
     assert kind != "late" or network.read_text() == "cut"
     storm.end()
     assert network.read_text() == ""
 
 
-def test_a_shard_is_not_mistaken_for_a_coordinator_that_is_down(tmp_path: Path) -> None:
+def test_shard_is_not_mistaken_for_coordinator(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "print(flush=True); input()", "--shard-dir"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shard:
         shard.stdout.readline()
@@ -87,20 +87,20 @@ def test_a_shard_is_not_mistaken_for_a_coordinator_that_is_down(tmp_path: Path) 
         assert [one.pid for one in storm.do(Fault("kill", "shard", 0)).hit] == [shard.pid]
 
 
-def test_who_is_stopped_twice_goes_on_after_the_second(everybody, tmp_path: Path) -> None:
-    storm = Storm([], lambda: everybody, tmp_path)
+def test_overlapping_stops_resume_after_the_last(running, tmp_path: Path) -> None:
+    storm = Storm([], lambda: running, tmp_path)
     learner, _ = (storm.do(Fault("stop", victim, 0, seconds=600)) for victim in ("learner", "courier"))
-    wait_until(lambda: [one.status() for one in everybody[0]] == [psutil.STATUS_STOPPED] * 2, "both to be stopped")
+    wait_until(lambda: [one.status() for one in running[0]] == [psutil.STATUS_STOPPED] * 2, "both to be stopped")
     storm.undo(learner)
-    wait_until(lambda: everybody[0][0].status() != psutil.STATUS_STOPPED, "the learner to go on")
-    assert everybody[0][1].status() == psutil.STATUS_STOPPED
+    wait_until(lambda: running[0][0].status() != psutil.STATUS_STOPPED, "the learner to resume")
+    assert running[0][1].status() == psutil.STATUS_STOPPED
     storm.end()
-    wait_until(lambda: everybody[0][1].status() != psutil.STATUS_STOPPED, "its courier to go on")
-    assert killed(everybody) == set()
+    wait_until(lambda: running[0][1].status() != psutil.STATUS_STOPPED, "its RPC client to resume")
+    assert killed(running) == set()
 
 
-def test_the_last_weather_is_that_of_the_network(everybody, tmp_path: Path) -> None:
-    storm = Storm([], lambda: everybody, tmp_path)
+def test_latest_network_fault_applies(running, tmp_path: Path) -> None:
+    storm = Storm([], lambda: running, tmp_path)
     slow, cut = (storm.do(Fault(kind, "learner", 0, seconds=600)) for kind in ("slow", "cut"))
     network = tmp_path / "learner-0"
     assert network.read_text() == "cut"
@@ -110,9 +110,9 @@ def test_the_last_weather_is_that_of_the_network(everybody, tmp_path: Path) -> N
     assert network.read_text() == ""
 
 
-def test_disk_faults(everybody, tmp_path: Path) -> None:
-    directory, syncer = RunDirectory(unpack("2546aff", "interrupted", tmp_path)), everybody[None][0]
-    storm = Storm([], lambda: everybody, tmp_path, disk=DiskFaults(directory))
+def test_disk_faults(running, tmp_path: Path) -> None:
+    directory, syncer = RunDirectory(unpack("2546aff", "interrupted", tmp_path)), running[None][0]
+    storm = Storm([], lambda: running, tmp_path, disk=DiskFaults(directory))
     limits, original = syncer.rlimit(psutil.RLIMIT_FSIZE), contents(directory.checkpoints)
     first, second = (storm.do(Fault("disk_full", "syncer", 0)) for _ in range(2))
     storm.undo(first)
@@ -122,6 +122,6 @@ def test_disk_faults(everybody, tmp_path: Path) -> None:
 
     for _ in range(2):  # the second fault spares the fallback
         storm.do(Fault("broken_checkpoint", "syncer", 0))
-    wait_until(lambda: killed(everybody) == {(None, 0)}, "the syncer to be killed")
+    wait_until(lambda: killed(running) == {(None, 0)}, "the syncer to be killed")
     changed = [path for path, content in contents(directory.checkpoints).items() if content != original[path]]
     assert [path.parent.name for path in changed] == ["step-00000042"]

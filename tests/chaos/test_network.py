@@ -1,4 +1,4 @@
-"""The network of a storm: what it does to bytes that go through it."""
+"""The effect of each network fault on a relayed connection."""
 
 from __future__ import annotations
 
@@ -17,30 +17,30 @@ from hf_diloco.chaos.network import Relay
 pytestmark = pytest.mark.distributed
 
 
-class Line:
-    """A relay with one connection through it: the learner's end, and the syncer's."""
+class Connection:
+    """A relay and both ends of one connection through it."""
 
     def __init__(self, path: Path) -> None:
-        self._weather = path / "weather"
+        self._fault_file = path / "fault"
         self._over = threading.Event()
-        with socket.create_server(("127.0.0.1", 0)) as door:
-            self._relay = Relay(self._weather, *door.getsockname())
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            self._relay = Relay(self._fault_file, *server.getsockname())
             listener = socket.create_server(("127.0.0.1", 0))
             address = listener.getsockname()
             serving = self._relay.serve(listener, lambda: not self._over.is_set())
             self._thread = threading.Thread(target=asyncio.run, args=(serving,))
             self._thread.start()
             self.learner = socket.create_connection(address, DEADLINE_SECONDS)
-            self.syncer, _ = door.accept()
+            self.syncer, _ = server.accept()
         self.syncer.settimeout(DEADLINE_SECONDS)
 
-    def weather(self, word: str) -> None:
-        """Change it, and wait until it is so."""
-        self._weather.write_text(word)
-        wait_until(lambda: self._relay._weather == word, word)
+    def set_fault(self, name: str) -> None:
+        """Set the fault and wait until the relay applies it."""
+        self._fault_file.write_text(name)
+        wait_until(lambda: self._relay._fault == name, name)
 
     def end(self) -> None:
-        self.weather("")
+        self.set_fault("")
         self.learner.close()
         self.syncer.close()
         wait_until(lambda: not self._relay._connections, "the end of the connection")
@@ -49,8 +49,8 @@ class Line:
 
 
 @pytest.fixture
-def line(tmp_path: Path) -> Iterator[Line]:
-    made = Line(tmp_path)
+def connection(tmp_path: Path) -> Iterator[Connection]:
+    made = Connection(tmp_path)
     yield made
     made.end()
 
@@ -72,47 +72,47 @@ def is_silent(sock: socket.socket) -> bool:
         sock.settimeout(DEADLINE_SECONDS)
 
 
-def test_it_relays_both_ways_and_the_end(line: Line) -> None:
+def test_relay_forwards_data_and_eof(connection: Connection) -> None:
     payload = bytes(range(256)) * 4000
-    line.syncer.sendall(b"hello")
-    assert receive(line.learner, 5) == b"hello"
-    sender = threading.Thread(target=lambda: (line.learner.sendall(payload), line.learner.close()))
+    connection.syncer.sendall(b"hello")
+    assert receive(connection.learner, 5) == b"hello"
+    sender = threading.Thread(target=lambda: (connection.learner.sendall(payload), connection.learner.close()))
     sender.start()
-    assert receive(line.syncer, len(payload)) == payload
+    assert receive(connection.syncer, len(payload)) == payload
     sender.join()
-    assert line.syncer.recv(1) == b""
+    assert connection.syncer.recv(1) == b""
 
 
-@pytest.mark.parametrize("weather", ["cut", "one_way"])
-def test_silence_loses_nothing(line: Line, weather: str) -> None:
-    line.weather(weather)
-    line.learner.sendall(b"up")
-    line.syncer.sendall(b"down")
-    assert is_silent(line.learner)
-    assert is_silent(line.syncer) == (weather == "cut")
-    line.weather("")
-    assert receive(line.learner, 4) == b"down"
-    assert weather == "one_way" or receive(line.syncer, 2) == b"up"
+@pytest.mark.parametrize("fault", ["cut", "one_way"])
+def test_partition_loses_no_data(connection: Connection, fault: str) -> None:
+    connection.set_fault(fault)
+    connection.learner.sendall(b"up")
+    connection.syncer.sendall(b"down")
+    assert is_silent(connection.learner)
+    assert is_silent(connection.syncer) == (fault == "cut")
+    connection.set_fault("")
+    assert receive(connection.learner, 4) == b"down"
+    assert fault == "one_way" or receive(connection.syncer, 2) == b"up"
 
 
-def test_a_thin_line(line: Line) -> None:
-    line.weather("slow")
+def test_slow_limits_bandwidth(connection: Connection) -> None:
+    connection.set_fault("slow")
     began_at = time.monotonic()
-    line.learner.sendall(b"x" * 20_000)
-    assert receive(line.syncer, 20_000) == b"x" * 20_000
+    connection.learner.sendall(b"x" * 20_000)
+    assert receive(connection.syncer, 20_000) == b"x" * 20_000
     assert time.monotonic() - began_at >= 0.6
 
 
-def test_reset(line: Line) -> None:
-    line.weather("reset")
-    for end in (line.learner, line.syncer):
+def test_reset(connection: Connection) -> None:
+    connection.set_fault("reset")
+    for end in (connection.learner, connection.syncer):
         with pytest.raises(ConnectionResetError):
             end.recv(1)
 
 
-def test_bytes_vanish_once(line: Line) -> None:
-    line.weather("drop")
-    line.learner.sendall(b"x" * 3000)
-    assert is_silent(line.syncer)
-    line.learner.sendall(b"more")
-    assert receive(line.syncer, 4) == b"more"
+def test_drop_loses_bytes_once(connection: Connection) -> None:
+    connection.set_fault("drop")
+    connection.learner.sendall(b"x" * 3000)
+    assert is_silent(connection.syncer)
+    connection.learner.sendall(b"more")
+    assert receive(connection.syncer, 4) == b"more"

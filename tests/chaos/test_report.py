@@ -1,4 +1,4 @@
-"""What is said of a storm, on tapes short enough to work it out by hand."""
+"""The chaos report, on tapes short enough to check by hand."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def merge(seconds: float, index: int, *participants: tuple[int, str, int]) -> di
     return {**events.to_line(event), "seconds": seconds}
 
 
-# Learner 0 lives (a); learner 1 is killed (b) and comes back (c); two fragments.
+# Two fragments. Learner 0 is process a. Learner 1 is killed as process b and restarts as c.
 TAPE = [
     {"kind": "start", "seconds": 0.0, "time": 1000.0},
     {"kind": "layout", "seconds": 1.0, "num_fragments": 2},
@@ -43,13 +43,13 @@ ACCOUNTS = [
 ]
 
 
-def test_what_a_storm_did():
-    happened = [
-        Happening(Fault("kill", "learner", 1), 1004.0, 1004.0, hit=["somebody"]),
+def test_report_values():
+    injected = [
+        Happening(Fault("kill", "learner", 1), 1004.0, 1004.0, hit=["process"]),
         Happening(Fault("slow", "learner", 0), 1004.5, 1004.6),
         Happening(Fault("kill", "syncer", 0), 1006.0, 1006.0),
     ]
-    report = judge(TAPE, happened, ACCOUNTS, [0, 1])
+    report = judge(TAPE, injected, ACCOUNTS, [0, 1])
     assert [list(fault.values())[:4] for fault in report["faults"]] == [
         ["kill:learner 1", 4.0, pytest.approx(0.2), pytest.approx(4.0)],
         ["slow:learner 0", 4.5, None, None],
@@ -70,14 +70,14 @@ def test_what_a_storm_did():
     assert "Every token is accounted for." in file.getvalue()
 
 
-def test_a_shard_has_recovered_when_its_own_fragments_merge():
+def test_shard_recovery_counts_its_own_fragments():
     restored = events.ShardRestored(seconds=4.5, shard_index=1, checkpoint=[(1, (1, 0))])
-    happened = [Happening(Fault("kill", "shard", 0), 1004.0, 1004.0, hit=["somebody"])]
-    (fault,) = judge([*TAPE[:5], restored, *TAPE[5:]], happened, ACCOUNTS, [0, 1])["faults"]
+    injected = [Happening(Fault("kill", "shard", 0), 1004.0, 1004.0, hit=["process"])]
+    (fault,) = judge([*TAPE[:5], restored, *TAPE[5:]], injected, ACCOUNTS, [0, 1])["faults"]
     assert (fault["noticed_after"], fault["merged_again_after"]) == (0.5, 4.0)
 
 
-def test_merged_tokens_are_a_mean_over_the_fragments():
+def test_merged_tokens_are_averaged_over_fragments():
     assert merged_tokens(TAPE, 3.0) == (25 + 20 + 12) / 2
 
 
@@ -103,14 +103,14 @@ def tampered(number: int, **changes: Any) -> list[dict[str, Any]]:
         ),
     ],
 )
-def test_what_does_not_add_up_is_found(tape: list[dict[str, Any]], problem: str):
+def test_accounting_errors_are_detected(tape: list[dict[str, Any]], problem: str):
     assert problem in unaccounted(tape, ACCOUNTS, [0, 1])
 
 
-def test_tokens_that_went_with_a_process_or_were_overwritten_are_accounted_for():
+def test_lost_and_overwritten_tokens_are_not_errors():
     accounts = copy.deepcopy(ACCOUNTS)
     accounts[0].trained["a"] += 6
     assert len(unaccounted(TAPE, accounts, [0, 1])) == 1
-    assert unaccounted(TAPE, accounts, [1]) == [], "it did not come to the end of the run"
+    assert unaccounted(TAPE, accounts, [1]) == [], "learner 0 did not finish"
     accounts[0].overwritten["a"] = 6
     assert unaccounted(TAPE, accounts, [0, 1]) == []

@@ -1,4 +1,4 @@
-"""What people see of a run: the live table, and its plain lines."""
+"""The status display: the live table and plain lines."""
 
 import io
 import math
@@ -25,13 +25,13 @@ STATUS = {
 }  # fmt: skip
 
 
-def screen(status, width=60):
+def rendered(status, width=60):
     file = io.StringIO()
     Console(file=file, width=width).print(render(status))
     return file.getvalue()
 
 
-def test_a_status_as_lines():
+def test_plain_lines():
     run, first, second = plain_lines(STATUS)
     assert run == (
         "training · step 1,200 of 3,000 · 0:05:12 left · 7 merges, the last from learners 0, 2 · "
@@ -43,8 +43,8 @@ def test_a_status_as_lines():
     )
 
 
-def test_the_table_fits_60_columns():
-    lines = screen(STATUS).splitlines()
+def test_table_fits_60_columns():
+    lines = rendered(STATUS).splitlines()
     assert lines[0].startswith("training ━")
     assert lines[0].endswith(" step 1,200 of 3,000 · 0:05:12 left")
     assert [line.split() for line in lines if line.startswith("0 ")] == [
@@ -54,37 +54,37 @@ def test_the_table_fits_60_columns():
 
 
 @pytest.mark.parametrize(("loss", "shown"), [(1.276e38, "1.28e+38"), (-2e9, "-2.00e+09"), (99999.5, "99999.5000")])
-def test_a_huge_loss_is_short(loss, shown):
+def test_huge_loss_uses_scientific_notation(loss, shown):
     learner = {**STATUS["learners"][0], "loss": loss}
     assert f"loss {shown}," in plain_lines({**STATUS, "learners": [learner]})[1]
 
 
-def test_an_interval_is_shown_if_it_is_stretched():
-    assert "learners 0, 2 · every 31 steps instead of 24" in screen(
+def test_delayed_merge_interval_is_shown():
+    assert "learners 0, 2 · every 31 steps instead of 24" in rendered(
         {**STATUS, "sync_every": 24, "effective_sync_every": 31.2}, 80
     )
     for effective in (24.4, 3.0):
-        assert "instead" not in screen({**STATUS, "sync_every": 24, "effective_sync_every": effective})
+        assert "instead" not in rendered({**STATUS, "sync_every": 24, "effective_sync_every": effective})
 
 
-def test_a_run_that_waits_says_for_whom_and_how_long():
+def test_waiting_run_shows_learners_and_timeout():
     waiting = {"state": "waiting", "learners_needed": 3, "learners_here": 1, "starts_in_seconds": 250.4}
-    assert "after it has loaded its model" in screen(waiting)
+    assert "after it has loaded its model" in rendered(waiting)
     text = "for learners (1 of 3 ready, starting anyway in 250 s)"
     assert plain_lines(waiting)[0].startswith(f"waiting {text} · step")
-    assert f"waiting {text}" in screen(waiting, 80).splitlines()
+    assert f"waiting {text}" in rendered(waiting, 80).splitlines()
     assert plain_lines({**waiting, "starts_in_seconds": None})[0].startswith("waiting for learners (1 of 3 ready) ·")
 
 
-def test_merges_that_wait_say_for_whom():
+def test_missing_quorum_is_shown():
     waiting = {**STATUS, "learners_needed": 2, "learners_here": 1}
     assert "· waiting for 2 learners (min_quorum), 1 ready" in plain_lines(waiting)[0]
 
 
-def test_of_many_learners_those_are_shown_of_whom_there_is_something_to_say():
+def test_long_table_prefers_learners_with_notes():
     many = [{"learner_id": number, "state": "training"} for number in range(300)]
     many[250]["note"] = "no step for 41 s"
-    text = screen({**STATUS, "learners": many, "last_participants": list(range(299))})
+    text = rendered({**STATUS, "learners": many, "last_participants": list(range(299))})
     assert "from 299 learners" in text
     assert "250: no step for 41 s" in text
     assert "and 286 more" in text
@@ -101,7 +101,7 @@ def test_of_many_learners_those_are_shown_of_whom_there_is_something_to_say():
         {"learners": [dict.fromkeys(("learner_id", "note", *STATUS["learners"][0]), "\x1b[31m[/]")]},
     ],
 )
-def test_a_status_with_wrong_types_is_rejected(status):
+def test_wrong_types_are_rejected(status):
     with pytest.raises(DiLoCoError, match=r"cannot be read: Expected .* at `\$\."):
         plain_lines(status)
 
@@ -115,10 +115,10 @@ def test_escape_codes_markup_and_infinite_numbers_are_harmless():
         "learners": [{"state": text, "note": text, "loss": math.nan}],
     }
     assert "\x1b" not in "".join(plain_lines(status))
-    assert "\x1b" not in screen(status)
+    assert "\x1b" not in rendered(status)
 
 
-def test_without_a_terminal_lines_come_when_something_changed():
+def test_plain_output_prints_only_changes():
     file = io.StringIO()
     with Display(Console(file=file, width=40)) as display:
         display.update({})
@@ -130,7 +130,7 @@ def test_without_a_terminal_lines_come_when_something_changed():
     assert "9 merges" in file.getvalue()
 
 
-def test_on_a_terminal_there_is_a_table(tmp_path):
+def test_terminal_shows_table(tmp_path):
     file = io.StringIO()
     with Display(Console(file=file, width=120, force_terminal=True), tmp_path) as display:
         display.update(STATUS)
@@ -140,18 +140,18 @@ def test_on_a_terminal_there_is_a_table(tmp_path):
     assert "hello [bold]" in file.getvalue()
 
 
-@pytest.mark.parametrize(("merges", "participants", "is_said"), [(60, 1.9, True), (72, 1.9, False), (60, 1.0, False)])
-def test_a_run_too_short_for_merging_to_help_says_so(merges, participants, is_said):
+@pytest.mark.parametrize(("merges", "participants", "warns"), [(60, 1.9, True), (72, 1.9, False), (60, 1.0, False)])
+def test_few_merges_warning(merges, participants, warns):
     file = io.StringIO()
     status = {**STATUS, "merges": merges, "num_fragments": 24, "mean_participants": participants}
     display = Display(Console(file=file))
     display.end({**status, "state": "stopped"})
     assert "Each fragment" not in file.getvalue()
     display.end({**status, "state": "finished"})
-    assert ("Each fragment was merged only 2.5 times" in file.getvalue()) is is_said
+    assert ("Each fragment was merged only 2.5 times" in file.getvalue()) is warns
 
 
-def test_few_merges_because_of_nan_are_not_called_too_few_steps():
+def test_few_merges_warning_names_rejected_updates():
     file = io.StringIO()
     status = {**STATUS, "state": "finished", "merges": 9, "num_fragments": 24, "mean_participants": 1.9}
     Display(Console(file=file)).end({**status, "learners": [{"learner_id": 0, "state": "left", "updates_refused": 40}]})
@@ -159,7 +159,7 @@ def test_few_merges_because_of_nan_are_not_called_too_few_steps():
     assert "NaN or infinite loss" in file.getvalue()
 
 
-def test_exit_codes_in_words():
+def test_exit_code_descriptions():
     assert [meaning(code) for code in (0, 1, 137, 255)] == [
         "exit code 0", "exit code 1", "killed by SIGKILL", "exit code 255",
     ]  # fmt: skip
@@ -171,7 +171,7 @@ def test_restarts_are_shown():
     assert learner.endswith("pending, restarts 3")
 
 
-def test_the_display_of_a_run_outlives_a_full_disk():
+def test_display_survives_full_disk():
     full = open("/dev/full", "w")  # noqa: SIM115
     display = Display(Console(file=full))
     for _ in range(1000):
@@ -180,7 +180,7 @@ def test_the_display_of_a_run_outlives_a_full_disk():
         full.close()
 
 
-def test_when_the_global_model_is_evaluated_next():
+def test_next_evaluation_is_shown():
     run, *_ = plain_lines({**STATUS, "evaluations": [], "eval_every": 20, "outer_step": 213})
     assert run.endswith("global model: next evaluation at step 220")
     run, *_ = plain_lines({**STATUS, "evaluations": [], "eval_every": None})
@@ -196,7 +196,7 @@ def test_when_the_global_model_is_evaluated_next():
         ("training", None, "left"),
     ],
 )
-def test_a_learner_that_exited_after_training_is_finished(run_state, finished, shown):
+def test_exited_learner_is_shown_as_finished(run_state, finished, shown):
     status = {"state": run_state, "learners": [{"state": "left", "finished": finished}]}
     assert plain_lines(status)[1].startswith(f"  learner 0: {shown},")
 
@@ -205,6 +205,6 @@ def test_coverage_is_shown_during_and_after_the_run():
     dataset = {"dataset": "a", "learner_ids": [0, 2], "num_examples": 100, "num_trained": 70, "num_unread": 30}
     status, file = {**STATUS, "coverage": [dataset]}, io.StringIO()
     Display(Console(file=file)).end({**status, "state": "finished"})
-    for text in (screen(status, 80), file.getvalue()):
+    for text in (rendered(status, 80), file.getvalue()):
         assert "data: 70 examples trained (0.70 epochs), 0 repeated, 30 unread" in text
-    assert "data:" not in screen(STATUS)
+    assert "data:" not in rendered(STATUS)

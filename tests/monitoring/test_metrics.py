@@ -1,4 +1,4 @@
-"""The run as a whole, in Prometheus and in accelerate's trackers."""
+"""Run metrics in Prometheus and in Accelerate's trackers."""
 
 import json
 import re
@@ -21,7 +21,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 @pytest.fixture
 def status():
-    """As the syncer's, of two learners."""
+    """Return the status of a run with two learners."""
     ledger = Ledger(4)
     for learner_id in (0, 1):
         ledger.account(learner_id).loss = 2.5 + learner_id
@@ -30,7 +30,7 @@ def status():
     return ledger.status({}, now=5.0).to_dict() | {"state": "training", "outer_step": 120, "ends_in_seconds": 60.5}
 
 
-def test_prometheus_gets_all_that_the_dashboard_shows(status):
+def test_prometheus_serves_dashboard_metrics(status):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     serve("127.0.0.1", port, lambda: status)
@@ -47,7 +47,7 @@ def test_prometheus_gets_all_that_the_dashboard_shows(status):
         serve("127.0.0.1", port, lambda: status)
 
 
-def test_a_tracker_gets_one_run_with_all_learners(status, tmp_path):
+def test_tracker_logs_all_learners(status, tmp_path):
     tracking = Tracking("tensorboard", tmp_path / "a")
     tracking.log(status)
     tracking.log(status | {"outer_step": 121})  # too soon
@@ -58,7 +58,7 @@ def test_a_tracker_gets_one_run_with_all_learners(status, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["nonsense", "clearml"])
-def test_a_tracker_that_is_not_there_is_named(name, tmp_path):
+def test_missing_tracker_is_rejected(name, tmp_path):
     with pytest.raises(ConfigError, match=f"--report-to {name}"):
         Tracking(name, tmp_path)
 

@@ -1,4 +1,4 @@
-"""Warnings and refusals on the tape, as `hf-diloco launch` shows them."""
+"""The warnings and rejections that `hf-diloco launch` shows from the tape."""
 
 import pytest
 from tapes import merge_of, update
@@ -9,11 +9,11 @@ from hf_diloco.syncer.disk.tape import Tape
 pytestmark = pytest.mark.fast
 
 
-def test_each_is_told_once_and_updates_are_not_among_them(tmp_path):
+def test_each_notice_is_shown_once(tmp_path):
     path = tmp_path / "tape.jsonl"
     assert Notices(path).new() == []
     tape = Tape(path)
-    tape.write("warning", learner_ids=[0], text="of the life before")
+    tape.write("warning", learner_ids=[0], text="from an earlier launch")
     notices = Notices(path)
     tape.write("recovered", incarnation=2, outer_step=1200, fragments=[])
     tape.write("join", learner_id=0, incarnation="a", tokens_lost=0)
@@ -32,7 +32,7 @@ def test_each_is_told_once_and_updates_are_not_among_them(tmp_path):
     tape.close()
 
 
-def test_it_knows_who_was_merged_last(tmp_path):
+def test_tracks_last_merged_incarnations(tmp_path):
     path = tmp_path / "tape.jsonl"
     notices = Notices(path)
     assert notices.merged == {}
@@ -45,7 +45,7 @@ def test_it_knows_who_was_merged_last(tmp_path):
     tape.close()
 
 
-def test_half_a_line_is_waited_for(tmp_path):
+def test_incomplete_line_is_read_later(tmp_path):
     path = tmp_path / "tape.jsonl"
     path.touch()
     notices = Notices(path)
@@ -57,7 +57,7 @@ def test_half_a_line_is_waited_for(tmp_path):
     assert notices.new() == ["Warning: all"]
 
 
-def test_only_a_disconnected_shard_is_announced_as_back(tmp_path):
+def test_only_lost_shard_is_announced_as_back(tmp_path):
     path = tmp_path / "tape.jsonl"
     notices, tape = Notices(path), Tape(path)
     lost = "Syncer shard 12 disconnected, and its fragments wait until it is back: timeout"

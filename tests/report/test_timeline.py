@@ -1,4 +1,4 @@
-"""What the report makes of an event tape."""
+"""The timeline that the report reconstructs from an event tape."""
 
 import pytest
 from tapes import Fault, lines
@@ -10,14 +10,14 @@ pytestmark = pytest.mark.fast
 KILLED, CUT_OFF = Fault(30, 1, steps_away=20, kills=True), Fault(60, 2, steps_away=10, kills=False)
 
 
-def test_a_fault_is_an_incident_with_its_durations():
+def test_incident_durations():
     died, cut_off = Story().read(lines(3, 100, [KILLED, CUT_OFF])).incidents
     assert (died.at, died.learner_id, died.what) == (30, 1, "died")
     assert (died.noticed_seconds, died.back_seconds, died.merged_seconds) == pytest.approx((0.3, 20, 20.5))
     assert (cut_off.at, cut_off.learner_id, cut_off.what, cut_off.back_seconds) == (60, 2, "disconnected", 10)
 
 
-def test_each_moment_of_a_learner_has_a_state():
+def test_learner_states_cover_the_run():
     story = Story().read(lines(3, 100, [KILLED, CUT_OFF]))
     found = [(spell.state, spell.begin, spell.end) for spell in story.spells if spell.learner_id == 1]
     assert found == [
@@ -27,13 +27,13 @@ def test_each_moment_of_a_learner_has_a_state():
     assert "away" in {spell.state for spell in story.spells if spell.learner_id == 2}
 
 
-def test_what_a_killed_process_had_not_merged_is_lost():
+def test_unmerged_tokens_of_killed_process_are_lost():
     story = Story().read(lines(3, 100, [KILLED]))
-    assert story.merges[40].tokens.lost == 0, "it may come back with it"
+    assert story.merges[40].tokens.lost == 0, "the learner may still reconnect"
     assert story.merges[60].tokens.lost == 100 * 29 + 400 - 100 * 26  # it was in 26 of its 29 merges
 
 
-def test_a_pause_between_two_launches_takes_no_time():
+def test_pause_between_launches_is_omitted():
     first = [*lines(2, 50)]
     first[-1]["stopped"] = True
     later = [{**line, "seconds": line["seconds"] + 10_000} for line in lines(2, 50)]
@@ -44,22 +44,22 @@ def test_a_pause_between_two_launches_takes_no_time():
     (stopped,) = story.incidents
     assert not stopped.is_fault
     assert (stopped.at, stopped.what) == (story.end / 2, "was stopped")
-    assert stopped.reason.startswith("resumed 2:45:"), "people are to know"
+    assert stopped.reason.startswith("resumed 2:45:"), "the omitted pause is reported"
 
 
-def test_a_syncer_that_ended_without_a_word_has_died():
+def test_missing_finish_event_means_syncer_crash():
     later = [{**line, "seconds": line["seconds"] + 100} for line in lines(2, 50)]
     before = [*lines(2, 50)][:-1]
     meanwhile = {"kind": "fault", "seconds": 90, "learner_id": 1, "fault": "kill:learner 1"}
     story = Story().read([*before, meanwhile, *later])
     died, _ = story.incidents
-    assert died.at == before[-1]["seconds"] - before[2]["seconds"], "not when something else happened"
+    assert died.at == before[-1]["seconds"] - before[2]["seconds"], "the injected fault does not move the crash"
     assert (died.learner_id, died.what) == (None, "died")
     assert story.outages == [(died.at, died.at + died.back_seconds)]
     assert {spell.learner_id for spell in story.spells if spell.state == "away"} == {0, 1}
 
 
-def test_who_was_told_to_stop_with_the_run_has_not_died():
+def test_graceful_stop_is_not_an_incident():
     *run, finish = lines(2, 50)
     leave = {"kind": "leave", "seconds": finish["seconds"], "learner_id": 1, "for_good": False}
     for reason, incidents in (("told to stop (SIGTERM)", []), ("its process ended", ["died"])):

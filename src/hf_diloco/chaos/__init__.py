@@ -1,1 +1,1 @@
-"""Faults on purpose: what a run does when its hardware fails, on a small run of one's own."""
+"""Fault injection for testing how a run survives failures."""

@@ -31,7 +31,7 @@ class DiskFaults:
                 syncer.rlimit(psutil.RLIMIT_FSIZE, limits)
 
     def corrupt_checkpoint(self) -> bool:
-        """Flip a bit in the latest checkpoint. Returns False without doing so if no intact fallback would remain."""
+        """Flip a bit in the latest checkpoint, unless no intact fallback would remain. Return whether it did."""
         latest = sorted(self._directory.checkpoints.glob("step-*"))[-2:]
         if len(latest) < 2 or self._corrupted.intersection(latest):
             return False

@@ -64,11 +64,11 @@ _LONG_SECONDS = (10.0, 30.0)
 
 @dataclass(frozen=True)
 class Fault:
-    """One fault; it begins ``at_seconds`` after training did, and lasts for ``seconds``."""
+    """A fault that starts ``at_seconds`` after training does and lasts ``seconds``."""
 
     kind: str
     victim: str
-    learner_id: int  # whom it hits, if the victim is or has to do with a learner
+    learner_id: int  # used only if the target belongs to a learner
     at_seconds: float = 0.0
     seconds: float = 0.0
 
@@ -77,37 +77,35 @@ class Fault:
 
     @property
     def concerns_one(self) -> bool:
-        """Whether it is one learner's, and does not hit the others too."""
+        """Whether the fault affects only one learner."""
         return self.victim in ("learner", "rank", "courier")
 
     @property
     def kills_syncer(self) -> bool:
-        """Whether another syncer has to take over."""
+        """Whether the syncer must be restarted."""
         return self.kind in ("late", "broken_checkpoint") or (
             self.kind == "kill" and self.victim in ("syncer", "syncer+learner", "everything")
         )
 
 
-def choose(words: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str], ...]:
-    """Resolve names such as ``kill`` or ``kill:gateway`` to (kind, target) pairs. No names selects the defaults.
-
-    Raises:
-        ConfigError: A name is unknown.
-    """
+def choose(names: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str], ...]:
+    """Resolve names such as ``kill:syncer`` to (kind, target) pairs, or raise ``ConfigError``. Empty means defaults."""
     defaults = KINDS
     if syncer_shards > 1:  # a learner's faulty network relays only the coordinator's port
         defaults = (*(pair for pair in KINDS if pair[0] not in NETWORK_KINDS), *SHARD_KINDS)
     known = (*defaults, *_ON_REQUEST)
     chosen = set()
-    for word in words:
-        if (name := _DEPRECATED.get(word, word)) != word:
-            warnings.warn(f"The fault {word!r} is deprecated. Injecting {name!r} instead.", FutureWarning, stacklevel=2)
-        if syncer_shards > 1 and name.partition(":")[0] in NETWORK_KINDS:
-            raise ConfigError(f"The network fault {word!r} requires --syncer-shards 1.")
-        found = [pair for pair in defaults if name == pair[0]]
-        found = found or [pair for pair in known if name in (pair[0], ":".join(pair))]
+    for name in names:
+        if (resolved := _DEPRECATED.get(name, name)) != name:
+            warnings.warn(
+                f"The fault {name!r} is deprecated. Injecting {resolved!r} instead.", FutureWarning, stacklevel=2
+            )
+        if syncer_shards > 1 and resolved.partition(":")[0] in NETWORK_KINDS:
+            raise ConfigError(f"The network fault {name!r} requires --syncer-shards 1.")
+        found = [pair for pair in defaults if resolved == pair[0]]
+        found = found or [pair for pair in known if resolved in (pair[0], ":".join(pair))]
         if not found:
-            raise ConfigError(f"Unknown fault {word!r}. Choose from {', '.join(map(':'.join, known))}.")
+            raise ConfigError(f"Unknown fault {name!r}. Choose from {', '.join(map(':'.join, known))}.")
         chosen.update(found)
     return tuple(pair for pair in known if pair in chosen) or defaults
 
@@ -115,16 +113,9 @@ def choose(words: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str
 def storm(
     seed: int, *, seconds: float, every_seconds: float, num_learners: int, kinds: Sequence[tuple[str, str]] = KINDS
 ) -> list[Fault]:
-    """Faults at the times of a Poisson process; the same for the same arguments.
+    """Draw a seeded Poisson schedule of faults that start within ``seconds``, one per ``every_seconds`` on average.
 
-    Kinds come in shuffled rounds, so that each is as often as any other; learners are drawn evenly.
-
-    Args:
-        seed: of everything random.
-        seconds: no fault begins after this.
-        every_seconds: mean time between two.
-        num_learners: learners 0 to this, exclusive.
-        kinds: pairs of kind and victim.
+    The (kind, target) pairs come in shuffled rounds, so all are equally frequent. Learners are drawn uniformly.
     """
     generator = random.Random(seed)
     bag = _shuffled_rounds(generator, kinds)
@@ -132,8 +123,8 @@ def storm(
     now = _QUIET_SECONDS + generator.expovariate(1 / every_seconds)
     while now < seconds:
         kind, victim = next(bag)
-        lasts = generator.uniform(*_SECONDS.get(kind, _LONG_SECONDS))
-        faults.append(Fault(kind, victim, generator.randrange(num_learners), now, lasts))
+        duration = generator.uniform(*_SECONDS.get(kind, _LONG_SECONDS))
+        faults.append(Fault(kind, victim, generator.randrange(num_learners), now, duration))
         now += generator.expovariate(1 / every_seconds)
     return faults
 

@@ -1,4 +1,4 @@
-"""Does faults to a run that goes on, and undoes them."""
+"""Injects faults into a running job and reverts them."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from hf_diloco.chaos.faults import NETWORK_KINDS, Fault
 from hf_diloco.processes.guard import is_launcher
 from hf_diloco.syncer.disk import events
 
-_WEATHER_SECONDS = 0.2  # until a network has changed, with some to spare
-_HELPERS = "hfd-"  # so begin the names of the processes that belong to links
+_NETWORK_DELAY_SECONDS = 0.2  # for a relay to apply a network fault, with a margin
+_HELPER_PREFIX = "hfd-"  # name prefix of the transport's helper processes
 
 
 @dataclass
 class Happening:
-    """A fault that was done; times are of the wall clock, as on the tape."""
+    """An injected fault. Times are wall-clock times, as on the tape."""
 
     fault: Fault
     began_at: float
@@ -32,13 +32,13 @@ class Happening:
     hit: list[psutil.Process] = field(default_factory=list)
 
     def to_dict(self) -> dict[str, Any]:
-        """For `hf-diloco report`."""
-        whose = self.fault.learner_id if self.fault.concerns_one else None
+        """Return the fault's line in ``faults.jsonl``."""
+        learner_id = self.fault.learner_id if self.fault.concerns_one else None
         lasted_seconds = (self.ended_at or self.began_at) - self.began_at
         return events.to_line(
             events.Fault(
                 time=self.began_at,
-                learner_id=whose,
+                learner_id=learner_id,
                 fault=str(self.fault),
                 lasted_seconds=lasted_seconds,
                 drawn=self.fault.learner_id,
@@ -47,22 +47,22 @@ class Happening:
 
 
 class Storm:
-    """Faults, one after the other, and several at a time.
+    """Injects a schedule of faults, which may overlap.
 
     Args:
-        faults: in the order of their times.
-        processes: gives those that run now, by learner id, None for the syncer; the first of each is its oldest.
-        weather: a directory: the file ``learner-N`` in it says what is wrong with the network of that learner.
-        say: told what happens, a line each.
-        disk: needed for the faults ``disk_full`` and ``broken_checkpoint``.
+        faults: The schedule, ordered by time.
+        processes: Returns the running processes by learner id, oldest first. The key None holds the syncer's.
+        networks: A directory whose file ``learner-N`` names that learner's current network fault.
+        log: Receives a line for each fault.
+        disk: Required for ``disk_full`` and ``broken_checkpoint``.
     """
 
     def __init__(
         self,
         faults: Sequence[Fault],
         processes: Callable[[], Mapping[int | None, list[psutil.Process]]],
-        weather: Path,
-        say: Callable[[str], None] = lambda _text: None,
+        networks: Path,
+        log: Callable[[str], None] = lambda _text: None,
         disk: DiskFaults | None = None,
     ) -> None:
         self.happened: list[Happening] = []
@@ -70,11 +70,11 @@ class Storm:
         self._disk = disk
         self._faults = deque(faults)
         self._processes = processes
-        self._weather = weather
-        self._say = say
+        self._networks = networks
+        self._log = log
 
     def look(self) -> None:
-        """Do what is due, and undo what is over. Time begins with the first call."""
+        """Inject the faults that are due and revert those that have expired. The first call starts the clock."""
         now = time.time()
         self._began_at = self._began_at or now
         for one in self._active():
@@ -84,7 +84,7 @@ class Storm:
             self.do(self._faults.popleft())
 
     def end(self) -> None:
-        """No more faults, and undo all that is still going on."""
+        """Cancel the remaining faults and revert the active ones."""
         self._faults.clear()
         for one in self._active():
             self.undo(one)
@@ -93,22 +93,22 @@ class Storm:
         return [one for one in self.happened if one.ended_at is None]
 
     def do(self, fault: Fault) -> Happening:
-        """Do this one now."""
+        """Inject a fault now."""
         one = Happening(fault, time.time())
         self.happened.append(one)
-        self._change_weather(fault.learner_id)
-        if fault.kind == "late":  # this learner does not see the syncer die
-            time.sleep(_WEATHER_SECONDS)
-        with contextlib.suppress(psutil.NoSuchProcess):  # it ended just now
-            one.hit = self._victims(fault)
-        lasts = f" for {fault.seconds:.0f} s" if fault.kind in ("stop", "disk_full", *NETWORK_KINDS) else ""
-        self._say(f"Fault: {fault}{lasts}")
+        self._update_network(fault.learner_id)
+        if fault.kind == "late":  # this learner must not see the syncer die
+            time.sleep(_NETWORK_DELAY_SECONDS)
+        with contextlib.suppress(psutil.NoSuchProcess):  # it has just exited
+            one.hit = self._targets(fault)
+        duration = f" for {fault.seconds:.0f} s" if fault.kind in ("stop", "disk_full", *NETWORK_KINDS) else ""
+        self._log(f"Fault: {fault}{duration}")
         for process in one.hit:
             with contextlib.suppress(psutil.NoSuchProcess):
-                self._hit(process, fault)
+                self._apply(process, fault)
         return one
 
-    def _hit(self, process: psutil.Process, fault: Fault) -> None:
+    def _apply(self, process: psutil.Process, fault: Fault) -> None:
         match fault.kind:
             case "stop":
                 process.suspend()
@@ -119,14 +119,14 @@ class Storm:
                 assert self._disk is not None
                 process.kill()
                 if not self._disk.corrupt_checkpoint():
-                    self._say("No checkpoint was corrupted, because the syncer has no other to fall back to.")
+                    self._log("No checkpoint was corrupted, because the syncer has no other to fall back to.")
             case _:
                 process.kill()
 
     def undo(self, one: Happening) -> None:
-        """The fault is over."""
+        """Revert a fault."""
         one.ended_at = time.time()
-        self._change_weather(one.fault.learner_id)
+        self._update_network(one.fault.learner_id)
         if self._disk is not None and all(other.fault.kind != "disk_full" for other in self._active()):
             self._disk.free()
         still_stopped = [process for other in self._active() if other.fault.kind == "stop" for process in other.hit]
@@ -135,25 +135,25 @@ class Storm:
                 with contextlib.suppress(psutil.NoSuchProcess):
                     process.resume()
 
-    def _change_weather(self, learner_id: int) -> None:
-        """The last network fault that goes on at this learner is what its network is like."""
+    def _update_network(self, learner_id: int) -> None:
+        """Apply the learner's most recent network fault that is still active."""
         kinds = [one.fault.kind for one in self._active() if one.fault.learner_id == learner_id]
-        weather = ["", *(kind.replace("late", "cut") for kind in kinds if kind in NETWORK_KINDS)]
-        (self._weather / f"learner-{learner_id}").write_text(weather[-1])
+        active = ["", *(kind.replace("late", "cut") for kind in kinds if kind in NETWORK_KINDS)]
+        (self._networks / f"learner-{learner_id}").write_text(active[-1])
 
-    def _victims(self, fault: Fault) -> list[psutil.Process]:
-        """Whom a signal hits."""
-        everybody = self._processes()
-        learner = everybody.get(fault.learner_id, [])
-        syncer = everybody.get(None, [])
+    def _targets(self, fault: Fault) -> list[psutil.Process]:
+        """Return the processes to signal."""
+        running = self._processes()
+        learner = running.get(fault.learner_id, [])
+        syncer = running.get(None, [])
         # While the coordinator is down, the first process belongs to a shard.
-        coordinator = [one for one in syncer[:1] if not _is_shard(one) and not _helper(one)]
+        coordinator = [one for one in syncer[:1] if not _is_shard(one) and not _helper_role(one)]
         if fault.kind in NETWORK_KINDS:
             return coordinator if fault.kind == "late" else []
         match fault.victim:
             case "everything":
-                return [process for processes in everybody.values() for process in processes]
-            case "syncer":  # its helpers end by themselves
+                return [process for processes in running.values() for process in processes]
+            case "syncer":  # its helpers exit on their own
                 return coordinator
             case "syncer+learner":
                 return [*coordinator, *learner]
@@ -162,11 +162,11 @@ class Storm:
             case "rank":
                 found = learner[:1]
                 if learner and is_launcher(learner[0].cmdline()):
-                    found = [one for one in learner if one.ppid() == learner[0].pid and not _helper(one)]
+                    found = [one for one in learner if one.ppid() == learner[0].pid and not _helper_role(one)]
             case "shard":
                 found = [one for one in syncer if _is_shard(one)]
             case helper:
-                found = [one for one in (*learner, *syncer) if _helper(one) == helper]
+                found = [one for one in (*learner, *syncer) if _helper_role(one) == helper]
         return random.Random(fault.at_seconds).sample(found, min(len(found), 1))
 
 
@@ -176,10 +176,10 @@ def _is_shard(process: psutil.Process) -> bool:
     return False
 
 
-def _helper(process: psutil.Process) -> str:
-    """Which process of a link it is: courier, gateway, door; empty if it is none."""
+def _helper_role(process: psutil.Process) -> str:
+    """Return the role of a transport helper process, or an empty string for any other process."""
     try:
         name = process.name()
     except psutil.NoSuchProcess:
         return ""
-    return name.removeprefix(_HELPERS) if name.startswith(_HELPERS) else ""
+    return name.removeprefix(_HELPER_PREFIX) if name.startswith(_HELPER_PREFIX) else ""

@@ -16,7 +16,7 @@ from hf_diloco.chaos.injector import Happening
 from hf_diloco.syncer.accounting import Account
 from hf_diloco.syncer.disk import events
 
-_NOTICED_SECONDS = 5.0  # after the end of a fault: what comes later has another reason
+_DETECTION_SECONDS = 5.0  # a disconnect later than this after a fault's end has another cause
 
 
 def judge(
@@ -25,13 +25,9 @@ def judge(
     accounts: Sequence[Account],
     survivors: Collection[int],
 ) -> dict[str, Any]:
-    """The numbers of a run.
+    """Build the report from the tape, the injected faults and the final accounts.
 
-    Args:
-        tape: of the run.
-        happened: what was done to it.
-        accounts: of its learners, when it was over.
-        survivors: learners whose last process came to the end of the run.
+    ``survivors`` are the learners whose last process reached the end of the run.
     """
     recorded = list(events.as_events(tape))
     began_at = next(event.time - event.seconds for event in recorded if isinstance(event, events.Start))
@@ -39,7 +35,7 @@ def judge(
     gaps = sorted(later - earlier for earlier, later in pairwise(merges))
     quantiles = {"median": 0.5, "p99": 0.99, "max": 1.0}
     return {
-        "faults": [_consequences(recorded, one, began_at) for one in happened],
+        "faults": [_describe_fault(recorded, one, began_at) for one in happened],
         "seconds_between_merges": max(gaps, default=None),
         "gaps": {
             "count": len(gaps),
@@ -54,7 +50,7 @@ def judge(
 
 
 def merged_tokens(tape: Sequence[events.Event | events.Line], seconds: float) -> float:
-    """Tokens merged in so many seconds from the first merge on, as a mean over the fragments."""
+    """Return the tokens merged within ``seconds`` of the first merge, averaged over the fragments."""
     recorded = list(events.as_events(tape))
     num_fragments = next((event.num_fragments for event in recorded if isinstance(event, events.Layout)), 1)
     rounds = [event for event in recorded if isinstance(event, events.Round)]
@@ -65,11 +61,10 @@ def merged_tokens(tape: Sequence[events.Event | events.Line], seconds: float) ->
 def unaccounted(
     tape: Iterable[events.Event | events.Line], accounts: Iterable[Account], survivors: Collection[int]
 ) -> list[str]:
-    """Whatever does not add up.
+    """Return every discrepancy in the token counts.
 
-    A process that came to the end of the run has counted its tokens itself. In each fragment the updates that were
-    merged of it must hold exactly these, but for those that it has said to have overwritten. For every process,
-    including the killed ones, the syncer's count of merged tokens must equal the tape's.
+    For each fragment, the merged updates of a process that finished must add up to its own token count, less the tokens
+    that it overwrote. For every process, including killed ones, the syncer's count must equal the tape's.
     """
     problems = []
     num_fragments = 1
@@ -111,12 +106,12 @@ def unaccounted(
     return problems
 
 
-def _consequences(tape: Sequence[events.Event], one: Happening, began_at: float) -> dict[str, Any]:
-    """After how many seconds the syncer noticed (or another one was there), and after how many merges went on."""
+def _describe_fault(tape: Sequence[events.Event], one: Happening, began_at: float) -> dict[str, Any]:
+    """Describe a fault, with the seconds until it was detected and until merging resumed."""
     fault = one.fault
     at = one.began_at - began_at
-    until = (one.ended_at or one.began_at) - began_at + _NOTICED_SECONDS
-    who = fault.learner_id if fault.concerns_one else None  # None: anybody
+    until = (one.ended_at or one.began_at) - began_at + _DETECTION_SECONDS
+    who = fault.learner_id if fault.concerns_one else None  # None matches any learner
     later = [event for event in tape if event.seconds >= at]
     if fault.kills_syncer:
         signs = (number for number, event in enumerate(later) if isinstance(event, events.Start))
@@ -158,7 +153,7 @@ def _is_merge_of(learner_id: int | None, event: events.Event) -> bool:
 
 
 def render(report: Mapping[str, Any]) -> Group:
-    """For a terminal."""
+    """Render the report for a terminal."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in ("time", "fault", "detected after", "merged again after"):
         table.add_column(column, justify="left" if column == "fault" else "right")

@@ -20,26 +20,26 @@ from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback
 from hf_diloco.data.sharding import shard_dataset
 from hf_diloco.integrations.transformers import DiLoCoCallback
 
-_TOKENS = 64  # of an example
+_TOKENS = 64  # per example
 _BATCH = 4
 _HELD_OUT_EXAMPLES = 512
 
 
 class Pace(TrainerCallback):
-    """No inner step takes less than this."""
+    """Enforces a minimum step time."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
         self._until = 0.0
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
-        """Wait for the beat."""
+        """Sleep until the previous step's minimum time has passed."""
         time.sleep(max(self._until - time.monotonic(), 0.0))
         self._until = time.monotonic() + self._seconds
 
 
 def examples() -> list[dict[str, list[int]]]:
-    """Pieces of the sources, in an order that is the same everywhere."""
+    """Split the standard library's source into examples, in the same order on every learner."""
     paths = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     data = b"".join(path.read_bytes() for path in paths)[: 4 << 20]
     pieces = [list(data[start : start + _TOKENS]) for start in range(0, len(data) - _TOKENS, _TOKENS)]
@@ -48,7 +48,7 @@ def examples() -> list[dict[str, list[int]]]:
 
 
 def model(seed: int) -> LlamaForCausalLM:
-    """A Llama of 0.2 million parameters."""
+    """Build a Llama with 0.2 million parameters."""
     torch.manual_seed(seed)
     config = LlamaConfig(
         vocab_size=256,
@@ -97,7 +97,7 @@ def main() -> None:
         callbacks=[Pace(options.step_seconds), DiLoCoCallback()],
     )
     trainer.train()
-    metrics = trainer.evaluate()  # of the global model: all learners have the same
+    metrics = trainer.evaluate()  # every learner now holds the global model
     (run / f"eval-{os.getpid()}").write_text(json.dumps(metrics))
     (run / f"eval-{os.getpid()}").replace(run / "eval.json")
 

@@ -34,18 +34,16 @@ from hf_diloco.syncer.disk.status_file import NO_SYNCER, OVER, LearnerStatus, St
 _PLAIN_EVERY_SECONDS = 5.0
 _COLORS = {"training": "green", "finished": "cyan", "disconnected": "red", "left": "dim", "idle": "yellow"}
 _WIDTH = 100  # columns, at most
-_MOST_ROWS = 14  # fits a terminal of 24 lines
-_MOST_DATASETS = 4
+_MAX_ROWS = 14  # fits a terminal of 24 lines
+_MAX_DATASETS = 4
 _NO_SYNCER_HINT = "Learners keep training and are merged when the syncer restarts. Last status:"
 _NO_LEARNERS_HINT = "A learner connects after it has loaded its model and data."
 
 
 class Display:
-    """Shows ``status.json`` as it changes. Use as a context manager.
+    """A context manager that shows the status: a live table on a terminal, otherwise plain lines every few seconds.
 
-    Args:
-        console: Output console. A terminal gets a live table; anything else gets plain lines every few seconds.
-        run_dir: Run directory to name in the hint about adding a learner.
+    ``run_dir`` is named in the hint about adding a learner.
     """
 
     def __init__(self, console: Console, run_dir: Path | None = None) -> None:
@@ -53,8 +51,8 @@ class Display:
         self._footer = (
             f"To add a learner: hf-diloco status {shlex.quote(str(shorter(run_dir)))} --join" if run_dir else ""
         )
-        is_screen = console.is_terminal and not console.is_dumb_terminal
-        self._live = Live(console=console, auto_refresh=False) if is_screen else None
+        is_interactive = console.is_terminal and not console.is_dumb_terminal
+        self._live = Live(console=console, auto_refresh=False) if is_interactive else None
         self._next_line = 0.0
         self._last_lines: list[str] = []
         self._last_status = Status()
@@ -80,7 +78,7 @@ class Display:
             self.message(warning, "yellow")
 
     def update(self, status: StatusLike, *, now: bool = False) -> None:
-        """Show this status; plain lines only every few seconds (or ``now``), and only when something changed."""
+        """Show a status if it has changed. Plain lines are rate-limited unless ``now`` is set."""
         status = as_status(status)
         if not status:
             return
@@ -100,7 +98,7 @@ class Display:
         if self._live:
             self.console.print(Text(text, style=style), soft_wrap=True)
             return
-        with contextlib.suppress(OSError):  # on a full disk, say: the run is worth more than the line
+        with contextlib.suppress(OSError):  # a full disk must not end the run
             self.console.file.write(f"{text}\n")
             self.console.file.flush()
 
@@ -117,9 +115,9 @@ def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
     if status.learners:
         lines += [_NO_SYNCER_HINT] if status.state == NO_SYNCER else []
         lines += [merges_line(status), network_line(status), evaluation_line(status)]
-        lines += coverage_lines(status)[:_MOST_DATASETS]
-        if len(status.coverage) > _MOST_DATASETS:
-            lines.append(f"data: and {len(status.coverage) - _MOST_DATASETS} more (see status --json)")
+        lines += coverage_lines(status)[:_MAX_DATASETS]
+        if len(status.coverage) > _MAX_DATASETS:
+            lines.append(f"data: and {len(status.coverage) - _MAX_DATASETS} more (see status --json)")
     else:
         lines.append(_NO_LEARNERS_HINT)
     below = _render_learners(status) if status.learners else []
@@ -133,7 +131,7 @@ def _render_learners(status: Status) -> list[ConsoleRenderable]:
     for column in cells(LearnerStatus(), status):
         table.add_column(column, justify="left" if column in ("learner", "state") else "right")
     notes = []
-    shown = sorted(status.learners, key=lambda learner: not note(learner))[:_MOST_ROWS]  # prefer those with a note
+    shown = sorted(status.learners, key=lambda learner: not note(learner))[:_MAX_ROWS]  # prefer those with a note
     for learner in sorted(shown, key=lambda learner: learner.learner_id):
         row = cells(learner, status)
         table.add_row(*(Text(cell, _COLORS.get(cell, "") if name == "state" else "") for name, cell in row.items()))

@@ -13,8 +13,8 @@ from rich.filesize import decimal
 
 from hf_diloco.syncer.disk.status_file import LearnerStatus, Status, StatusLike, as_status
 
-_MOST_NAMES = 4
-_FEWEST_MERGES = 3  # of each fragment; with fewer, two learners are as good as one (docs/quality.md)
+_MAX_NAMES = 4
+_MIN_MERGES = 3  # per fragment; with fewer, a second learner does not help (docs/quality.md)
 _BARS = "▁▂▃▄▅▆▇█"
 
 
@@ -46,7 +46,7 @@ def merges_line(status: Status) -> str:
     """Describe the merges and anything that delays them."""
     names = [str(learner_id) for learner_id in status.last_participants]
     plural = "s" if len(names) > 1 else ""
-    who = f"{len(names)} learners" if len(names) > _MOST_NAMES else f"learner{plural} {', '.join(names)}"
+    who = f"{len(names)} learners" if len(names) > _MAX_NAMES else f"learner{plural} {', '.join(names)}"
     parts = [f"{count(status.merges)} merges{f', the last from {who}' if names else ''}"]
     # The measured interval varies by a tenth even when the network and the syncer keep up.
     if status.sync_every and (status.effective_sync_every or 0) > 1.1 * status.sync_every:
@@ -74,7 +74,7 @@ def few_merges(status: Status) -> str:
     """Return a warning if a finished run merged too rarely to benefit from several learners."""
     if status.state != "finished" or not status.merges or not status.num_fragments:
         return ""
-    if (status.mean_participants or 0) <= 1 or status.merges >= _FEWEST_MERGES * status.num_fragments:
+    if (status.mean_participants or 0) <= 1 or status.merges >= _MIN_MERGES * status.num_fragments:
         return ""
     if any(learner.updates_refused for learner in status.learners):
         return "The syncer rejected updates. Check the learners' logs for a NaN or infinite loss."
@@ -180,36 +180,36 @@ def tokens(learner: LearnerStatus) -> str:
 
 
 def shorter(path: Path) -> Path:
-    """The same place, from the working directory or from the root, whichever takes fewer letters."""
+    """Return the shorter of the relative and the absolute form of a path."""
     return Path(min(os.path.relpath(path), str(path.absolute()), key=len))
 
 
 def number(value: object) -> float | None:
-    """``value`` if it is a finite number."""
+    """Return ``value`` as a float if it is a finite number, otherwise ``None``."""
     if not isinstance(value, int | float) or isinstance(value, bool) or not math.isfinite(value):
         return None
     return float(value)
 
 
 def count(value: object) -> str:
-    """A whole number with separators, or a dash."""
+    """Format an integer with separators, or a dash if it is missing."""
     found = number(value)
     return "-" if found is None else f"{found:,.0f}"
 
 
 def rate(value: object) -> str:
-    """A number a second: whole, unless it is small."""
+    """Format a rate as an integer, or with one decimal if it is below 10."""
     found = number(value)
     return f"{found:.1f}" if found is not None and 0 < found < 10 else count(found)
 
 
 def size(value: object) -> str:
-    """Bytes in a unit that suits, or a dash."""
+    """Format bytes with a unit, or a dash if the value is missing."""
     found = number(value)
     return "-" if found is None else decimal(int(found))
 
 
 def word(value: object, length: int = 20) -> str:
-    """A short printable text, or a dash: part of it may come from elsewhere."""
+    """Truncate untrusted text and remove its unprintable characters. Return a dash if nothing is left."""
     text = "".join(letter for letter in str(value) if letter.isprintable())[:length] if value is not None else ""
     return text or "-"

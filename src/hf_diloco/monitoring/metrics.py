@@ -60,14 +60,9 @@ def numbers(status: StatusLike) -> dict[str, dict[int | None, float]]:
 
 
 class Tracking:
-    """Logs the status to Accelerate's experiment trackers every ten seconds.
+    """Logs the status to Accelerate's experiment trackers every ten seconds, as a run named after ``directory``.
 
-    Args:
-        names: Comma-separated tracker names, as in Trainer's ``report_to``.
-        directory: The run directory. Its name becomes the name of the tracked run.
-
-    Raises:
-        ConfigError: A tracker is unknown or not installed.
+    ``names`` is comma-separated, as in Trainer's ``report_to``. An unknown or missing tracker raises ``ConfigError``.
     """
 
     def __init__(self, names: str, directory: Path) -> None:
@@ -75,7 +70,7 @@ class Tracking:
 
         try:
             with warnings.catch_warnings():
-                warnings.filterwarnings("ignore", "`log_with=")  # of those that are not installed
+                warnings.filterwarnings("ignore", "`log_with=")  # Accelerate's warning about missing trackers
                 self._accelerator = Accelerator(cpu=True, log_with=names.split(","), project_dir=directory)
         except (ImportError, ValueError) as error:
             raise ConfigError(f"--report-to {names}: {error}") from error

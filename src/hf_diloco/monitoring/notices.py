@@ -14,10 +14,7 @@ _SHARD_LOST = re.compile(SHARD_DISCONNECTED.format(index=r"(\d+)"))  # the tape 
 
 
 class Notices:
-    """Follows the event tape for warnings, rejected learners and lost progress.
-
-    Args:
-        tape: The run's ``tape.jsonl``, which may not exist yet. Existing events are skipped.
+    """Follows a tape, which may not exist yet, for new warnings, rejected learners and lost progress.
 
     Attributes:
         merged: The most recently merged incarnation of each learner. The key None holds the syncer's.
@@ -32,9 +29,9 @@ class Notices:
         self._seen_bytes = whole_bytes(tape) if tape.exists() else 0
 
     def new(self) -> list[str]:
-        """What has been added since the last call."""
+        """Return the messages for the events since the last call."""
         texts: list[str | None] = []
-        with contextlib.suppress(FileNotFoundError):  # not there yet
+        with contextlib.suppress(FileNotFoundError):  # not created yet
             for end, event in follow_events(self._tape, self._seen_bytes):
                 self._seen_bytes = end
                 if isinstance(event, events.Round):

@@ -98,12 +98,12 @@ def ask_status(run: str) -> dict[str, Any]:
 
 
 def is_address(run: str) -> bool:
-    """Whether ``run`` is ``HOST:PORT`` rather than a path."""
+    """Return whether ``run`` is ``HOST:PORT`` rather than a path."""
     return run.rpartition(":")[2].isdigit() and not Path(run).exists()
 
 
 def _ask(address: str) -> dict[str, Any]:
-    """What the syncer there says of its run."""
+    """Request the status from the syncer at an address."""
     from hf_diloco.config import DiLoCoPlugin
     from hf_diloco.links.port.inquiry import ask
     from hf_diloco.links.port.token import read_token

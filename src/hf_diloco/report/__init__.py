@@ -1,1 +1,1 @@
-"""What became of a run, in pictures: the event tape as one page."""
+"""Renders a run's event tape as an HTML report."""

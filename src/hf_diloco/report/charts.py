@@ -1,4 +1,4 @@
-"""The pictures of a run."""
+"""The charts of the report."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from hf_diloco.report.timeline import Story
 
 Numbers = NDArray[np.float64]
 
-_MOST_BINS = 600
-_MERGES_A_BIN = 4
-_ORANGE, _TEAL, _GREY = "#f97316", "#14b8a6", "#94a3b8"  # these, and those below, are readable on light and on dark
+_MAX_BINS = 600
+_MERGES_PER_BIN = 4
+_ORANGE, _TEAL, _GREY = "#f97316", "#14b8a6", "#94a3b8"  # all colors are legible on light and dark backgrounds
 _STATES = {
     "training": ("training", "rgba(20, 184, 166, 0.35)"),
     "recovering": ("joining, recovering", "#fbbf24"),
@@ -23,32 +23,32 @@ _STATES = {
     "dead": ("down", "#ef4444"),
 }
 _UNITS = ((3 * 86400, 86400, "days"), (3 * 3600, 3600, "hours"), (180, 60, "minutes"), (0, 1, "seconds"))
-_MANY_FAULTS = 60  # on one line
+_MANY_FAULTS = 60  # from this number on, markers are smaller
 _TOP, _BOTTOM, _GAP = 40, 40, 60  # pixels
 
 
-class _Time:
-    """The axis of all pictures, in a unit that suits, and cut into bins."""
+class _TimeAxis:
+    """The shared time axis, with a suitable unit and equal bins."""
 
     def __init__(self, story: Story) -> None:
         length = max(story.end, 1e-3)
         self._unit_seconds, self.unit = next((size, name) for least, size, name in _UNITS if length >= least)
         self.range = [0.0, length / self._unit_seconds]
-        num_bins = min(max(len(story.merges) // _MERGES_A_BIN, 1), _MOST_BINS)
+        num_bins = min(max(len(story.merges) // _MERGES_PER_BIN, 1), _MAX_BINS)
         self.edges = np.linspace(0, length, num_bins + 1)
         self.centers = self.place((self.edges[1:] + self.edges[:-1]) / 2)
-        self.x = {"x0": self.centers[0], "dx": self.range[1] / num_bins}  # the same, for plotly, in two numbers
+        self.x = {"x0": self.centers[0], "dx": self.range[1] / num_bins}  # the centers in Plotly's compact form
 
     def place(self, at: ArrayLike) -> Numbers:
-        """Where on the axis these times are."""
+        """Convert seconds to axis coordinates."""
         return np.asarray(at) / self._unit_seconds
 
     def sum(self, at: ArrayLike, values: ArrayLike | None = None) -> Numbers:
-        """Of the values in each bin; their number, if there are none."""
+        """Sum the values in each bin, or count the times if no values are given."""
         return np.histogram(at, self.edges, weights=values)[0].astype(float)
 
     def mean(self, at: ArrayLike, values: ArrayLike) -> Numbers:
-        """Of the values in each bin; NaN, which is a gap in a line, where there are none."""
+        """Average the values in each bin. An empty bin is NaN, which Plotly draws as a gap."""
         at = np.asarray(at)
         values = np.asarray(values)
         kept = np.isfinite(values)
@@ -57,8 +57,8 @@ class _Time:
 
 
 def timeline(story: Story) -> Figure:
-    """Loss, learners and participants over one time axis."""
-    time = _Time(story)
+    """Plot the loss, learner states and merge participants on a shared time axis."""
+    time = _TimeAxis(story)
     ids = sorted({spell.learner_id for spell in story.spells})
     loss_title = "Loss" if np.isfinite(story.participations[2::3]).any() else "Loss (not recorded)"
     heights = [260, min(max(36 * len(ids), 90), 600), 110]
@@ -88,13 +88,13 @@ def timeline(story: Story) -> Figure:
     step = -(-len(ids) // 20)
     figure.update_yaxes(row=2, tickvals=list(range(0, len(ids), step)), ticktext=[str(one) for one in ids[::step]])
     figure.update_yaxes(row=3, rangemode="tozero")
-    of_loss = {**figure.layout.legend.to_plotly_json(), "y": figure.layout.yaxis.domain[1]}
-    figure.update_layout(legend_y=figure.layout.yaxis2.domain[1], legend2=of_loss)
+    loss_legend = {**figure.layout.legend.to_plotly_json(), "y": figure.layout.yaxis.domain[1]}
+    figure.update_layout(legend_y=figure.layout.yaxis2.domain[1], legend2=loss_legend)
     return figure
 
 
-def _draw_learners(figure: Figure, story: Story, time: _Time, rows: dict[int, int], width: float) -> None:
-    """What each was doing when, to the moment."""
+def _draw_learners(figure: Figure, story: Story, time: _TimeAxis, rows: dict[int, int], width: float) -> None:
+    """Draw a bar for each interval that a learner spent in one state."""
     for state, (name, color) in _STATES.items():
         spells = [spell for spell in story.spells if spell.state == state]
         begin = time.place([spell.begin for spell in spells])
@@ -108,8 +108,8 @@ def _draw_learners(figure: Figure, story: Story, time: _Time, rows: dict[int, in
         )  # fmt: skip
 
 
-def _draw_merging(figure: Figure, time: _Time, updates: Numbers, rows: dict[int, int], gap: int) -> None:
-    """In which share of the merges each took part."""
+def _draw_merging(figure: Figure, time: _TimeAxis, updates: Numbers, rows: dict[int, int], gap: int) -> None:
+    """Shade each learner by the fraction of merges that it took part in."""
     merges = time.sum(np.unique(updates[:, 0]))
     shares = [time.sum(updates[updates[:, 1] == learner_id, 0]) / np.maximum(merges, 1) for learner_id in rows]
     figure.add_heatmap(
@@ -119,10 +119,10 @@ def _draw_merging(figure: Figure, time: _Time, updates: Numbers, rows: dict[int,
     )  # fmt: skip
 
 
-def _draw_loss(figure: Figure, story: Story, time: _Time, updates: Numbers, ids: list[int]) -> Numbers:
-    """Of each learner, and their mean, which is returned."""
-    color = f"rgba(148, 163, 184, {max(0.12, len(ids) ** -0.5):.2f})"  # many make a cloud
-    _name(figure, "each learner", mode="lines", line={"color": _GREY, "width": 1})
+def _draw_loss(figure: Figure, story: Story, time: _TimeAxis, updates: Numbers, ids: list[int]) -> Numbers:
+    """Draw each learner's loss and the mean, and return the mean."""
+    color = f"rgba(148, 163, 184, {max(0.12, len(ids) ** -0.5):.2f})"  # fainter with more learners
+    _add_legend_entry(figure, "each learner", mode="lines", line={"color": _GREY, "width": 1})
     for learner_id in ids:
         own = updates[updates[:, 1] == learner_id]
         _line(figure, time, time.mean(own[:, 0], own[:, 2]), f"learner {learner_id}", color, width=1)
@@ -137,7 +137,7 @@ def _draw_loss(figure: Figure, story: Story, time: _Time, updates: Numbers, ids:
             x=time.place(at),
             y=losses,
             name="global model, evaluated",
-            mode="lines+markers",  # there may be one only
+            mode="lines+markers",  # a single evaluation would be invisible as a line
             marker={"size": 5},
             line={"color": _TEAL},
             legend="legend2",
@@ -147,8 +147,10 @@ def _draw_loss(figure: Figure, story: Story, time: _Time, updates: Numbers, ids:
     return mean
 
 
-def _draw_faults(figure: Figure, story: Story, time: _Time, rows: dict[int, int], loss: Numbers, size: float) -> None:
-    """A mark for each, at its learner and on the loss."""
+def _draw_faults(
+    figure: Figure, story: Story, time: _TimeAxis, rows: dict[int, int], loss: Numbers, size: float
+) -> None:
+    """Mark each fault on its learner's row and on the loss curve."""
     faults = [one for one in story.incidents if one.is_fault]
     at = time.place([one.at for one in faults])
     texts = [f"{'syncer' if one.learner_id is None else f'learner {one.learner_id}'}: {one.what}" for one in faults]
@@ -161,19 +163,19 @@ def _draw_faults(figure: Figure, story: Story, time: _Time, rows: dict[int, int]
         )  # fmt: skip
     places = [rows.get(one.learner_id) if one.learner_id is not None else None for one in faults]
     figure.add_scatter(x=at, y=places, text=texts, marker={**marker, "size": size}, row=2, col=1, **marks)
-    _name(figure, "fault", mode="markers", marker={"symbol": "x", "size": 9})
+    _add_legend_entry(figure, "fault", mode="markers", marker={"symbol": "x", "size": 9})
 
 
-def _name(figure: Figure, name: str, **look: Any) -> None:
-    """What looks so in the picture of the loss, in its legend."""
-    figure.add_scatter(x=[None], y=[None], name=name, showlegend=True, legend="legend2", row=1, col=1, **look)
+def _add_legend_entry(figure: Figure, name: str, **style: Any) -> None:
+    """Add an entry to the legend of the loss chart."""
+    figure.add_scatter(x=[None], y=[None], name=name, showlegend=True, legend="legend2", row=1, col=1, **style)
 
 
 def details(story: Story) -> list[Figure]:
-    """Tokens, synchronization interval, staleness and network."""
-    time = _Time(story)
+    """Plot tokens, synchronization interval, staleness and bandwidth."""
+    time = _TimeAxis(story)
     at = _merges(story, "at")
-    tokens = _small("Tokens", time)
+    tokens = _small_figure("Tokens", time)
     for name, color in (("merged", _TEAL), ("under_way", _STATES["recovering"][1]), ("lost", _STATES["dead"][1])):
         values = [getattr(merge.tokens, name) for merge in story.merges]
         _line(
@@ -187,12 +189,12 @@ def details(story: Story) -> list[Figure]:
             stackgaps="interpolate",
             showlegend=True,
         )
-    interval = _small("Steps between merges of a fragment (effective H)", time)
+    interval = _small_figure("Steps between merges of a fragment (effective H)", time)
     _line(interval, time, time.mean(at, _merges(story, "sync_every")), "H", _TEAL)
-    staleness = _small("Staleness: steps until a learner applies a merge", time)
+    staleness = _small_figure("Staleness: steps until a learner applies a merge", time)
     arrivals = np.frombuffer(story.arrivals).reshape(-1, 2)
     _line(staleness, time, time.mean(arrivals[:, 0], arrivals[:, 1]), "steps", _TEAL)
-    network = _small("Syncer bandwidth (bytes/s)", time)
+    network = _small_figure("Syncer bandwidth (bytes/s)", time)
     for name, color in (("received", _TEAL), ("sent", _ORANGE)):
         rate = time.sum(at, _merges(story, f"bytes_{name}")) / np.diff(time.edges)
         _line(network, time, rate, name, color, showlegend=True)
@@ -203,15 +205,15 @@ def _merges(story: Story, name: str) -> Numbers:
     return np.array([getattr(merge, name) for merge in story.merges], dtype=float)
 
 
-def _small(title: str, time: _Time) -> Figure:
+def _small_figure(title: str, time: _TimeAxis) -> Figure:
     figure = make_subplots(subplot_titles=(title,))
     _style(figure, 170, time)
     figure.update_yaxes(rangemode="tozero")
     return figure
 
 
-def _style(figure: Figure, height: float, time: _Time, num_rows: int = 1) -> None:
-    """Colors of text and grid are the page's."""
+def _style(figure: Figure, height: float, time: _TimeAxis, num_rows: int = 1) -> None:
+    """Apply the shared layout. The page's CSS sets the text and grid colors."""
     figure.update_layout(
         height=height + _TOP + _BOTTOM, margin={"l": 52, "r": 8, "t": _TOP, "b": _BOTTOM}, barmode="overlay",
         paper_bgcolor="rgba(0,0,0,0)", plot_bgcolor="rgba(0,0,0,0)", showlegend=True,
@@ -225,9 +227,17 @@ def _style(figure: Figure, height: float, time: _Time, num_rows: int = 1) -> Non
 
 
 def _line(
-    figure: Figure, time: _Time, values: Numbers, name: str, color: str, *, width: float = 2, row: int = 1, **how: Any
+    figure: Figure,
+    time: _TimeAxis,
+    values: Numbers,
+    name: str,
+    color: str,
+    *,
+    width: float = 2,
+    row: int = 1,
+    **style: Any,
 ) -> None:
     figure.add_scatter(
         **time.x, y=values.astype(np.float32), name=name, mode="lines", line={"color": color, "width": width},
-        row=row, col=1, **{"showlegend": False, **how},
+        row=row, col=1, **{"showlegend": False, **style},
     )  # fmt: skip

@@ -1,4 +1,4 @@
-"""The page that `hf-diloco report` writes: one HTML file with all that it needs in it."""
+"""The self-contained HTML page that `hf-diloco report` writes."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from hf_diloco.report.timeline import Incident, Story
 
 
 def page(story: Story, title: str) -> str:
-    """The run as HTML; it has merged at least once."""
+    """Render a run that has at least one merge as HTML."""
     tokens = story.tokens
     trained = sum(tokens)
     learner_ids = {spell.learner_id for spell in story.spells}
     gaps = np.diff([merge.at for merge in story.merges])
-    done = [one for one in story.incidents if one.what == "injected fault"]  # by hf-diloco chaos: not all are noticed
-    faults = len(done) or sum(one.times for one in story.incidents if one.is_fault)
+    injected = [one for one in story.incidents if one.what == "injected fault"]  # some go undetected
+    faults = len(injected) or sum(one.times for one in story.incidents if one.is_fault)
     numbers = {
         "merges": f"{len(story.merges):,}",
         "longest time without a merge": seconds(gaps.max() if gaps.size else None),
@@ -37,13 +37,13 @@ def page(story: Story, title: str) -> str:
     state = "finished" if story.has_finished else "not finished"
     began = datetime.datetime.fromtimestamp(story.began_at or 0, datetime.timezone.utc)
     when = f"· started {began:%Y-%m-%d %H:%M} UTC" if story.began_at else "· simulated"
-    of_all = f" of {story.total_steps:,}" if story.total_steps else ""
+    of_total = f" of {story.total_steps:,}" if story.total_steps else ""
     figures = [f"<section>{_figure(figure)}</section>" for figure in charts.details(story)]
     return Template(files(__package__).joinpath("page.html").read_text(encoding="utf-8")).substitute(
         title=escape(title),
-        headline=f"{_several(len(learner_ids), 'learner')}, {_several(faults, 'fault')}, one model",
+        headline=f"{_plural(len(learner_ids), 'learner')}, {_plural(faults, 'fault')}, one model",
         subtitle=f"{escape(title)} · {state} at step {min(story.outer_step, story.total_steps or math.inf):,}"
-        f"{of_all} · {clock(story.end)} {when}",
+        f"{of_total} · {clock(story.end)} {when}",
         numbers="".join(f"<section><b>{value}</b><p>{name}</p></section>" for name, value in numbers.items()),
         timeline=f"<script>{get_plotlyjs()}</script>{_figure(charts.timeline(story))}",
         details="".join(figures),
@@ -93,12 +93,12 @@ def _row(texts: Iterable[str], numbers: Iterable[str], cell: str = "td") -> str:
     return f"<tr>{left}{''.join(f'<{cell} class=right>{text}</{cell}>' for text in numbers)}</tr>"
 
 
-def _several(number: int, what: str) -> str:
+def _plural(number: int, what: str) -> str:
     return f"{number:,} {what}{'' if number == 1 else 's'}"
 
 
 def short(number: float) -> str:
-    """Three digits or so, and a unit: 12.3 M."""
+    """Format a number with three significant digits and an SI prefix, as in 12.3 M."""
     for power, unit in ((12, "T"), (9, "G"), (6, "M"), (3, "k")):
         if number >= 10**power:
             return f"{number / 10**power:.3g} {unit}"
@@ -106,12 +106,12 @@ def short(number: float) -> str:
 
 
 def seconds(value: float | None) -> str:
-    """Of a duration."""
+    """Format a duration."""
     if value is None:
         return "–"
     return f"{value:.2f} s" if value < 10 else f"{value:.0f} s" if value < 120 else clock(value)
 
 
 def clock(value: float) -> str:
-    """As hours, minutes and seconds."""
+    """Format a duration as hours, minutes and seconds."""
     return str(datetime.timedelta(seconds=round(value)))

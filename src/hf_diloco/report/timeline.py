@@ -1,4 +1,4 @@
-"""What happened to a run, as its event tape tells it."""
+"""Reconstructs the timeline of a run from its event tape."""
 
 from __future__ import annotations
 
@@ -18,34 +18,34 @@ _OBEYS = "told to stop"  # the reason of a learner that got a signal
 
 @dataclass
 class Incident:
-    """Something that went wrong. Durations are in seconds; None: it never came to that, or nobody can tell."""
+    """A failure or warning. A duration is ``None`` if it is unknown or the event never happened."""
 
     at: float
     learner_id: int | None  # None: the syncer
     what: str
     reason: str
-    noticed_seconds: float | None = None  # since the learner's last sign of life, so at most this long after the fault
-    back_seconds: float | None = None  # until it was linked again
-    merged_seconds: float | None = None  # until it was merged again; of the syncer: until anybody was
-    times: int = 1  # in a row
+    noticed_seconds: float | None = None  # since the learner's last activity; an upper bound on the detection time
+    back_seconds: float | None = None  # until it reconnected
+    merged_seconds: float | None = None  # until its next merge; for the syncer, until any merge
+    times: int = 1  # consecutive occurrences
 
     @property
     def is_fault(self) -> bool:
-        """Somebody was gone or was sent away, which a warning and a planned pause do not mean."""
+        """Whether this is a failure or rejection, as opposed to a warning or a planned stop."""
         return self.what not in ("warned", "was stopped")
 
 
 class Spell(NamedTuple):
-    """A time that a learner spent in one state."""
+    """An interval that a learner spent in one state."""
 
     learner_id: int
-    state: str  # recovering (linked, not merged yet), training, away (cut off, training alone), dead
+    state: str  # recovering (connected, not merged yet), training, away (disconnected, still training) or dead
     begin: float
     end: float
 
 
 class Merge(NamedTuple):
-    """One round, and how the run stood after it."""
+    """One merge, with the run's token counts after it."""
 
     at: float
     num_participants: int
@@ -56,10 +56,10 @@ class Merge(NamedTuple):
 
 
 class Tokens(NamedTuple):
-    """What became of all tokens that were trained; a token counts by the mean over the fragments."""
+    """Trained tokens by outcome, averaged over the fragments."""
 
     merged: float
-    under_way: float
+    pending: float
     lost: float
 
 
@@ -67,15 +67,16 @@ class Tokens(NamedTuple):
 class _Learner:
     learner_id: int
     process: str = ""
-    state: str = "gone"  # before it joins and after it took leave; "lost": away or dead, which its return will show
+    # "gone" before joining and after leaving; "lost" until a reconnect shows whether it was away or dead
+    state: str = "gone"
     since: float = 0.0
-    last_sign: float = 0.0
-    incident: Incident | None = None  # that is not over
+    last_seen: float = 0.0
+    incident: Incident | None = None  # not resolved yet
 
 
 @dataclass
 class _Process:
-    """Tokens of one process of a learner."""
+    """The token counts of one learner process."""
 
     trained: float = 0.0
     merged: float = 0.0
@@ -84,15 +85,15 @@ class _Process:
 
 @dataclass
 class Story:
-    """Made by :meth:`read`. Times are in seconds since the first learner joined, without pauses between launches."""
+    """Filled by :meth:`read`. Times are seconds since the first learner joined, excluding pauses between launches."""
 
     spells: list[Spell] = field(default_factory=list)
     incidents: list[Incident] = field(default_factory=list)
     merges: list[Merge] = field(default_factory=list)
     outages: list[tuple[float, float]] = field(default_factory=list)  # of the syncer
-    # Many: an update of each learner in each round. Three and two numbers for each of them, one after the other.
+    # Flat arrays, because there is one record per learner and merge.
     participations: array[float] = field(default_factory=lambda: array("d"))  # time, learner id, its loss or NaN
-    arrivals: array[float] = field(default_factory=lambda: array("d"))  # time, outer steps since the merge that arrived
+    arrivals: array[float] = field(default_factory=lambda: array("d"))  # time, staleness in steps
     evaluations: list[tuple[float, float]] = field(default_factory=list)  # time, loss of the global model
     coverage: tuple[Coverage, ...] = ()  # as of the last checkpoint, or the end of the run
     began_at: float | None = None  # wall clock
@@ -102,14 +103,14 @@ class Story:
     outer_step: int = 0
     _num_fragments: int = 1
     _pauses: float = 0.0
-    _stopped_at: float | None = None  # by the tape's clock; None: not between two launches
+    _stopped_at: float | None = None  # tape time of the last clean shutdown, until the next start
     _learners: dict[int, _Learner] = field(default_factory=dict)
     _merged_at_step: dict[int, int] = field(default_factory=dict)  # by fragment
     _processes: dict[str, _Process] = field(default_factory=lambda: defaultdict(_Process))
-    _outage: Incident | None = None  # no merge since
+    _outage: Incident | None = None  # not followed by a merge yet
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> Story:
-        """Take in a whole tape, oldest event first."""
+        """Read a whole tape, oldest event first."""
         handlers: dict[type[events.Event], Callable[[Any, float], None]] = {
             events.Start: self._on_start,
             events.Join: self._on_join,
@@ -125,29 +126,27 @@ class Story:
             events.Warned: self._on_warning,
         }
         for event in events.as_events(lines):
-            if not self._learners or isinstance(event, events.Finish):  # nobody trains: time stands still
+            if not self._learners or isinstance(event, events.Finish):  # the clock stops while no learner is training
                 self._pauses = event.seconds - self.end
             now = event.seconds - self._pauses
             if handle := handlers.get(type(event)):
                 handle(event, now)
-            if not isinstance(event, events.Fault):  # nobody may have been there to write anything
+            if not isinstance(event, events.Fault):  # a fault can be injected while the syncer is down
                 self.end = now
         for learner in self._learners.values():
-            self._turn(learner, "gone", self.end)
+            self._set_state(learner, "gone", self.end)
         self.incidents.sort(key=lambda one: one.at)
         return self
 
     @property
     def tokens(self) -> Tokens:
-        """As of now."""
+        """The token counts so far."""
         merged = 0.0
         left = {True: 0.0, False: 0.0}
         for process in self._processes.values():
             merged += process.merged
             left[process.has_ended] += process.trained - process.merged
-        return Tokens(merged, under_way=left[False], lost=left[True])
-
-    # ----------------------------------------------------------------------------------------- who is there, who is not
+        return Tokens(merged, pending=left[False], lost=left[True])
 
     def _on_start(self, event: events.Start, now: float) -> None:
         if self.began_at is None:
@@ -163,20 +162,20 @@ class Story:
             self.outages.append((self.end, now))
             for learner in self._learners.values():
                 if learner.state in ("recovering", "training"):
-                    self._turn(learner, "lost", self.end)
+                    self._set_state(learner, "lost", self.end)
         self._stopped_at = None
         self.has_finished = False
 
     def _on_join(self, event: events.Join, now: float) -> None:
         learner = self._learner(event.learner_id)
         if learner.state in ("recovering", "training"):
-            self._lose(learner, now, "its connection was replaced")
+            self._on_lost(learner, now, "its connection was replaced")
         is_same = learner.process == event.incarnation
         if learner.process and not is_same:
             self._processes[learner.process].has_ended = True
             if learner.state == "lost" and learner.incident is None:
-                self._lose(learner, learner.since, "while the syncer was down")
-                self.incidents[-1].noticed_seconds = None  # nobody was there to notice
+                self._on_lost(learner, learner.since, "while the syncer was down")
+                self.incidents[-1].noticed_seconds = None  # there was no syncer to detect it
         if incident := learner.incident:
             incident.back_seconds = now - incident.at
             if incident.what == "died" and is_same:
@@ -185,28 +184,28 @@ class Story:
                 self.incidents.append(incident)
         if learner.state == "lost":
             learner.state = "away" if is_same else "dead"
-        self._turn(learner, "recovering", now)
+        self._set_state(learner, "recovering", now)
         learner.process = event.incarnation
-        learner.last_sign = now
+        learner.last_seen = now
         self._processes[learner.process].has_ended = False
 
     def _on_leave(self, event: events.Leave, now: float) -> None:
         learner = self._learner(event.learner_id)
         if not event.for_good:
-            self._lose(learner, now, event.reason)
+            self._on_lost(learner, now, event.reason)
             return
-        self._turn(learner, "gone", now)
+        self._set_state(learner, "gone", now)
         self._processes[learner.process].has_ended = True
-        learner.incident = Incident(now, learner.learner_id, "left", event.reason)  # if it ever comes back
+        learner.incident = Incident(now, learner.learner_id, "left", event.reason)  # listed only if it rejoins
 
-    def _lose(self, learner: _Learner, at: float, reason: str) -> None:
-        noticed = max(at - learner.last_sign, 0.0)
+    def _on_lost(self, learner: _Learner, at: float, reason: str) -> None:
+        noticed = max(at - learner.last_seen, 0.0)
         what = "was preempted" if reason.startswith(_OBEYS) else "died"
         learner.incident = Incident(at, learner.learner_id, what, reason, noticed_seconds=noticed)
         self.incidents.append(learner.incident)
-        self._turn(learner, "lost", at)
+        self._set_state(learner, "lost", at)
 
-    def _turn(self, learner: _Learner, state: str, now: float) -> None:
+    def _set_state(self, learner: _Learner, state: str, now: float) -> None:
         if learner.state != "gone" and now > learner.since:
             known = "dead" if learner.state == "lost" else learner.state
             self.spells.append(Spell(learner.learner_id, known, learner.since, now))
@@ -220,17 +219,15 @@ class Story:
         last_merge = self.merges[-1].at if self.merges else 0.0
         for learner in self._learners.values():
             self._processes[learner.process].has_ended = True
-            obeyed = learner.incident is not None and learner.incident.what == "was preempted"
-            if learner.state == "lost" and (obeyed if event.stopped else learner.since >= last_merge):
-                learner.state = "gone"  # its link ended because the run had, or was stopped
+            was_preempted = learner.incident is not None and learner.incident.what == "was preempted"
+            if learner.state == "lost" and (was_preempted if event.stopped else learner.since >= last_merge):
+                learner.state = "gone"  # it disconnected because the run ended or was stopped
                 self.incidents = [one for one in self.incidents if one is not learner.incident]
-            self._turn(learner, "gone", now)
+            self._set_state(learner, "gone", now)
         self._learners = {}
 
     def _learner(self, learner_id: int) -> _Learner:
         return self._learners.setdefault(learner_id, _Learner(learner_id))
-
-    # -------------------------------------------------------------------------------------------------- what was merged
 
     def _on_layout(self, event: events.Layout, now: float) -> None:
         self._num_fragments = event.num_fragments
@@ -242,7 +239,7 @@ class Story:
             self._count(participant)
             learner = self._learner(participant.learner_id)
             if learner.state == "recovering":
-                self._turn(learner, "training", now)
+                self._set_state(learner, "training", now)
                 if learner.incident:
                     learner.incident.merged_seconds = now - learner.incident.at
                     learner.incident = None
@@ -266,8 +263,8 @@ class Story:
 
     def _on_applied(self, event: events.Applied, now: float) -> None:
         learner = self._learner(event.learner_id)
-        learner.last_sign = now
-        if learner.state == "training":  # one that has just joined is given everything, however old
+        learner.last_seen = now
+        if learner.state == "training":  # a joining learner receives every fragment, however old
             self.arrivals.extend((now, self.outer_step - event.version.outer_step))
 
     def _count(self, participant: events.Participant) -> None:
@@ -275,20 +272,18 @@ class Story:
         process.merged += participant.tokens / self._num_fragments
         process.trained = max(process.trained, participant.tokens_trained, process.merged)
 
-    # ---------------------------------------------------------------------------------------------- what else was said
-
     def _on_refusal(self, event: events.Refusal, now: float) -> None:
         if event.rejects_learner or event.rejects_update:  # a rejected fragment is only sent again
             what = "sent an invalid update" if event.rejects_update else "was rejected"
-            self._say(Incident(now, event.learner_id, what, event.reason))
+            self._add_incident(Incident(now, event.learner_id, what, event.reason))
 
     def _on_fault(self, event: events.Fault, now: float) -> None:
         self.incidents.append(Incident(now, event.learner_id, "injected fault", event.fault))
 
     def _on_warning(self, event: events.Warned, now: float) -> None:
-        self._say(Incident(now, None, "warned", event.text))
+        self._add_incident(Incident(now, None, "warned", event.text))
 
-    def _say(self, incident: Incident) -> None:
+    def _add_incident(self, incident: Incident) -> None:
         for last in self.incidents[-1:]:
             if (last.learner_id, last.what, last.reason) == (incident.learner_id, incident.what, incident.reason):
                 last.times += 1

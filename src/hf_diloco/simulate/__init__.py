@@ -1,1 +1,1 @@
-"""Runs in virtual time: the protocol as it is, without processes, links or a clock."""
+"""Simulation in virtual time, capacity planning and replay of event tapes."""

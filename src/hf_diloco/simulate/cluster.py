@@ -12,9 +12,9 @@ from hf_diloco.errors import ConfigError
 METHODS = ("data-parallel", "elastic data-parallel", "synchronous DiLoCo", "streaming DiLoCo", "decoupled DiLoCo")
 DATA_PARALLEL, ELASTIC, SYNCHRONOUS, STREAMING, DECOUPLED = METHODS
 
-_NUM_BLOCKS = 36  # of the model: data-parallel training sends the gradients of one while it computes those of the next
-_BACKWARD = 2 / 3  # its share of a step
-_FEWEST_STEPS_BETWEEN_FAILURES = 0.01  # of any chip
+_NUM_BLOCKS = 36  # data-parallel training overlaps one block's all-reduce with the next block's backward pass
+_BACKWARD = 2 / 3  # the backward pass's fraction of a step
+_MIN_STEPS_BETWEEN_FAILURES = 0.01  # across all chips
 
 
 def _setting(default: Any, help: str) -> Any:
@@ -23,11 +23,7 @@ def _setting(default: Any, help: str) -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class Cluster:
-    """A cluster's machines, failure rates and network.
-
-    Raises:
-        ConfigError: a value is out of range, or there are more learners than slices.
-    """
+    """A cluster's machines, failure rates and network. Invalid values raise ``ConfigError``."""
 
     num_chips: int = _setting(16384, "Total number of accelerators.")
     chips_per_slice: int = _setting(8, "Accelerators that fail together, such as a node. Leftover chips are unused.")
@@ -65,11 +61,16 @@ class Cluster:
         require(self, "slowdown", 1 <= self.slowdown < math.inf, "at least 1, and finite")
         in_range = self.step_seconds != () and all(0 < seconds < math.inf for seconds in self.step_seconds)
         require(self, "step_seconds", in_range, "above 0, and finite")
-        most = self.num_learners + self.num_scavenged_learners
-        require(self, "step_seconds", len(self.step_seconds) <= most, f"at most {most}, one for each learner")
+        max_learners = self.num_learners + self.num_scavenged_learners
+        require(
+            self,
+            "step_seconds",
+            len(self.step_seconds) <= max_learners,
+            f"at most {max_learners}, one for each learner",
+        )
         require(self, "scavenged_hours", 0 < self.scavenged_hours < 24, "above 0 and below 24")
         seconds_between_failures = 3600 * self.chip_hours_between_failures / self.num_chips
-        if seconds_between_failures < _FEWEST_STEPS_BETWEEN_FAILURES * min(self.step_seconds):
+        if seconds_between_failures < _MIN_STEPS_BETWEEN_FAILURES * min(self.step_seconds):
             raise ConfigError(
                 f"chip_hours_between_failures={self.chip_hours_between_failures:g} means a failure every "
                 f"{seconds_between_failures:.2g} s with {self.num_chips:,} chips, so no step completes. Pass the "
@@ -83,22 +84,22 @@ class Cluster:
 
     @property
     def num_slices(self) -> int:
-        """Whole ones, without those of scavenged learners."""
+        """The number of complete slices, excluding those of scavenged learners."""
         return self.num_chips // self.chips_per_slice
 
     def transfer_seconds(self, num_values: float, wire_format: str) -> float:
-        """How long these values take on a line."""
+        """Return the time to send ``num_values`` at one site's bandwidth."""
         values_in_block, bytes_of_block = WIRE_FORMATS[wire_format]
         return 8e-9 * num_values * bytes_of_block / values_in_block / self.line_gbits
 
     def stall_seconds(self, method: str, config: SyncerConfig, *, num_sites: int, step_seconds: float) -> float:
-        """How long the network holds each step up, beside what it does during the step (a ring over the sites)."""
+        """Return the time per step of a ring all-reduce across sites that is not overlapped with computation."""
         if method == DECOUPLED or num_sites == 1:
             return 0.0
-        on_ring = 2 * (num_sites - 1) / num_sites
+        ring_factor = 2 * (num_sites - 1) / num_sites
         if method in (DATA_PARALLEL, ELASTIC):
-            seconds = on_ring * self.transfer_seconds(self.num_parameters, "bf16")
+            seconds = ring_factor * self.transfer_seconds(self.num_parameters, "bf16")
             return max(seconds - _BACKWARD * (1 - 1 / _NUM_BLOCKS) * step_seconds, seconds / _NUM_BLOCKS)
-        seconds = on_ring * self.transfer_seconds(self.num_parameters, config.wire_format)
+        seconds = ring_factor * self.transfer_seconds(self.num_parameters, config.wire_format)
         num_hidden = min(config.overlap_steps * config.num_fragments, config.sync_every) if method == STREAMING else 0
         return max(seconds - num_hidden * step_seconds, 0.0) / config.sync_every

@@ -1,7 +1,7 @@
-"""A cluster that fails, in virtual time that passes from event to event: how much of it does useful work.
+"""Discrete-event simulation of a cluster's goodput under failures.
 
-It rests on one rule: a learner of Decoupled DiLoCo waits neither for the syncer nor for another learner, so it makes
-all the steps that it has hardware for. ``tests/simulate`` holds that against both halves of the protocol.
+It assumes that a Decoupled DiLoCo learner never waits for the syncer or another learner, and so trains whenever its
+hardware works. ``tests/simulate`` checks this against the real protocol.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ Numbers = NDArray[np.float64]
 
 
 class ClusterRun:
-    """One run of a cluster. Its cost is in proportion to the number of failures, not to steps or chips.
+    """One simulated run. Its cost is proportional to the number of failures, not to steps or chips.
 
-    A failure takes effect at the end of the learner's step, as one with all others of that step. Those that come while
-    it stands still only change the number of its slices.
+    All failures during a learner's step take effect together at its end. Failures during a pause only change the
+    learner's number of slices.
 
     Args:
-        cluster: what trains.
-        method: one of ``METHODS``. All slices of a data-parallel run stop together.
-        config: H, P, tau and wire format of the streaming and the synchronous method.
-        seed: of the failures.
-        on_stop: called when a learner has stood still: its number, since when, and the share of its slices now.
+        cluster: The hardware.
+        method: One of ``METHODS``. All slices of a data-parallel run stop together.
+        config: H, P, tau and the wire format of the streaming and synchronous methods.
+        seed: Seed of the failures.
+        on_stop: Called after each pause with the learner, the pause's start and the fraction of working slices.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class ClusterRun:
     ) -> None:
         self.now = 0.0
         self.num_failures = 0
-        self.slice_steps = 0.0  # steps, each counted by the slices that made it
+        self.slice_steps = 0.0  # steps weighted by the number of working slices
         self._cluster = cluster
         self._method = method
         self._config = config or SyncerConfig()
@@ -56,22 +56,22 @@ class ClusterRun:
         self._queue: list[tuple[float, int, Callable[[int], None], int]] = []
         self._order = itertools.count()
         num_learners = cluster.num_learners + cluster.num_scavenged_learners
-        least, more = divmod(cluster.num_slices, cluster.num_learners)
-        self._size = np.array([least + (learner < more) for learner in range(num_learners)], float)
-        self._up = self._size.copy()  # slices that are there
-        self._ends = list(itertools.accumulate(self._size.tolist()))  # slices up to the last one of each learner
-        self._is_here = np.arange(num_learners) < cluster.num_learners
+        base, remainder = divmod(cluster.num_slices, cluster.num_learners)
+        self._size = np.array([base + (learner < remainder) for learner in range(num_learners)], float)
+        self._up = self._size.copy()  # working slices
+        self._ends = list(itertools.accumulate(self._size.tolist()))  # cumulative slice counts
+        self._is_present = np.arange(num_learners) < cluster.num_learners
         self._steps = np.zeros(num_learners)
         self._barrier = float(self._config.sync_every)  # of the synchronous method
         self._stop_together = method in (DATA_PARALLEL, ELASTIC)
         self._is_elastic = method == ELASTIC or (cluster.elastic and not self._stop_together)
-        self._works = np.ones(num_learners, bool)
-        self._since = [0.0] * num_learners  # when it last began to work, or to stand still
-        self._stops: dict[int, float] = {}  # who will stand still after this step, and for how long
+        self._is_working = np.ones(num_learners, bool)
+        self._since = [0.0] * num_learners  # start of each learner's current work or pause
+        self._stops: dict[int, float] = {}  # pause that follows each learner's current step
         self._useful = self._allocated = self._stepping = 0.0
         self._slowness = np.ones(num_learners)
         self._set_pace()
-        self._expect_failure()
+        self._schedule_failure()
         if math.isfinite(cluster.hours_between_slowdowns):
             for learner in range(num_learners):
                 self._speed_up(learner)
@@ -80,67 +80,65 @@ class ClusterRun:
 
     @property
     def goodput(self) -> float:
-        """Share of the slices' time that was spent on steps."""
+        """The fraction of slice time spent on training steps."""
         return self._useful / self._allocated
 
     @property
     def uptime(self) -> float:
-        """Share of the time in which somebody made steps."""
+        """The fraction of time in which at least one learner was training."""
         return self._stepping / self.now
 
     def run(self, until: float) -> None:
-        """Go on to this time, in seconds."""
+        """Advance to the given time in seconds."""
         while self._queue[0][0] <= until:
-            at, _, action, whom = heapq.heappop(self._queue)
-            self._pass_time(at)
-            action(whom)
-        self._pass_time(until)
+            at, _, action, argument = heapq.heappop(self._queue)
+            self._advance(at)
+            action(argument)
+        self._advance(until)
 
-    # -------------------------------------------------------------------------------------------------------- events
+    def _after(self, seconds: float, action: Callable[[int], None], argument: int = 0) -> None:
+        heapq.heappush(self._queue, (self.now + seconds, next(self._order), action, argument))
 
-    def _after(self, seconds: float, action: Callable[[int], None], whom: int = 0) -> None:
-        heapq.heappush(self._queue, (self.now + seconds, next(self._order), action, whom))
-
-    def _expect_failure(self) -> None:
+    def _schedule_failure(self) -> None:
         num_chips = self._ends[-1] * self._cluster.chips_per_slice
         mean_seconds = 3600 * self._cluster.chip_hours_between_failures / num_chips
         self._after(mean_seconds * self._random.expovariate(1.0), self._fail)
 
     def _fail(self, _: int) -> None:
-        self._expect_failure()
+        self._schedule_failure()
         place = self._random.random() * self._ends[-1]
         learner = bisect.bisect_right(self._ends, place)
-        if not self._is_here[learner] or self._ends[learner] - place > self._up[learner]:
-            return  # that slice is away already
+        if not self._is_present[learner] or self._ends[learner] - place > self._up[learner]:
+            return  # that slice is already down
         self.num_failures += 1
         if self._is_elastic:
             self._up[learner] -= 1
-            self._after(self._cluster.away_seconds * self._random.expovariate(1.0), self._return, learner)
+            self._after(self._cluster.away_seconds * self._random.expovariate(1.0), self._repair, learner)
         self._stop(learner, self._cluster.shrink_seconds)
 
-    def _return(self, learner: int) -> None:
+    def _repair(self, learner: int) -> None:
         self._up[learner] += 1
         self._stop(learner, self._cluster.grow_seconds)
 
     def _stop(self, learner: int, seconds: float) -> None:
-        """At the end of the step; for ``seconds``, or as long as a restart takes."""
+        """Pause at the end of the step, for ``seconds`` if elastic and otherwise for a restart."""
         unit = 0 if self._stop_together else learner
-        if not self._works[unit]:
+        if not self._is_working[unit]:
             return
         if unit not in self._stops:
             pace = float(self._pace[learner])
-            self._after(pace - (self.now - self._since[unit]) % pace, self._stand, unit)
+            self._after(pace - (self.now - self._since[unit]) % pace, self._pause, unit)
         seconds = seconds if self._is_elastic else self._cluster.restart_seconds
         self._stops[unit] = max(seconds, self._stops.get(unit, 0.0))
 
-    def _stand(self, unit: int) -> None:
-        self._works[unit], self._since[unit] = False, self.now
-        self._after(self._stops.pop(unit), self._work, unit)
+    def _pause(self, unit: int) -> None:
+        self._is_working[unit], self._since[unit] = False, self.now
+        self._after(self._stops.pop(unit), self._resume, unit)
         self._set_rates()
 
-    def _work(self, unit: int) -> None:
+    def _resume(self, unit: int) -> None:
         self._on_stop(unit, self._since[unit], float(self._up[unit] / self._size[unit]))
-        self._works[unit], self._since[unit] = True, self.now
+        self._is_working[unit], self._since[unit] = True, self.now
         self._set_rates()
 
     def _slow_down(self, learner: int) -> None:
@@ -155,88 +153,88 @@ class ClusterRun:
             3600 * self._cluster.hours_between_slowdowns * self._random.expovariate(1.0), self._slow_down, learner
         )
 
-    def _scavenge(self, comes: int) -> None:
-        """Learners that are here for a part of the day come, with nothing, or go."""
+    def _scavenge(self, arrives: int) -> None:
+        """Add or remove the scavenged learners. They arrive without parameters."""
         cluster = self._cluster
-        come_and_go = range(self._cluster.num_learners, len(self._up))
-        self._is_here[come_and_go] = comes
+        scavenged = range(self._cluster.num_learners, len(self._up))
+        self._is_present[scavenged] = arrives
         self._set_pace()
-        if comes:
-            self._steps[come_and_go] = self._steps[: cluster.num_learners].min()
+        if arrives:
+            self._steps[scavenged] = self._steps[: cluster.num_learners].min()
             copy_seconds = cluster.transfer_seconds(3 * cluster.num_parameters, "bf16")  # with the optimizer's state
-            for learner in come_and_go:
+            for learner in scavenged:
                 self._stop(learner, cluster.grow_seconds + copy_seconds)
         elif self._stop_together:
             self._stop(0, cluster.shrink_seconds)
-        hours = cluster.scavenged_hours if comes else 24 - cluster.scavenged_hours
-        self._after(3600 * hours, self._scavenge, not comes)
-
-    # ------------------------------------------------------------------------------------------------- between events
+        hours = cluster.scavenged_hours if arrives else 24 - cluster.scavenged_hours
+        self._after(3600 * hours, self._scavenge, not arrives)
 
     def _set_pace(self) -> None:
-        """Seconds that each learner needs for a step."""
+        """Compute each learner's step time."""
         cluster = self._cluster
-        num_sites = self._cluster.num_sites + int(self._is_here[self._cluster.num_learners :].sum())
+        num_sites = self._cluster.num_sites + int(self._is_present[self._cluster.num_learners :].sum())
         self._step_seconds = np.resize(np.array(cluster.step_seconds, float), len(self._up)) * self._slowness
-        slowest = float(self._step_seconds[self._is_here].max())
+        slowest = float(self._step_seconds[self._is_present].max())
         stall = cluster.stall_seconds(self._method, self._config, num_sites=num_sites, step_seconds=slowest)
         self._pace = (np.full_like(self._up, slowest) if self._stop_together else self._step_seconds) + stall
-        self._num_allocated = float(self._size[self._is_here].sum())
+        self._num_allocated = float(self._size[self._is_present].sum())
         self._set_rates()
 
     def _set_rates(self) -> None:
-        """Steps a second of each learner that need not wait for others, and what they are worth."""
-        works = self._works[0] if self._stop_together else self._works & (self._up > 0)
-        self._rates = (works & self._is_here) / self._pace
-        self._worth_a_second = self._worth(self._rates)
+        """Compute each learner's steps per second, ignoring waits for other learners."""
+        is_working = self._is_working[0] if self._stop_together else self._is_working & (self._up > 0)
+        self._rates = (is_working & self._is_present) / self._pace
+        self._totals_per_second = self._totals(self._rates)
 
-    def _worth(self, steps: Numbers) -> tuple[float, float, float]:
-        """Of so many steps of each learner: time of slices at work, time in which somebody made steps, slice steps."""
+    def _totals(self, steps: Numbers) -> tuple[float, float, float]:
+        """Return the useful slice time, the uptime and the slice steps that these steps amount to."""
         return (
             float((steps * self._step_seconds) @ self._up),
             float((steps * self._pace).max()),
             float(steps @ self._up),
         )
 
-    def _pass_time(self, at: float) -> None:
+    def _advance(self, at: float) -> None:
         seconds = at - self.now
         self.now = at
         if self._method in (STREAMING, SYNCHRONOUS):
             before = self._steps
-            self._steps = self._within_overlap(seconds) if self._method == STREAMING else self._past_barriers(seconds)
-            useful, stepping, slice_steps = self._worth(self._steps - before)
+            self._steps = (
+                self._advance_streaming(seconds) if self._method == STREAMING else self._advance_synchronous(seconds)
+            )
+            useful, stepping, slice_steps = self._totals(self._steps - before)
         else:
-            useful, stepping, slice_steps = (seconds * worth for worth in self._worth_a_second)
+            useful, stepping, slice_steps = (seconds * total for total in self._totals_per_second)
         self._useful += useful
         self._stepping += stepping
         self.slice_steps += slice_steps
         self._allocated += seconds * self._num_allocated
 
-    def _within_overlap(self, seconds: float) -> Numbers:
-        """Nobody is more than tau steps ahead of the last."""
+    def _advance_streaming(self, seconds: float) -> Numbers:
+        """Advance the learners, keeping each within tau steps of the slowest."""
         reached = self._steps + self._rates * seconds
-        last = reached[self._is_here].min()
-        return np.where(self._is_here, np.minimum(reached, last + self._config.overlap_steps), self._steps)
+        last = reached[self._is_present].min()
+        return np.where(self._is_present, np.minimum(reached, last + self._config.overlap_steps), self._steps)
 
-    def _past_barriers(self, seconds: float) -> Numbers:
-        """All wait for each other every H steps."""
-        here = self._is_here
+    def _advance_synchronous(self, seconds: float) -> Numbers:
+        """Advance the learners, with a barrier every H steps."""
+        present = self._is_present
         every = self._config.sync_every
         reached = self._steps.copy()
-        rates = self._rates[here]
+        rates = self._rates[present]
         while True:
-            missing = self._barrier - reached[here]
+            missing = self._barrier - reached[present]
             with np.errstate(divide="ignore", invalid="ignore"):
                 needed = float(np.where(missing > 0, missing / rates, 0.0).max())
             if needed > seconds:
-                reached[here] = np.minimum(reached[here] + rates * seconds, self._barrier)
+                reached[present] = np.minimum(reached[present] + rates * seconds, self._barrier)
                 return reached
             seconds -= needed
-            reached[here] = self._barrier
-            if rates.min():  # all go in step from here on, until something happens: whole periods at once
+            reached[present] = self._barrier
+            if rates.min():  # the learners stay in lockstep until the next event, so skip whole periods
                 num_periods = seconds // (every / rates.min())
                 seconds -= num_periods * every / rates.min()
-                reached[here] += num_periods * every
+                reached[present] += num_periods * every
                 self._barrier += num_periods * every
             self._barrier += every
 
@@ -244,7 +242,7 @@ class ClusterRun:
 def measure(
     cluster: Cluster, method: str, config: SyncerConfig | None = None, *, days: float = 30.0, seed: int = 0
 ) -> dict[str, float]:
-    """Simulate it; the results, by the names that the command line shows."""
+    """Simulate a run and return its results by the names that the CLI shows."""
     run = ClusterRun(cluster, method, config, seed=seed)
     run.run(until=86400 * days)
     return {

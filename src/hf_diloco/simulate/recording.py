@@ -1,4 +1,4 @@
-"""An event tape as a score for a replay: what each process of each learner did, at which of its own steps."""
+"""Parses an event tape into what each learner process did at each of its steps, for a replay."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from hf_diloco.syncer.merging import CheckedUpdate
 
 @dataclass(eq=False)
 class Cut:
-    """An update that was merged, and in the replay what has been shipped for it."""
+    """A recorded update that was merged."""
 
     learner_id: int
     round: RoundId
@@ -33,7 +33,7 @@ class Cut:
 
 @dataclass(frozen=True)
 class Arrival:
-    """A merged value came into the model."""
+    """A merged fragment that a learner applied to its model."""
 
     version: Version
     at_step: int
@@ -41,7 +41,7 @@ class Arrival:
 
 @dataclass(eq=False)
 class Merge:
-    """One line of kind ``round``."""
+    """A recorded ``round`` event."""
 
     line: int
     fragment_index: int
@@ -55,12 +55,12 @@ class Merge:
 
 @dataclass(eq=False)
 class Restart:
-    """Another syncer went on with this fragment."""
+    """A restart of the syncer or shard that owns a fragment."""
 
     line: int
     fragment_index: int
-    incarnation: int | None  # of that syncer; None if only its shard restarted
-    checkpoint: Version  # what it had read, before it took in what was published since
+    incarnation: int | None  # of the new syncer; None if only the shard restarted
+    checkpoint: Version  # the version that it loaded, before replaying the journal
 
 
 @dataclass(eq=False)
@@ -69,38 +69,34 @@ class Life:
 
     learner_id: int
     incarnation: str
-    begins_at: int | None = None  # outer step when it was told to train
-    arrivals: list[list[Arrival]] = field(default_factory=list)  # by fragment, as the two below
+    begins_at: int | None = None  # global step at which it started training
+    arrivals: list[list[Arrival]] = field(default_factory=list)  # per fragment, like the next two
     cuts: list[list[Cut]] = field(default_factory=list)
-    deeds: list[deque[Cut | Arrival]] = field(default_factory=list)  # both, in the order in which they were done
-    sees_the_end: bool = False  # it took the final values
-    data_plan: DataPlan | None = None  # None: it sampled its data itself
-    data: dict[int, StepData] = field(default_factory=dict)  # by the number of the record
+    deeds: list[deque[Cut | Arrival]] = field(default_factory=list)  # arrivals and updates in their original order
+    sees_the_end: bool = False  # it received the final parameters
+    data_plan: DataPlan | None = None  # None if it sampled its own data
+    data: dict[int, StepData] = field(default_factory=dict)  # by record number
 
     def scripted_plan(self) -> DataPlan | None:
-        """The plan that makes a process read the same batches again."""
+        """Return the data plan that makes a process read the same batches again."""
         script = tuple(allotment for _, step in sorted(self.data.items()) for allotment in step.allotments)
         return self.data_plan and self.data_plan._replace(script=script)
 
 
 class Recording:
-    """What a tape says, as far as it can be done again.
-
-    Raises:
-        DiLoCoError: nothing was merged, or a line contradicts others.
-    """
+    """The replayable part of a tape. Raises ``DiLoCoError`` if it has no merges or contradicts itself."""
 
     def __init__(self, lines: Iterable[events.Event | events.Line]) -> None:
         self.config, self.incarnation = SyncerConfig(), 1  # of the syncer
-        self.is_simulated = False  # nothing was trained: a replay takes any model, and only steps and turns are given
-        self.layout: FragmentLayout | None = None  # of a simulated run it is that of the model which is trained by it
-        self.supplier: Life  # whose initial values the run began with ...
-        self.initial: tuple[int, list[str]] = (0, [])  # ... the line that says so, and their digests
-        self.lives: dict[int, list[Life]] = {}  # by learner, in their order
+        self.is_simulated = False  # a simulated tape fixes only the schedule, so it can be replayed with any model
+        self.layout: FragmentLayout | None = None  # for a simulated tape, set by the first learner of the replay
+        self.supplier: Life  # the process that sent the initial parameters
+        self.initial: tuple[int, list[str]] = (0, [])  # their line on the tape, and their digests
+        self.lives: dict[int, list[Life]] = {}  # per learner, oldest first
         self.merges: list[Merge] = []
         self.restarts: list[Restart] = []
-        self.ends = "the tape ends"  # why there is no more to be done again
-        self.is_whole = False  # up to the end of the run
+        self.ends = "the tape ends"  # why the recording stops
+        self.is_whole = False  # it reaches the end of the run
         self._by_incarnation: dict[str, Life] = {}
         handlers: dict[type[events.Event], Callable[[int, Any], None]] = {
             events.Start: self._on_start,
@@ -118,7 +114,7 @@ class Recording:
         }
         seen = set()
         for number, event in enumerate(events.as_events(lines), 1):
-            if isinstance(event, events.Recovered) and self._goes_back(event):
+            if isinstance(event, events.Recovered) and self._is_rollback(event):
                 self.ends = f"the run was rolled back (line {number})"
                 break
             seen.add(type(event))
@@ -132,16 +128,16 @@ class Recording:
                 ) from error
         if missing := [kind for kind in ("start", "layout", "values", "round") if events.KINDS[kind] not in seen]:
             raise DiLoCoError(f"The event tape has no {missing[0]!r} event, so there is nothing to replay.")
-        self._order()
+        self._order_operations()
 
     def _on_start(self, number: int, event: events.Start) -> None:
-        if not self.initial[0]:  # else it goes on with the run
+        if not self.initial[0]:  # otherwise this syncer resumes the run
             self.config = config_from_dict(event.config)
             self.incarnation = event.incarnation
             self.lives = {}
             self._by_incarnation = {}
 
-    def _goes_back(self, event: events.Recovered) -> bool:
+    def _is_rollback(self, event: events.Recovered) -> bool:
         newest = {merge.fragment_index: merge.version.outer_step for merge in self.merges}
         return any(event.fragments[index].adopted.outer_step != outer_step for index, outer_step in newest.items())
 
@@ -178,7 +174,8 @@ class Recording:
             life.cuts = [[] for _ in fragments]
             self._by_incarnation[life.incarnation] = life
             self.lives.setdefault(life.learner_id, []).append(life)
-        for index, (incarnation, outer_step, at_step) in enumerate(event.held):  # what it got as its link was lost
+        # applied just before a disconnect, and never reported
+        for index, (incarnation, outer_step, at_step) in enumerate(event.held):
             self._arrive(event.learner_id, index, Version(incarnation, outer_step), at_step)
 
     def _on_data_join(self, number: int, event: events.DataJoin) -> None:
@@ -198,7 +195,8 @@ class Recording:
 
     def _arrive(self, learner_id: int, fragment_index: int, version: Version, at_step: int) -> None:
         arrivals = self.lives[learner_id][-1].arrivals[fragment_index]
-        if version > (arrivals[-1].version if arrivals else Version(0, 0)):  # else said again on a new link
+        # otherwise it is a duplicate from a reconnect
+        if version > (arrivals[-1].version if arrivals else Version(0, 0)):
             arrivals.append(Arrival(version, at_step))
 
     def _on_round(self, number: int, event: events.Round) -> None:
@@ -217,8 +215,8 @@ class Recording:
     def _on_finish(self, number: int, event: events.Finish) -> None:
         self.is_whole = not event.stopped
 
-    def _order(self) -> None:
-        """Put the deeds of each life in order: an update is cut after its anchor came, and before the next value."""
+    def _order_operations(self) -> None:
+        """Order each process's operations: an update follows its anchor's arrival and precedes the next arrival."""
         final = {merge.fragment_index: merge.version for merge in self.merges}
         for life in self._by_incarnation.values():
             for arrivals, cuts in zip(life.arrivals, life.cuts, strict=True):

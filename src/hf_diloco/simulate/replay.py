@@ -1,8 +1,7 @@
-"""Training as an event tape says: the same updates, cut at the same steps, merged in the same order.
+"""Replays an event tape: the same updates, taken at the same steps and merged in the same order.
 
-Learners run their own scripts over real links. This syncer decides nothing: it has each learner stop at the steps at
-which something happened to it, lets that happen again, and lets it go on. Digests tell whether it came to the same,
-unless the tape was simulated: then it happens for the first time.
+Learners run their scripts over real connections. The replay halts each one at every step that has a recorded event,
+repeats the event and resumes the learner. Digests verify each merge, unless the tape was simulated.
 """
 
 from __future__ import annotations
@@ -33,47 +32,40 @@ logger = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.5
 _CLOSE_DRAIN_SECONDS = 5.0
-_FOR_EVER = 1 << 40  # steps
+_UNLIMITED = 1 << 40  # steps
 _EMPTY = torch.empty(0, dtype=torch.uint8)  # messages with a payload keep their order
 
 
 class Processes(Protocol):
-    """Starts and ends the learners."""
+    """Starts and kills the learner processes."""
 
     def start(self, learner_id: int) -> None:
-        """Start its script, which joins under this id."""
+        """Start a learner's script."""
 
     def kill(self, learner_id: int) -> None:
-        """End it at once, as it ended on the tape; returns when it is gone."""
+        """Kill a learner and wait until it has exited."""
 
     def epitaph(self, learner_id: int) -> str | None:
-        """What there is to say of its end, if it has ended by itself."""
+        """Describe a learner's exit, or return ``None`` if it is running."""
 
 
 @dataclass(eq=False)
-class _Actor:
-    """A learner in the replay, and the life that it lives again."""
+class _Learner:
+    """A learner in the replay, and the recorded process that it repeats."""
 
     life: Life
-    is_here: bool = False
-    is_over: bool = False
-    incarnation: str = ""  # of its process now
+    is_connected: bool = False
+    is_done: bool = False
+    incarnation: str = ""  # of its current process
     steps: int = 0
     tokens: int = 0
     halts_at: int = 0
-    ordered: set[int] = field(default_factory=set)  # fragments of which the next deed is under way
+    requested: set[int] = field(default_factory=set)  # fragments whose next operation was requested
     merged: dict[int, list[tuple[Version, str]]] = field(default_factory=dict)  # its updates, by fragment
 
 
 class Replay:
-    """One replay; ``run`` blocks until all of the recording has happened again.
-
-    Args:
-        recording: of the run.
-        links: to the learners.
-        processes: that are the learners.
-        on_merge: called after each merge that came to the same value.
-    """
+    """Replays a recording with the given learner processes. ``on_merge`` is called after each verified merge."""
 
     def __init__(
         self,
@@ -87,18 +79,18 @@ class Replay:
         self._links = links
         self._processes = processes
         self._on_merge = on_merge
-        self._actors = {learner_id: _Actor(lives[0]) for learner_id, lives in recording.lives.items()}
+        self._learners = {learner_id: _Learner(lives[0]) for learner_id, lives in recording.lives.items()}
         self._lives = {learner_id: deque(lives[1:]) for learner_id, lives in recording.lives.items()}
         self._merges: list[deque[Merge | Restart]] = [deque() for _ in range(recording.config.num_fragments)]
         events: list[Merge | Restart] = [*recording.merges, *recording.restarts]
         for event in sorted(events, key=lambda event: event.line):
             self._merges[event.fragment_index].append(event)
-        # What a syncer that was started again had read from its checkpoint.
+        # Copies of the fragments that a restarted syncer loaded from its checkpoint.
         self._saved: dict[tuple[int, Version], SavedFragment | None] = {
             (restart.fragment_index, restart.checkpoint): None for restart in recording.restarts
         }
-        # Values that were published and will still be asked for, with the number of learners that will.
-        self._wanted = Counter(
+        # For each published version, the number of learners that have yet to apply it.
+        self._num_pending = Counter(
             (index, arrival.version)
             for lives in recording.lives.values()
             for life in lives
@@ -109,7 +101,7 @@ class Replay:
 
     @cached_property
     def state(self) -> GlobalState:
-        """The global parameters; of a simulated tape when the first learner has joined, and not before."""
+        """The global parameters. For a simulated tape, they exist only after the first learner has joined."""
         assert self._recording.layout is not None
         return GlobalState(self._recording.layout, self._recording.config, self._recording.incarnation)
 
@@ -118,81 +110,75 @@ class Replay:
         return MergeExecutor(self.state)
 
     def run(self) -> None:
-        """Do all of it again.
-
-        Raises:
-            DiLoCoError: something came out differently, the first of it named; or a learner has ended.
-        """
+        """Replay the whole recording. Raise ``DiLoCoError`` at the first difference or if a learner exits early."""
         self._links.open()
         try:
-            for learner_id in self._actors:
+            for learner_id in self._learners:
                 self._processes.start(learner_id)
-            while not all(actor.is_over for actor in self._actors.values()):
+            while not all(learner.is_done for learner in self._learners.values()):
                 event = self._links.receive(_POLL_SECONDS)
                 if isinstance(event, Received):
                     try:
-                        self._hear(self._actors[event.learner_id], event.message, event.payload)
+                        self._on_message(self._learners[event.learner_id], event.message, event.payload)
                     finally:
                         event.release()
                 elif isinstance(event, LinkDown):
-                    self._actors[event.learner_id].is_here = False
+                    self._learners[event.learner_id].is_connected = False
                 elif event is None:
                     self._check_progress()
             self.state.settle()
-            self.supply.settle({learner_id: actor.tokens for learner_id, actor in self._actors.items()})
+            self.supply.settle({learner_id: learner.tokens for learner_id, learner in self._learners.items()})
         finally:
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
 
-    # ------------------------------------------------------------------------------------------ what learners say
-
-    def _hear(self, actor: _Actor, message: ms.Message, payload: Tensor | None) -> None:
+    def _on_message(self, learner: _Learner, message: ms.Message, payload: Tensor | None) -> None:
         if isinstance(message, ms.Hello):
-            self._welcome(actor, message)
-        elif not actor.is_here:
-            return  # the last words of a process that was killed
+            self._welcome(learner, message)
+        elif not learner.is_connected:
+            return  # a late message from a killed process
         elif isinstance(message, ms.Progress):
-            actor.steps = max(actor.steps, message.steps)
-            actor.tokens = message.tokens
+            learner.steps = max(learner.steps, message.steps)
+            learner.tokens = message.tokens
             if message.finished:
-                self._say(actor, ms.Released())
+                self._send(learner, ms.Released())
         elif isinstance(message, ms.Update):
-            self._take_update(actor, message, payload)
+            self._on_update(learner, message, payload)
         elif isinstance(message, ms.Applied):
-            self._take_applied(actor, message)
+            self._on_applied(learner, message)
         elif isinstance(message, ms.Statistic):
-            self.supply.take_statistic(actor.life.learner_id, message, payload)
+            self.supply.take_statistic(learner.life.learner_id, message, payload)
         elif isinstance(message, ms.Goodbye):
-            actor.is_over = True
-        elif self.supply.take(actor.life.learner_id, message, payload, self.state):
+            learner.is_done = True
+        elif self.supply.take(learner.life.learner_id, message, payload, self.state):
             self._check_initial()
         self._serve_all()
 
-    def _welcome(self, actor: _Actor, hello: ms.Hello) -> None:
+    def _welcome(self, learner: _Learner, hello: ms.Hello) -> None:
         if self._recording.layout is None:
             self._recording.layout = layout_of(self._recording.config, dict(hello.shapes))
         layout = self._recording.layout
-        learner_id = actor.life.learner_id
+        learner_id = learner.life.learner_id
         difference = first_difference(layout.shapes, dict(hello.shapes))
         if difference:
             raise DiLoCoError(f"The script differs from the recorded run: {difference}.")
-        if hello.incarnation != actor.incarnation:
-            actor.incarnation = hello.incarnation
-            actor.steps = 0
+        if hello.incarnation != learner.incarnation:
+            learner.incarnation = hello.incarnation
+            learner.steps = 0
         terms = Terms.from_first(self._recording.config, learner_id, hello)
         if objection := terms.objection(hello):
             raise DiLoCoError(f"The script differs from the recorded run: {objection}")
-        plan = actor.life.scripted_plan()
+        plan = learner.life.scripted_plan()
         if plan is not None and (hello.data is None or hello.data.dataset != plan.spec.dataset):
             raise DiLoCoError(
                 f"The training set of learner {learner_id} differs from the recorded one. Use the same data, and seed "
                 "every split and shuffle."
             )
-        actor.is_here = True
-        actor.halts_at = 0
-        actor.ordered.clear()  # what was under way went down with the last link
-        self._say(actor, terms.welcome(self._recording.incarnation, actor.life.begins_at or 0, plan))
-        if actor.life is self._recording.supplier and not self.supply.complete:
-            self._say(actor, ms.SendValues())
+        learner.is_connected = True
+        learner.halts_at = 0
+        learner.requested.clear()  # requests in flight were lost with the previous connection
+        self._send(learner, terms.welcome(self._recording.incarnation, learner.life.begins_at or 0, plan))
+        if learner.life is self._recording.supplier and not self.supply.complete:
+            self._send(learner, ms.SendValues())
 
     def _check_initial(self) -> None:
         line, digests = self._recording.initial
@@ -203,14 +189,14 @@ class Replay:
                     f"The initial parameters of fragment {index} ({names}, ...) differ from the tape (line {line}). "
                     "Use the same model and seed."
                 )
-            self._keep(index)
+            self._retain(index)
             self._merge(index)
 
-    def _take_update(self, actor: _Actor, message: ms.Update, payload: Tensor | None) -> None:
+    def _on_update(self, learner: _Learner, message: ms.Update, payload: Tensor | None) -> None:
         index = message.fragment_index
-        cut = actor.life.deeds[index][0] if actor.life.deeds[index] else None
+        cut = learner.life.deeds[index][0] if learner.life.deeds[index] else None
         if not isinstance(cut, Cut) or cut.round != message.round:
-            return  # sent twice, on two links
+            return  # a duplicate from a reconnect
         if message.steps != cut.steps or (message.tokens != cut.tokens and not self._recording.is_simulated):
             merge = next(merge for merge in self._recording.merges if cut in merge.cuts)
             raise DiLoCoError(
@@ -220,39 +206,37 @@ class Replay:
             )
         assert payload is not None
         cut.received = self._executor.check(message, payload.clone())
-        self._done(actor, index)
+        self._complete(learner, index)
         self._merge(index)
 
-    def _take_applied(self, actor: _Actor, message: ms.Applied) -> None:
+    def _on_applied(self, learner: _Learner, message: ms.Applied) -> None:
         index = message.fragment_index
-        arrival = actor.life.deeds[index][0] if actor.life.deeds[index] else None
+        arrival = learner.life.deeds[index][0] if learner.life.deeds[index] else None
         if isinstance(arrival, Arrival) and arrival.version == message.version:
-            self._done(actor, index)
-            self._wanted[index, arrival.version] -= 1
-            if not self._wanted[index, arrival.version]:
+            self._complete(learner, index)
+            self._num_pending[index, arrival.version] -= 1
+            if not self._num_pending[index, arrival.version]:
                 del self._values[index, arrival.version]
 
-    def _done(self, actor: _Actor, fragment_index: int) -> None:
-        actor.life.deeds[fragment_index].popleft()
-        actor.ordered.discard(fragment_index)
-
-    # ------------------------------------------------------------------------------------------------- the merges
+    def _complete(self, learner: _Learner, fragment_index: int) -> None:
+        learner.life.deeds[fragment_index].popleft()
+        learner.requested.discard(fragment_index)
 
     def _merge(self, fragment_index: int) -> None:
-        """All merges of this fragment whose updates are here."""
+        """Execute the fragment's next merges whose updates have all arrived."""
         events = self._merges[fragment_index]
         while events:
             event = events[0]
             if isinstance(event, Restart):
                 self._restart(event)
             elif all(cut.received is not None for cut in event.cuts):
-                self._add_up(event)
+                self._execute(event)
             else:
                 return
             events.popleft()
-            self._keep(fragment_index)
+            self._retain(fragment_index)
 
-    def _add_up(self, merge: Merge) -> None:
+    def _execute(self, merge: Merge) -> None:
         index = merge.fragment_index
         updates = {}
         for cut in merge.cuts:
@@ -260,7 +244,7 @@ class Replay:
             is_stale = cut.anchor != self.state.versions[index]
             self._executor.add(cut.received, token_weight(cut.tokens, cut.steps), stale_anchor=is_stale)
             updates[cut.learner_id] = update_id = cut.received.update.update_id
-            self._actors[cut.learner_id].merged.setdefault(index, []).append((merge.version, update_id))
+            self._learners[cut.learner_id].merged.setdefault(index, []).append((merge.version, update_id))
             cut.received = None
         self._executor.merge(merge.cuts[0].round, index, merge.version, updates)
         if self.state.digests[index] != merge.digest and not self._recording.is_simulated:
@@ -271,7 +255,7 @@ class Replay:
         self._on_merge()
 
     def _restart(self, restart: Restart) -> None:
-        """What the last syncer had not written is lost: what rounding had left over, momentum since the checkpoint."""
+        """Drop what the restart lost: the quantization residual, and the momentum since the checkpoint."""
         index = restart.fragment_index
         state = self.state
         saved = self._saved[index, restart.checkpoint]
@@ -284,80 +268,85 @@ class Replay:
         if restart.incarnation is not None:
             state.stamp(index, restart.incarnation)
 
-    def _keep(self, fragment_index: int) -> None:
-        """The published value, until all have it that took it."""
+    def _retain(self, fragment_index: int) -> None:
+        """Copy the current version if a learner or a restart will need it later."""
         key = fragment_index, self.state.versions[fragment_index]
         if key in self._saved:
             self._saved[key] = self.state.save_fragment(fragment_index)
-        if self._wanted[key]:
+        if self._num_pending[key]:
             self._values[key] = self.state.published[fragment_index].clone(), self.state.digests[fragment_index]
 
-    # ------------------------------------------------------------------------------------------ what learners are told
-
     def _serve_all(self) -> None:
-        for actor in self._actors.values():
-            if actor.is_here and not actor.is_over and actor.steps >= actor.halts_at and self.supply.complete:
-                self._serve(actor)
+        for learner in self._learners.values():
+            if (
+                learner.is_connected
+                and not learner.is_done
+                and learner.steps >= learner.halts_at
+                and self.supply.complete
+            ):
+                self._serve(learner)
 
-    def _serve(self, actor: _Actor) -> None:
-        """Have it do what it did at this step; if that is done, let it go on to the next at which it did something."""
-        waiting = [(index, deeds[0]) for index, deeds in enumerate(actor.life.deeds) if deeds]
+    def _serve(self, learner: _Learner) -> None:
+        """Repeat the learner's operations at this step, then let it train until its next one."""
+        waiting = [(index, deeds[0]) for index, deeds in enumerate(learner.life.deeds) if deeds]
         next_step = min((deed.at_step for _, deed in waiting), default=None)
-        if next_step is not None and next_step < actor.steps:
-            raise DiLoCoError(f"The tape is inconsistent at step {next_step} of learner {actor.life.learner_id}.")
-        if next_step == actor.steps:
+        if next_step is not None and next_step < learner.steps:
+            raise DiLoCoError(f"The tape is inconsistent at step {next_step} of learner {learner.life.learner_id}.")
+        if next_step == learner.steps:
             for index, deed in waiting:
-                if deed.at_step == actor.steps and index not in actor.ordered:
-                    self._order(actor, index, deed)
-        elif next_step is None and not actor.life.sees_the_end:
-            self._end(actor)
+                if deed.at_step == learner.steps and index not in learner.requested:
+                    self._request(learner, index, deed)
+        elif next_step is None and not learner.life.sees_the_end:
+            self._replace_process(learner)
         else:
-            actor.halts_at = _FOR_EVER if next_step is None else next_step
+            learner.halts_at = _UNLIMITED if next_step is None else next_step
             if next_step is None:
-                self._say(actor, ms.Stop(reason="so it did on the tape"))
-            self._say(actor, ms.TrainUntil(steps=actor.halts_at))
-            if not actor.steps:
-                begins_at = actor.life.begins_at  # None: it came when the run was over
-                self._say(actor, ms.Released() if begins_at is None else ms.Start(outer_step=begins_at))
+                self._send(learner, ms.Stop(reason="so it did on the tape"))
+            self._send(learner, ms.TrainUntil(steps=learner.halts_at))
+            if not learner.steps:
+                begins_at = learner.life.begins_at  # None if it joined after the end
+                self._send(learner, ms.Released() if begins_at is None else ms.Start(outer_step=begins_at))
 
-    def _order(self, actor: _Actor, index: int, deed: Cut | Arrival) -> None:
+    def _request(self, learner: _Learner, index: int, deed: Cut | Arrival) -> None:
         if isinstance(deed, Cut):
-            actor.ordered.add(index)
-            self._say(actor, ms.Ask(round=deed.round, fragment_index=index))
+            learner.requested.add(index)
+            self._send(learner, ms.Ask(round=deed.round, fragment_index=index))
         elif (index, deed.version) in self._values:
-            actor.ordered.add(index)
+            learner.requested.add(index)
             value, digest = self._values[index, deed.version]
-            merged = [update_id for version, update_id in actor.merged.get(index, ()) if version <= deed.version]
+            merged = [update_id for version, update_id in learner.merged.get(index, ()) if version <= deed.version]
             publication = ms.Publication(
                 fragment_index=index, version=deed.version, base=None, closed_round=None, wire_format="fp32",
-                digest=digest, merged_updates=tuple((actor.life.learner_id, update_id) for update_id in merged[-1:]),
+                digest=digest, merged_updates=tuple((learner.life.learner_id, update_id) for update_id in merged[-1:]),
             )  # fmt: skip
-            self._say(actor, publication, value.view(torch.uint8))
+            self._send(learner, publication, value.view(torch.uint8))
 
-    def _say(self, actor: _Actor, message: ms.Message, payload: Tensor = _EMPTY) -> None:
-        self._links.send([actor.life.learner_id], message, payload)
+    def _send(self, learner: _Learner, message: ms.Message, payload: Tensor = _EMPTY) -> None:
+        self._links.send([learner.life.learner_id], message, payload)
 
-    def _end(self, actor: _Actor) -> None:
-        """This process did no more that is in the model; the next one of this learner takes its place."""
-        learner_id = actor.life.learner_id
+    def _replace_process(self, learner: _Learner) -> None:
+        """Kill a process that has no more recorded operations, and start the learner's next one."""
+        learner_id = learner.life.learner_id
         self._processes.kill(learner_id)
         if self._lives[learner_id]:
-            self._actors[learner_id] = _Actor(self._lives[learner_id].popleft())
+            self._learners[learner_id] = _Learner(self._lives[learner_id].popleft())
             self._processes.start(learner_id)
         else:
-            actor.is_over = True
+            learner.is_done = True
 
     def _check_progress(self) -> None:
-        """Nothing was heard for a while: somebody may have ended; or all wait for a merge that waits for them."""
-        actors = [actor for actor in self._actors.values() if not actor.is_over]
-        for actor in actors:
-            if epitaph := self._processes.epitaph(actor.life.learner_id):
+        """Raise an error if a learner has exited, or if all learners wait for a merge that waits for them."""
+        learners = [learner for learner in self._learners.values() if not learner.is_done]
+        for learner in learners:
+            if epitaph := self._processes.epitaph(learner.life.learner_id):
                 raise DiLoCoError(
-                    f"Learner {actor.life.learner_id} exited after {actor.steps} steps, earlier than on the tape. "
+                    f"Learner {learner.life.learner_id} exited after {learner.steps} steps, earlier than on the tape. "
                     f"{epitaph}"
                 )
-        stands_still = all(actor.is_here and not actor.ordered and actor.steps >= actor.halts_at for actor in actors)
-        if actors and stands_still and self.supply.complete:
+        is_stuck = all(
+            learner.is_connected and not learner.requested and learner.steps >= learner.halts_at for learner in learners
+        )
+        if learners and is_stuck and self.supply.complete:
             left = sorted((merges[0] for merges in self._merges if merges), key=lambda merge: merge.line)
             what = left[0] if left else "its end"
             raise DiLoCoError(f"The tape is inconsistent: {what} depends on a later event.")

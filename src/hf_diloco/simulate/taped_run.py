@@ -1,4 +1,4 @@
-"""A cluster's run with all that its syncer and learners say to each other, on an event tape."""
+"""Simulates a cluster with the full protocol and writes its event tape."""
 
 from __future__ import annotations
 
@@ -22,53 +22,46 @@ from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.tape import Tape
 
-_TOKENS = 1_000_000  # of a step with all slices
+_TOKENS = 1_000_000  # per step, with all slices working
 
 
 class Counted:
-    """A model of which only the tokens count: one zero for each fragment."""
+    """A stand-in model that only counts tokens. Each fragment is a single zero."""
 
     def __init__(self, num_fragments: int) -> None:
         self.shapes: dict[str, tuple[int, ...]] = {f"{index}": (1,) for index in range(num_fragments)}
         self.share_of_slices = 1.0
 
     def begin_step(self, global_step: int) -> None:
-        """Nothing is trained."""
+        """Do nothing."""
 
     def end_step(self) -> int:
-        """Tokens, fewer if slices are missing."""
+        """Return the step's tokens, in proportion to the working slices."""
         return max(round(self.share_of_slices * _TOKENS), 1)
 
     def read(self, fragment: Fragment) -> Tensor:
-        """Zero."""
+        """Return zeros."""
         return torch.zeros(fragment.num_parameters)
 
     def add_(self, fragment: Fragment, correction: Tensor) -> None:
-        """It stays zero."""
+        """Do nothing."""
 
     def write_(self, fragment: Fragment, value: Tensor) -> None:
-        """It stays zero."""
+        """Do nothing."""
 
     def forget(self) -> None:
-        """There is nothing to forget."""
+        """Do nothing."""
 
 
 def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int = 0) -> Iterator[int]:
-    """Simulate the run from its first step to its last, with both halves of the protocol. Yields the outer step.
+    """Simulate a whole run, write its tape to ``path`` and yield the global step as it advances.
 
-    Its cost grows with steps and learners. An elastic learner that loses slices stands still and trains on with fewer
-    tokens; one that is not is killed, and another process takes its place.
-
-    Args:
-        cluster: what trains.
-        config: the run's settings, ``total_steps`` among them.
-        path: of the tape, which must not be there.
-        seed: of the failures: the same as in :class:`ClusterRun`.
+    The cost grows with steps and learners. An elastic learner that loses slices pauses and continues with fewer tokens;
+    any other is killed and restarted. ``seed`` gives the same failures as in :class:`ClusterRun`.
 
     Raises:
-        ConfigError: there is something at ``path``; or the cluster has scavenged learners, slow-downs or thin lines,
-            for which there is only :class:`ClusterRun`.
-        DiLoCoError: the tape cannot be written.
+        ConfigError: ``path`` exists, or the cluster has scavenged learners, slowdowns or limited bandwidth.
+        DiLoCoError: The tape cannot be written.
     """
     if path.exists():
         raise ConfigError(f"{path} already exists. Choose another path for the tape.")
@@ -83,30 +76,30 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
 
     def record(kind: str, **fields: Any) -> None:
         for name in ("bytes_received", "bytes_published"):
-            if name in fields:  # as of a model of full size
+            if name in fields:  # scale to the full-size model
                 fields[name] = round(fields[name] * cluster.num_parameters / config.num_fragments)
         tape.write(kind, seconds=round(run.now, 4), **fields)
 
     def stop(learner: int, seconds: float, share_of_slices: float) -> None:
         if run.outer_step >= total_steps:
-            return  # the last merges are under way
+            return  # the final merges are in progress
         if cluster.elastic and share_of_slices:
             models[learner].share_of_slices = share_of_slices
             run.pause(learner, seconds)
-        else:  # without any slice it waits for one
+        else:  # an elastic learner without slices waits for a repair
             run.crash(learner, seconds + (cluster.away_seconds if cluster.elastic else 0.0))
 
-    def stop_then(learner: int, since: float, share_of_slices: float) -> None:
+    def schedule_stop(learner: int, since: float, share_of_slices: float) -> None:
         seconds = failures.now - since
         run.at(since, lambda: stop(learner, seconds, share_of_slices))
 
     run = VirtualRun(config, models, [Speed(step_seconds=one) for one in seconds], record)
-    failures = ClusterRun(cluster, DECOUPLED, config, seed=seed, on_stop=stop_then)
+    failures = ClusterRun(cluster, DECOUPLED, config, seed=seed, on_stop=schedule_stop)
     longest_seconds = max(cluster.shrink_seconds, cluster.grow_seconds, cluster.restart_seconds)
     with closing(tape):
         _begin_tape(record, run.terms)
         for until in itertools.count(0.0, 10 * min(cluster.step_seconds)):
-            failures.run(until + longest_seconds)  # what begins before `until` has ended there
+            failures.run(until + longest_seconds)  # every pause that begins before `until` has then ended
             run.run(until)
             if run.is_over:
                 break

@@ -1,7 +1,6 @@
-"""A run in virtual time: both halves of the protocol, the merge and the wire formats are the product's own.
+"""Runs the real protocol, merge and wire formats in virtual time.
 
-Only an inner step and a message take time. The same arguments give the same run, bit for bit, as fast as its arithmetic
-is done.
+Only inner steps and messages take time. The same arguments give a bitwise identical run.
 """
 
 from __future__ import annotations
@@ -37,45 +36,41 @@ from hf_diloco.syncer.updates import participant
 
 
 class Model(Protocol):
-    """What a learner trains. Fragments are flat fp32 vectors."""
+    """The model of a virtual learner. Fragments are flat fp32 vectors."""
 
     shapes: dict[str, tuple[int, ...]]  # of the trainable tensors
 
     def begin_step(self, global_step: int) -> None:
-        """An inner step begins; nobody changes the model before it ends."""
+        """Begin an inner step. The model is not modified until it ends."""
 
     def end_step(self) -> int:
-        """It ends. Returns how many tokens it trained."""
+        """End the step and return its number of tokens."""
 
     def read(self, fragment: Fragment) -> Tensor:
-        """A copy of the fragment's values."""
+        """Return a copy of the fragment's values."""
 
     def add_(self, fragment: Fragment, correction: Tensor) -> None:
-        """Change them."""
+        """Add a correction to the fragment."""
 
     def write_(self, fragment: Fragment, value: Tensor) -> None:
-        """Replace them."""
+        """Overwrite the fragment."""
 
     def forget(self) -> None:
-        """The learner's process has died: what its optimizer knew is lost, and the step that it was in."""
+        """Drop the optimizer state and the current step, as in a crash."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Speed:
-    """How fast one learner and its link are."""
+    """The speed of one learner and its connection."""
 
     step_seconds: float = 1.0
-    link_seconds: float = 0.1  # one way, whatever the size
+    link_seconds: float = 0.1  # one-way latency, independent of message size
 
 
 class VirtualRun:
-    """A syncer and its learners.
+    """A syncer and one learner per model. ``config`` must set ``total_steps``.
 
-    Args:
-        config: the run's settings; ``total_steps`` among them.
-        models: of the learners. The first one supplies the initial values.
-        speeds: of the learners.
-        record: takes the lines that a syncer would write on its event tape, as ``Tape.write`` does.
+    The first model supplies the initial parameters. ``record`` receives the tape's events, like ``Tape.write``.
     """
 
     def __init__(
@@ -96,7 +91,7 @@ class VirtualRun:
         self.state = GlobalState(self.terms.layout, self.terms.config)
         self._rounds = Rounds(self.terms.config)
         self._executor = MergeExecutor(self.state)
-        self._participants: dict[ms.RoundId, list[events.Participant]] = {}  # as the tape shows them
+        self._participants: dict[ms.RoundId, list[events.Participant]] = {}  # for the tape
         self._arrived: tuple[VirtualLearner, ms.Update, Tensor | None] | None = None  # the update that is being handled
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
@@ -107,72 +102,70 @@ class VirtualRun:
         }
         self._cut_until = dict.fromkeys(self._learners, 0.0)
         for learner_id in self._learners:
-            self._link(learner_id)
+            self._connect(learner_id)
 
     @property
     def is_over(self) -> bool:
-        """Every learner has the final values, which are those of ``state``."""
+        """Whether every learner has the final parameters, which are in ``state``."""
         return self._rounds.done(self.now)
 
     @property
     def outer_step(self) -> int:
-        """The syncer's clock."""
+        """The syncer's global step."""
         return self._rounds.outer_step
 
     def run(self, until: float = math.inf) -> None:
-        """To the end, or to this time."""
+        """Run to the end, or until the given time."""
         while not self.is_over and self._queue[0][0] <= until:
             self.now, _, action = heapq.heappop(self._queue)
             action()
 
     def at(self, time: float, action: Callable[[], None]) -> None:
-        """Do it at this time."""
+        """Schedule an action at a time."""
         heapq.heappush(self._queue, (time, next(self._order), action))
 
     def after(self, seconds: float, action: Callable[[], None]) -> None:
-        """Do it when so much time has passed."""
+        """Schedule an action after a delay."""
         self.at(self.now + seconds, action)
 
     def crash(self, learner_id: int, away_seconds: float) -> None:
-        """Kill a learner; another process takes its place some time later, with the same model object."""
+        """Kill a learner and restart it after ``away_seconds`` with the same model object."""
         dead = self._learners[learner_id]
         if not dead.is_alive:
             return
         dead.is_alive = False
         dead.model.forget()
-        self._unlink(dead, "killed")
+        self._disconnect(dead, "killed")
         self.after(away_seconds, lambda: self._restart(dead))
 
     def cut(self, learner_id: int, seconds: float) -> None:
-        """Its link is gone, which both ends know at once, and there is no other for so long; it trains on."""
+        """Disconnect a learner for ``seconds``. Both sides notice at once, and the learner keeps training."""
         self._cut_until[learner_id] = max(self.now + seconds, self._cut_until[learner_id])
-        self._unlink(self._learners[learner_id], "cut off")
-        self.after(seconds, lambda: self._link(learner_id))
+        self._disconnect(self._learners[learner_id], "cut off")
+        self.after(seconds, lambda: self._connect(learner_id))
 
     def pause(self, learner_id: int, seconds: float) -> None:
-        """The step that a learner is in takes so much longer; its link stays up."""
+        """Lengthen a learner's current step by ``seconds`` without disconnecting it."""
         self._learners[learner_id].paused_seconds += seconds
 
     def _restart(self, dead: VirtualLearner) -> None:
         number = int(dead.hello.incarnation.rpartition("-")[2]) + 1
         hello = replace(dead.hello, incarnation=f"{dead.learner_id}-{number}")
         self._learners[dead.learner_id] = VirtualLearner(self, dead.learner_id, hello, dead.model, dead.speed)
-        self._link(dead.learner_id)
+        self._connect(dead.learner_id)
 
-    def _link(self, learner_id: int) -> None:
+    def _connect(self, learner_id: int) -> None:
         learner = self._learners[learner_id]
         if self.now >= self._cut_until[learner_id] and learner.is_alive and learner.link is None:
             learner.connect()
 
-    def _unlink(self, learner: VirtualLearner, reason: str) -> None:
+    def _disconnect(self, learner: VirtualLearner, reason: str) -> None:
         if learner.link is not None:
             learner.disconnect()
             self._leave(learner.learner_id, ms.Goodbye(reason=reason, for_good=False))
 
-    # ------------------------------------------------------------------------------------------------------- syncer
-
     def hear(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
-        """A message of a learner has arrived."""
+        """Handle a learner's message on the syncer."""
         if isinstance(message, ms.Hello):
             welcome = self.terms.welcome(self._rounds.incarnation, self._rounds.outer_step)
             self._record(
@@ -189,7 +182,7 @@ class VirtualRun:
             for fragment in self.terms.layout.fragments:
                 self.state.set_initial(fragment.index, learner.model.read(fragment))
             self._record(events.Values(learner_id=learner.learner_id, digests=list(self.state.digests)))
-            self._do(self._rounds.saved(self.now))
+            self._perform(self._rounds.saved(self.now))
             return
         elif isinstance(message, ms.Update):
             self._arrived = learner, message, payload
@@ -206,14 +199,14 @@ class VirtualRun:
         elif isinstance(message, ms.Goodbye):
             self._leave(learner.learner_id, message)
             return
-        self._do(self._rounds.handle(learner.learner_id, message, self.now))
+        self._perform(self._rounds.handle(learner.learner_id, message, self.now))
 
     def _leave(self, learner_id: int, goodbye: ms.Goodbye) -> None:
         self._record(events.Leave(learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good))
-        self._do(self._rounds.handle(learner_id, goodbye, self.now))
+        self._perform(self._rounds.handle(learner_id, goodbye, self.now))
 
-    def _do(self, wanted: Iterable[object]) -> None:
-        actions = deque(wanted)
+    def _perform(self, requested: Iterable[object]) -> None:
+        actions = deque(requested)
         while actions:
             action = actions.popleft()
             if isinstance(action, ms.Send):
@@ -231,7 +224,7 @@ class VirtualRun:
             elif isinstance(action, SaveFinal):
                 self.state.settle()
                 actions.extend(self._rounds.saved(self.now))
-        self._tick_in_time()
+        self._schedule_tick()
 
     def _accept(self, *, stale_anchor: bool) -> None:
         assert self._arrived is not None
@@ -279,7 +272,7 @@ class VirtualRun:
         for learner_id in action.learner_ids:
             self._learners[learner_id].send(message, payload)
 
-    def _tick_in_time(self) -> None:
+    def _schedule_tick(self) -> None:
         wake_at = self._rounds.wake_at
         if wake_at is not None and (self._ticks_at is None or wake_at < self._ticks_at):
             self._ticks_at = wake_at
@@ -287,11 +280,11 @@ class VirtualRun:
 
     def _tick(self) -> None:
         self._ticks_at = None
-        self._do(self._rounds.tick(self.now))
+        self._perform(self._rounds.tick(self.now))
 
 
 class VirtualLearner:
-    """One learner process of one rank: drives :class:`Progress` as learner/leader.py and learner/exchange.py do."""
+    """A single-rank learner. It drives :class:`Progress` like learner/leader.py and learner/exchange.py."""
 
     def __init__(self, run: VirtualRun, learner_id: int, hello: ms.Hello, model: Model, speed: Speed) -> None:
         self.learner_id = learner_id
@@ -299,8 +292,8 @@ class VirtualLearner:
         self.model = model
         self.speed = speed
         self.is_alive = True
-        self.link: object | None = None  # what is under way when it ends is lost with it
-        self.paused_seconds = 0.0  # to be added to the step that it is in
+        self.link: object | None = None  # identifies the connection; messages in flight are lost with it
+        self.paused_seconds = 0.0  # added to the current step
         self._run = run
         self._fragments = run.terms.layout.fragments
         self._progress = Progress(learner_id, hello, Clock())
@@ -308,24 +301,24 @@ class VirtualLearner:
 
     @property
     def tokens(self) -> int:
-        """Trained by this process."""
+        """Tokens trained by this process."""
         return self._progress.tokens
 
     def connect(self) -> None:
-        """The link is up."""
+        """Connect to the syncer."""
         self.link = object()
-        self._say(self._progress.link_up())
+        self._send_to_syncer(self._progress.link_up())
 
     def disconnect(self) -> None:
-        """The link is lost."""
+        """Lose the connection."""
         self.link = None
         self._progress.link_down(self._run.now)
 
     def send(self, message: ms.Message, payload: Tensor | None) -> None:
-        """The syncer sends it."""
+        """Deliver a message from the syncer after the link's latency."""
         self._deliver(lambda: self._receive(message, payload))
 
-    def _say(self, message: ms.Message, payload: Tensor | None = None) -> None:
+    def _send_to_syncer(self, message: ms.Message, payload: Tensor | None = None) -> None:
         self._deliver(lambda: self._run.hear(self, message, payload))
 
     def _deliver(self, arrive: Callable[[], None]) -> None:
@@ -341,7 +334,7 @@ class VirtualLearner:
             action = self._progress.decoded(action, *decoded(action, payload, size, carries=self._carries))
         self._perform(action)
         if not self._is_training:
-            self._wait()
+            self._idle()
 
     @property
     def _carries(self) -> bool:
@@ -350,7 +343,7 @@ class VirtualLearner:
 
     def _perform(self, action: Action | None) -> None:
         if isinstance(action, Shipped):
-            self._say(action.update, action.payload)
+            self._send_to_syncer(action.update, action.payload)
         elif isinstance(action, Cut):
             assert action.update is not None
             payload = encode(action.anchor, action.update.wire_format, minus=action.live)
@@ -359,27 +352,25 @@ class VirtualLearner:
             is_known = digest(action.live) == action.publication.digest
             self._perform(self._progress.decoded(action, action.live if is_known else None))
         elif isinstance(action, Settled):
-            self._say(
+            self._send_to_syncer(
                 ms.Applied(
                     fragment_index=action.fragment_index, version=action.version, digest=action.digest,
                     at_step=action.at_step,
                 )
             )  # fmt: skip
         elif action is not None:
-            self._say(action)
+            self._send_to_syncer(action)
 
-    # ----------------------------------------------------------------------------------------------- step boundaries
-
-    def _wait(self) -> None:
-        """Boundary after boundary without steps, while there is something to do."""
+    def _idle(self) -> None:
+        """Process pending work while the learner is not training."""
         progress = self._progress
         while progress.has_work:
             self._boundary(steps=0, tokens=0)
         if self._has_finished:
             for message in progress.last_words():
-                self._say(message)
+                self._send_to_syncer(message)
             if progress.has_final_values:
-                self._say(ms.Goodbye(reason="the run is over"))
+                self._send_to_syncer(ms.Goodbye(reason="the run is over"))
         elif progress.has_begun:
             self._is_training = True
             progress.begin(self._run.now)
@@ -402,7 +393,7 @@ class VirtualLearner:
         if progress.stopped or progress.released or progress.clock.global_step >= progress.clock.total_steps:
             self._is_training = False
             self._has_finished = True
-            self._wait()
+            self._idle()
         else:
             self._begin_step()
 
@@ -418,7 +409,7 @@ class VirtualLearner:
             assert progress.welcome is not None
             progress.clock.total_steps = progress.welcome.total_steps
         elif operation.kind is Kind.SUPPLY:
-            self._say(ms.Supplied())
+            self._send_to_syncer(ms.Supplied())
         elif operation.kind is Kind.CUT:
             return self.model.read(fragment)
         elif operation.kind is Kind.ADD:

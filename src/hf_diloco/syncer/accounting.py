@@ -1,4 +1,4 @@
-"""Who has trained what, and what became of it: for the people who watch, and for checkpoints."""
+"""Counts each learner's trained, merged and lost tokens for the status and for checkpoints."""
 
 from __future__ import annotations
 
@@ -14,37 +14,37 @@ from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.saved_run import Evaluation, Facts, History
 from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
 
-_RATE_SECONDS = 120.0  # a large model makes few steps in that time
-_FEWEST_RATE_SECONDS = 2.0  # reports come in bursts
-_LATE_SECONDS = 10.0  # for so long people are told that a learner was late
+_RATE_SECONDS = 120.0  # long enough to span several steps of a large model
+_MIN_RATE_SECONDS = 2.0  # reports arrive in bursts
+_LATE_SECONDS = 10.0  # how long the status shows that a learner was late
 _SHOWN_EVALUATIONS = 30
 
 
 class Rate:
-    """What a count grows by in a second, over the last two minutes. To be asked about once a second."""
+    """The growth per second of a counter over the last two minutes. Sample it about once a second."""
 
     def __init__(self) -> None:
-        self._seen: deque[tuple[float, float]] = deque()
-        self._grows = False
+        self._samples: deque[tuple[float, float]] = deque()
+        self._has_changed = False
 
     def of(self, total: float, now: float) -> float | None:
-        """With the count at ``total`` now; None before there is enough to go by."""
-        if not self._grows and self._seen and total != self._seen[-1][1]:
-            self._grows = True
-            self._seen.clear()  # learners may have trained on while there was no syncer to hear of it
-        self._seen.append((now, total))
-        while now - self._seen[0][0] > _RATE_SECONDS:
-            self._seen.popleft()
-        began_at, before = self._seen[0]
-        return (total - before) / (now - began_at) if now - began_at >= _FEWEST_RATE_SECONDS else None
+        """Record the counter's value and return its rate, or ``None`` if there are too few samples."""
+        if not self._has_changed and self._samples and total != self._samples[-1][1]:
+            self._has_changed = True
+            self._samples.clear()  # the first change may include training done while the syncer was down
+        self._samples.append((now, total))
+        while now - self._samples[0][0] > _RATE_SECONDS:
+            self._samples.popleft()
+        began_at, before = self._samples[0]
+        return (total - before) / (now - began_at) if now - began_at >= _MIN_RATE_SECONDS else None
 
 
 @dataclass
 class Account:
-    """What one learner id has trained and what became of it, over all its processes.
+    """The token counts of one learner id.
 
-    Tokens are kept for each process, by its incarnation: what a process had not merged when it ended is lost, and what
-    the next one trains does not make up for it.
+    They are kept per process, by incarnation, because a restart does not recover the previous process's unmerged
+    tokens.
     """
 
     learner_id: int
@@ -54,21 +54,21 @@ class Account:
     loss: float | None = None
     num_late: int = 0
     num_refused: int = 0
-    incarnation: str = ""  # of the last process
-    has_ended: bool = False  # that process has taken leave, or the run is over: it has nothing on its way any more
+    incarnation: str = ""  # of the latest process
+    has_ended: bool = False  # that process has left or the run is over, so none of its tokens are pending
     trained: dict[str, int] = field(default_factory=dict)
     merged: dict[str, float] = field(default_factory=dict)  # mean over the fragments
-    overwritten: dict[str, int] = field(default_factory=dict)  # given up by the learner itself
-    paused_seconds: float = field(default=0.0, init=False)  # that the process has not spent on its steps, but on us
-    late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # when an update last was, and why
+    overwritten: dict[str, int] = field(default_factory=dict)  # discarded by the learner itself
+    paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
+    late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
 
     def save(self) -> dict[str, Any]:
-        """For a checkpoint: ``Account(**values)`` gives it back."""
+        """Return the values for a checkpoint. ``Account(**values)`` restores them."""
         values = dataclasses.asdict(self)
         return {item.name: values[item.name] for item in dataclasses.fields(self) if item.init}
 
     def begin(self, hello: Hello) -> int:
-        """A link of this learner is up; the tokens that went with its last process, if this is a new one."""
+        """Record a connection and return the tokens lost with the previous process, if it was replaced."""
         lost_before = self.tokens_lost
         self.host = hello.host
         self.has_ended = False
@@ -87,12 +87,12 @@ class Account:
         self.loss = self.loss if progress.loss is None else progress.loss
 
     def trained_by(self, update_id: str) -> int:
-        return self.trained.get(_process(update_id), 0)
+        return self.trained.get(_incarnation_of(update_id), 0)
 
     def merge(self, participant: events.Participant, num_fragments: int) -> None:
         process = participant.incarnation
         merged = self.merged[process] = self.merged.get(process, 0.0) + participant.tokens / num_fragments
-        # The learner may have died before it reported its last steps, or the syncer since its last checkpoint.
+        # The learner may have died before reporting its last steps, or the count may come from an older checkpoint.
         self.trained[process] = max(self.trained.get(process, 0), participant.tokens_trained, math.floor(merged))
 
     @property
@@ -102,25 +102,24 @@ class Account:
 
     @property
     def tokens_merged(self) -> int:
-        """Those of them that are in the global parameters."""
+        """Tokens that are part of the global parameters."""
         return round(sum(self.merged.values()))
 
     @property
     def tokens_lost(self) -> int:
-        """Those that never will be: their process ended before, or gave them up."""
-        under_way = 0.0
+        """Tokens that will never be merged, because their process ended or overwrote them."""
+        pending = 0.0
         if not self.has_ended:
             last = self.incarnation
-            under_way = self.trained.get(last, 0) - self.merged.get(last, 0.0) - self.overwritten.get(last, 0)
-        return max(round(self.tokens_trained - sum(self.merged.values()) - under_way), 0)
+            pending = self.trained.get(last, 0) - self.merged.get(last, 0.0) - self.overwritten.get(last, 0)
+        return max(round(self.tokens_trained - sum(self.merged.values()) - pending), 0)
 
     def reject(self, reason: str, now: float) -> None:
-        """An update was not merged, which its learner ships again."""
+        """Count a late update. The learner sends that progress again."""
         self.num_late += 1
         self.late = now, reason
 
     def status(self, state: str, note: str, now: float) -> LearnerStatus:
-        """For ``status.json``."""
         was_late = self.late[1] if now < self.late[0] + _LATE_SECONDS else ""
         return LearnerStatus(
             learner_id=self.learner_id,
@@ -140,22 +139,18 @@ class Account:
         )
 
 
-def _process(update_id: str) -> str:
-    """The incarnation of the learner that made this update."""
+def _incarnation_of(update_id: str) -> str:
+    """Return the incarnation of the learner that made an update."""
     return update_id.partition("/")[0]
 
 
 class Ledger:
-    """The accounts of all learner ids, and the count of merges.
-
-    Args:
-        num_fragments: a learner's tokens count as merged by the mean over the fragments.
-    """
+    """The accounts of all learners and the run's merge counts. Merged tokens are averaged over the fragments."""
 
     def __init__(self, num_fragments: int) -> None:
         self.accounts: dict[int, Account] = {}
         self.num_merges = 0
-        self.num_participants = 0  # of all merges
+        self.num_participants = 0  # summed over all merges
         self.last_participants: list[int] = []
         self.bytes_received = self.bytes_sent = 0  # payloads
         self.evaluations: list[Evaluation] = []
@@ -163,7 +158,7 @@ class Ledger:
         self._rates: defaultdict[str, Rate] = defaultdict(Rate)
 
     def restore(self, facts: Facts, history: History, merges: Iterable[events.Round]) -> None:
-        """Go on from the facts of a checkpoint, and what has happened since; ``merges`` are those that are not lost."""
+        """Restore a checkpoint's counts and apply the later events. ``merges`` excludes those that were lost."""
         self.accounts = {values["learner_id"]: Account(**values) for values in facts.accounts}
         self.num_merges = facts.num_merges
         self.num_participants = facts.num_participants
@@ -190,11 +185,10 @@ class Ledger:
             self.add_merge(merge.participants)
 
     def account(self, learner_id: int) -> Account:
-        """Of this id; a new one if it has none."""
+        """Return a learner's account, creating it if needed."""
         return self.accounts.setdefault(learner_id, Account(learner_id))
 
     def add_merge(self, participants: Sequence[events.Participant]) -> None:
-        """One merge more, with what the tape says of its participants."""
         for participant in participants:
             self.account(participant.learner_id).merge(participant, self._num_fragments)
         self.num_merges += 1
@@ -203,20 +197,20 @@ class Ledger:
 
     @property
     def best_evaluation(self) -> Evaluation | None:
-        """Of the global model, so far."""
+        """The evaluation of the global model with the lowest score."""
         return min(self.evaluations, key=lambda one: one.score, default=None)
 
     def end(self) -> None:
-        """The final values are there: what is not in them never will be."""
+        """Mark all unmerged tokens as lost, because the parameters are final."""
         for account in self.accounts.values():
             account.has_ended = True
 
     def rate(self, name: str, total: float, now: float) -> float | None:
-        """What this count, which is at ``total`` now, grows by in a second (:meth:`Rate.of`)."""
+        """Sample the named counter and return its growth per second."""
         return self._rates[name].of(total, now)
 
     def status(self, members: Mapping[int, tuple[str, str]], now: float) -> Status:
-        """Its part of ``status.json``; of each member its state in one word, and what there is to say of it."""
+        """Return the counts for ``status.json``. ``members`` maps each learner to its state and note."""
         learners = []
         for learner_id, account in sorted(self.accounts.items()):
             process = account.incarnation

@@ -29,12 +29,7 @@ _COLLECT_RETRY_SECONDS = 10.0
 class Checkpointer:
     """Starts checkpoints on every shard and records them on the tape. Use it from the syncer's thread.
 
-    Args:
-        saver: Writes the coordinator's checkpoints.
-        shards: The other shards.
-        state: The coordinator's fragments.
-        tape: The event tape.
-        facts: Returns the run's current metadata.
+    ``facts`` returns the run's current metadata.
     """
 
     def __init__(
@@ -69,11 +64,7 @@ class Checkpointer:
             self.begin()
 
     def poll(self) -> bool:
-        """Return whether a background checkpoint has completed since the last call.
-
-        Raises:
-            DiLoCoError: It could not be written. It will be due again soon.
-        """
+        """Return whether a background checkpoint has completed. If it failed, raise ``DiLoCoError`` and retry soon."""
         if (path := self._saver.result()) is not None:
             self._record(path, self._coverage, durable=False)
         return path is not None
@@ -81,11 +72,8 @@ class Checkpointer:
     def collect(self, wait: Callable[[Callable[[], bool]], None]) -> dict[int, RemoteFragment] | None:
         """Finish the background checkpoint and download the other shards' fragments. No merge may be in flight.
 
-        Args:
-            wait: Handles the shards' messages until the given condition holds.
-
-        Returns:
-            The remote fragments, or ``None`` if the syncer was stopped and a shard could not deliver its own.
+        ``wait`` handles the shards' messages until a condition holds. The result is ``None`` if the syncer was stopped
+        and a shard could not deliver its fragments.
         """
         shards = self._shards
         stopping = self._tape.stopping

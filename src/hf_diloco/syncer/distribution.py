@@ -41,17 +41,11 @@ class Distribution:
         tape.on_merge = self._merged
 
     def snapshot(self) -> DataState:
-        """The state for a checkpoint."""
+        """Return a copy of the ledger's state for a checkpoint."""
         return copy.deepcopy(self._ledger.state)
 
     def restore(self, state: DataState, since: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
-        """Resume from a checkpoint.
-
-        Args:
-            state: The checkpoint's state.
-            since: The events after the checkpoint.
-            merges: Those of their merges that are in the restored parameters.
-        """
+        """Restore a checkpoint's ``state`` and apply the events ``since``. Only ``merges`` count as merged."""
         ledger = self._ledger = DataLedger(self._terms.config, copy.deepcopy(state))
         kept = {(merge.fragment_index, merge.version) for merge in merges}
         is_void = False
@@ -61,7 +55,7 @@ class Distribution:
                     is_void = False
                 case events.Round() if (event.fragment_index, event.version) in kept:
                     self._merged(event)
-                case events.Round():  # torn or rolled back, and with it what this syncer process noted later
+                case events.Round():  # lost or rolled back, which also voids this syncer's later data events
                     is_void = True
                 case events.DataJoin():
                     ledger.join(event.learner_id, event.incarnation, event.spec)
@@ -69,7 +63,7 @@ class Distribution:
                     ledger.record(event.learner_id, event.report)
 
     def objection(self, learner_id: int, hello: ms.Hello) -> str | None:
-        """Why this learner's data does not fit the run, with the remedy, or None if it fits."""
+        """Return why a learner's data does not match the run, with the remedy, or ``None`` if it does."""
         spec = hello.data
         state = self._ledger.state
         num_epochs = self._terms.num_epochs
@@ -91,7 +85,7 @@ class Distribution:
                     f"This learner is set to train {spec.num_epochs:g} epochs, but the run trains "
                     f"{known.spec.num_epochs:g}. Set the same number of epochs, or start a new run."
                 )
-        elif num_epochs is not None and (change := self._change(learner_id, spec)):
+        elif num_epochs is not None and (change := self._describe_change(learner_id, spec)):
             return (
                 f"{change} Its epochs cannot be resumed. Restore the data and seed any split or shuffle, or start a "
                 "new run. To add data to this run, use a new learner id."
@@ -99,7 +93,7 @@ class Distribution:
         return None
 
     def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool) -> DataPlan | None:
-        """Register an admitted learner. Returns None if it is to sample its data itself."""
+        """Register an admitted learner. Return ``None`` if it samples its own data."""
         if hello.data is None or self._terms.hello.data is None:
             return None
         spec = hello.data._replace(
@@ -117,11 +111,7 @@ class Distribution:
         return plan
 
     def take(self, learner_id: int, message: ms.DataReport, rounds: Rounds, now: float) -> ms.DataReport:
-        """Record a report, and answer it if it is a request. Returns the message for ``rounds``.
-
-        Raises:
-            MessageError: The learner did not join with a dataset.
-        """
+        """Record a report, answer it if it requests a lease, and return the message to pass to ``rounds``."""
         reader = self._ledger.state.readers.get(learner_id)
         if reader is None:
             raise MessageError("This learner reports training data, but joined without a dataset.")
@@ -153,7 +143,7 @@ class Distribution:
         return message
 
     def coverage(self) -> tuple[Coverage, ...]:
-        """The coverage of each dataset; empty if the run does not distribute data."""
+        """Return the coverage of each dataset. It is empty if the run does not distribute data."""
         return self._ledger.coverage()
 
     def end_at(self, global_step: int) -> None:
@@ -165,7 +155,7 @@ class Distribution:
             self._terms.config = replace(self._terms.config, total_steps=max(global_step, 1))
 
     def warn_if_unread(self) -> None:
-        """At the end of the run, warn of epochs that are incomplete, or of unread data beside a second epoch."""
+        """Warn at the end of the run if epochs are incomplete, or if data was left unread while other data repeated."""
         coverage = self.coverage()
         unread = [one for one in coverage if one.num_unread]
         was_repeated = any(
@@ -187,13 +177,13 @@ class Distribution:
             self._ledger.merged(one.learner_id, one.incarnation, merge.fragment_index, one.at_step, one.steps)
 
     def _estimate_length(self, rounds: Rounds, global_step: int) -> None:
-        """The data ends a run by epochs, so its number of steps depends on who trains."""
+        """Estimate ``total_steps`` of a run that ends by epochs, which depends on the learners that are training."""
         step = max(global_step, rounds.outer_step, *(version.outer_step for version in rounds.current))
         total_steps = max(step + self._ledger.steps_left(rounds.members), 1)
         if total_steps != self._terms.config.total_steps:
             self._terms.config = replace(self._terms.config, total_steps=total_steps)
 
-    def _change(self, learner_id: int, spec: DataSpec) -> str | None:
+    def _describe_change(self, learner_id: int, spec: DataSpec) -> str | None:
         """Describe how a new dataset differs from the one that this learner has trained on, if any."""
         state = self._ledger.state
         before = state.datasets[state.readers[learner_id].dataset] if learner_id in state.readers else None
@@ -204,10 +194,10 @@ class Distribution:
         )
 
     def _warn_of_new_dataset(self, learner_id: int, spec: DataSpec, *, is_shard: bool) -> None:
-        if change := self._change(learner_id, spec):
+        if change := self._describe_change(learner_id, spec):
             self._tape.warn(f"{change} The new one is read from its start.", [learner_id])
             return
-        if replaced := self._ledger.state.readers.get(learner_id):  # before anything was trained on it
+        if replaced := self._ledger.state.readers.get(learner_id):  # it was replaced before any training
             self._unsharded.pop(replaced.dataset, None)
         if not is_shard and learner_id not in self._unsharded.values():
             self._unsharded[spec.dataset] = learner_id

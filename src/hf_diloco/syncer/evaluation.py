@@ -45,7 +45,7 @@ class EvaluationSchedule:
             self.evaluator = None
 
     def record(self, learner_id: int, message: ms.Evaluated, outer_step: int) -> None:
-        """Take a learner's result."""
+        """Record a learner's result."""
         self.evaluator = None
         self._last_step = outer_step  # lets the learner train for a while before the next evaluation
         if message.loss is None or message.score is None:

@@ -66,21 +66,21 @@ def export_model(
         return (tensor.float() if tensor.is_floating_point() else tensor).contiguous()
 
     out = Path(out).absolute()
-    aside = out.with_name(f".{out.name}.{os.getpid()}")
+    temporary = out.with_name(f".{out.name}.{os.getpid()}")
     try:
-        shutil.rmtree(aside, ignore_errors=True)
-        aside.mkdir(parents=True)
-        _write_files(files, notes, aside)
+        shutil.rmtree(temporary, ignore_errors=True)
+        temporary.mkdir(parents=True)
+        _write_files(files, notes, temporary)
         parts = notes.parts or (ModelPart(adapter_names=notes.adapter_names),)
-        notices = [_write_part(part, shapes, read, aside / part.directory) for part in parts]
-        architecture = (_read_config(aside).get("architectures") or ["Model"])[0]
+        notices = [_write_part(part, shapes, read, temporary / part.directory) for part in parts]
+        architecture = (_read_config(temporary).get("architectures") or ["Model"])[0]
         kind = architecture if notes.adapter_names is None else "Adapter"
-        (aside / "README.md").write_text(model_card(kind, notes, facts or {}), encoding="utf-8")
-        replace_directory(aside, out)
+        (temporary / "README.md").write_text(model_card(kind, notes, facts or {}), encoding="utf-8")
+        replace_directory(temporary, out)
     except (OSError, SafetensorError) as error:
         raise DiLoCoError(f"The model could not be written to {out}: {error}") from error
     finally:
-        shutil.rmtree(aside, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
     return " ".join(filter(None, notices)) or None
 
 
@@ -99,7 +99,7 @@ def _write_files(files: Mapping[str, bytes], notes: ModelNotes, directory: Path)
 
 
 def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tensor], directory: Path) -> str | None:
-    """Write the weights of one submodule, or of the whole model. Returns a warning, if any."""
+    """Write the weights of one submodule, or of the whole model, and return a warning or ``None``."""
     from safetensors.torch import save_file
 
     if part.adapter_names is None:
@@ -116,8 +116,8 @@ def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tenso
         (directory / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
         try:
             skeleton = _skeleton(config)
-            aliases = _fit(shapes, skeleton)
-        except _NotOneOfTransformersError as error:
+            aliases = _match_skeleton(shapes, skeleton)
+        except _UnknownArchitectureError as error:
             skeleton = None
             notice = f"{error}. Load the exported weights with the class that trained them."
 
@@ -158,35 +158,31 @@ def _set_dtype(config: dict[str, Any]) -> None:
             _set_dtype(part)
 
 
-class _NotOneOfTransformersError(Exception):
-    """The values do not make a model class of transformers; the message says why."""
+class _UnknownArchitectureError(Exception):
+    """The run's tensors do not match a Transformers model class."""
 
 
 def _skeleton(config: dict[str, Any]) -> Any:
-    """The model that ``config`` describes, without memory for its weights."""
+    """Build the model that ``config`` describes on the meta device."""
     import torch
     import transformers
 
     architecture = (config.get("architectures") or ["none named in config.json"])[0]
     model_class = getattr(transformers, str(architecture), None)
     if not (isinstance(model_class, type) and issubclass(model_class, transformers.PreTrainedModel)):
-        raise _NotOneOfTransformersError(f"The architecture ({architecture}) is not a Transformers model class")
+        raise _UnknownArchitectureError(f"The architecture ({architecture}) is not a Transformers model class")
     try:
         with torch.device("meta"):
             config_class: Any = model_class.config_class
             skeleton = model_class(config_class.from_dict(config))
         skeleton.tie_weights()  # some Transformers releases skip this on the meta device
         return skeleton
-    except Exception as error:  # a model's own code: whatever it raises, the values must still be saved
-        raise _NotOneOfTransformersError(f"{architecture} cannot be built from config.json ({error})") from error
+    except Exception as error:  # model code can raise anything, and the weights must still be saved
+        raise _UnknownArchitectureError(f"{architecture} cannot be built from config.json ({error})") from error
 
 
-def _fit(shapes: Shapes, skeleton: Any) -> dict[str, str]:
-    """Map the other names of tied tensors to the name that the run uses.
-
-    Raises:
-        _NotOneOfTransformersError: Names or shapes differ from the skeleton's.
-    """
+def _match_skeleton(shapes: Shapes, skeleton: Any) -> dict[str, str]:
+    """Check names and shapes against the skeleton, and map each alias of a tied tensor to the run's name for it."""
     tied: dict[int, list[str]] = {}
     for name, parameter in skeleton.named_parameters(remove_duplicate=False):
         tied.setdefault(id(parameter), []).append(name)
@@ -198,12 +194,12 @@ def _fit(shapes: Shapes, skeleton: Any) -> dict[str, str]:
     found = {name: list(shapes[aliases.get(name, name)]) for name in (*shapes, *aliases)}
     for name in [*expected, *found]:
         if expected.get(name) != found.get(name):
-            raise _NotOneOfTransformersError(
-                f"{name} {_shown(found.get(name))} in the run, but {_shown(expected.get(name))} in "
+            raise _UnknownArchitectureError(
+                f"{name} {_describe_shape(found.get(name))} in the run, but {_describe_shape(expected.get(name))} in "
                 f"{type(skeleton).__name__}"
             )
     return aliases
 
 
-def _shown(shape: list[int] | None) -> str:
+def _describe_shape(shape: list[int] | None) -> str:
     return "is missing" if shape is None else f"has shape {shape}"

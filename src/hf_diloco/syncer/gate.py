@@ -1,4 +1,4 @@
-"""Keeps merges and the checkpoint thread apart, one fragment at a time."""
+"""Mutual exclusion between merges and the checkpoint thread, per fragment."""
 
 from __future__ import annotations
 
@@ -40,11 +40,7 @@ class FragmentGate:
 
     @contextmanager
     def reading(self, fragment_index: int) -> Iterator[None]:
-        """Wait until the fragment is committed, and keep it unchanged inside the block.
-
-        Raises:
-            DiLoCoError: The fragment holds a merge that will never be committed.
-        """
+        """Wait until the fragment is committed and keep it unchanged in the block. Raise if it never will be."""
         try:
             with self._changed:
                 self._reading.add(fragment_index)  # before waiting, or back-to-back merges could starve the reader

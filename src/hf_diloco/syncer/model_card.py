@@ -21,19 +21,7 @@ def run_facts(
     num_participants: int,
     coverage: Sequence[Coverage] = (),
 ) -> dict[str, str]:
-    """Describe a run for the model card.
-
-    Args:
-        config: The run's settings.
-        accounts: Token counts of each learner.
-        outer_step: The global step of the exported model.
-        num_merges: Number of merges so far.
-        num_participants: Sum of the number of learners over all merges.
-        coverage: Coverage of each dataset, if it was tracked.
-
-    Returns:
-        The text of each line by its label.
-    """
+    """Return the lines of the model card by label. ``num_participants`` is summed over all merges."""
     accounts = list(accounts)
     merged = sum(item.tokens_merged for item in accounts)
     trained = sum(item.tokens_trained for item in accounts)
@@ -68,7 +56,7 @@ def model_card(kind: str, notes: ModelNotes, facts: Mapping[str, Any]) -> str:
     lines += [
         f"This {'adapter' if is_adapter else 'model'} was trained with "
         "[Decoupled DiLoCo](https://arxiv.org/abs/2604.21428). Learners trained independently, and a syncer merged "
-        "their updates into the global parameters, which are stored here in fp32.",
+        "their updates into the global parameters, which are stored here in fp32."
     ]
     if facts:
         lines += ["", "## Training procedure", "", *(f"- {label}: {value}" for label, value in facts.items())]

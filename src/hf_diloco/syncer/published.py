@@ -13,9 +13,7 @@ from hf_diloco.core.fragments import FragmentLayout, FragmentSlice
 class PublishedTensors(Mapping[str, Tensor]):
     """Assembles each tensor when it is looked up, so that an export never holds a second copy of the model.
 
-    Args:
-        layout: The fragments of the model.
-        read: Returns a fragment's flat fp32 vector, which may be memory-mapped.
+    ``read`` returns a fragment's flat fp32 vector, which may be memory-mapped.
     """
 
     def __init__(self, layout: FragmentLayout, read: Callable[[int], Tensor]) -> None:

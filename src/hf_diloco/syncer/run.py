@@ -27,9 +27,7 @@ from hf_diloco.syncer.accounting import Ledger
 from hf_diloco.syncer.admission import Terms, undivided_data
 from hf_diloco.syncer.checkpointing import Checkpointer
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.fragment_files import (
-    write_initial,
-)
+from hf_diloco.syncer.disk.fragment_files import write_initial
 from hf_diloco.syncer.disk.journal import Journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, History, SavedRun, traces
@@ -51,14 +49,8 @@ logger = logging.getLogger(__name__)
 class Run:
     """Connects the protocol to learners, shards and ledgers. Use it from the syncer's thread.
 
-    Args:
-        terms: The settings and the model layout.
-        links: The connections to learners.
-        tape: The event tape.
-        run_directory: Holds checkpoints and the journal.
-        incarnation: Number of this syncer process in the run.
-        saved: A checkpoint and the events since, to resume from.
-        shards: The other syncer shards.
+    ``incarnation`` numbers the syncer processes of the run. ``saved`` is a checkpoint and the events since, to resume
+    from.
     """
 
     def __init__(
@@ -88,7 +80,7 @@ class Run:
         self._links = links
         self._tape = tape
         self._lost_until = 0  # step of the last merge that could not be restored
-        self._undivided: set[int] = set()  # learners that may all be reading the same data
+        self._unsharded: set[int] = set()  # learners that may all be reading the same data
         journal = Journal(run_directory.journal, tape, overlap=True)
         self._updates = Updates(
             self.state, links, tape, journal, self.ledger, lambda: self.outer_step, self._shards.command
@@ -143,10 +135,8 @@ class Run:
         newest = max(version.outer_step for version in self.state.versions)
         return all(version.outer_step <= max(newest, self._lost_until) for version in held)
 
-    # ------------------------------------------------------------------------------------------ learner messages
-
     def join(self, learner_id: int, hello: ms.Hello) -> None:
-        """Admit a learner whose ``Hello`` matches the terms."""
+        """Admit a learner that has passed the admission checks."""
         tokens_lost = self.ledger.account(learner_id).begin(hello)
         lost = f" Its previous process lost {tokens_lost:,} unmerged tokens." if tokens_lost else ""
         logger.info("[syncer · step %d] Learner %d connected from %s.%s", self.outer_step, learner_id, hello.host, lost)
@@ -166,10 +156,10 @@ class Run:
             logger.info("[syncer · step %d] Extended the run to %d steps.", self.outer_step, hello.total_steps)
             to_welcome += [who for who, member in self.rounds.members.items() if member.linked and who != learner_id]
         self._links.send(to_welcome, self.terms.welcome(self.rounds.incarnation, self.outer_step, plan))
-        if plan is None and hello.num_shards is None and learner_id not in self._undivided:
-            self._undivided.add(learner_id)
-            if len(self._undivided) == 2:
-                who = sorted(self._undivided)
+        if plan is None and hello.num_shards is None and learner_id not in self._unsharded:
+            self._unsharded.add(learner_id)
+            if len(self._unsharded) == 2:
+                who = sorted(self._unsharded)
                 text = undivided_data(*who)
                 self._tape.warn(text, who)
                 self._links.send(who, ms.Notice(text=text))
@@ -181,7 +171,7 @@ class Run:
         if not self._is_connected(learner_id):
             return
         if goodbye.for_good:
-            self._undivided.discard(learner_id)
+            self._unsharded.discard(learner_id)
         how = "left" if goodbye.for_good else "disconnected"
         logger.info("[syncer · step %d] Learner %d %s: %s", self.outer_step, learner_id, how, goodbye.reason)
         self._tape.record(events.Leave(learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good))
@@ -198,11 +188,7 @@ class Run:
             )
 
     def take(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
-        """Handle a message from an admitted learner.
-
-        Raises:
-            MessageError: The message is invalid.
-        """
+        """Handle a message from an admitted learner. Raise ``MessageError`` if it is invalid."""
         if not self._is_connected(learner_id):
             return  # it was rejected, or has not sent its Hello
         self.ledger.bytes_received += 0 if payload is None else payload.numel()
@@ -265,8 +251,6 @@ class Run:
     def _is_connected(self, learner_id: int) -> bool:
         member = self.rounds.members.get(learner_id)
         return member is not None and member.linked
-
-    # -------------------------------------------------------------------------------------------- protocol actions
 
     def _handle(self, learner_id: int, message: ms.Message) -> None:
         self._perform(self.rounds.handle(learner_id, message, time.monotonic()))
@@ -344,8 +328,6 @@ class Run:
             message, payload = self.state.fill(message)
             self.ledger.bytes_sent += len(action.learner_ids) * payload.numel()
         self._links.send(list(action.learner_ids), message, payload)
-
-    # --------------------------------------------------------------------------------------------- checkpoints, status
 
     def wake_at(self, now: float) -> float:
         """Return when :meth:`tick`, :meth:`poll` and :meth:`poll_checkpoints` should be called next."""
@@ -464,6 +446,6 @@ class Run:
     def _state_name(self) -> str:
         if not self.rounds.started:
             return "waiting"
-        is_deserted = not any(member.linked for member in self.rounds.members.values())
+        has_no_learners = not any(member.linked for member in self.rounds.members.values())
         phases = {"draining": "finishing", "saving": "finishing", "finished": "finished"}
-        return phases.get(self.rounds.phase, "no learners" if is_deserted else "training")
+        return phases.get(self.rounds.phase, "no learners" if has_no_learners else "training")

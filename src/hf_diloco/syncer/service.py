@@ -25,14 +25,7 @@ from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import flush
 from hf_diloco.syncer.disk.rollback import pending_rollback
 from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
-from hf_diloco.syncer.disk.saved_run import (
-    History,
-    SavedRun,
-    latest_run,
-    put_newer_aside,
-    run_of_step,
-    traces,
-)
+from hf_diloco.syncer.disk.saved_run import History, SavedRun, latest_run, put_newer_aside, run_of_step, traces
 from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
@@ -61,12 +54,7 @@ class Syncer:
     """
 
     def __init__(
-        self,
-        config: SyncerConfig,
-        links: SyncerLinks,
-        run_directory: RunDirectory,
-        *,
-        go_back_to: int | None = None,
+        self, config: SyncerConfig, links: SyncerLinks, run_directory: RunDirectory, *, go_back_to: int | None = None
     ) -> None:
         self.config = config
         self._links = links
@@ -76,20 +64,20 @@ class Syncer:
         if go_back_to is None:
             go_back_to = pending_rollback(run_directory)
         self._saved = latest_run(run_directory) if go_back_to is None else run_of_step(run_directory, go_back_to)
-        self._history: History | None = None  # since the checkpoint; read once, a tape can be long
-        self._missing = ""  # a warning about deleted parts of the run
+        self._history: History | None = None  # events since the checkpoint, read once because the tape can be long
+        self._missing_files_warning = ""  # a warning about deleted parts of the run
         if self._saved is None:
             earlier = traces(run_directory.tape)
             before = earlier.incarnation
             self.has_ended = False
             if earlier.merges:
-                self._missing = (
+                self._missing_files_warning = (
                     f"{run_directory.checkpoints} is empty, but the event tape has {len(earlier.merges):,} merges, so "
                     "the run restarts from scratch. To resume it instead, restore a checkpoint from a backup."
                 )
         else:
             if not run_directory.has_tape:
-                self._missing = (
+                self._missing_files_warning = (
                     f"{run_directory.tape} is missing. The merges after the checkpoint of step "
                     f"{self._saved.facts.outer_step:,} are lost, and those steps will be trained again."
                 )
@@ -102,10 +90,10 @@ class Syncer:
                 check_resharding(config, run_directory, self._saved, self._history)
                 check_capacity(self._saved.terms.layout, config, COORDINATOR, None)
         self._incarnation = before + 1
-        self._tape: Tape  # from `run` on
-        self._shards: RemoteShards | None = None  # from `run` on
+        self._tape: Tape  # set by `run`
+        self._shards: RemoteShards | None = None  # set by `run`
         self._status_at = 0.0
-        self._run: Run | None = None  # once the first learner has said hello
+        self._run: Run | None = None  # set when the first learner connects
 
     def run(self, leave_model: Callable[[], None] | None = None) -> None:
         """Serve learners until the run finishes or :meth:`stop` is called, then export the model.
@@ -136,8 +124,8 @@ class Syncer:
             )
             if backup is not None:
                 self._tape.warn(f"Upgraded the run directory. The original is in {backup}; delete it to free space.")
-            if self._missing:
-                self._tape.warn(self._missing)
+            if self._missing_files_warning:
+                self._tape.warn(self._missing_files_warning)
             if self._saved is not None and self._history is not None:
                 self._run = self._resume(self._saved, self._history)
             self._serve(self._shards)
@@ -239,7 +227,7 @@ class Syncer:
         elif isinstance(event, LinkDown) and self._run is not None:
             self._run.leave(event.learner_id, ms.Goodbye(reason=event.reason, for_good=False))
             if not self._run.supply.complete and not any(other.linked for other in self._run.rounds.members.values()):
-                self._run = None  # the next learner sets the terms
+                self._run = None  # the next learner defines the run
 
     def _on_hello(self, learner_id: int, hello: ms.Hello) -> None:
         if self._run is None:
@@ -250,9 +238,9 @@ class Syncer:
                     "from. Start the syncer with that run's --run-dir, or restart the learner to begin a new run.",
                 )
                 return
-            if misfit := fragments_misfit(self.config, hello):
-                self._reject(learner_id, misfit)
-                raise ConfigError(misfit)  # only the syncer's settings can fix this
+            if problem := fragments_misfit(self.config, hello):
+                self._reject(learner_id, problem)
+                raise ConfigError(problem)  # only the syncer's settings can fix this
             self._check_capacity(learner_id, hello)
             try:
                 self._run = self._begin(Terms.from_first(self.config, learner_id, hello))

@@ -40,7 +40,7 @@ _STEP_NAME = re.compile(r"step-([0-9]{8,})")
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """What :func:`save_checkpoint` was given."""
+    """A verified checkpoint."""
 
     path: Path
     outer_step: int
@@ -48,20 +48,12 @@ class Checkpoint:
     files: dict[str, bytes]
 
     def load(self, group: str) -> dict[str, Tensor]:
-        """One group of tensors.
-
-        Raises:
-            DiLoCoError: there is no such group, or it cannot be read.
-        """
+        """Memory-map one group of tensors. Raise ``DiLoCoError`` if it is missing or unreadable."""
         return load_tensors(self.path / f"{group}.safetensors")
 
 
 def load_tensors(path: Path) -> dict[str, Tensor]:
-    """Memory-map the tensors of one file.
-
-    Raises:
-        DiLoCoError: The file cannot be read.
-    """
+    """Memory-map the tensors of one file. Raise ``DiLoCoError`` if it cannot be read."""
     try:
         return load_file(path)
     except (OSError, SafetensorError) as error:
@@ -77,7 +69,7 @@ def save_checkpoint(
     *,
     unchanged: Mapping[str, Path] | None = None,
 ) -> Path:
-    """Write one checkpoint atomically. If this fails, earlier checkpoints are unchanged.
+    """Write one checkpoint atomically and return its path. If this fails, earlier checkpoints are unchanged.
 
     Args:
         directory: The run's checkpoint directory.
@@ -86,9 +78,6 @@ def save_checkpoint(
         meta: JSON-serializable metadata. It is read after the last group.
         files: Contents by plain file name.
         unchanged: Groups to link from an earlier checkpoint, with that checkpoint's path.
-
-    Returns:
-        The path of the checkpoint.
 
     Raises:
         DiLoCoError: The disk is full or not writable, or a name is not a plain file name.
@@ -99,13 +88,13 @@ def save_checkpoint(
     aside = directory / f".{target.name}.{os.getpid()}"
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        _tidy(directory)
+        _remove_leftovers(directory)
         (aside / "files").mkdir(parents=True)
-        sums = {}
+        checksums = {}
         for group, earlier in (unchanged or {}).items():
             name = f"{group}.safetensors"
             _link(earlier / name, aside / name)
-            sums[name] = json.loads((earlier / _INDEX).read_text(encoding="utf-8"))["files"][name]
+            checksums[name] = json.loads((earlier / _INDEX).read_text(encoding="utf-8"))["files"][name]
         for group, values in groups:
             check_plain_name(group)
             if isinstance(values, Path):
@@ -115,9 +104,9 @@ def save_checkpoint(
         for name, content in files.items():
             (aside / "files" / name).write_bytes(content)
         for path in sorted(aside.rglob("*")):
-            if path.is_file() and (name := str(path.relative_to(aside))) not in sums:
-                sums[name] = _checksum(path)
-        index = {"format": _FORMAT, "outer_step": outer_step, "meta": dict(meta), "files": sums}
+            if path.is_file() and (name := str(path.relative_to(aside))) not in checksums:
+                checksums[name] = _checksum(path)
+        index = {"format": _FORMAT, "outer_step": outer_step, "meta": dict(meta), "files": checksums}
         (aside / _INDEX).write_text(json.dumps(index, indent=2, default=msgspec.to_builtins) + "\n", encoding="utf-8")
         replace_directory(aside, target)
     except BaseException as error:
@@ -139,11 +128,7 @@ def _link(source: Path, target: Path) -> None:
 
 
 def read_meta(path: Path) -> dict[str, Any]:
-    """Return a checkpoint's metadata without verifying its files.
-
-    Raises:
-        DiLoCoError: Its index is missing or damaged.
-    """
+    """Return a checkpoint's metadata without verifying its files. Raise ``DiLoCoError`` if the index is invalid."""
     return _read_index(path)[2]
 
 
@@ -154,7 +139,7 @@ def _read_index(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
         index = json.loads(index_path.read_text(encoding="utf-8"))
         kind = index["format"]
         outer_step = int(index["outer_step"])
-        sums = dict(index["files"])
+        checksums = dict(index["files"])
         meta = dict(index["meta"])
     except FileNotFoundError:
         raise DiLoCoError(f"{path} is not a complete checkpoint: {_INDEX} is missing.") from None
@@ -164,18 +149,14 @@ def _read_index(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
         raise DiLoCoError(f"{index_path} has format {kind!r}; this release reads format {_FORMAT}.")
     if path.name != step_name(outer_step):
         raise DiLoCoError(f"{path} holds the checkpoint of step {outer_step}. Rename it to {step_name(outer_step)}.")
-    return outer_step, sums, meta
+    return outer_step, checksums, meta
 
 
 def load_checkpoint(path: Path) -> Checkpoint:
-    """Read one checkpoint and verify all its files.
-
-    Raises:
-        DiLoCoError: A file is missing, truncated or modified. The message names it.
-    """
-    outer_step, sums, meta = _read_index(path)
+    """Read a checkpoint and verify its files. Raise ``DiLoCoError`` if one is missing, truncated or modified."""
+    outer_step, checksums, meta = _read_index(path)
     files: dict[str, bytes] = {}
-    for name, expected in sums.items():
+    for name, expected in checksums.items():
         file = path / name
         try:
             if (found := _checksum(file)) != expected:
@@ -190,10 +171,7 @@ def load_checkpoint(path: Path) -> Checkpoint:
 def latest_checkpoint(directory: Path) -> Checkpoint | None:
     """Return the latest intact checkpoint, or ``None`` if the directory has no checkpoints.
 
-    A damaged one is skipped with a :class:`DiLoCoWarning` that names the broken file.
-
-    Raises:
-        DiLoCoError: Every checkpoint is damaged.
+    A damaged one is skipped with a :class:`DiLoCoWarning`. If all are damaged, ``DiLoCoError`` is raised.
     """
     last_error: DiLoCoError | None = None
     paths = checkpoint_paths(directory)
@@ -214,50 +192,43 @@ def latest_checkpoint(directory: Path) -> Checkpoint | None:
 
 
 def step_name(outer_step: int) -> str:
-    """Of a checkpoint."""
+    """Return the directory name of a step's checkpoint."""
     return f"step-{outer_step:08d}"
 
 
 def checkpoint_paths(directory: Path) -> list[Path]:
-    """The checkpoints in ``directory``, oldest first."""
+    """Return the checkpoints in ``directory``, oldest first."""
     return list(checkpoints_by_step(directory).values())
 
 
 def checkpoints_by_step(directory: Path) -> dict[int, Path]:
-    """The checkpoints in ``directory`` by the outer step in their names, oldest first; other names are not ours."""
+    """Return the checkpoints in ``directory`` by step, oldest first. Other entries are ignored."""
     found = [(_STEP_NAME.fullmatch(path.name), path) for path in directory.glob("step-*")]
     return dict(sorted((int(name[1]), path) for name, path in found if name))
 
 
 def prune_checkpoints(directory: Path, keep: int) -> None:
-    """Delete all but the newest ``keep`` checkpoints; what cannot be deleted stays, with a warning in the log."""
+    """Delete all but the newest ``keep`` checkpoints, and log a warning if one cannot be deleted."""
     for path in checkpoint_paths(directory)[:-keep]:
-        doomed = path.with_name(f".{path.name}.old.{os.getpid()}")  # hidden first: never half of one in sight
+        # a crash must not leave a partial checkpoint visible
+        hidden = path.with_name(f".{path.name}.old.{os.getpid()}")
         try:
-            path.rename(doomed)
-            shutil.rmtree(doomed)
+            path.rename(hidden)
+            shutil.rmtree(hidden)
         except OSError as error:
             logger.warning("The old checkpoint %s cannot be deleted: %s", path, error)
 
 
 def check_plain_name(name: str) -> None:
-    """Names come from learners: nothing that could lead out of a directory.
-
-    Raises:
-        DiLoCoError: ``name`` is not a plain file name.
-    """
+    """Raise ``DiLoCoError`` if a file name from a learner could escape its directory."""
     if not _PLAIN_NAME.fullmatch(name):
         raise DiLoCoError(f"{name[:80]!r} is not a plain file name (letters, digits and _ . + - only)")
 
 
 def replace_directory(aside: Path, target: Path) -> None:
-    """Flush ``aside`` to disk and move it to ``target``, in place of what was there.
+    """Sync ``aside`` to disk and replace ``target`` with it. After an ``OSError``, ``target`` is unchanged.
 
-    A process that dies in here leaves the old directory, the new one, or (for the blink between two moves) both
-    under hidden names.
-
-    Raises:
-        OSError: the disk said no; ``target`` is then as it was.
+    A crash leaves the old directory, the new one or, between the two renames, both under hidden names.
     """
     for path in [*aside.rglob("*"), aside]:
         flush(path)
@@ -275,8 +246,8 @@ def replace_directory(aside: Path, target: Path) -> None:
         shutil.rmtree(old)
 
 
-def _tidy(directory: Path) -> None:
-    """Clear away what a process left that was killed in the middle of :func:`save_checkpoint`."""
+def _remove_leftovers(directory: Path) -> None:
+    """Clean up after a process that was killed during :func:`save_checkpoint`."""
     for leftover in directory.glob(".step-*"):
         target = directory / leftover.name[1:].partition(".")[0]
         if ".old." in leftover.name and not target.exists():
@@ -287,15 +258,15 @@ def _tidy(directory: Path) -> None:
 
 def _save_tensors(path: Path, values: Mapping[str, Tensor]) -> None:
     addresses: set[int] = set()
-    whole = {}
+    unshared = {}
     for name, value in values.items():
         value = value.detach().contiguous()
         if value.data_ptr() in addresses:
-            value = torch.clone(value)  # safetensors takes views that lie side by side, but nothing twice
+            value = torch.clone(value)  # safetensors accepts adjacent views, but not the same memory twice
         if value.numel():
             addresses.add(value.data_ptr())
-        whole[name] = value
-    save_file(whole, path, metadata={"format": "pt"})
+        unshared[name] = value
+    save_file(unshared, path, metadata={"format": "pt"})
 
 
 def _checksum(path: Path) -> dict[str, Any]:
@@ -307,7 +278,7 @@ def _checksum(path: Path) -> dict[str, Any]:
 
 
 def flush(path: Path) -> None:
-    """Have a file, or the names in a directory, on disk when this returns."""
+    """Sync a file, or a directory's entries, to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

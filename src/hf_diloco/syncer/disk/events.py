@@ -65,7 +65,7 @@ class Join(Event, kw_only=True, tag="join"):
 
 
 class Begin(Event, kw_only=True, tag="begin"):
-    """Learners were told to start training."""
+    """The syncer started these learners' training."""
 
     learner_ids: list[int]
     outer_step: int
@@ -253,15 +253,7 @@ def _plain_int(value: object) -> int:
 
 
 def from_line(line: Line, where: str = "The event tape") -> Event:
-    """Validate one line and return its event.
-
-    Args:
-        line: The line as JSON values.
-        where: Its location, for the error message.
-
-    Raises:
-        DiLoCoError: A field is missing or has the wrong type.
-    """
+    """Validate a line and return its event. Raise ``DiLoCoError``, naming ``where``, if a field is invalid."""
     kind = KINDS.get(str(line.get("kind")))
     try:
         return msgspec.convert(line, kind) if kind else msgspec.convert({"seconds": line.get("seconds", 0.0)}, Event)

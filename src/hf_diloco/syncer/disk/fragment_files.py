@@ -51,22 +51,14 @@ def owned_groups(state: GlobalState, written: dict[int, FragmentInfo]) -> Genera
 
 
 def read_fragment(path: Path, info: FragmentInfo) -> SavedFragment:
-    """Memory-map a fragment's file.
-
-    Raises:
-        DiLoCoError: The file cannot be read.
-    """
+    """Memory-map a fragment's file."""
     tensors = load_tensors(path)
     tensors.setdefault("value", tensors["published"])
     return SavedFragment(info.version, info.digest, info.merged, tensors)
 
 
 def write_initial(directory: Path, fragment_index: int, value: Tensor) -> None:
-    """Write the initial parameters of another shard's fragment.
-
-    Raises:
-        DiLoCoError: The file cannot be written.
-    """
+    """Write the initial parameters of another shard's fragment."""
     path = fragment_path(directory, fragment_index)
     try:
         directory.mkdir(exist_ok=True)

@@ -24,12 +24,12 @@ from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step, flush, step_name
 from hf_diloco.syncer.state import GlobalState
 
-Place = tuple[str, int]  # name of the file, first byte
+Place = tuple[str, int]  # file name and offset
 _OVERLAP_FROM_BYTES = 1 << 20  # a smaller write is synced sooner than the event loop would notice
 
 
 class Warns(Protocol):
-    """Takes warnings for the user. The event tape does."""
+    """A receiver of warnings for the user, such as the event tape."""
 
     def warn(self, text: str) -> None:
         """Report one warning."""
@@ -38,18 +38,15 @@ class Warns(Protocol):
 class Journal:
     """Appends published differences. Use it from one thread.
 
-    Args:
-        directory: Holds the journal files.
-        tape: Takes warnings.
-        overlap: Let :meth:`submit` sync large writes in the background, so that the next merge can start.
+    With ``overlap``, :meth:`submit` syncs large writes in the background, so that the next merge can start.
     """
 
     def __init__(self, directory: Path, tape: Warns, *, overlap: bool = False) -> None:
         self._directory = directory
         self._tape = tape
         self._background = ThreadPoolExecutor(1, "hf-diloco journal") if overlap else None
-        self._path: Path | None = None  # None: what is merged now is lost with the syncer, until the next `begin`
-        self.size_bytes = 0  # written since then
+        self._path: Path | None = None  # None after a failed write: merges are not durable until the next `begin`
+        self.size_bytes = 0  # written since `begin`
 
     def begin(self, outer_step: int) -> None:
         """Start the file that follows the checkpoint of this step."""
@@ -57,7 +54,7 @@ class Journal:
         self.size_bytes = 0
         try:
             self._directory.mkdir(exist_ok=True)
-            self._path.touch()  # it may be there, with what an earlier syncer has written
+            self._path.touch()  # keeps what an earlier syncer wrote
             flush(self._directory)
         except OSError as error:
             self._path = None
@@ -89,7 +86,7 @@ class Journal:
         try:
             return self._write(self._path, difference, sync)
         except OSError as error:
-            self.warn(error)  # which waits for room if the tape has none either
+            self.warn(error)  # blocks until there is space if the tape is on the same full disk
         try:
             return self._write(self._path, difference, sync)
         except OSError:
@@ -106,7 +103,7 @@ class Journal:
                 if sync:
                     os.fdatasync(file.fileno())
             except OSError:
-                file.truncate(first_byte)  # others may need the room
+                file.truncate(first_byte)  # free the space for the tape
                 raise
         self.size_bytes += difference.numel()
         return path.name, first_byte

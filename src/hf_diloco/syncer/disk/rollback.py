@@ -41,7 +41,7 @@ def keep_as_fallback(directory: RunDirectory, checkpoint: Path) -> None:
 
 def release_fallback(directory: RunDirectory, latest: Path) -> None:
     """Delete the fallback if the latest checkpoint can take its place."""
-    hidden = directory.path / ".fallback.old"  # a crash must not leave half a checkpoint in sight
+    hidden = directory.path / ".fallback.old"  # a crash must not leave a partial checkpoint visible
     shutil.rmtree(hidden, ignore_errors=True)
     if directory.fallback.exists() and _has_all_fragments(latest):
         shutil.rmtree(directory.fallback.rename(hidden))
@@ -60,11 +60,7 @@ def all_checkpoints(directory: RunDirectory) -> dict[int, Path]:
 
 
 def pending_rollback(directory: RunDirectory) -> int | None:
-    """Return the step of a rollback that was interrupted before every shard had followed it.
-
-    Raises:
-        DiLoCoError: The file that records it is damaged.
-    """
+    """Return the step of a rollback that was interrupted before every shard had followed it."""
     path = directory.pending_rollback
     try:
         return int(path.read_bytes()) if path.exists() else None

@@ -1,4 +1,4 @@
-"""Where one run keeps what it leaves behind: tape, checkpoints, token and certificate, model."""
+"""The files of a run: event tape, checkpoints, token, certificate and model."""
 
 from __future__ import annotations
 
@@ -63,13 +63,13 @@ class RunDirectory:
         self.model = self.path / "model"
         self.config = self.path / "config.json"
         self.status = self.path / status_file.NAME
-        self.address = self.path / "address"  # where learners look for the run's syncer
-        self.advertised = self.path / "advertised"  # the same for other machines, if they need another one
-        self.faults = self.path / "faults.jsonl"  # what `hf-diloco chaos` has done to the run
+        self.address = self.path / "address"  # where learners find the syncer
+        self.advertised = self.path / "advertised"  # the address for other machines, if it differs
+        self.faults = self.path / "faults.jsonl"  # written by `hf-diloco chaos`
         self.logs = self.path / "logs"
         self._lock = self.path / "lock"
         self._lock_descriptor: int | None = None
-        self._made: list[Path] = []  # that were not there before this object was
+        self._created: list[Path] = []  # paths that did not exist before
         run_format.check_format(self.path)
         if create:
             self._create()
@@ -89,7 +89,7 @@ class RunDirectory:
             self.address,
             self.advertised,
         )
-        self._made = [path for path in (*own, self.path, *self.path.parents) if not path.exists()]
+        self._created = [path for path in (*own, self.path, *self.path.parents) if not path.exists()]
         try:
             for directory in (self.checkpoints, self.logs):
                 directory.mkdir(parents=True, exist_ok=True)
@@ -114,13 +114,9 @@ class RunDirectory:
             directory.rename(directory.with_name("new"))
 
     def upgrade(self) -> Path | None:
-        """Mark the directory with the current format. A run of an older format is backed up first.
+        """Upgrade the directory to the current format, and return the backup of an older run, if one was made.
 
-        Returns:
-            The backup, which the older release can open as a run directory, or None if none was needed.
-
-        Raises:
-            DiLoCoError: The backup cannot be written. The run is unchanged.
+        The older release can open the backup. If it cannot be written, ``DiLoCoError`` is raised and nothing changes.
         """
         found = run_format.check_format(self.path)
         if found == run_format.RUN_FORMAT:
@@ -146,11 +142,7 @@ class RunDirectory:
                     shutil.copy2(path, temporary)
 
     def claim(self) -> None:
-        """Lock the directory until :meth:`release` or the end of this process.
-
-        Raises:
-            ConfigError: Another syncer is using the directory.
-        """
+        """Lock the directory until :meth:`release` or exit. Raise ``ConfigError`` if another syncer is using it."""
         descriptor = os.open(self._lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             if not self._acquire(descriptor):
@@ -177,7 +169,7 @@ class RunDirectory:
         return self.load_status().host in (None, socket.gethostname()) or not self._has_heartbeat()
 
     def _has_heartbeat(self) -> bool:
-        """Whether a syncer is updating the status. The file's age cannot tell, because clocks differ between hosts."""
+        """Return whether a syncer is updating the status. File age is unreliable, as clocks differ between hosts."""
         before = self.load_status()
         if not before or before.state in (*status_file.OVER, status_file.NO_SYNCER):
             return False
@@ -185,7 +177,7 @@ class RunDirectory:
         return self.load_status().time != before.time
 
     def release(self) -> None:
-        """Give the directory back. Idempotent."""
+        """Release the directory lock. Idempotent."""
         if self._lock_descriptor is not None:
             with contextlib.suppress(OSError):  # the file system may not support locks
                 fcntl.flock(self._lock_descriptor, fcntl.LOCK_UN)  # also for children that inherited the descriptor
@@ -204,94 +196,90 @@ class RunDirectory:
         self.release()
 
     def withdraw(self) -> None:
-        """After a start that failed: delete what this object has made, key and token too, if no run has begun."""
+        """Delete what this object created, including key and token, after a failed start. An existing run is kept."""
         if self.has_run:
             return
-        for path in self._made:  # innermost first
+        for path in self._created:  # innermost first
             with contextlib.suppress(OSError):
                 if path in (self.checkpoints, self.logs):
                     shutil.rmtree(path)
                 elif path.is_dir():
-                    path.rmdir()  # unless somebody else has put something there
+                    path.rmdir()  # fails if another process has added files
                 else:
                     path.unlink()
 
     @property
     def has_run(self) -> bool:
-        """A run has begun here, which a syncer can go on with; from its checkpoints alone, if the tape is gone."""
+        """Whether the directory holds a run to resume. Checkpoints without a tape are enough."""
         return self.has_tape or self.has_checkpoints
 
     @property
     def has_tape(self) -> bool:
-        """There is something on it."""
+        """Whether the tape exists and is not empty."""
         return self.tape.exists() and self.tape.stat().st_size > 0
 
     @property
     def has_checkpoints(self) -> bool:
-        """Some have been written, whole or not."""
+        """Whether there are any checkpoints, intact or not."""
         return self.checkpoints.is_dir() and any(self.checkpoints.iterdir())
 
     def settings_of_run(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        """The settings that the run here began with, by name; None: not given.
-
-        Those in ``given`` win. Once a learner has supplied the values of the run they must be the same, unless they are
-        in ``MAY_CHANGE``.
+        """Return the run's stored settings, overridden by ``given``. ``None`` marks a setting that was not given.
 
         Raises:
-            ConfigError: one differs, or they were written by another release.
+            ConfigError: The stored settings are unreadable, or ``given`` changes one outside ``MAY_CHANGE`` after the
+                initial parameters were received.
         """
         try:
-            kept = msgspec.convert(json.loads(self.config.read_text(encoding="utf-8-sig")), dict[str, Any])
-            settings = config_to_dict(config_from_dict(kept))
+            stored = msgspec.convert(json.loads(self.config.read_text(encoding="utf-8-sig")), dict[str, Any])
+            settings = config_to_dict(config_from_dict(stored))
         except (OSError, ValueError, msgspec.ValidationError) as error:
             raise ConfigError(
                 f"{self.config} cannot be read: {str(error).rstrip('.')}. Restore it from the `config` of the last "
                 f"`start` event in {self.tape.name}, or choose another --run-dir."
             ) from error
-        told = self._told_by_first_learner()
-        if told is None:
+        resolved = self._resolved_settings()
+        if resolved is None:
             return {**settings, **with_implied_settings(given)}
-        for name, value in told.items():
+        for name, value in resolved.items():
             if settings[name] is None:
                 settings[name] = value
         for name, value in given.items():
             if name in MAY_CHANGE:
                 settings[name] = value
             elif value != settings[name]:
-                kept_value = (
+                stored_value = (
                     f"without {name}, not with" if settings[name] is None else f"with {name}={settings[name]!r}, not"
                 )
                 raise ConfigError(
-                    f"The run in {self.path} was started {kept_value} {value!r}. Omit "
+                    f"The run in {self.path} was started {stored_value} {value!r}. Omit "
                     f"--{name.replace('_', '-')} to resume it, or choose another --run-dir for a new run."
                 )
         return settings
 
-    def _told_by_first_learner(self) -> dict[str, Any] | None:
-        """What the settings left to the first learner; None until one has supplied the values of the run."""
-        told: dict[str, Any] = {}
+    def _resolved_settings(self) -> dict[str, Any] | None:
+        """Return the settings that the first learner resolved, or ``None`` before the initial parameters arrived."""
+        resolved: dict[str, Any] = {}
         for event in read_events(self.tape) if self.tape.exists() else ():
             if isinstance(event, events.Layout):
-                told = {
+                resolved = {
                     "num_fragments": event.num_fragments,
                     "total_steps": event.total_steps,
                     "num_shards": event.num_shards,
                 }
             elif isinstance(event, events.Values):
-                return told
+                return resolved
         return None
 
-    # ------------------------------------------------------------------------------------------------- what is in it
-
     def read_or_make_token(self, *, tls: bool = True) -> str:
-        """The run's token: a secret and, with ``tls``, the fingerprint of the certificate in :attr:`certificate`.
+        """Return the auth token: a secret of 32 random bytes in hex and, with ``tls``, the certificate's fingerprint.
 
-        Secret (32 random bytes as hex digits), key and certificate are made once, readable by this user only, so that
-        learners know the syncer again when it comes back. Other choice of ``tls``: the token file follows.
+        The secret and the certificate are created once, readable only by this user, so that learners recognize a
+        restarted syncer. The token file is rewritten if ``tls`` changes.
 
         Raises:
-            ConfigError: a file cannot be read, or others can read it too.
-            DiLoCoError: a file cannot be written, or does not hold what it should.
+            ConfigError: A file cannot be read, or other users can read it.
+            DiLoCoError: A file cannot be written or is invalid.
         """
         certificate = self.read_or_make_certificate() if tls else None
         present = read_secret_file(self.token, repair=True) if self.token.exists() else secrets.token_hex(32)
@@ -317,15 +305,15 @@ class RunDirectory:
             raise DiLoCoError(f"{path} cannot be written: {error}") from error
 
     def write_address(self, address: str) -> None:
-        """Keep the address for the next syncer of this run."""
+        """Store the address for the run's next syncer."""
         write_whole(self.address, f"{address}\n")
 
     def write_config(self, config: SyncerConfig) -> None:
-        """Keep the settings for :meth:`settings_of_run`."""
+        """Store the settings for :meth:`settings_of_run`."""
         write_whole(self.config, json.dumps(config_to_dict(config), indent=2) + "\n")
 
     def read_address(self) -> str | None:
-        """Where the last syncer that could start listened; None if none did."""
+        """Return the address that the last syncer listened on, if any."""
         try:
             return self.address.read_text(encoding="utf-8").strip() or None
         except (OSError, ValueError):
@@ -370,11 +358,11 @@ def _building(target: Path) -> Iterator[Path]:
 
 
 def write_whole(path: Path, text: str, *, mode: int = 0o666) -> None:
-    """In one move: a killed process, or a power cut, leaves the old file or the new one."""
-    aside = path.with_name(f".{path.name}-{os.getpid()}")
-    aside.unlink(missing_ok=True)  # it would keep its mode
-    with open(aside, "w", encoding="utf-8", opener=partial(os.open, mode=mode)) as file:
+    """Write a file atomically: a crash or power failure leaves either the old or the new content."""
+    temporary = path.with_name(f".{path.name}-{os.getpid()}")
+    temporary.unlink(missing_ok=True)  # a leftover would keep its mode
+    with open(temporary, "w", encoding="utf-8", opener=partial(os.open, mode=mode)) as file:
         file.write(text)
         file.flush()
         os.fsync(file.fileno())
-    aside.replace(path)
+    temporary.replace(path)

@@ -28,12 +28,7 @@ class RunFormat(msgspec.Struct):
 
 
 def check_format(run_dir: Path) -> int:
-    """Return the format version of a run directory.
-
-    Raises:
-        UnsupportedError: A newer release wrote the directory.
-        DiLoCoError: ``format.json`` is damaged.
-    """
+    """Return a run directory's format version. Raise ``UnsupportedError`` if a newer release wrote it."""
     path = run_dir / NAME
     if not os.path.exists(path):
         return 1

@@ -1,4 +1,4 @@
-"""A run as its checkpoints keep it, and what its tape adds to the newest one."""
+"""Saves and loads a run's checkpoints, and reads the events that followed them from the tape."""
 
 from __future__ import annotations
 
@@ -51,20 +51,20 @@ from hf_diloco.syncer.initialization import Supply
 from hf_diloco.syncer.published import PublishedTensors
 from hf_diloco.syncer.state import GlobalState, SavedFragment
 
-_LINK_FROM_BYTES = 64 << 20  # smaller constants are written anew: each checkpoint then has its own copy of the bytes
+_LINK_FROM_BYTES = 64 << 20  # smaller constants are rewritten, so each checkpoint has an independent copy
 
 
 class Evaluation(NamedTuple):
-    """Of the global model, while the run went on."""
+    """One evaluation of the global model during training."""
 
     outer_step: int
     loss: float
-    score: float  # what the best is chosen by; lower is better
+    score: float  # selects the best evaluation; lower is better
 
 
 @dataclass(frozen=True)
 class Facts:
-    """What a checkpoint keeps besides tensors; taken at one moment, with the tape's size of that moment."""
+    """The metadata of a checkpoint, captured together with the size of the tape."""
 
     incarnation: int
     outer_step: int
@@ -74,9 +74,9 @@ class Facts:
     num_merges: int
     num_participants: int
     tape_bytes: int
-    final: bool = False  # these are the values that the run ends with
-    running_statistics: list[str] = field(default_factory=list)  # constants that are, as the run began
-    norms: list[list[float]] = field(default_factory=list)  # of each fragment's last updates, per inner step
+    final: bool = False  # the checkpoint holds the final parameters
+    running_statistics: list[str] = field(default_factory=list)  # buffers that still have their initial values
+    norms: list[list[float]] = field(default_factory=list)  # per fragment and inner step, of recent updates
     evaluations: list[Evaluation] = field(default_factory=list)
     bytes_received: int = 0
     bytes_sent: int = 0
@@ -97,9 +97,6 @@ def save_run(
     """Write a checkpoint while the run continues, one fragment at a time.
 
     Unchanged files are linked from the ``earlier`` checkpoint. ``remote`` waits for the other shards' checkpoints.
-
-    Raises:
-        DiLoCoError: as :func:`~hf_diloco.syncer.disk.checkpoint.save_checkpoint`.
     """
     described: list[FragmentInfo] = []
     meta: dict[str, Any] = {
@@ -130,7 +127,7 @@ def save_run(
 
 @dataclass(frozen=True)
 class SavedRun:
-    """One checkpoint of a run, read."""
+    """A loaded checkpoint of a run."""
 
     checkpoint: Checkpoint
     terms: Terms
@@ -139,11 +136,7 @@ class SavedRun:
 
     @classmethod
     def from_checkpoint(cls, checkpoint: Checkpoint) -> SavedRun:
-        """Validate the metadata of a checkpoint.
-
-        Raises:
-            DiLoCoError: The metadata is invalid.
-        """
+        """Upgrade and validate a checkpoint's metadata. Raise ``DiLoCoError`` if it is invalid."""
         try:
             checkpoint = replace(checkpoint, meta=upgrade_metadata(checkpoint.meta))
             facts = msgspec.convert(checkpoint.meta.get("facts"), Facts, str_keys=True)
@@ -153,7 +146,7 @@ class SavedRun:
 
     @property
     def versions(self) -> list[Version]:
-        """Of each fragment, as it was copied."""
+        """The version of each fragment when it was written."""
         return [Version(*described["version"]) for described in self.checkpoint.meta["fragments"]]
 
     @property
@@ -169,20 +162,16 @@ class SavedRun:
         return msgspec.convert(described, FragmentInfo, str_keys=True)
 
     def fragment(self, fragment_index: int) -> SavedFragment:
-        """Memory-map a fragment. That of another shard is looked up under ``shards`` in the run directory.
-
-        Raises:
-            DiLoCoError: Its file is on another host or cannot be read.
-        """
+        """Memory-map a fragment. Those of other shards are looked up under ``shards`` in the run directory."""
         return read_fragment(self._path(fragment_index), self.info(fragment_index))
 
     def _path(self, fragment_index: int) -> Path:
         path = fragment_path(self.checkpoint.path, fragment_index)
         if (shard := owner_of(fragment_index, self.terms.config.syncer_shards)) and not path.exists():
-            path = fragment_path(self._of_shard(shard), fragment_index)
+            path = fragment_path(self._shard_checkpoint(shard), fragment_index)
         return path
 
-    def _of_shard(self, shard_index: int) -> Path:
+    def _shard_checkpoint(self, shard_index: int) -> Path:
         own = self.checkpoint.path
         path = own.parent.parent / "shards" / str(shard_index) / own.parent.name / own.name
         if not path.exists():
@@ -204,7 +193,7 @@ class SavedRun:
         return self.checkpoint.load("constants")
 
     def tensors(self) -> dict[str, Tensor]:
-        """The published parameters by name."""
+        """Return the published parameters by name."""
         return dict(self.lazy_tensors())
 
     def lazy_tensors(self) -> PublishedTensors:
@@ -212,7 +201,7 @@ class SavedRun:
         return PublishedTensors(self.terms.layout, lambda index: load_tensors(self._path(index))["published"])
 
     def history(self, tape: Path) -> History:
-        """What happened since, by the tape."""
+        """Read the events after this checkpoint from the tape."""
         facts = self.facts
         history = History(
             known_learners=set(facts.known_learners),
@@ -224,7 +213,7 @@ class SavedRun:
         return history.read(read_events(tape, facts.tape_bytes)) if tape.exists() else history
 
     def counts_lost_merges(self, tape: Path) -> bool:
-        """Whether a recovery since this checkpoint gave up merges that its ledgers include.
+        """Return whether a later recovery lost merges that this checkpoint's ledgers include.
 
         A checkpoint does not wait for an unavailable shard. It relies on that shard's journal, which can be lost.
         """
@@ -238,11 +227,9 @@ class SavedRun:
     def restore(
         self, state: GlobalState, history: History, journal: Path
     ) -> tuple[list[events.Round], list[events.Round]]:
-        """Put the values that were published last into ``state``: the checkpoint's, and the journal's on top of them.
+        """Load the checkpoint into ``state`` and replay the journal. Return the restored and the lost merges.
 
-        Returns:
-            The merges since the checkpoint that are in the values, and those that are lost: of each fragment all from
-            the first one on whose difference is missing or torn.
+        A missing or torn difference loses that merge and all later ones of its fragment.
         """
         for index in range(state.layout.num_fragments):
             if index in state.remote:
@@ -264,21 +251,16 @@ def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerCo
 
 
 def run_of_step(directory: RunDirectory, outer_step: int) -> SavedRun:
-    """The checkpoint of this outer step.
-
-    Raises:
-        ConfigError: there is none.
-        DiLoCoError: it is broken.
-    """
+    """Load the checkpoint of a step. Raise ``ConfigError`` if there is none and ``DiLoCoError`` if it is damaged."""
     paths = all_checkpoints(directory)
     if outer_step not in paths:
-        there = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
-        raise ConfigError(f"{directory.checkpoints} has no checkpoint for step {outer_step}. {there}.")
+        available = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
+        raise ConfigError(f"{directory.checkpoints} has no checkpoint for step {outer_step}. {available}.")
     return SavedRun.from_checkpoint(load_checkpoint(paths[outer_step]))
 
 
 def put_newer_aside(directory: RunDirectory, outer_step: int, *, with_journal: bool = True) -> None:
-    """Newer checkpoints than the one that the run goes back to are void now, and would win at the next restart."""
+    """Move away the checkpoints after a rollback's step, which the next restart would otherwise load."""
     source = all_checkpoints(directory)[outer_step]
     if source != (target := directory.checkpoints / source.name):  # a restart looks only there
         shutil.rmtree(target, ignore_errors=True)
@@ -287,38 +269,34 @@ def put_newer_aside(directory: RunDirectory, outer_step: int, *, with_journal: b
     for kind in (directory.checkpoints, directory.joint, directory.fallback, *journal):
         for step, path in checkpoints_by_step(kind).items():
             if step > outer_step:
-                aside = directory.gone_back / kind.name / f"{path.name}-{time.time_ns()}"
-                aside.parent.mkdir(parents=True, exist_ok=True)
-                path.rename(aside)
+                archived = directory.gone_back / kind.name / f"{path.name}-{time.time_ns()}"
+                archived.parent.mkdir(parents=True, exist_ok=True)
+                path.rename(archived)
 
 
 def latest_run(directory: RunDirectory) -> SavedRun | None:
-    """The newest whole checkpoint of a run; None if there is none.
-
-    Raises:
-        DiLoCoError: all are broken, or another release wrote them.
-    """
+    """Load the latest intact checkpoint, if any. Raise ``DiLoCoError`` if all are damaged or incompatible."""
     found = latest_checkpoint(directory.checkpoints)
     return None if found is None else SavedRun.from_checkpoint(found)
 
 
 def traces(tape: Path, first_byte: int = 0) -> History:
-    """What a tape tells of a run that has no checkpoint, or none any more."""
+    """Read a run's history from the tape alone, without a checkpoint."""
     return History(set(), set(), incarnation=0).read(read_events(tape, first_byte) if tape.exists() else ())
 
 
 @dataclass
 class History:
-    """The tape's lines after a checkpoint, in their order, on top of what the checkpoint says."""
+    """The state of a run according to a checkpoint and the events after it."""
 
-    known_learners: set[int]  # who had joined, and not left for good ...
-    gone_learners: set[int]  # ... and who had
+    known_learners: set[int]  # joined and have not left permanently
+    gone_learners: set[int]  # left permanently
     incarnation: int  # of the last syncer
-    started: bool = False  # the start gate had been opened
-    final: bool = False  # the checkpoint holds the final values
-    finished: bool = False  # the run came to its end, and its syncer with it
-    processes: dict[int, str] = field(default_factory=dict)  # incarnation of the last one of each learner that joined
-    merges: list[events.Round] = field(default_factory=list)  # lines of kind ``round`` that still hold
+    started: bool = False  # training has started
+    final: bool = False  # the checkpoint holds the final parameters
+    finished: bool = False  # the run ended and the syncer shut down cleanly
+    processes: dict[int, str] = field(default_factory=dict)  # each learner's latest incarnation
+    merges: list[events.Round] = field(default_factory=list)  # excluding those that a recovery lost
     evaluations: list[Evaluation] = field(default_factory=list)
     is_forgotten: bool = False  # by a rollback
 
@@ -348,7 +326,7 @@ class History:
         return self
 
     def forget(self) -> None:
-        """Go back to the checkpoint itself: what was merged after it is void, and nobody is waited for."""
+        """Roll back to the checkpoint: drop the later merges and stop waiting for known learners."""
         self.merges = []
         self.evaluations = []
         self.processes = {}
@@ -359,5 +337,5 @@ class History:
 
     @property
     def ended(self) -> bool:
-        """Nothing is left to merge."""
+        """Whether nothing is left to merge."""
         return self.final or (self.started and bool(self.gone_learners) and not self.known_learners)

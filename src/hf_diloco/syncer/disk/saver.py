@@ -28,13 +28,13 @@ logger = logging.getLogger(__name__)
 _WARN_EVERY_SECONDS = 30.0
 _RETRY_SECONDS = 10.0
 _FINAL_RETRY_SECONDS = 1.0
-JOURNAL_BYTES_A_PARAMETER = 8  # then a checkpoint is due: it holds the true and the published value
+JOURNAL_BYTES_A_PARAMETER = 8  # a journal as large as a checkpoint (true and published value) triggers one
 
 Remote = Callable[[], Mapping[int, RemoteFragment]]  # waits for the checkpoints of the other shards
 
 
 class Saver:
-    """Writes one checkpoint at a time. All methods are for the syncer's one thread."""
+    """Writes one checkpoint at a time. Use it from the syncer's thread."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class Saver:
 
     @property
     def is_writing(self) -> bool:
-        """A checkpoint is being written, or its result has not been taken."""
+        """Whether a checkpoint is being written or its result has not been collected."""
         return self._thread is not None
 
     def is_due(self, now: float) -> bool:
@@ -88,11 +88,7 @@ class Saver:
         self._thread.start()
 
     def result(self, *, wait: bool = False) -> Path | None:
-        """Return the path of the background checkpoint once it is on disk.
-
-        Raises:
-            DiLoCoError: It could not be written. Earlier checkpoints are intact, and a retry is due soon.
-        """
+        """Return the background checkpoint's path once it is on disk. On failure, raise and schedule a retry."""
         if self._thread is None:
             return None
         while wait and self._thread.is_alive():
@@ -113,12 +109,8 @@ class Saver:
         return result
 
     def write_now(self, facts: Facts, tape: Tape, remote: Remote = dict) -> Path:
-        """Write a checkpoint and wait for it. If the disk is full, retry until there is space.
-
-        Raises:
-            DiLoCoError: It could not be written and the syncer is stopping.
-        """
-        with contextlib.suppress(DiLoCoError):  # what is under way is superseded
+        """Write a checkpoint and wait for it. Retry on failure, and raise ``DiLoCoError`` only when stopping."""
+        with contextlib.suppress(DiLoCoError):  # this checkpoint supersedes the one in progress
             self.result(wait=True)
         warn_at = 0.0
         while True:
@@ -154,6 +146,6 @@ class Saver:
             prune_journal(self._directory.journal, directory)
         except DiLoCoError:
             raise
-        except Exception as error:  # whatever it was, the run goes on, and the next one may succeed
+        except Exception as error:  # a failed checkpoint must not end the run
             raise DiLoCoError(f"The checkpoint could not be written: {error!r}") from error
         return path

@@ -109,11 +109,7 @@ StatusLike = Status | Mapping[str, Any]
 
 
 def as_status(values: StatusLike) -> Status:
-    """Validate a status given as JSON values. A :class:`Status` is passed through.
-
-    Raises:
-        DiLoCoError: A field has the wrong type.
-    """
+    """Validate a status given as JSON values, or pass a :class:`Status` through. Raise ``DiLoCoError`` if invalid."""
     try:
         return msgspec.convert(values, Status)
     except msgspec.ValidationError as error:
@@ -121,11 +117,7 @@ def as_status(values: StatusLike) -> Status:
 
 
 def write_status(path: Path, status: Mapping[str, Any]) -> None:
-    """Replace the file atomically, adding the writer's host, process ID and time.
-
-    Raises:
-        OSError: The file cannot be written.
-    """
+    """Replace the file atomically, adding the writer's host, process ID and time."""
     temporary = path.with_suffix(".tmp")
     temporary.write_text(json.dumps({**status, "host": os.uname().nodename, "pid": os.getpid(), "time": time.time()}))
     temporary.replace(path)

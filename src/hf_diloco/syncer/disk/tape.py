@@ -14,22 +14,10 @@ from typing import Any
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.syncer.disk.events import TAPE_FORMAT, Event, Line, Round, Start, Warned, from_line, to_line
 
-__all__ = [
-    "TAPE_FORMAT",
-    "Line",
-    "Tape",
-    "follow_events",
-    "follow_tape",
-    "iterate_tape",
-    "read_events",
-    "read_tape",
-    "whole_bytes",
-]
-
 logger = logging.getLogger(__name__)
 
 _RETRY_SECONDS = 1.0
-_SAY_EVERY_SECONDS = 30.0
+_LOG_EVERY_SECONDS = 30.0
 
 
 class Tape:
@@ -56,15 +44,12 @@ class Tape:
             self.size_bytes += self._file.write(b"\n" * (least_bytes - self.size_bytes))
         except OSError as error:
             raise DiLoCoError(f"The event tape {path} cannot be written: {error}") from error
-        self._start = time.monotonic() - _seconds_so_far(path)
+        self._start = time.monotonic() - _age_seconds(path)
 
     def record(self, event: Event, *, durable: bool = False) -> None:
         """Append an event. A ``durable`` event is on disk when this returns.
 
-        Blocks while the disk is full, because a merge must be recorded before it is published.
-
-        Raises:
-            DiLoCoError: The tape cannot be written and the run is stopping.
+        A merge must be recorded before it is published, so a full disk blocks this call until the run is stopping.
         """
         self.write(**to_line(event), durable=durable)
         if isinstance(event, Round):
@@ -73,7 +58,7 @@ class Tape:
     def write(self, kind: str, *, durable: bool = False, **fields: Any) -> None:
         """Like :meth:`record`, for an event given as JSON values."""
         line = json.dumps({"kind": kind, "seconds": round(time.monotonic() - self._start, 4), **fields}) + "\n"
-        said_at = -_SAY_EVERY_SECONDS
+        logged_at = -_LOG_EVERY_SECONDS
         while True:
             try:
                 self._append(line.encode(), durable=durable)
@@ -81,8 +66,8 @@ class Tape:
             except OSError as error:
                 if self.stopping.is_set():
                     raise DiLoCoError(f"The event tape {self._path} cannot be written: {error}") from error
-                if time.monotonic() - said_at >= _SAY_EVERY_SECONDS:
-                    said_at = time.monotonic()
+                if time.monotonic() - logged_at >= _LOG_EVERY_SECONDS:
+                    logged_at = time.monotonic()
                     logger.error(
                         "[syncer] The event tape %s cannot be written: %s. Training continues, but merges are paused "
                         "until you free disk space.",
@@ -113,11 +98,7 @@ class Tape:
 
 
 def read_events(path: Path, first_byte: int = 0) -> Iterator[Event]:
-    """Yield the validated events of a tape. An incomplete last line is skipped.
-
-    Args:
-        path: The tape, usually ``RUN_DIR/tape.jsonl``.
-        first_byte: Offset of the line to start at.
+    """Yield the validated events of a tape from the offset ``first_byte``. An incomplete last line is skipped.
 
     Raises:
         OSError: The file cannot be read.
@@ -152,10 +133,10 @@ def follow_tape(path: Path, first_byte: int = 0) -> Iterator[tuple[int, Line]]:
             if not written.endswith(b"\n"):
                 return  # the line is being written; reading on would yield its rest as another line
             if written.strip():
-                yield first_byte, _parsed(written, path, begin)
+                yield first_byte, _parse_line(written, path, begin)
 
 
-def _parsed(written: bytes, path: Path, first_byte: int) -> Line:
+def _parse_line(written: bytes, path: Path, first_byte: int) -> Line:
     try:
         line = dict(json.loads(written))  # not msgspec.json: a setting may be Infinity
     except (TypeError, ValueError):
@@ -171,7 +152,7 @@ def _parsed(written: bytes, path: Path, first_byte: int) -> Line:
 
 
 def whole_bytes(path: Path) -> int:
-    """Size of a tape up to the end of its last whole line."""
+    """Return the size of a tape up to the end of its last complete line."""
     with path.open("rb") as file:
         size = file.seek(0, os.SEEK_END)
         while size:
@@ -184,8 +165,8 @@ def whole_bytes(path: Path) -> int:
     return 0
 
 
-def _seconds_so_far(path: Path) -> float:
-    """Since the tape began, by the wall clock: nothing else lives on between two syncers."""
+def _age_seconds(path: Path) -> float:
+    """Return the age of the tape by the wall clock, the only clock that survives a syncer restart."""
     first = next(read_events(path), Event())
     elapsed = time.time() - first.time if isinstance(first, Start) and first.time else 0.0
     return max(0.0, first.seconds + elapsed)

@@ -41,16 +41,10 @@ def memory_limit_bytes() -> int:
 
 
 def check_capacity(layout: FragmentLayout, config: SyncerConfig, shard_index: int, new_directory: Path | None) -> None:
-    """Reject a run that cannot fit. The bounds are minimums; ``hf-diloco plan`` estimates the peaks.
+    """Raise ``ConfigError`` if there are more shards than fragments, or a shard lacks memory or disk space.
 
-    Args:
-        layout: The fragments of the model.
-        config: The run's settings.
-        shard_index: The shard on this host.
-        new_directory: Where the shard's first checkpoint will go. ``None`` skips the disk check.
-
-    Raises:
-        ConfigError: There are more shards than fragments, or too little memory or disk space.
+    The bounds are minimums; ``hf-diloco plan`` estimates the peaks. ``new_directory`` is where the shard's first
+    checkpoint will go, and ``None`` skips the disk check.
     """
     if config.syncer_shards > layout.num_fragments:
         raise ConfigError(
@@ -80,11 +74,7 @@ def check_capacity(layout: FragmentLayout, config: SyncerConfig, shard_index: in
 
 
 def check_resharding(config: SyncerConfig, directory: RunDirectory, saved: SavedRun, history: History) -> None:
-    """Allow a new number of shards only if the coordinator's checkpoint holds everything that was merged.
-
-    Raises:
-        ConfigError: Some state exists only in the checkpoints or journals of the previous shards.
-    """
+    """Raise ``ConfigError`` if the number of shards changes while some state exists only on the previous shards."""
     if saved.is_complete and not history.merges:
         return
     previous = saved.terms.config.syncer_shards

@@ -50,7 +50,7 @@ def rpc_shard(
     def open_links(link_timeout_seconds: float) -> tuple[SyncerLinks, ShardEndpoint]:
         own_token = write_token(secret, directory.read_or_make_certificate() if run_fingerprint else None)
         certificate = directory.certificate if run_fingerprint else None
-        host, port = listen or (_facing(coordinator), 0)
+        host, port = listen or (_local_address_towards(coordinator), 0)
 
         def open_at(port: int) -> SyncerLinks:
             links = RpcSyncerLinks(
@@ -73,7 +73,7 @@ def rpc_shard(
     return ShardService(shard_index, directory, link, open_links)
 
 
-def _facing(peer: Address) -> str:
+def _local_address_towards(peer: Address) -> str:
     """Return this host's address on its route to the peer, preferring IPv4. No packet is sent."""
     family, kind, _, _, address = min(socket.getaddrinfo(*peer, type=socket.SOCK_DGRAM), key=lambda found: found[0])
     with socket.socket(family, kind) as probe:
@@ -84,5 +84,5 @@ def _facing(peer: Address) -> str:
 def _public_host(listen_host: str, coordinator: Address) -> str:
     if listen_host not in ("0.0.0.0", "::"):
         return listen_host
-    host = _facing(coordinator)
+    host = _local_address_towards(coordinator)
     return "" if ipaddress.ip_address(host).is_loopback else host

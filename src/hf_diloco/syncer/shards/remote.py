@@ -133,8 +133,6 @@ class RemoteShards:
         """Whether a shard is still working on the last :meth:`save`."""
         return self._saving is not None
 
-    # ----------------------------------------------------------------------------------------------------------- events
-
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
         """Return the next event of a learner. Return ``None`` after the timeout or after handling a shard's event."""
         return self._deferred.popleft() if self._deferred else self._receive(timeout_seconds)
@@ -158,7 +156,7 @@ class RemoteShards:
         self._deferred.append(event)
 
     def _receive(self, timeout_seconds: float) -> LinkEvent | None:
-        self._warn_of_missing()
+        self._warn_if_missing()
         event = self._links.receive(timeout_seconds)
         if event is None or event.learner_id < FIRST_SHARD_LINK_ID:
             return event
@@ -168,15 +166,15 @@ class RemoteShards:
                 self._on_envelope(index, event)
             except (DiLoCoError, OSError) as error:
                 if index in self._peers:
-                    self._lose(self._peers[index], str(error))
+                    self._on_lost(self._peers[index], str(error))
                 self._links.drop(event.learner_id, str(error))
             finally:
                 event.release()
         elif isinstance(event, LinkDown) and index in self._peers:
-            self._lose(self._peers[index], event.reason.replace("learner", "shard"))  # links know only learners
+            self._on_lost(self._peers[index], event.reason.replace("learner", "shard"))  # links know only learners
         return None
 
-    def _warn_of_missing(self) -> None:
+    def _warn_if_missing(self) -> None:
         if time.monotonic() < self._warn_at:
             return
         self._warn_at = time.monotonic() + _WARN_EVERY_SECONDS
@@ -200,7 +198,7 @@ class RemoteShards:
             case sm.Warn():
                 self._tape.warn(f"Syncer shard {peer.index}: {message.text}")
             case sm.Reject():
-                self._lose(peer, message.reason)
+                self._on_lost(peer, message.reason)
             case sm.FetchChunk() if self.checkpoint is not None:
                 self._send(peer.index, *read_chunk(self.checkpoint, message))
             case sm.Loaded():
@@ -225,7 +223,7 @@ class RemoteShards:
     def _send(self, index: int, message: sm.ShardMessage, payload: Tensor = IN_ORDER) -> None:
         self._links.send([FIRST_SHARD_LINK_ID + index], sm.pack(message), payload)
 
-    def _lose(self, peer: _Peer, reason: str) -> None:
+    def _on_lost(self, peer: _Peer, reason: str) -> None:
         if peer.phase == "disconnected":
             return
         if peer.phase == "serving":
@@ -234,8 +232,6 @@ class RemoteShards:
         self._end_save(peer)
         what = SHARD_DISCONNECTED.format(index=peer.index)
         self._tape.warn(f"{what}, and its fragments wait until it is back: {reason}")
-
-    # -------------------------------------------------------------------------------------------------------- restoring
 
     @cached_property
     def _run_id(self) -> str:
@@ -358,8 +354,6 @@ class RemoteShards:
         for learner_id in self._sessions:
             self._send_routes(learner_id)
 
-    # ---------------------------------------------------------------------------------------------------------- serving
-
     def open_session(self, learner_id: int) -> None:
         """Tell a learner that was just welcomed where the shards are."""
         if self._peers:
@@ -400,20 +394,11 @@ class RemoteShards:
         if saving is not None:
             saving.result.set_exception(DiLoCoError("The syncer shut down during a checkpoint."))
 
-    # ------------------------------------------------------------------------------------------------------ checkpoints
-
     def save(self, state: GlobalState, facts: Facts, *, collect: bool = False) -> Future[dict[int, RemoteFragment]]:
-        """Have every available shard write a checkpoint.
+        """Start a checkpoint on every available shard, and return a future of the remote fragments' metadata.
 
-        An unavailable shard is not waited for: its last checkpoint and its journal hold its committed versions.
-
-        Args:
-            state: The coordinator's state.
-            facts: Of the coordinator's checkpoint.
-            collect: Also download the files, so that the coordinator's checkpoint holds the whole model.
-
-        Returns:
-            A future of what the coordinator's checkpoint should record of the remote fragments.
+        An unavailable shard is skipped, because its last checkpoint and its journal hold its committed versions. With
+        ``collect``, the files are also downloaded, so that the coordinator's checkpoint holds the whole model.
         """
         assert self._saving is None
         is_initial = self._terms is None  # then the coordinator has written the files itself

@@ -162,8 +162,6 @@ class ShardService:
             else:
                 self._send(sm.Saved(loaded.checkpoint.fragments))
 
-    # -------------------------------------------------------------------------------------------------- the coordinator
-
     def _on_coordinator_event(self, event: LinkEvent) -> None:
         match event:
             case LinkUp():
@@ -230,8 +228,6 @@ class ShardService:
             case _ if isinstance(command, sm.MergeCommand):
                 loaded.owner.handle(command)
 
-    # ------------------------------------------------------------------------------------------------------- restoring
-
     def _on_assign(self, assign: sm.Assign) -> None:
         terms = Terms.from_dict(assign.terms)
         directory = self._storage.directory.path
@@ -294,8 +290,6 @@ class ShardService:
             if loaded.saving is not None:
                 wait([loaded.saving])
             loaded.owner.state.release_optimizer()
-
-    # --------------------------------------------------------------------------------------------------------- learners
 
     def _on_learner_event(self, event: LinkEvent) -> None:
         learner_id = event.learner_id

@@ -15,12 +15,7 @@ from torch import Tensor
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError
-from hf_diloco.syncer.disk.checkpoint import (
-    load_checkpoint,
-    prune_checkpoints,
-    read_meta,
-    save_checkpoint,
-)
+from hf_diloco.syncer.disk.checkpoint import load_checkpoint, prune_checkpoints, read_meta, save_checkpoint
 from hf_diloco.syncer.disk.fragment_files import INCOMING, group_name, owned_groups
 from hf_diloco.syncer.disk.journal import prune_journal
 from hf_diloco.syncer.disk.rollback import all_checkpoints
@@ -46,11 +41,7 @@ class ShardCheckpoint(NamedTuple):
 
 
 class ShardStorage:
-    """Reads and writes a shard directory.
-
-    Raises:
-        ConfigError: The directory belongs to a coordinator or to another shard.
-    """
+    """Reads and writes a shard directory. Raises ``ConfigError`` if it belongs to a coordinator or another shard."""
 
     def __init__(self, directory: RunDirectory, shard_index: int) -> None:
         self.directory = directory
@@ -80,7 +71,7 @@ class ShardStorage:
             try:
                 meta = read_meta(path)
                 fragments = msgspec.convert(meta["fragments"], dict[int, sm.FragmentInfo], str_keys=True)
-                if _leads_to(fragments, assign):
+                if _can_restore(fragments, assign):
                     load_checkpoint(path)
                     return ShardCheckpoint(path, outer_step, meta["tape_bytes"], fragments)
             except (DiLoCoError, KeyError, msgspec.ValidationError) as error:
@@ -124,8 +115,8 @@ class ShardStorage:
         return ShardCheckpoint(path, at.outer_step, at.tape_bytes, fragments)
 
 
-def _leads_to(stored: Mapping[int, sm.FragmentInfo], assign: sm.Assign) -> bool:
-    """Whether a checkpoint is current, or older and the coordinator has nothing better."""
+def _can_restore(stored: Mapping[int, sm.FragmentInfo], assign: sm.Assign) -> bool:
+    """Return whether a checkpoint is current, or is older while the coordinator has no newer copy."""
     return stored.keys() == assign.committed.keys() and all(
         stored[index].has_value_of(committed)
         or (assign.seed is None and stored[index].version.outer_step < committed.version.outer_step)

@@ -17,11 +17,7 @@ IN_ORDER = torch.empty(0, dtype=torch.uint8)  # messages with a payload keep the
 
 
 def read_chunk(checkpoint: Path, request: sm.FetchChunk) -> tuple[sm.Chunk, Tensor]:
-    """Return the answer to a request and its payload.
-
-    Raises:
-        OSError: The file cannot be read.
-    """
+    """Return the answer to a request and its payload."""
     payload = new_buffer(SHARD_CHUNK_BYTES, torch.uint8)
     with fragment_path(checkpoint, request.fragment_index).open("rb") as file:
         file.seek(request.offset)
@@ -42,11 +38,7 @@ class Download:
         return sm.FetchChunk(self._left[0], self._offset) if self._left else None
 
     def take(self, chunk: sm.Chunk, payload: Tensor) -> None:
-        """Store the answer to the last request.
-
-        Raises:
-            OSError: The file cannot be written.
-        """
+        """Store the answer to the last request."""
         path = self.paths[self._left[0]]
         if not self._offset:
             path.parent.mkdir(exist_ok=True)
