@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Protocol
@@ -127,7 +127,7 @@ class SeveralRanks:
         self._payloads = bulk
         self.lag_steps = 3
         self._fragment_sizes: Sequence[int] = ()
-        self._scatter = Scatter(bulk, (), None)
+        self._scatter: Scatter  # set by expect(), before any payload
         self._window = _MIN_WINDOW
         self._header = torch.zeros(_SIZE, dtype=torch.int64)  # the most recent one
         self._arriving: dist.Work | None = None
@@ -150,7 +150,8 @@ class SeveralRanks:
         if held is not None:
             content = json.dumps(held).encode()
             spans = [json.loads(self._broadcast(content, rank)) for rank in range(self.size)]
-        self._scatter = Scatter(self._payloads, fragment_sizes, spans)
+        with self._reporting_exits():
+            self._scatter = Scatter(self._payloads, fragment_sizes, spans)
         self._window = min(max(len(fragment_sizes) // 3, _MIN_WINDOW), _WINDOW)
 
     def agree(self, plan: Plan) -> Plan:
@@ -254,8 +255,13 @@ class SeveralRanks:
         return now
 
     def _wait(self, work: Transfer) -> None:
-        try:
+        with self._reporting_exits():
             work.wait()
+
+    @contextlib.contextmanager
+    def _reporting_exits(self) -> Iterator[None]:
+        try:
+            yield
         except RuntimeError as error:
             raise DiLoCoError(
                 f"Another process of this learner exited or timed out ({error}), so rank {self.rank} of {self.size} "

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-import itertools
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Protocol
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from hf_diloco.core.spans import SpanSet, size_of
+from hf_diloco.learner.node_memory import share_node_memory
+
 Spans = Sequence[tuple[int, int]]  # start and end offsets in a fragment's flat vector
 
 _FIRST_TAG = 1 << 30  # lower tags belong to model.gathering, which uses the same group
+_WINDOW_SIZE = 1 << 21  # values; 8 MiB stays in the CPU cache and fits the 64 MB /dev/shm of a default container
 
 
 class Transfer(Protocol):
@@ -27,7 +31,11 @@ class Transfer(Protocol):
 
 
 class Scatter:
-    """Distributes fragments from rank 0: by broadcast if all ranks hold them whole, otherwise row by row.
+    """Distributes fragments from rank 0: once to each node over the network, and through shared memory within it.
+
+    A fragment passes through each node's buffer one window at a time. The node's lowest rank, its head, fills the
+    window with the parts that any rank of the node holds. It then signals these ranks, which copy their parts and
+    signal back. All ranks must create their instances together.
 
     Args:
         group: A gloo group of all ranks.
@@ -39,11 +47,12 @@ class Scatter:
         self._group = group
         self._sizes = sizes
         self._spans = spans or [[[(0, size)] for size in sizes]] * group.size()
-        self._counters = [itertools.count() for _ in self._spans]
+        self._buffer, self._heads = share_node_memory(group, min(max(sizes, default=1), _WINDOW_SIZE))
+        self._last: Transfer | None = None
 
     def num_values(self, fragment_index: int, rank: int) -> int:
         """Return how many parameters of a fragment a rank holds."""
-        return sum(end - start for start, end in self._spans[rank][fragment_index])
+        return size_of(self._spans[rank][fragment_index])
 
     def start(self, fragment_index: int, values: Tensor) -> Transfer:
         """Start a transfer. All ranks must call this in the same order.
@@ -52,37 +61,75 @@ class Scatter:
             fragment_index: The fragment.
             values: On rank 0, the whole fragment. On other ranks, a buffer of :meth:`num_values` elements.
         """
-        group = self._group
-        receivers = range(1, self._group.size())
-        if all(self.num_values(fragment_index, rank) == self._sizes[fragment_index] for rank in receivers):
-            return group.broadcast(values, 0)
-        if group.rank():
-            lengths = [end - start for start, end in self._spans[group.rank()][fragment_index]]
-            incoming = [(part, self._tag(group.rank())) for part in torch.split(values, lengths)]
-            return _Messages(lambda: [group.recv([part], 0, tag) for part, tag in incoming])
-        outgoing = [
-            (values[start:end], rank, self._tag(rank))
-            for rank in receivers
-            for start, end in self._spans[rank][fragment_index]
+        transfer = self._receive if self._group.rank() else self._send
+        self._last = _Background(partial(transfer, fragment_index, values), after=self._last)
+        return self._last
+
+    def _send(self, fragment_index: int, values: Tensor) -> None:
+        for first, needed in self._windows(fragment_index):
+            window = values[first:]
+            works = [
+                self._group.send([window[start:end]], head, _FIRST_TAG + 1 + number)
+                for head in sorted(set(self._heads) - {0})
+                for number, (start, end) in enumerate(self._node_spans(head, needed))
+            ]
+            for start, end in self._node_spans(0, needed):
+                self._buffer[start:end].copy_(window[start:end])
+            _wait(works + self._signal_readers(needed))
+
+    def _receive(self, fragment_index: int, values: Tensor) -> None:
+        group, rank = self._group, self._group.rank()
+        head = self._heads[rank]
+        for _, needed in self._windows(fragment_index):
+            if rank == head:
+                spans = enumerate(self._node_spans(head, needed))
+                _wait([group.recv([self._buffer[start:end]], 0, _FIRST_TAG + 1 + n) for n, (start, end) in spans])
+                works = self._signal_readers(needed)
+                values = self._copy_out(needed[rank], values)
+                _wait(works)
+            elif needed[rank]:
+                group.recv([_signal()], head, _FIRST_TAG).wait()
+                values = self._copy_out(needed[rank], values)
+                group.send([_signal()], head, _FIRST_TAG).wait()
+
+    def _windows(self, fragment_index: int) -> Iterator[tuple[int, list[Spans]]]:
+        """Yield the offset of each window, and the spans within it that each rank needs. Rank 0 needs none."""
+        size = len(self._buffer)
+        for first in range(0, self._sizes[fragment_index], size):
+            yield first, [[], *(_within(spans[fragment_index], first, size) for spans in self._spans[1:])]
+
+    def _node_spans(self, head: int, needed: Sequence[Spans]) -> SpanSet:
+        return SpanSet.of(span for rank, spans in enumerate(needed) if self._heads[rank] == head for span in spans)
+
+    def _signal_readers(self, needed: Sequence[Spans]) -> list[dist.Work]:
+        """Announce a filled window. It may be overwritten when the returned messages have completed."""
+        head = self._group.rank()
+        readers = [rank for rank, spans in enumerate(needed) if spans and rank != head == self._heads[rank]]
+        return [
+            post([_signal()], rank, _FIRST_TAG) for rank in readers for post in (self._group.send, self._group.recv)
         ]
-        return _Messages(lambda: [group.send([part], rank, tag) for part, rank, tag in outgoing])
 
-    def _tag(self, receiver: int) -> int:
-        return _FIRST_TAG + next(self._counters[receiver]) % _FIRST_TAG
+    def _copy_out(self, spans: Spans, values: Tensor) -> Tensor:
+        """Copy spans of the window to the start of ``values``, and return the rest of ``values``."""
+        for start, end in spans:
+            values[: end - start].copy_(self._buffer[start:end])
+            values = values[end - start :]
+        return values
 
 
-class _Messages:
-    """Point-to-point messages. Gloo reports their completion only to a thread that waits for them."""
+class _Background:
+    """A transfer in its own thread. Gloo reports a message's completion only to a thread that waits for it."""
 
-    def __init__(self, post: Callable[[], list[dist.Work]]) -> None:
+    def __init__(self, transfer: Callable[[], None], after: Transfer | None) -> None:
         self._error: Exception | None = None
-        self._thread = threading.Thread(target=self._run, args=(post,), name="hf-diloco scatter", daemon=True)
+        self._thread = threading.Thread(target=self._run, args=(transfer, after), name="hf-diloco scatter", daemon=True)
         self._thread.start()
 
-    def _run(self, post: Callable[[], list[dist.Work]]) -> None:
+    def _run(self, transfer: Callable[[], None], after: Transfer | None) -> None:
         try:
-            for work in post():
-                work.wait()
+            if after is not None:
+                after.wait()
+            transfer()
         except Exception as error:
             self._error = error
 
@@ -93,3 +140,18 @@ class _Messages:
         self._thread.join()
         if self._error is not None:
             raise self._error
+
+
+def _within(spans: Spans, first: int, size: int) -> Spans:
+    """Return the parts of ``spans`` inside a window, relative to its start."""
+    clipped = [(max(start - first, 0), min(end - first, size)) for start, end in spans]
+    return [(start, end) for start, end in clipped if start < end]
+
+
+def _signal() -> Tensor:
+    return torch.zeros(1, dtype=torch.uint8)
+
+
+def _wait(works: Sequence[dist.Work]) -> None:
+    for work in works:
+        work.wait()

@@ -1,0 +1,68 @@
+"""Find the ranks of a learner that run on the same node, and give them a shared buffer."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import mmap
+import os
+import secrets
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from hf_diloco.core.memory import new_buffer
+
+logger = logging.getLogger(__name__)
+
+_DIRECTORY = Path("/dev/shm")
+
+
+class NodeMemory(NamedTuple):
+    """A buffer that the ranks of one node share."""
+
+    buffer: Tensor
+    heads: list[int]  # for each rank, the lowest rank that shares its buffer
+
+
+def share_node_memory(group: dist.ProcessGroup, size: int) -> NodeMemory:
+    """Allocate ``size`` fp32 values once per node. All ranks must call this together.
+
+    Every rank opens a file with the same random name and marks its own position in it, so the marks that it then sees
+    are those of its node. Host names would not tell whether containers share memory. A rank that cannot open the file
+    gets a private buffer and counts as a node of its own.
+    """
+    name = torch.tensor([secrets.randbits(63), secrets.randbits(63)])
+    group.broadcast(name, 0).wait()
+    path = _DIRECTORY / "hf-diloco-{:x}{:x}".format(*name.tolist())
+    heads = torch.zeros(group.size(), dtype=torch.int64)
+    try:
+        memory = _map(path, size + group.size())
+        marks = memory[size:]
+        marks[group.rank()] = 1
+        group.allreduce([heads]).wait()  # a barrier: all marks are set
+    finally:
+        with contextlib.suppress(OSError):  # the mappings outlive the name, so a killed learner leaves nothing behind
+            path.unlink()
+    heads[group.rank()] = marks.tolist().index(1)
+    group.allreduce([heads]).wait()
+    return NodeMemory(memory[:size], heads.tolist())
+
+
+def _map(path: Path, size: int) -> Tensor:
+    num_bytes = size * torch.float32.itemsize
+    try:
+        with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b") as file:
+            os.posix_fallocate(file.fileno(), 0, num_bytes)  # otherwise a full file system would cause SIGBUS later
+            return torch.frombuffer(mmap.mmap(file.fileno(), num_bytes), dtype=torch.float32)
+    except OSError as error:
+        logger.warning(
+            "This rank receives its own copy of each update over TCP, because it cannot allocate %d MiB in %s: %s",
+            -(-num_bytes // 2**20),
+            path.parent,
+            error,
+        )
+        return new_buffer(size).zero_()
