@@ -66,14 +66,14 @@ def test_the_same_seed_gives_the_same_failures():
 def test_cost_follows_the_failures_not_the_steps():
     def events(**cluster):
         run, count = ClusterRun(Cluster(**{**STORMY, **cluster}), DECOUPLED), 0
-        original = run._pass_time
+        original = run._advance
 
         def counting(at):
             nonlocal count
             count += 1
             original(at)
 
-        run._pass_time = counting
+        run._advance = counting
         run.run(until=86400)
         return count / run.num_failures
 
