@@ -11,7 +11,7 @@ from hf_diloco.core.messages import DataLease, DataReport, DataRequest
 from hf_diloco.core.progress import Progress
 from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
 
-_LEAD_SECONDS = 2.0  # of training that a learner keeps leased; it asks for more when half is left
+_LEAD_SECONDS = 2.0  # seconds of training data that a learner keeps leased; it requests more when half is left
 _LEAD_ROUND_TRIPS = 6
 _MIN_LEAD_STEPS = 4
 _FIRST_LEAD_STEPS = 16
@@ -58,7 +58,7 @@ class DataCursor:
         return self.lease is not None and self.lease.is_complete
 
     def link_up(self) -> None:
-        """Start over on a new connection: messages may be lost, and the syncer may have restarted."""
+        """Reset for a new connection, because messages may have been lost and the syncer may have restarted."""
         self._request = None
         self._must_request = True
         self._num_sent = self._num_confirmed = self._first_record
@@ -79,7 +79,7 @@ class DataCursor:
         self._must_request = False
 
     def has_data(self, count: int = 1, *, is_linked: bool) -> bool:
-        """Whether there are positions to allot. Takes spare ones, up to ``count``, if the next lease is late."""
+        """Return whether there are positions to allot, taking up to ``count`` spare ones if the next lease is late."""
         # The last positions of a run would surely be read twice, so a connected learner waits for their lease.
         if not (is_linked and self.lease is not None and self.lease.is_scarce):
             while len(self._leased) < count and (span := next(self._spare, None)):
@@ -118,7 +118,7 @@ class DataCursor:
         self._allotments.clear()
 
     def report(self, *, is_last: bool = False) -> DataReport | None:
-        """The records that are not sent yet. The last report also returns all unread positions."""
+        """Return a report of the unsent records. The last report also gives up all unread positions."""
         first = self._num_sent
         steps = self._records_from(first)
         if not steps and not is_last:
@@ -126,7 +126,7 @@ class DataCursor:
         return DataReport(first_record=first, steps=steps, held=() if is_last else None, epoch_ends=self._new_ends())
 
     def request(self, progress: Progress, now: float) -> DataRequest | None:
-        """The request for a lease that is due, if any."""
+        """Return a lease request if one is due."""
         if self._request is not None or self._script is not None or self.is_complete:
             return None
         lead_steps = _FIRST_LEAD_STEPS
@@ -172,9 +172,9 @@ class DataCursor:
         return self._epoch_ends if len(self._epoch_ends) > num_sent else ()
 
     def _schedule_step(self, progress: int, global_step: int, warmup_steps: int) -> int:
-        """The step at which a single learner would have read ``progress`` positions.
+        """Return the step at which a single learner would have read ``progress`` positions.
 
-        A warm-up given in steps keeps its length, as under DDP, and the rest of the schedule is compressed.
+        A warmup given in steps keeps its length, as under DDP, and the rest of the schedule is compressed.
         """
         if self.plan.spec.num_epochs is None:
             return 0
@@ -189,7 +189,7 @@ class DataCursor:
 
 
 def _own_share(lease: DataLease, learner_id: int, spec: DataSpec, used: SpanSet) -> Iterator[Span]:
-    """The spare positions that a learner reads without a lease.
+    """Return the spare positions that a learner reads without a lease.
 
     The readers take turns by block, so they do not collide while the syncer is down. A shared epoch is read from its
     end, away from the leases that connected learners keep receiving. A stream can only be read forwards.

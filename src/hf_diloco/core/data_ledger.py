@@ -25,7 +25,7 @@ _MAX_STALL_SECONDS = 600.0  # how long the end of a run waits for a connected le
 
 @dataclass
 class Reader:
-    """The latest process of one learner."""
+    """The data state of a learner's latest process."""
 
     incarnation: str
     dataset: str
@@ -42,7 +42,7 @@ class Reader:
 
 @dataclass
 class DatasetState:
-    """What all readers of one dataset have done."""
+    """The reading and training progress of one dataset."""
 
     spec: DataSpec
     learner_ids: list[int] = field(default_factory=list)
@@ -87,7 +87,7 @@ class DataState:
 
 
 class DataLedger:
-    """Leases data to learners and tracks what becomes of it. Does no I/O; time is an argument."""
+    """Leases data to learners and tracks it until it is merged. Does no I/O; time is an argument."""
 
     def __init__(self, config: SyncerConfig, state: DataState | None = None) -> None:
         self.state = state or DataState()
@@ -118,7 +118,7 @@ class DataLedger:
         return DataPlan(data.spec, data.epoch_ends)
 
     def record(self, learner_id: int, report: DataReport) -> None:
-        """Note what a learner has read and what it still holds. A record that arrives twice counts once."""
+        """Record what a learner has read and what it still holds. Duplicate records count once."""
         reader = self._readers[learner_id]
         data = self._datasets[reader.dataset]
         if report.first_record > reader.num_records and report.held is None:
@@ -150,7 +150,7 @@ class DataLedger:
         self._resolve(reader)
 
     def merged(self, learner_id: int, incarnation: str, fragment_index: int, at_step: int, num_steps: int) -> None:
-        """The ``num_steps`` inner steps up to ``at_step`` are durably merged in one fragment."""
+        """Record that the ``num_steps`` inner steps up to ``at_step`` are durably merged in one fragment."""
         reader = self._readers.get(learner_id)
         if reader is not None and reader.incarnation == incarnation:
             self._advance(reader, fragment_index, at_step, num_steps)
@@ -250,7 +250,7 @@ class DataLedger:
         return self._taken[dataset]
 
     def _free(self, reader: Reader) -> list[Span]:
-        """The positions that may be leased to a reader, oldest first."""
+        """Return the positions that may be leased to a reader, oldest first."""
         data = self._datasets[reader.dataset]
         free = reader.failed_twice.missing(self._taken_of(reader.dataset).missing([(0, data.spec.limit)]))
         if data.spec.order != "stream":
@@ -260,7 +260,7 @@ class DataLedger:
         return SpanSet.of([(data.epoch_span(cursor)[0] + _MAX_REWIND, cursor)]).missing(free) or free
 
     def _is_done(self, data: DatasetState, members: Mapping[int, Member], now: float) -> bool:
-        """Whether the requested epochs are trained, or no learner is left that could train the rest."""
+        """Return whether the requested epochs are trained, or no learner is left that could train the rest."""
         if data.spec.num_epochs is None:
             return False
         if not data.unread((0, data.spec.limit)):
@@ -274,7 +274,7 @@ class DataLedger:
 
 
 def _first(count: int, free: Sequence[Span], data: DatasetState, step_size: int) -> Spans:
-    """The first ``count`` free positions, rounded up to whole steps within each epoch of a map-style dataset."""
+    """Return the first ``count`` free positions, rounded up to whole steps in each epoch of a map-style dataset."""
     spans = SpanSet()
     for start, stop in free:
         while count > 0 and start < stop:
@@ -287,7 +287,7 @@ def _first(count: int, free: Sequence[Span], data: DatasetState, step_size: int)
 
 
 def _spare(data: DatasetState, taken: SpanSet) -> Spans:
-    """Free positions for a learner whose lease runs out: all after the last taken one, and the largest gap before."""
+    """Return fallback positions for a late lease: all after the last taken one, and the largest earlier gap."""
     gaps = [] if data.spec.order == "stream" else taken.missing([(0, taken.stop)])
     largest = sorted(gaps, key=lambda gap: gap[0] - gap[1])[:1]
     return (*largest, (taken.stop, max(taken.stop, data.spec.limit)))

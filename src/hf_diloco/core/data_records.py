@@ -28,18 +28,18 @@ class DataSpec(NamedTuple):
     seed: int = 0
     num_epochs: float | None = None  # None if the script gives its length in steps
     start: int = 0  # positions that the checkpoint this learner resumes from was trained on
-    num_workers: int = 0  # DataLoader workers of a stream, which take turns ...
-    worker_batch_size: int = 1  # ... after this many examples
+    num_workers: int = 0  # DataLoader workers of a stream
+    worker_batch_size: int = 1  # examples that each worker yields in its turn
 
     def position_after(self, num_steps: int) -> int:
-        """The position that a single learner reaches in ``num_steps`` steps."""
+        """Return the position that a single learner reaches in ``num_steps`` steps."""
         if self.epoch_size is None:
             return num_steps * self.step_size
         epochs, steps = divmod(num_steps, math.ceil(self.epoch_size / self.step_size))
         return epochs * self.epoch_size + steps * self.step_size
 
     def steps_until(self, position: int) -> int:
-        """The inverse of :meth:`position_after`, rounded down."""
+        """Invert :meth:`position_after`, rounding down."""
         assert self.epoch_size is not None
         epochs, offset = divmod(position, self.epoch_size)
         return epochs * math.ceil(self.epoch_size / self.step_size) + offset // self.step_size
@@ -52,7 +52,7 @@ class DataSpec(NamedTuple):
         return self.position_after(math.ceil(self.num_epochs * self.steps_until(self.epoch_size)))
 
     def epoch_at(self, position: int, epoch_ends: Sequence[int] = ()) -> tuple[int, Span]:
-        """The epoch that contains ``position``, and its span. ``epoch_ends`` are those found so far in a stream."""
+        """Return the epoch that contains ``position`` and its span, given a stream's known ``epoch_ends``."""
         if self.order == "stream":
             epoch = bisect_right(epoch_ends, position)
             start = epoch_ends[epoch - 1] if epoch else 0
@@ -82,7 +82,7 @@ class StepData(NamedTuple):
 
 
 class DataPlan(NamedTuple):
-    """How a learner that joins is to read its data."""
+    """Tells a joining learner how to read its data."""
 
     spec: DataSpec  # of the first learner with this dataset; num_epochs is None unless the run goes by epochs
     epoch_ends: tuple[int, ...] = ()

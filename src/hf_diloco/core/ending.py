@@ -1,4 +1,4 @@
-"""How a run comes to its end: who is told to stop, the last rounds, the final values, who is let go."""
+"""The end of a run: stopping learners, the final rounds, saving the result and releasing the learners."""
 
 from __future__ import annotations
 
@@ -8,26 +8,26 @@ from hf_diloco.core.members import Member, Members
 from hf_diloco.core.messages import Released, Send, Stop, Version
 from hf_diloco.core.settings import SyncerConfig
 
-_LONG_PAUSE_SECONDS = 600.0  # an evaluation may take that long; a learner whose training hangs comes never
+_LONG_PAUSE_SECONDS = 600.0  # long enough for an evaluation, but finite in case a learner hangs
 
 
 class SaveFinal:
-    """Make the published values the global ones and write them to disk; then call :meth:`Rounds.saved`."""
+    """Action: save the published values as the final model, then call :meth:`Rounds.saved`."""
 
 
 class Ending:
-    """Where the run is on the way to its end: "training", "draining" (last rounds), "saving" or "finished"."""
+    """Tracks the run's phase: ``training``, ``draining`` (final rounds), ``saving`` or ``finished``."""
 
     def __init__(self, config: SyncerConfig, members: Members, phase: str) -> None:
         self.phase = phase
         self._config = config
         self._members = members
-        self._finish_at: float | None = None  # when those who still train are told to stop
+        self._finish_at: float | None = None  # when to stop the learners that are still training
         self._uploader: int | None = None  # the first learner that held the final values
-        self._saved_at = 0.0  # when the final values were on disk
+        self._saved_at = 0.0  # when the final values were saved
 
     def stop_stragglers(self, now: float) -> list[Send]:
-        """Tell those who still train to stop, some time after the first has finished."""
+        """Stop the learners that are still training ``finish_wait_seconds`` after the first has finished."""
         if self._finish_at is None and any(member.finished for member in self._members.present):
             self._finish_at = now + self._config.finish_wait_seconds
         actions: list[Send] = []
@@ -45,17 +45,17 @@ class Ending:
         return True
 
     def _all_finished(self, now: float) -> bool:
-        """Everybody who is here waits for the final values; who is away has been so for too long, or took leave."""
+        """Return whether every learner has finished, left or timed out."""
         if not self._members or self._members.may_return(now):
             return False
         if all(member.left for member in self._members.values()):
             return True
-        if self._finish_at is None:  # nobody has finished: those who are away may still come back
+        if self._finish_at is None:  # no learner has finished, so disconnected ones may still return
             return False
         if now >= self._finish_at:
             return all(member.finished for member in self._members.present)
         training = [member for member in self._members.values() if member.linked and member.training]
-        return bool(training) and all(member.finished for member in training)  # also those who are idle for now
+        return bool(training) and all(member.finished for member in training)  # includes idle learners
 
     def save(self) -> list[SaveFinal]:
         if self.phase != "draining":
@@ -69,7 +69,7 @@ class Ending:
             self._saved_at = now
 
     def release(self, current: Sequence[Version], now: float) -> list[Send]:
-        """Let those go who hold the final values (``current``), once these are on disk."""
+        """Release the learners that hold the final versions (``current``), once these are saved."""
         actions: list[Send] = []
         if self.phase != "finished":
             return actions
@@ -84,7 +84,7 @@ class Ending:
         return actions
 
     def done(self, now: float) -> bool:
-        """The final values are saved, and every learner has them, took leave, or is away or hangs for too long."""
+        """Return whether the final values are saved and every learner has them, has left or has timed out."""
         if self.phase != "finished":
             return False
         timeout = self._config.link_timeout_seconds
@@ -102,7 +102,7 @@ class Ending:
         return active_at + max(self._config.finish_wait_seconds, _LONG_PAUSE_SECONDS)
 
     def deadlines(self) -> list[float]:
-        """When those who still train are told to stop; when nobody is expected any more."""
+        """Return the times at which to stop stragglers, or to give up on unresponsive learners."""
         if self.phase == "finished":
             linked = [member for member in self._members.values() if member.linked and not member.released]
             return [self._waits_until(member) for member in linked]

@@ -60,7 +60,7 @@ class Flow:
         return max(round(num_steps * config.num_fragments / config.sync_every), config.syncer_shards, 2)
 
     def _update_room(self, member: Member) -> int:
-        """A learner keeps each update that it sent until it applies the merge."""
+        """Return how many more updates a learner may send. It keeps each until it applies the merge."""
         return 2 * self.window(member) - sum(held.awaits_merge and held.reachable for held in member.fragments)
 
     def may_ask(self, member: Member, num_older_rounds: int) -> bool:

@@ -1,8 +1,7 @@
-"""Which parameters are synced together: the balanced split of named tensors into fragments.
+"""Splits a model's tensors into fragments of similar size.
 
-Source: Decoupled DiLoCo (arXiv 2604.21428), appendix C: tensors biggest first into the lightest of P bins. Beyond
-the paper, a tensor is cut between rows where it would make one fragment much larger than the others (the embedding
-of a 150k-token vocabulary), so that the traffic of every outer step is about the same.
+This follows appendix C of the Decoupled DiLoCo paper: each tensor, largest first, goes into the smallest of P bins.
+In addition, very large tensors such as embeddings are split by rows, so that every outer step has similar traffic.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ class FragmentSlice:
 
 @dataclass(frozen=True, kw_only=True)
 class Fragment:
-    """Slices that are synced as a unit; its flat vector is their concatenation, each raveled row by row."""
+    """Slices that are synchronized together. The fragment's flat vector is their row-major concatenation."""
 
     index: int
     slices: tuple[FragmentSlice, ...]  # by name, then by row
@@ -63,7 +62,7 @@ class Fragment:
 
 @dataclass(frozen=True, kw_only=True)
 class FragmentLayout:
-    """How the trainable tensors of a model are split into fragments; equal at all who take part in a run."""
+    """The assignment of a model's trainable tensors to fragments, identical on the syncer and all learners."""
 
     fragments: tuple[Fragment, ...]
     shapes: Mapping[str, Shape]  # of the whole tensors, by name
@@ -73,22 +72,20 @@ class FragmentLayout:
     def build(
         cls, shapes: Mapping[str, Sequence[int]], num_fragments: int, averaged: Collection[str] = ()
     ) -> FragmentLayout:
-        """Split tensors into ``num_fragments`` fragments of about equal size.
+        """Split tensors into ``num_fragments`` fragments of similar size, independently of the order of ``shapes``.
 
-        Tensors go biggest first into the lightest fragment. A tensor is cut by rows if it is larger than
-        ``total / num_fragments`` or if the fragment would outgrow 1.1 times the mean; then as many rows as fill the
-        fragment to the mean go there, and the rest goes back into the queue. So no fragment is larger than 1.1 times
-        the mean if no row is larger than a tenth of the mean; with longer rows it is as even as they allow (a greedy
-        split: finding the best one is NP-hard). The result depends on the arguments only, not on their order.
+        Each tensor, largest first, goes into the smallest fragment. It is split by rows if it exceeds the mean fragment
+        size, or if the fragment would exceed 1.1 times the mean. The remaining rows are queued again. This greedy
+        method keeps every fragment within 1.1 times the mean unless a single row exceeds a tenth of the mean.
 
         Args:
-            shapes: Shape of each trainable tensor by name; tied tensors once. Tensors without values get no slice.
-            num_fragments: P of the paper; at most :func:`most_fragments`.
+            shapes: Shape of each trainable tensor by name, with tied tensors listed once. Empty tensors get no slice.
+            num_fragments: P in the paper. At most :func:`most_fragments`.
             averaged: Names of tensors to merge by plain average instead of RDA.
 
         Raises:
             ConfigError: ``num_fragments`` is out of range, a shape is negative, or ``averaged`` has an unknown name.
-            NoTrainableParametersError: there is no value to train.
+            NoTrainableParametersError: All tensors are empty.
         """
         whole = {name: tuple(int(size) for size in shapes[name]) for name in sorted(shapes)}
         _check(whole, num_fragments)
@@ -100,7 +97,7 @@ class FragmentLayout:
 
     @property
     def num_fragments(self) -> int:
-        """P of the paper."""
+        """The number of fragments, P."""
         return len(self.fragments)
 
     @cached_property
@@ -109,7 +106,7 @@ class FragmentLayout:
 
     @cached_property
     def fingerprint(self) -> str:
-        """32 hex digits; equal for two layouts if and only if every slice and shape is equal."""
+        """A 32-digit hexadecimal hash of all slices and shapes."""
         slices = [
             [(piece.name, piece.first_row, piece.last_row) for piece in fragment.slices] for fragment in self.fragments
         ]
@@ -118,7 +115,7 @@ class FragmentLayout:
 
 
 def most_fragments(shapes: Mapping[str, Sequence[int]]) -> int:
-    """The largest ``num_fragments`` that :meth:`FragmentLayout.build` accepts: the number of rows of all tensors."""
+    """Return the largest possible ``num_fragments``, which is the total number of rows."""
     return sum(_num_rows(shape) for shape in shapes.values() if math.prod(shape))
 
 
@@ -128,31 +125,24 @@ def first_difference(
     our_averaged: Collection[str] = (),
     their_averaged: Collection[str] = (),
 ) -> str | None:
-    """Why a learner's tensors cannot be merged into this run, as a sentence; None if they can.
+    """Describe the first difference between a run's tensors and a learner's, or return ``None`` if they match.
 
     Args:
         ours: Shapes of the run's trainable tensors by name.
-        theirs: Shapes of the learner's.
+        theirs: Shapes of the learner's trainable tensors.
         our_averaged: Names of the tensors that the run merges by plain average.
         their_averaged: The same for the learner.
-
-    Returns:
-        The first difference, tensors taken by name.
     """
     for name in sorted(ours.keys() | theirs.keys()):
         if name not in theirs:
-            return f"the run trains {name!r} of shape {_shown(ours[name])}, the learner does not"
+            return f"the run trains {name!r} of shape {tuple(ours[name])}, the learner does not"
         if name not in ours:
-            return f"the learner trains {name!r} of shape {_shown(theirs[name])}, the run does not"
+            return f"the learner trains {name!r} of shape {tuple(theirs[name])}, the run does not"
         if tuple(ours[name]) != tuple(theirs[name]):
-            return f"{name!r} has shape {_shown(ours[name])} in the run and {_shown(theirs[name])} at the learner"
+            return f"{name!r} has shape {tuple(ours[name])} in the run and {tuple(theirs[name])} at the learner"
         if (name in our_averaged) != (name in their_averaged):
             return f"{name!r} has different merge rules in the run and at the learner"
     return None
-
-
-def _shown(shape: Sequence[int]) -> str:
-    return str(tuple(shape))
 
 
 def _check(shapes: Mapping[str, Shape], num_fragments: int) -> None:
@@ -174,12 +164,12 @@ def _check(shapes: Mapping[str, Shape], num_fragments: int) -> None:
         )
 
 
-# ------------------------------------------------------------------------------------------------ the greedy split
+# Greedy bin packing
 
 
 @dataclass(frozen=True, order=True)
 class _Piece:
-    """Rows of one tensor that are still together; the order of the fields is the order of placing."""
+    """Consecutive rows of one tensor. Pieces are placed in their sort order."""
 
     rank: tuple[int, ...]
     name: str
@@ -192,7 +182,7 @@ class _Piece:
         return self.num_rows * self.row_size
 
     def cut(self, num_rows: int, by_row: bool) -> tuple[_Piece, _Piece]:
-        """The first ``num_rows`` rows, and the others."""
+        """Split the piece after ``num_rows`` rows."""
         rest = (self.first_row + num_rows, self.num_rows - num_rows)
         head = _piece(self.name, self.first_row, num_rows, self.row_size, by_row)
         return head, _piece(self.name, *rest, self.row_size, by_row)
@@ -208,11 +198,7 @@ def _num_rows(shape: Sequence[int]) -> int:
 
 
 def _split(shapes: Mapping[str, Shape], num_bins: int) -> list[list[_Piece]]:
-    """Pieces of each bin.
-
-    Where rows are long, an even split may need the tensors with the longest rows placed first: that order is tried
-    when the usual one, by size, leaves a bin above the bound.
-    """
+    """Return the pieces of each bin, placing the longest rows first if the order by size is too uneven."""
     total = sum(math.prod(shape) for shape in shapes.values())
     by_size = _fill(shapes, num_bins, total, by_row=False)
     if not _too_large(_largest(by_size), num_bins, total):
@@ -222,7 +208,7 @@ def _split(shapes: Mapping[str, Shape], num_bins: int) -> list[list[_Piece]]:
 
 
 def _fill(shapes: Mapping[str, Shape], num_bins: int, total: int, *, by_row: bool) -> list[list[_Piece]]:
-    """Place pieces in their order into the lightest bin, cutting those that do not fit; no bin stays empty."""
+    """Place each piece into the smallest bin, splitting those that do not fit and leaving no bin empty."""
     queue = [
         _piece(name, 0, _num_rows(shape), math.prod(shape[1:]), by_row)
         for name, shape in shapes.items()
@@ -230,22 +216,22 @@ def _fill(shapes: Mapping[str, Shape], num_bins: int, total: int, *, by_row: boo
     ]
     heapq.heapify(queue)
     rows_left = sum(piece.num_rows for piece in queue)
-    bins_empty = num_bins
-    lightest = [(0, index) for index in range(num_bins)]  # a heap already
+    num_empty_bins = num_bins
+    smallest = [(0, index) for index in range(num_bins)]  # already a valid heap
     bins: list[list[_Piece]] = [[] for _ in range(num_bins)]
     while queue:
         piece = heapq.heappop(queue)
-        load, index = lightest[0]
-        bins_empty -= not bins[index]
+        load, index = smallest[0]
+        num_empty_bins -= not bins[index]
         fits = piece.num_parameters * num_bins <= total and not _too_large(load + piece.num_parameters, num_bins, total)
         num_rows = piece.num_rows if fits else max(1, (total // num_bins - load) // piece.row_size)
-        num_rows = min(num_rows, piece.num_rows, rows_left - bins_empty)  # leave a row for each empty bin
+        num_rows = min(num_rows, piece.num_rows, rows_left - num_empty_bins)  # leave a row for each empty bin
         if num_rows < piece.num_rows:
             piece, rest = piece.cut(num_rows, by_row)
             heapq.heappush(queue, rest)
         bins[index].append(piece)
         rows_left -= num_rows
-        heapq.heapreplace(lightest, (load + piece.num_parameters, index))
+        heapq.heapreplace(smallest, (load + piece.num_parameters, index))
     return bins
 
 
@@ -254,12 +240,12 @@ def _largest(bins: list[list[_Piece]]) -> int:
 
 
 def _too_large(load: int, num_bins: int, total: int) -> bool:
-    """Above 1.1 times the mean; in integers, since float rounding must not decide where a tensor is cut."""
+    """Return whether a bin exceeds 1.1 times the mean. Integer arithmetic keeps rounding out of the layout."""
     return 10 * load * num_bins > 11 * total
 
 
 def _fragment(index: int, pieces: list[_Piece], shapes: Mapping[str, Shape], averaged: Collection[str]) -> Fragment:
-    """The bin's pieces by name and row, neighbouring ones joined."""
+    """Build a fragment from a bin, sorting its pieces by name and row and joining adjacent ones."""
     joined: list[tuple[str, int, int]] = []
     for piece in sorted(pieces, key=lambda piece: (piece.name, piece.first_row)):
         first_row = piece.first_row

@@ -1,7 +1,6 @@
-"""One fragment at the learner: what of it was trained, what is on its way out, what is on its way in.
+"""The learner's state for one fragment: its anchor, unmerged steps and updates in transit.
 
-Values (anchors, decoded publications, encoded updates) are kept here, since they come and go with what they are values
-of, but nothing here looks at one: they belong to whoever drives :class:`~hf_diloco.core.progress.Progress`.
+Tensors are stored here as opaque values. Only the driver of :class:`~hf_diloco.core.progress.Progress` reads them.
 """
 
 from __future__ import annotations
@@ -11,15 +10,15 @@ from typing import Any
 
 from hf_diloco.core import messages as ms
 
-_CARRY_LIMIT = 4  # times H: local progress that is not merged for so many steps after it was asked for is given up
+_CARRY_LIMIT = 4  # local progress is discarded if it is still unmerged this many times H steps after a request
 
 
 @dataclass(frozen=True)
 class Shipped:
-    """An update, to be sent; kept to be sent again, and to be taken out of the model if it was merged."""
+    """An encoded update. It is kept for resending, and to subtract it from the model once it is merged."""
 
     update: ms.Update
-    payload: Any = None  # None: there was no step
+    payload: Any = None  # None if the update has no steps
 
     def without_steps(self) -> Shipped:
         return Shipped(replace(self.update, steps=0, tokens=0, wire_format="fp32"))
@@ -27,73 +26,73 @@ class Shipped:
 
 @dataclass(eq=False)
 class Cut:
-    """An update on its way out: to be encoded, and then handed to ``Progress.encoded``."""
+    """An outgoing update, to be encoded and passed to ``Progress.encoded``."""
 
     ask: ms.Ask
-    held_seconds: float  # the ask, until the cut was planned; what it takes from then on is part of the return trip
-    anchor: Any  # what the difference is to be taken from
+    held_seconds: float  # from the request until the read was planned; later time counts as return trip
+    anchor: Any  # the value that the difference is relative to
     version: ms.Version  # of the anchor
-    is_void: bool = False  # the fragment starts over: what was cut is not in it
-    live: Any = None  # what was read
-    update: ms.Update | None = None  # known once it was read
+    is_void: bool = False  # the fragment was reset after this read
+    live: Any = None  # the parameters that were read
+    update: ms.Update | None = None  # set after the read
 
 
 @dataclass(eq=False)
 class Arrival:
-    """A publication on its way in: to be decoded, and then handed to ``Progress.decoded``."""
+    """An incoming publication, to be decoded and passed to ``Progress.decoded``."""
 
     publication: ms.Publication
-    anchor: Any  # what a difference is to be added to
-    merged: Shipped | None  # our update that is part of it
-    value: Any = None  # once decoded, the next anchor ...
-    correction: Any = None  # ... and what to add to the live value for it
-    is_read: bool = False  # an offer: the live value is on its way here, ...
-    live: Any = None  # ... to be compared with what is offered
+    anchor: Any  # the value that a difference is added to
+    merged: Shipped | None  # the local update that this publication includes
+    value: Any = None  # the next anchor, once decoded
+    correction: Any = None  # the amount to add to the live parameters
+    is_read: bool = False  # for an offer: a read of the live parameters is planned
+    live: Any = None  # for an offer: the live parameters to compare
 
 
 @dataclass(eq=False)
 class Settled:
-    """A version is in the model: to be said to the syncer, with the digest of the value."""
+    """A version that was applied to the model and must be acknowledged with its digest."""
 
     fragment_index: int
     version: ms.Version
     digest: str
-    merged: ms.Update | None = None  # ours, part of it
-    gives_up: bool = False  # it takes the place of all progress that was not merged, ...
-    overwritten_steps: int = 0  # ... which was so much
-    at_step: int = 0  # inner steps that were done by then
-    live: Any = None  # what was read back, if it was
+    merged: ms.Update | None = None  # the local update that it includes
+    gives_up: bool = False  # whether it replaced all unmerged progress
+    overwritten_steps: int = 0  # the number of steps that it replaced
+    at_step: int = 0  # inner steps completed when it was applied
+    live: Any = None  # the parameters, if they were read back
 
 
 @dataclass
 class OwnFragment:
-    """What the learner knows of one fragment."""
+    """The learner's state for one fragment."""
 
     index: int
-    anchor: Any = None  # the published value that it last applied
+    anchor: Any = None  # the published value that was last applied
     version: ms.Version | None = None  # of the anchor
-    digest: str = ""  # of the anchor, as the syncer said it and the value that arrived had it
+    digest: str = ""  # of the anchor, verified on arrival
     arrival: Arrival | None = None
-    ask: tuple[ms.Ask, float] | None = None  # waits for the next boundary; with the time of its arrival
-    cut: Cut | None = None  # as good as shipped
-    shipped: Shipped | None = None  # may yet be merged
-    asked_at: int | None = None  # the learner's step when it was first asked for on this link since its last merge
-    accounted_steps: int = 0  # merged, or given up
+    ask: tuple[ms.Ask, float] | None = None  # the pending request and its arrival time
+    cut: Cut | None = None  # the update that is being read or encoded
+    shipped: Shipped | None = None  # the sent update, while it may still be merged
+    asked_at: int | None = None  # inner step of the first request on this connection since the last merge
+    accounted_steps: int = 0  # merged or discarded
     accounted_tokens: int = 0
-    applied_at: int = 0  # inner steps that were done when the anchor came into the model
+    applied_at: int = 0  # inner steps completed when the anchor was applied
 
     @property
     def has_arrived(self) -> bool:
-        """A publication waits for the next boundary."""
+        """Whether a decoded publication waits for the next step boundary."""
         return self.arrival is not None and self.arrival.value is not None
 
     @property
     def has_offer(self) -> bool:
-        """At the next boundary the live value is to be read, for comparison."""
+        """Whether an offer must be compared with the live parameters at the next step boundary."""
         return self.arrival is not None and self.arrival.publication.is_offer and not self.arrival.is_read
 
     def publish(self, message: ms.Publication, learner_id: int) -> Arrival | Settled | ms.NeedFull | None:
-        self.arrival = None  # a newer one takes its place; both start from what is in the model
+        self.arrival = None  # replaced by the newer one; both are relative to the anchor
         if self.version is not None and message.version <= self.version:
             known = Settled(self.index, self.version, self.digest, at_step=self.applied_at)
             return known if message.version == self.version else None
@@ -108,11 +107,11 @@ class OwnFragment:
         return self.arrival
 
     def ask_for(self, ask: ms.Ask, steps: int, now: float) -> Shipped | None:
-        """Remember the ask, or answer it once more."""
+        """Record a request, or return the update that already answered it."""
         if self.asked_at is None:
             self.asked_at = steps
         if self.shipped is not None and self.shipped.update.round == ask.round:
-            # The answer was lost with a link: the very same bytes.
+            # The answer was lost with a connection, so resend identical bytes.
             return Shipped(replace(self.shipped.update, held_seconds=0.0), self.shipped.payload)
         self.ask = ask, now
         return None
@@ -122,20 +121,20 @@ class OwnFragment:
             self.ask = None
 
     def close(self, round: ms.RoundId) -> None:
-        """The round takes no update any more: one that came late was not merged, its progress goes into a later one."""
+        """Record that a round has closed. The steps of a late update go into a later round."""
         self.forget_ask(round)
         if self.shipped is not None and self.shipped.update.round == round:
             self.shipped = None
 
     def carries_too_much(self, steps: int, sync_every: int) -> bool:
-        """Its progress is to be given up; never while some of it may be merged."""
-        # What nobody asked for could not be merged: while the syncer was away, or waited for others when it came back.
+        """Return whether unmerged progress is too old to keep. It is kept while an update may still be merged."""
+        # Count from the first request: nothing can be merged while the syncer is down or lacks a quorum.
         if self.shipped is not None or self.cut is not None or self.asked_at is None:
             return False
         return steps - max(self.accounted_steps, self.asked_at) > _CARRY_LIMIT * sync_every
 
     def take(self, *, gives_up: bool) -> Settled:
-        """What has arrived, if something did, becomes the anchor."""
+        """Make the pending publication, if any, the new anchor."""
         arrival = self.arrival
         self.arrival = None
         merged = arrival.merged if arrival is not None else None
@@ -149,7 +148,7 @@ class OwnFragment:
         return Settled(self.index, self.version, self.digest, merged.update if merged else None, gives_up)
 
     def start_over(self) -> Settled:
-        """Give all progress up, with what is on its way: if it is merged yet, the new value is to keep it."""
+        """Discard all local progress. Forget updates in transit, so that a later merge of them is applied in full."""
         settled = self.take(gives_up=True)
         self.shipped = None
         if self.cut is not None:
@@ -161,7 +160,7 @@ class OwnFragment:
         self.cut = None
         assert cut is not None
         assert cut.update is not None
-        self.forget_ask(cut.ask.round)  # asked again, on a new link, on which the answer now goes
+        self.forget_ask(cut.ask.round)  # a repeated request on a new connection is answered by this update
         cut.anchor = cut.live = None  # the caller may keep the cut, but its tensors are no longer needed
         shipped = Shipped(cut.update, payload)
         if cut.is_void or not cut.update.steps:

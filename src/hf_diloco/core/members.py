@@ -1,4 +1,4 @@
-"""What the syncer knows of each learner."""
+"""The syncer's state for each learner."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ from hf_diloco.core.messages import RoundId, Version
 from hf_diloco.core.pace import Average
 from hf_diloco.core.settings import SyncerConfig
 
-IDLE_SECONDS = 30.0  # no inner step for this long ...
-IDLE_STEPS = 10  # ... or for this many of its usual steps, whichever is longer: not waited for
-_SILENT_SECONDS, _SILENT_STEPS = 5.0, 3  # the same, for people to be told
+IDLE_SECONDS = 30.0  # a learner without a step for this long is idle, and rounds do not wait for it
+IDLE_STEPS = 10  # the same limit in average steps; the longer one applies
+_SILENT_SECONDS, _SILENT_STEPS = 5.0, 3  # the corresponding limits for a note in the status
 
 
 @dataclass
 class HeldFragment:
-    """What one learner holds of one fragment."""
+    """The state of one fragment on one learner."""
 
-    version: Version | None = None  # the last one it applied; changed by Member.hold
-    in_flight: Version | None = None  # sent to it and not yet acknowledged
+    version: Version | None = None  # the last version applied; set through Member.hold
+    in_flight: Version | None = None  # sent but not yet acknowledged
     is_full_in_flight: bool = False  # that transfer is the full fragment, not a difference
     reachable: bool = True  # the learner is connected to the syncer shard that owns the fragment
-    was_offered: bool = False  # the initial value, without payload
-    full_needed: bool = False  # the next publication to it must be the full value
-    asked_round: RoundId | None = None  # the round it was last asked for, if its answer has not come ...
-    asked_at: float = 0.0  # ... and when
-    merged_update: str | None = None  # id of its last update that was merged ...
-    merged_version: Version | None = None  # ... and the version that this made
+    was_offered: bool = False  # the initial value was offered by digest
+    full_needed: bool = False  # the next publication must be the full value
+    asked_round: RoundId | None = None  # the round of the last unanswered request
+    asked_at: float = 0.0  # the time of that request
+    merged_update: str | None = None  # id of the learner's last merged update
+    merged_version: Version | None = None  # the version that it was merged into
 
     @property
     def awaits_merge(self) -> bool:
@@ -46,17 +46,17 @@ class HeldFragment:
 
 @dataclass
 class Member:
-    """One learner, from its first Hello on."""
+    """A learner that has joined the run."""
 
     learner_id: int
     incarnation: str
     fragments: list[HeldFragment]
     linked: bool = True
-    left: bool = False  # took leave for good
-    linked_at: float = 0.0  # when its link was last up anew
-    absent_since: float = 0.0  # when it was last seen to go, if not linked ...
-    absent_because: str = ""  # ... and what was said of it
-    training: bool = False  # the start gate was opened for it
+    left: bool = False  # left permanently
+    linked_at: float = 0.0  # when it last connected
+    absent_since: float = 0.0  # when it last disconnected
+    absent_because: str = ""  # the reason for that
+    training: bool = False  # it was sent `Start`
     stop_sent: bool = False
     finished: bool = False  # waits for the final values
     out_of_data: bool = False  # waits until data is free or the run has trained its epochs
@@ -66,26 +66,26 @@ class Member:
     steps: int = 0
     step_seconds: float = 1.0
     progressed_at: float | None = None  # when it last reported a new inner step
-    to_merge: set[int] = field(default_factory=set)  # it is leaving: fragments of which it may hold unmerged steps
-    leaving_at: float = math.inf  # when it said so
+    to_merge: set[int] = field(default_factory=set)  # if it is leaving, the fragments that may have unmerged steps
+    leaving_at: float = math.inf  # when it announced that it is leaving
     return_trip_seconds: Average = field(default_factory=Average)
     applied_at: float = 0.0  # when it last acknowledged a global update
     apply_lag_steps: int = 0  # see Hello
-    num_held: int = 0  # fragments of which it holds some value
+    num_held: int = 0  # number of fragments of which it holds a version
 
     def hold(self, fragment_index: int, version: Version | None) -> None:
-        """It holds this value of a fragment; None: nothing of use."""
+        """Record the version of a fragment that the learner holds, or ``None`` if it holds no usable one."""
         held = self.fragments[fragment_index]
         self.num_held += (version is not None) - (held.version is not None)
         held.version = version
 
     @property
     def healed(self) -> bool:
-        """It holds some value of every fragment."""
+        """Whether the learner holds a version of every fragment."""
         return self.num_held == len(self.fragments)
 
     def idle_at(self) -> float | None:
-        """When it will count as idle if it makes no step before; None if it never will, or never made one."""
+        """Return when the learner becomes idle without another step, or ``None`` if it cannot become idle."""
         if self.finished or self.out_of_data or self.to_merge or self.progressed_at is None:
             return None
         return self.progressed_at + max(IDLE_SECONDS, IDLE_STEPS * self.step_seconds)
@@ -102,12 +102,12 @@ class Member:
         return self.linked and not waits and not self.present(now)
 
     def may_be_asked(self, fragment_index: int) -> bool:
-        """It has applied every version of this fragment that merged it."""
+        """Return whether the learner is reachable and has applied the merge of its last update of this fragment."""
         held = self.fragments[fragment_index]
         return held.reachable and not held.awaits_merge
 
     def state(self, now: float) -> str:
-        """One word for people: joining, training, idle, finished, absent or left."""
+        """Return the state to display: joining, training, idle, finished, absent or left."""
         if self.left:
             return "left"
         if not self.linked:
@@ -120,7 +120,7 @@ class Member:
         return "idle" if idle_at is not None and now >= idle_at else "training"
 
     def note(self, now: float) -> str:
-        """For people, why it is in no merge; empty for one that trains."""
+        """Return why the learner is not taking part in merges, or an empty string if it is training."""
         state = self.state(now)
         if state == "joining":
             missing = f"has {self.num_held} of {len(self.fragments)} fragments"
@@ -138,25 +138,27 @@ class Member:
 
 
 class Members(dict[int, Member]):
-    """All learners that were ever let in, by id."""
+    """All learners that have ever joined, by id."""
 
     def __init__(self, config: SyncerConfig) -> None:
         super().__init__()
         self._config = config
-        self.present: list[Member] = []  # at the last :meth:`look`
-        self.pace_setter: Member | None = None  # of them, with the K-th largest g (the smallest of fewer): t follows it
+        self.present: list[Member] = []  # as of the last :meth:`look`
+        # the present learner with the K-th largest global step, or the smallest if fewer
+        self.pace_setter: Member | None = None
 
     def look(self, now: float) -> None:
-        """See who is there, once for all that is decided now: there may be hundreds."""
+        """Update ``present`` and ``pace_setter``. They are cached because a run may have hundreds of learners."""
         self.present = [member for member in self.values() if member.present(now)]
         training = [member for member in self.present if not member.out_of_data] or self.present
         first = heapq.nlargest(self._config.min_quorum, training, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
 
     def quorum(self) -> int:
-        """Fewest learners in a merge: K, or all that may still have something to merge, if those are fewer.
+        """Return the minimum size of a merge: K, or the number of learners that may still contribute if that is
+        smaller.
 
-        Who is away or idle may; who has finished or left for good does not; who was expected and never came may.
+        Disconnected, idle and expected learners may contribute. Learners that have finished or left may not.
         """
         num_done = sum(member.left or member.finished or member.out_of_data for member in self.values())
         num_others = max(self._config.expected_learners, len(self)) - num_done
@@ -167,7 +169,7 @@ class Members(dict[int, Member]):
         return self.pace_setter.step_seconds if self.pace_setter else 1.0
 
     def may_return(self, now: float) -> set[int]:
-        """Learners whose link was lost so lately that the end of the run waits for them."""
+        """Return the learners that disconnected so recently that the end of the run waits for them."""
         timeout = self._config.link_timeout_seconds
         return {
             member.learner_id
@@ -179,7 +181,7 @@ class Members(dict[int, Member]):
         return {learner_id for learner_id in learner_ids if self[learner_id].linked}
 
     def deadlines(self) -> list[float]:
-        """When somebody will be idle, or has been away or released for too long."""
+        """Return the times at which a learner becomes idle or times out."""
         deadlines = []
         timeout = self._config.link_timeout_seconds
         for member in self.values():

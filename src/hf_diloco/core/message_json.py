@@ -1,7 +1,4 @@
-"""Messages as JSON-able values, and back.
-
-Every field is checked on the way back, since the sender may be anybody who holds the token.
-"""
+"""JSON serialization of messages. Every field is validated, because any holder of the token can send one."""
 
 from __future__ import annotations
 
@@ -20,16 +17,16 @@ _FIELDS = {name: {field.name for field in dataclasses.fields(kind)} for name, ki
 
 
 def to_wire(message: Message) -> dict[str, Any]:
-    """The message as JSON-able values; ``{"kind": class name, field: value, ...}``."""
+    """Return the message as a JSON-compatible dict, with its class name under ``kind``."""
     fields = {field.name: getattr(message, field.name) for field in dataclasses.fields(message)}
     return {"kind": type(message).__name__, **fields}
 
 
 def from_wire(values: Any) -> Message:
-    """The message that :func:`to_wire` described.
+    """Validate a dict from :func:`to_wire` and return its message.
 
     Raises:
-        MessageError: the kind is unknown, a field is missing, unknown or of the wrong type, a number is not finite.
+        MessageError: The kind is unknown, or a field is missing, unknown, of the wrong type or out of range.
     """
     kind = str(values.get("kind")) if isinstance(values, dict) else type(values).__name__
     if not isinstance(values, dict) or kind not in _KINDS:
@@ -47,7 +44,7 @@ def from_wire(values: Any) -> Message:
 
 
 def _is_in_range(value: object) -> bool:
-    """Whether all floats are finite and all integers can be added up in 64 bits."""
+    """Return whether all floats are finite and all integers are small enough to add in 64 bits."""
     if isinstance(value, list | tuple):
         return all(map(_is_in_range, value))
     if isinstance(value, float):

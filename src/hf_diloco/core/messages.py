@@ -1,8 +1,7 @@
-"""What learners and syncer tell each other.
+"""Messages between learners and the syncer.
 
-Each message is a frozen dataclass; :mod:`hf_diloco.core.message_json` turns it into JSON-able values and back. Some
-messages travel with a payload (one uint8 tensor); their docstring says what is in it. Within a direction, messages
-with a payload (an empty one counts) keep their order; those without may overtake them.
+Each message is a frozen dataclass, serialized by :mod:`hf_diloco.core.message_json`. Some carry a payload (one uint8
+tensor). Messages with a payload, even an empty one, arrive in order. Messages without one may overtake them.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from hf_diloco.core.spans import Spans
 
 
 class Version(NamedTuple):
-    """A value of one fragment: which syncer incarnation made it, at which outer step."""
+    """A version of one fragment: the syncer incarnation and the outer step that produced it."""
 
     incarnation: int
     outer_step: int
 
 
 class RoundId(NamedTuple):
-    """One round: the syncer incarnation that opened it and its number there."""
+    """Identifies a merge round by the syncer incarnation that opened it and a sequence number."""
 
     incarnation: int
     number: int
@@ -34,27 +33,25 @@ class RoundId(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Hello:
-    """The first message on every new link."""
+    """The learner's first message on every connection."""
 
-    incarnation: str  # one per learner process and run; a lost link keeps it
-    host: str  # where the learner runs, and its pid, for messages to people
+    incarnation: str  # unique per learner process and run; unchanged by reconnecting
+    host: str  # hostname and pid, for log messages
     shapes: tuple[tuple[str, tuple[int, ...]], ...]  # canonical name and shape of each trainable tensor
-    constants_digest: str  # frozen parameters and persistent buffers, hashed
-    total_steps: int | None  # what this learner's training script says; None: whatever the syncer says
-    steps_from_epochs: bool = (
-        False  # ... worked out from epochs and its own shard: good for the first learner, no demand
-    )
-    num_shards: int | None  # over how many shards shard_dataset has divided its data; None: it was not called
+    constants_digest: str  # hash of the frozen parameters and persistent buffers
+    total_steps: int | None  # from the training script; None accepts the syncer's value
+    steps_from_epochs: bool = False  # total_steps is derived from epochs, so it may differ from the run's
+    num_shards: int | None  # passed to shard_dataset; None if it was not called
     library_version: str  # hf_diloco.__version__
-    global_step: int  # g of this learner in this run; 0 for a new process
-    held: tuple[Version, ...]  # version of each fragment it holds; empty for a new process
-    applied_at: tuple[int, ...] = ()  # inner steps that it had done when each of them came into the model
+    global_step: int  # 0 for a new process
+    held: tuple[Version, ...]  # version of each fragment; empty for a new process
+    applied_at: tuple[int, ...] = ()  # the inner step at which each version was applied
     apply_lag_steps: int = 0  # extra inner steps that its ranks need to share a global update before applying it
-    data: DataSpec | None = None  # its training set, if the syncer is to distribute it
+    data: DataSpec | None = None  # the training set, if the syncer should distribute it
 
     @property
     def arrivals(self) -> list[list[int]]:
-        """For the tape: of each fragment that it holds incarnation and outer step of the version, and inner step."""
+        """The (incarnation, outer step, inner step) of each held fragment, for the event tape."""
         return [[*version, at_step] for version, at_step in zip(self.held, self.applied_at, strict=False)]
 
 
@@ -72,12 +69,12 @@ class SupplyConstant:
     name: str
     dtype: str  # as in "float32"
     shape: tuple[int, ...]
-    is_running: bool = False  # a running statistic of a batch norm: this value will not do for the final model
+    is_running: bool = False  # a batch norm statistic, which changes during training
 
 
 @dataclass(frozen=True, kw_only=True)
 class Statistic:
-    """One buffer that training has changed, as it is when a learner ends or takes leave. Payload: its bytes."""
+    """A buffer that training has changed, sent when a learner finishes or leaves. Payload: its bytes."""
 
     name: str
     dtype: str  # as in "float32"
@@ -86,30 +83,30 @@ class Statistic:
 
 @dataclass(frozen=True, kw_only=True)
 class SupplyFile:
-    """One file that belongs beside the weights: config.json, tokenizer files. Payload: its bytes."""
+    """A file to export with the weights, such as config.json. Payload: its bytes."""
 
     name: str
 
 
 @dataclass(frozen=True, kw_only=True)
 class Supplied:
-    """All initial values, constants and files have been sent. Payload: empty (it keeps its place in the order)."""
+    """Marks the end of the initial parameters, constants and files. Payload: empty, to preserve the order."""
 
-    global_step: int = 0  # the run begins at the step of the checkpoint that they come from
+    global_step: int = 0  # the step of the checkpoint that the parameters come from
 
 
 @dataclass(frozen=True, kw_only=True)
 class Progress:
-    """How far a learner is; sent at most some tens of times a second."""
+    """A learner's progress report, sent at most 20 times per second."""
 
-    global_step: int  # g
+    global_step: int
     steps: int  # inner steps done by this process
     tokens: int  # tokens trained by this process
-    step_seconds: float  # its usual time for an inner step
-    loss: float | None = None  # the last training loss it logged
-    finished: bool = False  # it has reached total_steps, or was told to stop, and waits for the final values
-    tokens_overwritten: int = 0  # tokens of local progress that were overwritten, mean over the fragments
-    paused_seconds: float = 0.0  # that the thread that trains has spent on the exchange with the syncer
+    step_seconds: float  # moving average of the inner step time
+    loss: float | None = None  # the latest training loss
+    finished: bool = False  # training has ended and the learner waits for the final parameters
+    tokens_overwritten: int = 0  # tokens of discarded local progress, averaged over fragments
+    paused_seconds: float = 0.0  # total time that the training thread has spent on synchronization
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,28 +115,28 @@ class Update:
 
     round: RoundId
     fragment_index: int
-    update_id: str  # learner incarnation and round: the same update, sent again, has the same id
-    steps: int  # inner steps in this update: those not merged before
+    update_id: str  # derived from the learner incarnation and the round, so a resent update has the same id
+    steps: int  # inner steps that no earlier merge includes
     tokens: int
-    anchor: Version  # what the difference was taken from
+    anchor: Version  # the version that the difference is relative to
     wire_format: str
-    held_seconds: float  # from the arrival of the ask to the step boundary that answered it
-    at_step: int = 0  # inner steps that this process had done then
+    held_seconds: float  # time from receiving the request to the step boundary that answered it
+    at_step: int = 0  # inner steps completed by this process
 
 
 @dataclass(frozen=True, kw_only=True)
 class Applied:
-    """A publication is in the learner's model."""
+    """Acknowledges that the learner has applied a publication."""
 
     fragment_index: int
     version: Version
-    digest: str  # computed by the learner, from what it holds
-    at_step: int = 0  # inner steps that this process had done when it took it over
+    digest: str  # computed by the learner from its copy
+    at_step: int = 0  # inner steps completed by this process
 
 
 @dataclass(frozen=True, kw_only=True)
 class NeedFull:
-    """A publication did not fit what the learner holds (or its digest was wrong): send the full value."""
+    """Requests the full fragment after a publication with the wrong base version or digest."""
 
     fragment_index: int
 
@@ -148,9 +145,9 @@ class NeedFull:
 class Evaluated:
     """The learner's answer to :class:`Evaluate`."""
 
-    outer_step: int  # t when it did, as far as it knew
-    loss: float | None  # None: it has nothing to evaluate with
-    score: float | None  # what the best is chosen by; lower is better
+    outer_step: int  # the latest outer step known to the learner
+    loss: float | None  # None if the learner has no evaluation dataset
+    score: float | None  # selects the best model; lower is better
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -159,8 +156,8 @@ class DataReport:
 
     first_record: int  # the index of ``steps[0]`` among all records of this process
     steps: tuple[StepData, ...] = ()
-    held: Spans | None = None  # the positions that it is still going to read; None: as the syncer knows them
-    epoch_ends: tuple[int, ...] = ()  # of a stream, if it has found a new one
+    held: Spans | None = None  # leased positions not yet read; None if unchanged
+    epoch_ends: tuple[int, ...] = ()  # set when the learner finds a new epoch end in a stream
     is_settled: bool = False  # no step is left to merge
 
 
@@ -171,22 +168,22 @@ class DataRequest(DataReport):
     number: int
     num_wanted: int  # positions
     global_step: int = 0
-    is_waiting: bool = False  # it is out of data, and its last request brought none
+    is_waiting: bool = False  # the learner is out of data and its last lease was empty
 
 
 @dataclass(frozen=True, kw_only=True)
 class Leaving:
-    """The learner trains no more and is about to leave: merge what it has, soon."""
+    """Announces that the learner has stopped training, and asks for its remaining steps to be merged now."""
 
     reason: str
 
 
 @dataclass(frozen=True, kw_only=True)
 class Goodbye:
-    """The learner takes leave. Payload: empty (it keeps its place in the order)."""
+    """The learner's last message. Payload: empty, to preserve the order."""
 
     reason: str
-    for_good: bool = True  # False: it is expected to be started again, so the run does not end without it
+    for_good: bool = True  # False if the learner is expected to restart, in which case the run waits for it
 
 
 # ---------------------------------------------------------------------------------------------- syncer -> learner
@@ -194,7 +191,7 @@ class Goodbye:
 
 @dataclass(frozen=True, kw_only=True)
 class Welcome:
-    """The learner is let in."""
+    """Admits the learner and sends it the run's settings."""
 
     incarnation: int  # of the syncer
     num_fragments: int  # P
@@ -203,8 +200,8 @@ class Welcome:
     total_steps: int
     on_arrival: str  # "carry" or "overwrite"
     wire_format: str
-    expected_learners: int  # the run starts when so many hold the initial parameters ...
-    start_timeout_seconds: float  # ... or so long after the first does
+    expected_learners: int  # the run starts when this many learners hold the initial parameters
+    start_timeout_seconds: float  # or this long after the first one does
     local_mix: float = 0.0
     save_every: int | None = None
     data: DataPlan | None = None  # None: the learner samples its data itself
@@ -213,26 +210,26 @@ class Welcome:
 
 @dataclass(frozen=True, kw_only=True)
 class SendValues:
-    """The syncer has no parameters yet: send yours."""
+    """Requests the initial parameters from the first learner."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Refused:
-    """The learner is not let in."""
+    """Rejects the learner."""
 
-    reason: str  # what differs, and what to do
+    reason: str  # the cause and the remedy
 
 
 @dataclass(frozen=True, kw_only=True)
 class Start:
-    """Enough learners are healed: train."""
+    """Starts training, once enough learners hold the initial parameters."""
 
-    outer_step: int  # t by now
+    outer_step: int  # the current outer step
 
 
 @dataclass(frozen=True, kw_only=True)
 class Ask:
-    """Send your update of this fragment at your next step boundary."""
+    """Requests the learner's update of a fragment at its next step boundary."""
 
     round: RoundId
     fragment_index: int
@@ -244,7 +241,7 @@ class DataLease:
 
     number: int
     spans: Spans  # positions for this learner alone
-    is_scarce: bool  # fewer than it wanted, because the data is running out
+    is_scarce: bool  # fewer positions than requested, because the data is running out
     spare: Spans  # free positions, in case the next lease is late
     readers: tuple[int, ...]  # the learners that share the dataset
     progress: int  # positions that they have read
@@ -254,24 +251,24 @@ class DataLease:
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluate:
-    """Evaluate the global model, as you hold it, at your next step boundary."""
+    """Requests an evaluation of the global model at the learner's next step boundary."""
 
-    best_score: float | None  # of the evaluations so far
+    best_score: float | None  # of the previous evaluations
 
 
 @dataclass(frozen=True, kw_only=True)
 class UpdateRefused:
-    """Your update must never be merged."""
+    """Rejects an invalid update, which will never be merged."""
 
     round: RoundId
     fragment_index: int
     reason: str
-    start_over: bool  # too many in a row: give up your local progress, train on from the global parameters
+    start_over: bool  # after repeated rejections: discard local progress and continue from the global parameters
 
 
 @dataclass(frozen=True, kw_only=True)
 class RoundClosed:
-    """The round takes no more updates: an unanswered ask is void, an update that came late was not merged."""
+    """Closes a round. An unanswered request is cancelled, and a late update was not merged."""
 
     round: RoundId
     fragment_index: int
@@ -279,47 +276,48 @@ class RoundClosed:
 
 @dataclass(frozen=True, kw_only=True)
 class Publication:
-    """A new value of one fragment. Payload: encoded difference to ``base``, or the full fp32 value.
+    """A new version of one fragment. Payload: the encoded difference from ``base``, or the full fp32 value.
 
-    An offer has no payload. Who joins with the model that the run began with holds the value already; who does not
-    answers with :class:`NeedFull`.
+    An offer has no payload. The learner compares the digest with its own model and answers :class:`NeedFull` if it
+    differs.
     """
 
     fragment_index: int
     version: Version
     base: Version | None  # None: the payload is the full value
-    merged_updates: tuple[tuple[int, str], ...]  # by learner_id: its last update merged into this fragment
+    merged_updates: tuple[tuple[int, str], ...]  # by learner id, the last update merged into this fragment
     is_offer: bool = False
-    closed_round: RoundId | None  # newest closed round of this fragment: an older unmerged update never will be
-    num_participants: int = 0  # learners in the syncer's last merge; known with the payload, as what follows is
+    closed_round: RoundId | None  # the fragment's newest closed round; older unmerged updates will never be merged
+    # learners in the latest merge; this field and the following ones are set with the payload
+    num_participants: int = 0
     wire_format: str = ""
     digest: str = ""  # of the value after applying
 
 
 @dataclass(frozen=True, kw_only=True)
 class Stop:
-    """Stop training at your next step boundary and wait for the final values."""
+    """Stops training at the next step boundary. The learner then waits for the final parameters."""
 
     reason: str
 
 
 @dataclass(frozen=True, kw_only=True)
 class TrainUntil:
-    """Only in a replay: stop after so many inner steps of this process, and wait there for the next such message."""
+    """Pauses a replayed learner after ``steps`` inner steps, until the next such message."""
 
     steps: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class Released:
-    """The final values are on disk and you hold them: done. Payload, if any: the final buffers (safetensors)."""
+    """Confirms that the final parameters are saved and applied. Payload, if any: the final buffers (safetensors)."""
 
-    uploads: bool = False  # this learner is the one that pushes the model to the Hub
+    uploads: bool = False  # whether this learner pushes the model to the Hub
 
 
 @dataclass(frozen=True, kw_only=True)
 class Notice:
-    """Something the user of this learner should read; shown as a warning."""
+    """A warning to show in the learner's log."""
 
     text: str
 
@@ -328,7 +326,7 @@ class Notice:
 
 
 class ShardEndpoint(NamedTuple):
-    """Where learners reach a syncer shard."""
+    """The address at which learners reach a syncer shard."""
 
     shard_index: int
     host: str  # empty: the coordinator's host
@@ -376,7 +374,7 @@ Message = (
 
 
 class Send(NamedTuple):
-    """A message for these learners."""
+    """Action: send a message to these learners."""
 
     learner_ids: tuple[int, ...]
     message: Message

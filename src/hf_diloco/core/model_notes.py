@@ -1,7 +1,6 @@
-"""What the export needs to know about a model besides its tensors and its configuration.
+"""Model metadata that the export needs besides the tensors and the configuration.
 
-The learner that supplies the initial parameters sends these notes as one of the model's files. They are stored in
-checkpoints, but are not part of an exported model.
+The first learner sends it as one of the model's files. It is stored in checkpoints, but not exported.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ class ModelPart:
 
 @dataclass(frozen=True, kw_only=True)
 class ModelNotes:
-    """Notes from the learner that supplied the initial parameters."""
+    """Export metadata from the learner that uploaded the initial parameters."""
 
     base_model: str | None = None  # the Hub model that training started from
     adapter_names: Mapping[str, str] | None = None  # of a PEFT model: name in the adapter's file -> name in memory

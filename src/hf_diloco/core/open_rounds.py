@@ -1,4 +1,4 @@
-"""Rounds from their opening to the end of their merge: whom they ask, when they close, who was in them."""
+"""Merge rounds in progress: which learners they ask, when they close and who took part."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from hf_diloco.core.messages import Ask, RoundClosed, RoundId, Send, Version
 from hf_diloco.core.pace import Pace
 from hf_diloco.core.settings import DefaultNumber, SyncerConfig
 
-_SOONER = 16  # steps; the longer, the more merges a run begins with
+_RAMP_DIVISOR = 16  # early in a run, the merge interval is the step count divided by this
 
 
 @dataclass(frozen=True)
 class AcceptUpdate:
-    """Add the update that is being handled to its round's sum."""
+    """Action: add the current update to its round's sum."""
 
-    stale_anchor: bool  # its anchor is the published value before the current one
+    stale_anchor: bool  # its anchor is an earlier published version
 
 
 @dataclass(frozen=True)
 class RejectUpdate:
-    """The update that is being handled enters no round; its sender is told by a message."""
+    """Action: drop the current update. A separate message informs its sender."""
 
     learner_id: int
     reason: str
@@ -32,7 +32,7 @@ class RejectUpdate:
 
 @dataclass(frozen=True, kw_only=True)
 class MergeRound:
-    """Take the outer step with the round's sum; then call :meth:`Rounds.merged`."""
+    """Action: take the outer step with the round's sum, then call :meth:`Rounds.merged`."""
 
     round: RoundId
     fragment_index: int
@@ -45,7 +45,7 @@ class MergeRound:
 
 @dataclass(frozen=True)
 class DiscardRound:
-    """The round closed without a quorum of updates: no outer step, no new version."""
+    """Action: drop a round that closed without a quorum. It produces no new version."""
 
     round: RoundId
 
@@ -56,9 +56,9 @@ class OpenRound:
 
     id: RoundId
     fragment_index: int
-    outer_step: int  # of the version that it will make
+    outer_step: int  # of the version that it will produce
     opened_at: float
-    final: bool  # the last one of its fragment: waits for everybody who is present
+    final: bool  # the fragment's last round, which waits for all present learners
     asked_at: dict[int, float] = field(default_factory=dict)
     answered: set[int] = field(default_factory=set)
     participants: list[tuple[int, str]] = field(default_factory=list)
@@ -72,7 +72,7 @@ class OpenRound:
 
 
 class OpenRounds(dict[int, OpenRound]):
-    """The open rounds by fragment, and of each fragment the round that closed last (None: none has)."""
+    """The open rounds, by fragment index. ``last_closed`` holds each fragment's most recently closed round."""
 
     def __init__(
         self,
@@ -93,10 +93,7 @@ class OpenRounds(dict[int, OpenRound]):
         self._num_rounds = 0
 
     def open_due(self, due: DueFragments, current: Sequence[Version], now: float, *, final: bool) -> None:
-        """Open a round of each fragment that is due, as long as more may be open and a quorum can be asked.
-
-        ``due`` loses those whose rounds are opened. ``final`` ones are the last: they wait for everybody.
-        """
+        """Open a round for each due fragment that has a quorum, up to the limit, and remove it from ``due``."""
         if not due:
             return
         limit = self._pace.most_open_rounds(self._members.pace_seconds, due.interval, self._flow.max_open_rounds())
@@ -108,7 +105,7 @@ class OpenRounds(dict[int, OpenRound]):
             if fragment_index in self:
                 continue
             if final and not present and not self._members.may_return(now):
-                del due[fragment_index]  # nobody is left who could have something to merge
+                del due[fragment_index]  # no remaining learner can have anything to merge
             elif final or sum(member.may_be_asked(fragment_index) for member in present) >= quorum:
                 del due[fragment_index]
                 self._num_rounds += 1
@@ -140,23 +137,23 @@ class OpenRounds(dict[int, OpenRound]):
         return actions
 
     def forget_asks(self, learner_id: int, fragment_indices: Sequence[int] | None = None) -> None:
-        """What was on its way on the old link is lost: ask again on the next one, unless the answer is here."""
+        """Forget the unanswered requests of a lost connection, so that they are repeated on the next one."""
         for round in self.values():
             is_affected = fragment_indices is None or round.fragment_index in fragment_indices
             if is_affected and learner_id not in round.answered:
                 round.asked_at.pop(learner_id, None)
 
     def cancel(self, fragment_index: int, due: DueFragments) -> list[Send | DiscardRound]:
-        """Void a fragment's round, even during its merge, and make the fragment due again."""
+        """Cancel a fragment's round, even during its merge, and make the fragment due again."""
         if (round := self.pop(fragment_index, None)) is None:
             return []
         self.last_closed[fragment_index] = round.id
         due.setdefault(fragment_index, round.outer_step)
-        told = tuple(sorted(self._members.linked(set(round.asked_at))))
-        return [Send(told, RoundClosed(round=round.id, fragment_index=fragment_index)), DiscardRound(round.id)]
+        recipients = tuple(sorted(self._members.linked(set(round.asked_at))))
+        return [Send(recipients, RoundClosed(round=round.id, fragment_index=fragment_index)), DiscardRound(round.id)]
 
     def close(self, now: float) -> list[Send | MergeRound | DiscardRound]:
-        """Close the rounds in which all have answered, or whose grace window is over."""
+        """Close the rounds that have all answers or whose grace window has expired."""
         actions: list[Send | MergeRound | DiscardRound] = []
         quorum = self._members.quorum()
         for round in list(self.values()):
@@ -176,13 +173,13 @@ class OpenRounds(dict[int, OpenRound]):
         return actions
 
     def _expected(self, round: OpenRound, quorum: int, now: float) -> set[int]:
-        """Learners whose answers this round can get."""
+        """Return the learners that may still answer in this round."""
         present = self._members.present
         if round.final:
             return {member.learner_id for member in present} | self._members.may_return(now)
         if not 0 < len(round.participants) < quorum:
             return {member.learner_id for member in present if member.learner_id in round.asked_at}
-        # One more is needed: also who is back on a new link, and is asked next, or may be back soon.
+        # The quorum is incomplete, so include learners that have just reconnected or may soon.
         askable = {member.learner_id for member in present if member.may_be_asked(round.fragment_index)}
         return askable | self._members.may_return(now)
 
@@ -197,8 +194,8 @@ class OpenRounds(dict[int, OpenRound]):
         round.closed_at = now
         merges = len(round.participants) >= (1 if round.final else quorum)
         not_merged = round.asked_at.keys() - (round.answered if merges else ())
-        if told := tuple(sorted(self._members.linked(not_merged))):
-            actions.append(Send(told, RoundClosed(round=round.id, fragment_index=fragment_index)))
+        if recipients := tuple(sorted(self._members.linked(not_merged))):
+            actions.append(Send(recipients, RoundClosed(round=round.id, fragment_index=fragment_index)))
         if not merges:
             self.last_closed[fragment_index] = round.id
             del self[fragment_index]
@@ -218,7 +215,7 @@ class OpenRounds(dict[int, OpenRound]):
         return [*actions, merge]
 
     def take_merged(self, round_id: RoundId) -> OpenRound | None:
-        """The round of this id whose merge is done, open no more; None: there is none that was being merged."""
+        """Remove and return the round with this id, or return ``None`` if it is not being merged."""
         for fragment_index, round in self.items():
             if round.id == round_id and not round.collecting:
                 self.last_closed[fragment_index] = round.id
@@ -229,7 +226,7 @@ class OpenRounds(dict[int, OpenRound]):
         return {fragment_index for fragment_index, round in self.items() if not round.collecting}
 
     def deadlines(self) -> list[float]:
-        """When grace windows end."""
+        """Return the times at which grace windows expire."""
         return [
             round.quorum_at + round.grace_seconds
             for round in self.values()
@@ -238,42 +235,43 @@ class OpenRounds(dict[int, OpenRound]):
 
 
 class DueFragments(dict[int, int]):
-    """Fragments that wait for their rounds: outer step of the next version by fragment, the oldest first.
+    """The fragments that are waiting for a round, oldest first, each with the outer step of its next version.
 
-    Fragment p is due at each step s with s mod H = floor(p * H / P). Due again while it waits, it keeps its place and
-    takes the newer step. If H is the default, the first turns are closer: a sixteenth of all steps so far lies between.
+    Fragment p is due at each step s with s mod H = floor(p * H / P). If it falls due again, it keeps its place and
+    takes the newer step. With the default H, early merges are more frequent: the interval is a sixteenth of the steps
+    so far.
     """
 
     def __init__(self, config: SyncerConfig) -> None:
         super().__init__()
-        self._every = config.sync_every
+        self._sync_every = config.sync_every
         self._num_fragments = config.num_fragments
-        self._begins_sooner = isinstance(config.sync_every, DefaultNumber)
-        self.interval = float(self._every)  # steps between two turns of one fragment, now
+        self._has_ramp = isinstance(config.sync_every, DefaultNumber)
+        self.interval = float(self._sync_every)  # the current number of steps between merges of a fragment
 
     def advance(self, old: int, new: int) -> None:
-        """t has gone on from ``old`` to ``new``; each fragment is due at most once for that."""
-        if self._begins_sooner:
-            self.interval = min(max(new / _SOONER, 1.0), float(self._every))
-        for step in range(max(old + 1, new - self._every + 1), new + 1):
-            for turn in range(self._steady(step - 1) + 1, self._steady(step) + 1):
+        """Add the fragments that fall due between the outer steps ``old`` and ``new``, each at most once."""
+        if self._has_ramp:
+            self.interval = min(max(new / _RAMP_DIVISOR, 1.0), float(self._sync_every))
+        for step in range(max(old + 1, new - self._sync_every + 1), new + 1):
+            for turn in range(self._equivalent_step(step - 1) + 1, self._equivalent_step(step) + 1):
                 for fragment_index in range(self._num_fragments):
-                    if turn % self._every == fragment_index * self._every // self._num_fragments:
+                    if turn % self._sync_every == fragment_index * self._sync_every // self._num_fragments:
                         self[fragment_index] = step
 
-    def _steady(self, step: int) -> int:
-        """The step at which each fragment has had as many turns if they always are H apart: H ∫ ds / interval(s)."""
-        if not self._begins_sooner:
+    def _equivalent_step(self, step: int) -> int:
+        """Return the step at which a constant interval H gives as many merges: H ∫ ds / interval(s)."""
+        if not self._has_ramp:
             return step
-        if step < _SOONER:
-            return self._every * step
-        sooner = self._every * _SOONER
-        if step < sooner:
-            return round(sooner * (1 + math.log(step / _SOONER)))
-        return round(step + sooner * math.log(self._every))
+        if step < _RAMP_DIVISOR:
+            return self._sync_every * step
+        ramp_steps = self._sync_every * _RAMP_DIVISOR
+        if step < ramp_steps:
+            return round(ramp_steps * (1 + math.log(step / _RAMP_DIVISOR)))
+        return round(step + ramp_steps * math.log(self._sync_every))
 
     def hasten(self, present: Iterable[Member], open_fragments: Iterable[int], outer_step: int) -> None:
-        """Who is about to leave does not wait for its fragments' turns."""
+        """Make the fragments of leaving learners due immediately."""
         for member in present:
             if not member.to_merge:
                 continue
@@ -282,6 +280,6 @@ class DueFragments(dict[int, int]):
                     self[fragment_index] = outer_step
 
     def all_at(self, outer_step: int) -> None:
-        """Once more, and for the last time, every fragment is due."""
+        """Make every fragment due for its final round."""
         self.clear()
         self.update(dict.fromkeys(range(self._num_fragments), outer_step))

@@ -1,4 +1,4 @@
-"""How fast things go: the learner's clock, the grace window (paper Eq. 3) and the averages that feed it."""
+"""Timing: the learner's clock, the grace window (paper Eq. 3) and the moving averages behind it."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ def grace_seconds(
     grace_fraction: float,
     max_grace_seconds: float,
 ) -> float:
-    """How long a round may wait for stragglers without delaying anybody (paper Eq. 3).
+    """Return how long a round may wait for stragglers without delaying training (paper Eq. 3).
 
-    ``gamma * (tau * step - (quorum + sync))``, within 0 and ``max_grace_seconds``.
+    The result is ``gamma * (tau * step - (quorum + sync))``, clamped to ``[0, max_grace_seconds]``.
 
     Args:
-        step_seconds: inner step of the learner that sets the pace (xi_step).
-        quorum_seconds: from the opening of a round to its quorum (xi_quorum).
-        sync_seconds: from its closing to the merged value being applied (xi_sync).
-        overlap_steps: inner steps that a merge may take (tau).
-        grace_fraction: share of the slack that may be used (gamma).
-        max_grace_seconds: upper bound.
+        step_seconds: Inner step time of the learner that sets the pace (xi_step).
+        quorum_seconds: Time from opening a round to its quorum (xi_quorum).
+        sync_seconds: Time from closing a round until its merge is applied (xi_sync).
+        overlap_steps: Inner steps that a merge may take (tau).
+        grace_fraction: Fraction of the slack that may be used (gamma).
+        max_grace_seconds: Upper bound.
     """
     slack_seconds = overlap_steps * step_seconds - (quorum_seconds + sync_seconds)
     return min(max(grace_fraction * slack_seconds, 0.0), max_grace_seconds)
@@ -45,7 +45,7 @@ class Average:
         self.value: float | None = None
 
     def add(self, value: float) -> None:
-        """Take one measurement in; negative ones (a clock set back) count as 0."""
+        """Add a measurement. Negative values count as 0."""
         value = max(value, 0.0)
         self.value = value if self.value is None else self.value + _WEIGHT_OF_NEWEST * (value - self.value)
 
@@ -54,7 +54,7 @@ class Average:
 
 
 class Pace:
-    """What the run has measured of itself, and the two decisions that follow from it."""
+    """Measures round times, and derives the grace window and the number of concurrent rounds from them."""
 
     def __init__(self, config: SyncerConfig) -> None:
         self._config = config
@@ -63,13 +63,10 @@ class Pace:
         self.round_seconds = Average()  # from opening to merged
 
     def grace_seconds(self, *, step_seconds: float, slowest_seconds: float) -> float:
-        """Eq. 3 with a floor.
+        """Return the grace window of Eq. 3, but at least ``slowest_seconds``.
 
-        Without the floor the slack is negative as soon as a return trip takes tau steps, and everybody merges alone.
-
-        Args:
-            step_seconds: inner step of the learner that sets the pace.
-            slowest_seconds: the floor: the longest inner step plus return trip among those who may still answer.
+        That is the longest step plus return trip of a learner that may still answer. Without this lower bound, the
+        slack is negative once a return trip takes tau steps, and every merge has a single participant.
         """
         by_eq_3 = grace_seconds(
             step_seconds=step_seconds,
@@ -82,12 +79,9 @@ class Pace:
         return min(max(by_eq_3, slowest_seconds), self._config.max_grace_seconds)
 
     def most_open_rounds(self, step_seconds: float, interval: float, limit: int = MOST_OPEN_ROUNDS) -> int:
-        """As many as fragments fall due while one round lasts, at least tau; fewer would stretch H.
+        """Return the number of fragments that fall due during one round, between tau and ``limit``.
 
-        Args:
-            step_seconds: inner step of the learner that sets the pace.
-            interval: steps between two merges of one fragment, as they are due now.
-            limit: upper bound from flow control.
+        Fewer concurrent rounds would stretch ``interval``, the current number of steps between merges of a fragment.
         """
         due_every_seconds = step_seconds * interval / self._config.num_fragments
         if self.round_seconds.get() >= limit * due_every_seconds:
@@ -98,17 +92,17 @@ class Pace:
 
 @dataclass
 class Clock:
-    """g of a learner; all its ranks move it alike."""
+    """A learner's global step, identical across ranks."""
 
     global_step: int = 0
     total_steps: int = 0
 
     def step(self) -> None:
-        """An inner step is done; who joins at the end makes one more."""
+        """Count one inner step, without exceeding ``total_steps``."""
         self.global_step = min(self.global_step + 1, self.total_steps)
 
     def keep_up(self, outer_step: int) -> None:
-        """The model holds a version of this outer step, or the syncer's clock says it on a new link."""
+        """Advance to the outer step of an applied version, or to the syncer's step after reconnecting."""
         self.global_step = max(self.global_step, min(outer_step, self.total_steps))
 
 

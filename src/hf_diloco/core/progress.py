@@ -26,20 +26,20 @@ from hf_diloco.errors import LearnerRefusedError, MessageError
 
 _REPORT_EVERY_SECONDS = 0.05
 _WEIGHT_OF_NEWEST_STEP = 0.2
-_LONGEST_STEP = 4  # times the usual one: an evaluation between two steps does not count in full
+_MAX_STEP_FACTOR = 4  # multiple of the average step time; limits the effect of evaluation pauses
 
 
 class Kind(IntEnum):
     """The type of an operation. A payload is the fragment's flat fp32 vector."""
 
-    WELCOME = 1  # take over what the syncer told rank 0
-    SUPPLY = 2  # read everything: the syncer has no parameters yet
+    WELCOME = 1  # share the run's settings with all ranks
+    SUPPLY = 2  # read the whole model, to initialize the syncer
     ADD = 3  # payload: the correction to add to the live value
     WRITE = 4  # payload: the published value, which replaces the live one
     CUT = 5  # read the fragment, for an update or an offer
     START_OVER = 6  # write the published values of all fragments
-    KEEP_UP = 7  # the syncer's clock, as it is said on a new link
-    EVALUATE = 8  # the published values of all fragments, when this boundary is over
+    KEEP_UP = 7  # advance the clock to the syncer's outer step after connecting
+    EVALUATE = 8  # evaluate the published values after this boundary
     MIX = 9  # payload: the published value, which is interpolated with the live one (local_mix)
 
     @property
@@ -48,7 +48,7 @@ class Kind(IntEnum):
 
     @property
     def concerns_all(self) -> bool:
-        """Whether it concerns all fragments; else it is about one."""
+        """Whether the operation affects all fragments rather than one."""
         return not self.has_payload and self is not Kind.CUT
 
 
@@ -58,14 +58,14 @@ class Operation:
 
     kind: Kind
     fragment_index: int = 0
-    outer_step: int = 0  # of the version that it brings, or of the clock
+    outer_step: int = 0  # of the version to apply, or the clock's new value
     payload: Any = None
     settled: list[Settled] = field(default_factory=list)
     cut: Cut | None = None
     offer: Arrival | None = None
 
 
-# What is to be done outside: send a message, or an update; decode; encode; say what the model holds.
+# Work for the driver: send a message or an update, decode, encode, or acknowledge a version.
 Action = ms.Message | Shipped | Arrival | Cut | Settled
 
 
@@ -90,51 +90,52 @@ class Progress:
         self.started_at: int | None = None  # outer step when the start gate opened, or at the last new link
         self.stopped = self.released = self.uploads = False
         self.has_trained = False
-        self.must_evaluate = False  # the syncer wants it
-        self.best_score: float | None = None  # of the run's evaluations before
-        self.steps = self.tokens = 0  # done, as far as it is known how many tokens the steps were
+        self.must_evaluate = False  # requested by the syncer
+        self.best_score: float | None = None  # of the run's previous evaluations
+        self.steps = self.tokens = 0  # completed steps whose token count is known
         self.tokens_overwritten = self.steps_overwritten = 0.0  # mean over the fragments
-        self.paused_seconds = 0.0  # that training has stood still for our sake
-        self._halts_at: int | None = None  # in a replay: steps of this process
+        self.paused_seconds = 0.0  # total time that synchronization has blocked training
+        self._pause_at_step: int | None = None  # in a replay, the inner step to pause at
         self._learner_id = learner_id
         self._hello = hello
-        self._once: dict[Kind, Operation] = {}  # what concerns all ranks before anything else, in order
-        self._must_start_over = self._is_starting_over = False
-        self._newest_outer_step = self._num_participants = 0  # of all that was published to this learner
+        self._priority_operations: dict[Kind, Operation] = {}  # operations that precede all others, in order
+        self._needs_reset = self._is_resetting = False
+        self._newest_outer_step = self._num_participants = 0  # from the publications received
         self._finished = False
-        self._said: str | None = None  # on this link, by a learner that waits
+        self._sent_reason: str | None = None  # the leaving reason last sent on this connection
         self._loss: float | None = None
         self._step_seconds = self._stepped_at = self._reported_at = 0.0
 
-    # ---------------------------------------------------------------------------------------------------- questions
+    # Queries
 
     @property
     def has_begun(self) -> bool:
         """Whether the learner holds every fragment and may train."""
-        is_healed = bool(self.fragments) and all(own.version is not None for own in self.fragments)
-        return is_healed and (self.started_at is not None or self.released) and not self._once
+        is_healed = bool(self.fragments) and all(fragment.version is not None for fragment in self.fragments)
+        return is_healed and (self.started_at is not None or self.released) and not self._priority_operations
 
     @property
     def has_final_values(self) -> bool:
         """Whether the run has finished and all its global updates are applied or planned."""
-        return self.released and all(own.arrival is None for own in self.fragments)
+        return self.released and all(fragment.arrival is None for fragment in self.fragments)
 
     @property
     def has_work(self) -> bool:
         """Whether an operation is pending for the next step boundary."""
         work = any(
-            own.has_arrived or own.has_offer or (own.ask is not None and own.cut is None) for own in self.fragments
+            fragment.has_arrived or fragment.has_offer or (fragment.ask is not None and fragment.cut is None)
+            for fragment in self.fragments
         )
-        return work or bool(self._once) or self._must_start_over
+        return work or bool(self._priority_operations) or self._needs_reset
 
     @property
     def halts(self) -> bool:
         """Whether a replay has paused this learner."""
-        return self._halts_at is not None and self.steps >= self._halts_at
+        return self._pause_at_step is not None and self.steps >= self._pause_at_step
 
     def unmerged_steps(self) -> int:
         """Return the largest number of unmerged steps in any fragment."""
-        return max((self.steps - own.accounted_steps for own in self.fragments), default=0)
+        return max((self.steps - fragment.accounted_steps for fragment in self.fragments), default=0)
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics to log. The last two cover this process only.
@@ -145,8 +146,8 @@ class Progress:
         - ``diloco/steps_overwritten``: discarded inner steps, averaged over fragments.
         - ``diloco/merged_fraction``: tokens merged / tokens trained. ``diloco/goodput`` is its deprecated name.
         """
-        held = [own.version.outer_step for own in self.fragments if own.version is not None]
-        accounted = sum(own.accounted_tokens for own in self.fragments) / max(len(self.fragments), 1)
+        held = [fragment.version.outer_step for fragment in self.fragments if fragment.version is not None]
+        accounted = sum(fragment.accounted_tokens for fragment in self.fragments) / max(len(self.fragments), 1)
         total_steps = self.welcome.total_steps if self.welcome else 0
         merged_fraction = (accounted - self.tokens_overwritten) / self.tokens if self.tokens else 0.0
         return {
@@ -171,25 +172,25 @@ class Progress:
             paused_seconds=round(self.paused_seconds, 3),
         )
 
-    # ------------------------------------------------------------------------------------------ the link, the syncer
+    # Connection and messages
 
     def link_up(self) -> ms.Hello:
         """Record a new connection and return its first message, which lists the versions held."""
         self.linked = self.ever_linked = True
         self.num_connections += 1
-        self._said = None
-        for own in self.fragments:
-            own.ask = own.arrival = own.asked_at = None
-        held = tuple(own.version or ms.Version(0, 0) for own in self.fragments)
-        applied_at = tuple(own.applied_at for own in self.fragments)
+        self._sent_reason = None
+        for fragment in self.fragments:
+            fragment.ask = fragment.arrival = fragment.asked_at = None
+        held = tuple(fragment.version or ms.Version(0, 0) for fragment in self.fragments)
+        applied_at = tuple(fragment.applied_at for fragment in self.fragments)
         return replace(self._hello, global_step=self.clock.global_step, held=held, applied_at=applied_at)
 
     def link_down(self, now: float) -> None:
         """Record a lost connection. Unmerged steps and received global updates are kept."""
         self.down_since = now if self.linked else self.down_since
         self.linked = False
-        for own in self.fragments:
-            own.ask = None
+        for fragment in self.fragments:
+            fragment.ask = None
 
     def handle(self, message: ms.Message, now: float) -> Action | None:
         """Process one message from the syncer.
@@ -209,26 +210,26 @@ class Progress:
             case ms.Welcome():
                 self._on_welcome(message)
             case ms.SendValues():
-                self._once[Kind.SUPPLY] = Operation(Kind.SUPPLY)
+                self._priority_operations[Kind.SUPPLY] = Operation(Kind.SUPPLY)
             case ms.Start():
                 self.started_at = message.outer_step
-                self._once[Kind.KEEP_UP] = Operation(Kind.KEEP_UP, outer_step=message.outer_step)
+                self._priority_operations[Kind.KEEP_UP] = Operation(Kind.KEEP_UP, outer_step=message.outer_step)
             case ms.Publication():
                 return self._on_publication(message)
             case ms.Ask():
-                return self._own(message.fragment_index).ask_for(message, self.steps, now)
+                return self._fragment(message.fragment_index).ask_for(message, self.steps, now)
             case ms.RoundClosed():
-                self._own(message.fragment_index).close(message.round)
+                self._fragment(message.fragment_index).close(message.round)
             case ms.Attached():
                 for index in message.fragment_indices:  # steps trained while their shard was down are not overdue
-                    self._own(index).asked_at = None
+                    self._fragment(index).asked_at = None
             case ms.UpdateRefused():
                 self._on_update_refused(message)
             case ms.Evaluate():
                 self.must_evaluate = True
                 self.best_score = message.best_score
             case ms.TrainUntil():
-                self._halts_at = message.steps
+                self._pause_at_step = message.steps
             case ms.Stop():
                 self.stopped = True
             case ms.Released():
@@ -245,21 +246,21 @@ class Progress:
                 f"{self.welcome.num_fragments}. Restart this learner to join it."
             )
         if self.welcome is None or self.welcome.total_steps != message.total_steps:
-            self._once[Kind.WELCOME] = Operation(Kind.WELCOME)  # all ranks go by it
+            self._priority_operations[Kind.WELCOME] = Operation(Kind.WELCOME)  # all ranks need the run's length
         self.welcome = message
 
     def _on_publication(self, message: ms.Publication) -> Action | None:
         self._newest_outer_step = max(self._newest_outer_step, message.version.outer_step)
         self._num_participants = message.num_participants
-        action = self._own(message.fragment_index).publish(message, self._learner_id)
+        action = self._fragment(message.fragment_index).publish(message, self._learner_id)
         return None if message.is_offer and isinstance(action, Arrival) else action
 
     def _on_update_refused(self, message: ms.UpdateRefused) -> None:
-        self._own(message.fragment_index).close(message.round)
-        # All fragments at one boundary: one that stays broken would break the others again.
-        self._must_start_over = self._must_start_over or message.start_over
+        self._fragment(message.fragment_index).close(message.round)
+        # Reset all fragments at one boundary, because a diverged fragment would corrupt the others again.
+        self._needs_reset = self._needs_reset or message.start_over
 
-    def _own(self, index: int) -> OwnFragment:
+    def _fragment(self, index: int) -> OwnFragment:
         if not 0 <= index < len(self.fragments):
             raise MessageError(f"The syncer referred to fragment {index}, but there are only {len(self.fragments)}.")
         return self.fragments[index]
@@ -278,7 +279,7 @@ class Progress:
         arrival.value = value
         arrival.correction = correction
         index = arrival.publication.fragment_index
-        if value is not None or self.fragments[index].arrival is not arrival:  # an offer of an earlier link
+        if value is not None or self.fragments[index].arrival is not arrival:  # or an offer from an earlier connection
             return None
         self.fragments[index].arrival = None
         return ms.NeedFull(fragment_index=index)
@@ -287,7 +288,7 @@ class Progress:
         """Record the encoded payload of ``cut`` and return the update to send."""
         return self.fragments[cut.ask.fragment_index].encoded(payload)
 
-    # ---------------------------------------------------------------------------------------------- step boundaries
+    # Step boundaries
 
     def begin(self, now: float) -> None:
         """Start timing the first inner step."""
@@ -300,7 +301,7 @@ class Progress:
         self.has_trained = True
         seconds = now - self._stepped_at
         self._step_seconds = self._step_seconds or seconds
-        seconds = min(seconds, _LONGEST_STEP * self._step_seconds)
+        seconds = min(seconds, _MAX_STEP_FACTOR * self._step_seconds)
         self._step_seconds += _WEIGHT_OF_NEWEST_STEP * (seconds - self._step_seconds)
         self._stepped_at = now
 
@@ -311,58 +312,58 @@ class Progress:
             reason: Why the learner is leaving early. Empty if it has finished.
         """
         self._finished = self._finished or not reason
-        if not self.linked or self._said == reason:
+        if not self.linked or self._sent_reason == reason:
             return []
-        self._said = reason
+        self._sent_reason = reason
         return [self.report(), *([ms.Leaving(reason=reason)] if reason else [])]
 
     def plan(self, room: int, now: float) -> list[Operation]:
         """Return up to ``room`` operations. A fragment's global update is applied before the fragment is read."""
-        if not room or self._is_starting_over:
+        if not room or self._is_resetting:
             return []
-        if self._once:
-            return [self._once.pop(next(iter(self._once)))]
-        if self._must_start_over:
-            # What is being decoded may count on an update of ours that would be given up meanwhile.
-            is_decoding = any(own.arrival is not None and not own.has_arrived for own in self.fragments)
-            return [] if is_decoding else [self._start_over()]
+        if self._priority_operations:
+            return [self._priority_operations.pop(next(iter(self._priority_operations)))]
+        if self._needs_reset:
+            # A publication being decoded may include a local update that the reset would discard.
+            is_decoding = any(fragment.arrival is not None and not fragment.has_arrived for fragment in self.fragments)
+            return [] if is_decoding else [self._plan_reset()]
         planned: list[Operation] = []
-        # Somebody waits for what was asked for: more may have arrived than there is room for.
-        for own in sorted(self.fragments, key=lambda own: own.ask is None):
-            if own.has_arrived and len(planned) < room:
-                planned.append(self._apply(own))
-            if own.has_offer and len(planned) < room:
-                assert own.arrival is not None
-                own.arrival.is_read = True
-                planned.append(Operation(Kind.CUT, own.index, offer=own.arrival))
-            # While the last answer is still being encoded, it may turn out to be the answer to this ask.
-            if own.ask is not None and own.cut is None and len(planned) < room:
-                (ask, arrived_at), own.ask = own.ask, None
-                if own.version is not None:
-                    own.cut = Cut(ask, now - arrived_at, own.anchor, own.version)
-                    planned.append(Operation(Kind.CUT, own.index, cut=own.cut))
-        if self.must_evaluate and len(planned) < room:  # what has arrived is in by then
+        # Requested fragments come first: a round waits for them, and there may not be room for everything.
+        for fragment in sorted(self.fragments, key=lambda fragment: fragment.ask is None):
+            if fragment.has_arrived and len(planned) < room:
+                planned.append(self._apply(fragment))
+            if fragment.has_offer and len(planned) < room:
+                assert fragment.arrival is not None
+                fragment.arrival.is_read = True
+                planned.append(Operation(Kind.CUT, fragment.index, offer=fragment.arrival))
+            # The previous update may still be encoding, and may already answer this request.
+            if fragment.ask is not None and fragment.cut is None and len(planned) < room:
+                (ask, arrived_at), fragment.ask = fragment.ask, None
+                if fragment.version is not None:
+                    fragment.cut = Cut(ask, now - arrived_at, fragment.anchor, fragment.version)
+                    planned.append(Operation(Kind.CUT, fragment.index, cut=fragment.cut))
+        if self.must_evaluate and len(planned) < room:  # after applying the pending global updates
             self.must_evaluate = False
             planned.append(Operation(Kind.EVALUATE))
         return planned
 
-    def _apply(self, own: OwnFragment) -> Operation:
+    def _apply(self, fragment: OwnFragment) -> Operation:
         assert self.welcome is not None
-        assert own.arrival is not None
+        assert fragment.arrival is not None
         carries = self.welcome.on_arrival == "carry"
-        arrival = own.arrival
-        keeps = carries and self.has_trained and not own.carries_too_much(self.steps, self.welcome.sync_every)
-        settled = own.take(gives_up=not keeps)
+        arrival = fragment.arrival
+        keeps = carries and self.has_trained and not fragment.carries_too_much(self.steps, self.welcome.sync_every)
+        settled = fragment.take(gives_up=not keeps)
         kind, payload = (Kind.ADD, arrival.correction) if keeps else (Kind.WRITE, arrival.value)
         if self.welcome.local_mix and self.has_trained:
             kind = Kind.MIX
-        return Operation(kind, own.index, settled.version.outer_step, payload, [settled])
+        return Operation(kind, fragment.index, settled.version.outer_step, payload, [settled])
 
-    def _start_over(self) -> Operation:
-        """All fragments at one boundary, and nothing else until that is done."""
-        self._must_start_over = False
-        self._is_starting_over = True
-        settled = [own.start_over() for own in self.fragments]
+    def _plan_reset(self) -> Operation:
+        """Plan a reset of all fragments at one boundary, and block other operations until it is done."""
+        self._needs_reset = False
+        self._is_resetting = True
+        settled = [fragment.start_over() for fragment in self.fragments]
         return Operation(Kind.START_OVER, outer_step=max(one.version.outer_step for one in settled), settled=settled)
 
     def settle(self, steps: int, tokens: int, done: Iterable[tuple[Operation, Any]]) -> list[Action]:
@@ -391,7 +392,7 @@ class Progress:
                 operation.offer.live = live
                 actions.append(operation.offer)
             if operation.kind is Kind.START_OVER:
-                self._is_starting_over = False
+                self._is_resetting = False
         is_due = self.halts or self._stepped_at - self._reported_at >= _REPORT_EVERY_SECONDS
         if steps and not self._finished and is_due:
             self._reported_at = self._stepped_at
@@ -399,34 +400,34 @@ class Progress:
         return actions
 
     def _account(self, settled: Settled) -> None:
-        own = self.fragments[settled.fragment_index]
-        own.applied_at = settled.at_step = self.steps
+        fragment = self.fragments[settled.fragment_index]
+        fragment.applied_at = settled.at_step = self.steps
         if settled.merged is not None:
-            own.accounted_steps += settled.merged.steps
-            own.accounted_tokens += settled.merged.tokens
-            own.asked_at = None
+            fragment.accounted_steps += settled.merged.steps
+            fragment.accounted_tokens += settled.merged.tokens
+            fragment.asked_at = None
         if settled.gives_up:
-            settled.overwritten_steps = self.steps - own.accounted_steps
+            settled.overwritten_steps = self.steps - fragment.accounted_steps
             self.steps_overwritten += settled.overwritten_steps / len(self.fragments)
-            self.tokens_overwritten += (self.tokens - own.accounted_tokens) / len(self.fragments)
-            own.accounted_steps = self.steps
-            own.accounted_tokens = self.tokens
-            own.asked_at = None
+            self.tokens_overwritten += (self.tokens - fragment.accounted_tokens) / len(self.fragments)
+            fragment.accounted_steps = self.steps
+            fragment.accounted_tokens = self.tokens
+            fragment.asked_at = None
 
     def _answer(self, cut: Cut) -> Action:
-        """The fragment was read: to be encoded; or to be answered with nothing, if there is no unmerged step."""
+        """Return the update to encode, or an empty update if the fragment has no unmerged step."""
         assert self.welcome is not None
-        own = self.fragments[cut.ask.fragment_index]
+        fragment = self.fragments[cut.ask.fragment_index]
         ask = cut.ask
         cut.update = ms.Update(
             round=ask.round,
             fragment_index=ask.fragment_index,
             update_id=f"{self._hello.incarnation}/{ask.round.incarnation}.{ask.round.number}",
-            steps=self.steps - own.accounted_steps,
-            tokens=self.tokens - own.accounted_tokens,
+            steps=self.steps - fragment.accounted_steps,
+            tokens=self.tokens - fragment.accounted_tokens,
             anchor=cut.version,
             wire_format=self.welcome.wire_format,
             held_seconds=cut.held_seconds,
             at_step=self.steps,
         )
-        return cut if cut.update.steps else own.encoded(None)
+        return cut if cut.update.steps else fragment.encoded(None)

@@ -37,12 +37,12 @@ from hf_diloco.core.settings import SyncerConfig
 class Recovered:
     """The last published state of a run, from which a restarted syncer resumes."""
 
-    held: Sequence[Version]  # version of each fragment, as an earlier incarnation made it
-    merged: Sequence[Mapping[int, str]]  # for each fragment: id of the last update of each learner that is in it
-    known_learners: Collection[int]  # who had joined, and not left for good ...
-    gone_learners: Collection[int]  # ... and who had: nobody waits for them
-    started: bool  # the start gate had been opened
-    ended: bool = False  # the run had come to its end: nothing is left to merge
+    held: Sequence[Version]  # version of each fragment, from an earlier incarnation
+    merged: Sequence[Mapping[int, str]]  # per fragment, the id of each learner's last merged update
+    known_learners: Collection[int]  # learners that joined and have not left permanently
+    gone_learners: Collection[int]  # learners that left permanently
+    started: bool  # training had started
+    ended: bool = False  # the run had finished, so nothing is left to merge
 
 
 Action = Send | AcceptUpdate | RejectUpdate | MergeRound | DiscardRound | SaveFinal
@@ -79,13 +79,13 @@ class Rounds:
         self.outer_step = max(version.outer_step for version in held)  # the clock is never ahead of the values
         self._previous: list[Version | None] = list(held) if recovered else [None] * config.num_fragments
         self._merged_before = recovered.merged if recovered else [{}] * config.num_fragments
-        # Of the rounds before the restart, those that are not in these values never will be.
+        # Updates from before the restart that these versions do not include will never be merged.
         closed = [RoundId(incarnation, 0) if recovered else None] * config.num_fragments
         self._pace = Pace(config)
         self._flow = Flow(config, self.members)
         self.open_rounds = OpenRounds(config, incarnation, self.members, self._pace, self._flow, closed)
-        self._closed_at = [0.0] * config.num_fragments  # when the round that made the current version closed
-        self._to_publish = set(range(config.num_fragments))  # fragments that somebody may have to be sent
+        self._closed_at = [0.0] * config.num_fragments  # when the round of the current version closed
+        self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
         self._due = DueFragments(config)
         self._ending = Ending(config, self.members, "draining" if recovered and recovered.ended else "training")
         self.has_values = recovered is not None
@@ -101,11 +101,11 @@ class Rounds:
             member.left = True
         self._supplier: int | None = None
         self._first_healed_at: float | None = None
-        self._merged_at: deque[int] = deque(maxlen=len(self.current) + 1)  # outer steps, since a quorum is here
-        self.wake_at: float | None = None  # call `tick` then, if nothing else happens before
+        self._merged_at: deque[int] = deque(maxlen=len(self.current) + 1)  # outer steps of recent merges with a quorum
+        self.wake_at: float | None = None  # the next time at which to call `tick`
         self._actions: list[Action] = []
 
-    # ------------------------------------------------------------------------------------------------ what to ask
+    # Inputs and queries
 
     def handle(self, learner_id: int, message: ms.Message, now: float) -> list[Action]:
         """Process one message from a learner.
@@ -177,7 +177,7 @@ class Rounds:
     def effective_sync_every(self) -> float:
         """Measured steps between merges of a fragment: below H early in a run, above H on a slow network."""
         steps = self._merged_at[-1] - self._merged_at[0] if self._merged_at else 0
-        if steps < self.config.sync_every:  # too soon to tell, or it catches up
+        if steps < self.config.sync_every:  # too few steps to measure, or merges are catching up
             return self._due.interval
         return steps * len(self.current) / (len(self._merged_at) - 1)
 
@@ -185,7 +185,7 @@ class Rounds:
         """Return whether the final parameters are saved and every learner has them, has left or has timed out."""
         return self._ending.done(now)
 
-    # ----------------------------------------------------------------------------------------- messages, one by one
+    # Message handlers
 
     def _dispatch(self, member: Member, message: ms.Message, now: float) -> None:
         if isinstance(message, ms.Update | ms.Applied | ms.NeedFull):
@@ -206,7 +206,7 @@ class Rounds:
             case ms.DataRequest():
                 member.out_of_data = message.is_waiting
                 if message.is_waiting and not message.is_settled and not member.to_merge:
-                    self._on_leaving(member, now)  # the clock may stand still, so its merges would never be due
+                    self._on_leaving(member, now)  # the clock may not advance, so its merges would never fall due
             case ms.Leaving():
                 self._on_leaving(member, now)
             case ms.Goodbye():
@@ -225,16 +225,16 @@ class Rounds:
         self._to_publish.update(range(len(self.current)))
         self.open_rounds.forget_asks(learner_id)
         if self._supplier == learner_id:
-            self._supplier = None  # what it had sent of the values went down with the old link
+            self._supplier = None  # its partial upload was lost with the previous connection
         member.linked = True
         member.stop_sent = False
         member.released = False
         member.linked_at = now
         member.apply_lag_steps = hello.apply_lag_steps
         self._flow.set_model(shape for _, shape in hello.shapes)
-        member.to_merge.clear()  # a leaving learner says so again on its new link
+        member.to_merge.clear()  # a leaving learner repeats `Leaving` after reconnecting
         member.global_step = max(member.global_step, hello.global_step)
-        self.started = self.started or hello.global_step > 0  # before the syncer died
+        self.started = self.started or hello.global_step > 0  # the run started before the syncer restarted
         if member.training:
             self._start(member)
 
@@ -263,7 +263,7 @@ class Rounds:
             self._supplier = None
 
     def _on_supplied(self, message: ms.Supplied) -> None:
-        if not self.has_values:  # they count when they are on disk
+        if not self.has_values:  # the values only count once they are saved
             first = Version(self.incarnation, message.global_step)
             self.outer_step = max(self.outer_step, message.global_step)
             self.current = [max(version, first) for version in self.current]
@@ -283,13 +283,14 @@ class Rounds:
         held = member.fragments[update.fragment_index]
         learner_id = member.learner_id
         if held.merged_update == update.update_id:
-            return  # sent twice, and merged: the publication tells
-        if held.asked_round == update.round:  # late answers are measured too: else who is far away stays too late
+            return  # a duplicate of a merged update; the publication acknowledges it
+        if held.asked_round == update.round:  # measure late answers too, or a distant learner would always be late
             member.return_trip_seconds.add(now - held.asked_at - update.held_seconds)
             held.asked_round = None
         round = self.open_rounds.get(update.fragment_index)
         if round is not None and round.id == update.round and learner_id in round.answered:
-            return  # sent twice, and in the round, which may be closed and merging: a rejection would free it again
+            # a duplicate; the round may be merging, and rejecting it would make the learner send its steps again
+            return
         if round is None or round.id != update.round or not round.collecting:
             trip_seconds = member.return_trip_seconds.get()
             reason = (
@@ -301,8 +302,8 @@ class Rounds:
             self._reject(learner_id, update, "was not requested")
             return
         round.answered.add(learner_id)
-        if round.asked_at[learner_id] >= member.leaving_at:  # an earlier ask may have been answered before
-            member.to_merge.discard(update.fragment_index)  # its last step
+        if round.asked_at[learner_id] >= member.leaving_at:  # the answer to an earlier request may lack the last step
+            member.to_merge.discard(update.fragment_index)
         if update.steps == 0 or update.tokens == 0:
             return
         stale = update.anchor != self.current[update.fragment_index]
@@ -330,7 +331,7 @@ class Rounds:
         member.fragments[message.fragment_index].in_flight = None
         member.hold(message.fragment_index, None)
 
-    # ---------------------------------------------------------------------------------------- what follows from it
+    # Derived actions
 
     def _settle(self, now: float) -> list[Action]:
         self._request_values()
@@ -364,7 +365,7 @@ class Rounds:
             held.merged_version = self.current[fragment_index]
         self._pace.round_seconds.add(now - round.opened_at)
         if self.phase == "training" and not any(member.finished for member in self.members.values()):
-            self._merged_at.append(self.outer_step)  # later t stands still
+            self._merged_at.append(self.outer_step)  # the outer step stops once a learner has finished
 
     def _request_values(self) -> None:
         if self.has_values or self._supplier is not None:
@@ -394,9 +395,11 @@ class Rounds:
         """Return the learner counts that block the start or the next merge, or an empty dict if nothing is blocked."""
         if self.started:
             quorum = self.members.quorum()
-            num_here = sum(member.state(now) == "training" for member in self.members.values())
-            waits = self.phase == "training" and num_here < quorum > 1  # a quorum of one is there, or nobody is
-            return {"learners_needed": quorum, "learners_here": num_here} if waits else {}
+            num_training = sum(member.state(now) == "training" for member in self.members.values())
+            waits = (
+                self.phase == "training" and num_training < quorum > 1
+            )  # waiting for a quorum of one is not reported
+            return {"learners_needed": quorum, "learners_here": num_training} if waits else {}
         opens_at = None if self._first_healed_at is None else self._first_healed_at + self.config.start_timeout_seconds
         return {
             "learners_needed": self.config.expected_learners,
@@ -407,7 +410,7 @@ class Rounds:
     def _advance_clock(self) -> None:
         pace_setter = self.members.pace_setter
         if len(self.members.present) < self.members.quorum():
-            self._merged_at.clear()  # it is not the network that holds merges up
+            self._merged_at.clear()  # merges are delayed by missing learners, not by the network
         if pace_setter is None or self.phase != "training":
             return
         self._due.advance(self.outer_step, pace_setter.global_step)
@@ -421,7 +424,7 @@ class Rounds:
             self._due.all_at(self.outer_step)
 
     def _publish(self) -> None:
-        # Where a merge is under way the next value is moments away, and may have taken the place of this one already.
+        # Skip fragments that are being merged: their value may already have been replaced by the next version.
         fragments = sorted(self._to_publish - self.open_rounds.merging())
         if not self.has_values or not fragments:
             return
@@ -455,7 +458,7 @@ class Rounds:
             version=self.current[fragment_index],
             base=base,
             is_offer=is_offer,
-            merged_updates=tuple((who, held.merged_update) for who, held in merged if held.merged_update),
+            merged_updates=tuple((learner_id, held.merged_update) for learner_id, held in merged if held.merged_update),
             closed_round=self.open_rounds.last_closed[fragment_index],
         )
         self._actions.append(Send(learner_ids, publication))

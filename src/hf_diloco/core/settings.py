@@ -1,4 +1,4 @@
-"""The settings of a run: everything that syncer and learners must agree on."""
+"""The settings that the syncer and all learners of a run share."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ import msgspec
 
 from hf_diloco.errors import ConfigError
 
-# Of updates and publications, as core.codec makes them: values in a block, and the bytes that it takes.
+# Block layout of each wire format in core.codec: (values per block, bytes per block).
 WIRE_FORMATS = {"fp32": (1, 4), "bf16": (1, 2), "int8": (128, 130), "int4": (128, 66), "int2": (128, 36)}
 
 
-# They say when things happen, not what comes of them: a run may go on with others.
+# These settings do not affect the result of a merge, so a resumed run may change them.
 MAY_CHANGE = (
     "min_quorum", "grace_fraction", "max_grace_seconds", "eval_every", "finish_wait_seconds", "link_timeout_seconds",
     "checkpoint_every_seconds", "keep_checkpoints", "save_every", "linger_seconds", "max_open_rounds",
@@ -27,7 +27,7 @@ MAY_CHANGE = (
 
 
 class DefaultNumber(int):
-    """A default that is told from the same number given by the user: it gives way where it does not fit."""
+    """Marks a number that was not given, so that it may adapt to the model or the run."""
 
 
 class _DefaultText(str):
@@ -238,28 +238,28 @@ def require_types(config: Any) -> None:
 
 
 def annotations_of(config: Any) -> dict[str, str]:
-    """As they are written above; HfArgumentParser puts its own into ``Field.type``, without the None."""
+    """Return the field annotations as declared, because HfArgumentParser removes ``None`` from ``Field.type``."""
     written = {name: kind for base in type(config).__mro__ for name, kind in inspect.get_annotations(base).items()}
     return {item.name: written[item.name] for item in dataclasses.fields(config)}
 
 
 def require(config: Any, name: str, holds: bool, allowed: str) -> None:
-    """Refuse the value of this field if ``holds`` is False, and say what is allowed."""
+    """Raise a ``ConfigError`` that names the allowed values unless ``holds`` is true."""
     if not holds:
         raise ConfigError(f"{name}={getattr(config, name)!r} is out of range; it must be {allowed}.")
 
 
 def config_to_dict(config: SyncerConfig) -> dict[str, Any]:
-    """All settings by name, as written to ``config.json`` in the run directory; None: not given."""
+    """Return the settings as stored in the run's ``config.json``, with ``None`` for adaptive defaults."""
     settings = dataclasses.asdict(config)
     return {name: None if isinstance(value, DefaultNumber) else value for name, value in settings.items()}
 
 
 def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
-    """The settings that :func:`config_to_dict` wrote.
+    """Build a configuration from the output of :func:`config_to_dict`.
 
     Raises:
-        ConfigError: a setting is unknown or out of range.
+        ConfigError: A setting is unknown or out of range.
     """
     known = {item.name for item in dataclasses.fields(SyncerConfig)}
     if unknown := values.keys() - known:

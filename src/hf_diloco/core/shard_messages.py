@@ -33,7 +33,7 @@ class FragmentInfo(Struct, frozen=True):
     merged: dict[int, str]  # each learner's last merged update
 
     def has_value_of(self, other: FragmentInfo) -> bool:
-        """Whether both describe the same merge. A coordinator restart changes only the version's incarnation."""
+        """Return whether both describe the same merge. A coordinator restart changes only the version's incarnation."""
         return (self.version.outer_step, self.digest) == (other.version.outer_step, other.digest)
 
 
@@ -102,7 +102,7 @@ class ReplayJournal(_Message, frozen=True):
 
 
 class Restored(_Message, frozen=True):
-    """What the shard recovered, and where learners reach it."""
+    """Reports the recovered fragments and the address at which learners reach the shard."""
 
     fragments: dict[int, FragmentInfo]
     checkpoint: dict[int, Version]  # before the journal was replayed
@@ -152,7 +152,7 @@ class AddUpdate(_Message, frozen=True):
 
 
 class DropUpdate(_Message, frozen=True):
-    """The update enters no round."""
+    """Drop an update without adding it to a round."""
 
     ticket: int
 

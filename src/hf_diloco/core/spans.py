@@ -12,7 +12,7 @@ Spans = tuple[Span, ...]
 
 
 def size_of(spans: Iterable[Span]) -> int:
-    """The number of integers in disjoint spans."""
+    """Return the number of integers in disjoint spans."""
     return sum(stop - start for start, stop in spans)
 
 
@@ -46,7 +46,7 @@ class SpanSet:
         self._assign(spans, is_member=False)
 
     def missing(self, spans: Iterable[Span]) -> list[Span]:
-        """The parts of ``spans`` that are not in the set, in their order."""
+        """Return the parts of ``spans`` that are not in the set, in order."""
         gaps: list[Span] = []
         for start, stop in spans:
             if start < stop:
