@@ -1,4 +1,4 @@
-"""The syncer's half of the protocol, told one by one what happens."""
+"""Drives the syncer's state machine one event at a time."""
 
 from rounds_learner import make_hello
 
@@ -22,7 +22,7 @@ def make_update(round, fragment_index, update_id, steps, anchor, held_seconds=0.
 
 
 class Syncer:
-    """A machine and a clock, and what happens in short form."""
+    """A ``Rounds`` instance with a manual clock and a chainable method for each event."""
 
     def __init__(self, num_learners=0, **settings):
         settings = {"num_fragments": 2, "sync_every": 4, "expected_learners": max(num_learners, 1), **settings}
@@ -39,16 +39,16 @@ class Syncer:
             for who in range(num_learners):
                 self.step(who, 1)
 
-    def say(self, who, message):
+    def send(self, who, message):
         self.actions = self.rounds.handle(who, message, self.now)
         return self
 
     def got(self, *kinds):
-        """What is to be done, and what is sent, of these kinds."""
+        """Return the latest actions and sent messages of these types."""
         return [action for action in self.actions if isinstance(getattr(action, "message", action), kinds)]
 
-    def told(self, kind):
-        """Whom a message of this kind is sent to."""
+    def recipients(self, kind):
+        """Return the recipients of the latest messages of this type."""
         return [who for learner_ids, _ in self.got(kind) for who in learner_ids]
 
     def tick(self, time):
@@ -61,33 +61,33 @@ class Syncer:
         return self
 
     def join(self, who, incarnation="a", held=(), g=0):
-        return self.say(who, make_hello(incarnation, g, held))
+        return self.send(who, make_hello(incarnation, g, held))
 
     def lose(self, who, for_good=False):
-        return self.say(who, ms.Goodbye(reason="", for_good=for_good))
+        return self.send(who, ms.Goodbye(reason="", for_good=for_good))
 
     def acknowledge(self, who, fragment=None):
-        """Whatever is on its way to it (of one fragment) has been applied."""
+        """Acknowledge the publications in flight to a learner, optionally for one fragment only."""
         for index, held in enumerate(self.rounds.members[who].fragments):
             if held.in_flight and fragment in (None, index):
-                self.say(who, ms.Applied(fragment_index=index, version=held.in_flight, digest=""))
+                self.send(who, ms.Applied(fragment_index=index, version=held.in_flight, digest=""))
         return self
 
     heal = acknowledge
 
     def step(self, who, g, finished=False, step_seconds=1.0):
         steps = self.rounds.members[who].steps + (not finished)
-        return self.say(who, make_progress(g, steps, step_seconds, finished))
+        return self.send(who, make_progress(g, steps, step_seconds, finished))
 
     def open_round(self, fragment):
         return self.rounds.open_rounds[fragment].id
 
     def answer(self, who, round, fragment=0, steps=4, anchor=None, update_id=None):
         anchor = anchor or self.rounds.current[fragment]
-        return self.say(who, make_update(round, fragment, update_id or f"{who}/{round.number}", steps, anchor))
+        return self.send(who, make_update(round, fragment, update_id or f"{who}/{round.number}", steps, anchor))
 
     def merge_all(self):
-        """Every merge that is under way is done."""
+        """Complete all merges in progress."""
         for round in list(self.rounds.open_rounds.values()):
             if not round.collecting:
                 self.actions = self.rounds.merged(round.id, self.now)
@@ -99,7 +99,7 @@ def asked(syncer):
 
 
 def at_first_round(num_learners=2, **settings):
-    """Fragment 0 is due (at t = 4), everybody is asked."""
+    """Return a syncer that has asked all learners for fragment 0 at step 4, and that round's id."""
     syncer = Syncer(num_learners, **settings)
     syncer.step(0, 2)
     for who in range(1, num_learners):
@@ -107,7 +107,7 @@ def at_first_round(num_learners=2, **settings):
     syncer.step(0, 4)
     round = syncer.rounds.open_rounds[0]
     assert set(round.asked_at) == set(range(num_learners))
-    if 1 in syncer.rounds.open_rounds:  # of no interest here
+    if 1 in syncer.rounds.open_rounds:  # not relevant to these tests
         finish_round(syncer, 1, range(num_learners))
     return syncer, round.id
 

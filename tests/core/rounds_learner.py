@@ -1,9 +1,8 @@
-"""A learner of the protocol tests: drives the real :class:`~hf_diloco.core.progress.Progress` in virtual time.
+"""A simulated learner that drives the real :class:`~hf_diloco.core.progress.Progress` in virtual time.
 
-It stands for learner/exchange.py and learner/leader.py, with their two threads: one takes messages, decodes and
-encodes, one after the other; the other trains. Its model is symbolic. A value says of each learner process how many of
-its inner steps are in there, so values can be added and subtracted as tensors are: if anything were merged twice, or
-lost, or taken out of the wrong value, the numbers would not come out.
+It replaces learner/exchange.py and learner/leader.py, and models their background and training threads. Its model is
+symbolic: a value maps each learner process to the number of its inner steps that the value contains. Values add and
+subtract like tensors, so a step that is lost, merged twice or subtracted from the wrong value changes the result.
 """
 
 from collections import deque
@@ -16,14 +15,14 @@ from hf_diloco.core.progress import Kind, Operation, Progress
 
 Value = dict[str, int]
 
-BROKEN = "broken"  # a part of a value that must never be merged
+BROKEN = "broken"  # marks a value that must never be merged
 PAUSE_SECONDS = 0.005  # between boundaries without steps
-WINDOW = 8  # of several ranks: operations that may be planned and not executed
+WINDOW = 8  # with several ranks, the maximum number of planned operations
 
 
 @dataclass(frozen=True, kw_only=True)
 class Speed:
-    """How fast one learner and its link are; times are drawn between 1 and ``jitter`` times these."""
+    """The speed of a learner and its connection. Times are scaled by a random factor between 1 and ``jitter``."""
 
     step_seconds: float = 1.0
     jitter: float = 1.0
@@ -31,7 +30,7 @@ class Speed:
     down_seconds: float = 0.01
     link_jitter: float = 1.0
     coding_seconds: float = 0.0  # to encode or decode a fragment, at most
-    lag: int = 0  # boundaries from a plan to its execution, and to the count of a step: more than 0 with several ranks
+    lag: int = 0  # step boundaries between planning and executing an operation; positive with several ranks
 
 
 def plus(one: Value, other: Value, sign: int = 1) -> Value:
@@ -47,7 +46,7 @@ def make_hello(incarnation: str, global_step: int = 0, held: tuple[ms.Version, .
 
 
 class Learner:
-    """One learner process (a restarted one is another)."""
+    """One learner process. A restart creates a new instance."""
 
     def __init__(self, world, learner_id: int, number: int, speed: Speed) -> None:
         self.world = world
@@ -56,40 +55,42 @@ class Learner:
         self.incarnation = f"{learner_id}.{number}"
         self.progress = Progress(learner_id, make_hello(self.incarnation), Clock())
         self.alive, self.linked = True, False
-        self.link = 0  # number of the current link: what belongs to an older one is lost
-        self.cut_until = 0.0  # no link before
-        self.does = "join"  # then "train", then "finish" or "leave", then "nothing"
+        self.link = 0  # number of the current connection; messages of earlier ones are lost
+        self.cut_until = 0.0  # the earliest time to reconnect
+        self.activity = "join"  # then "train", then "finish" or "leave", then "nothing"
         self.frozen_until = 0.0
         self.finished_at: float | None = None
         self.released = False
         self.steps = 0
-        self.started_over = False  # what was given up then may have been merged already
+        self.started_over = False  # the discarded steps may already have been merged
         self.num_refused = 0
         self.overwritten = [0] * world.config.num_fragments  # steps
-        self._others: list[Value] = [{}] * world.config.num_fragments  # the live values, less our own steps
+        self._others: list[Value] = [{}] * world.config.num_fragments  # the live values, without this learner's steps
         self._work: deque = deque()
-        self._is_coding = self._is_looking = False
+        self._is_coding = self._is_polling = False
         self._planned: deque[tuple[int, list[Operation]]] = deque()
 
-    # ----------------------------------------------------------------------------------------------- the background
+    # Background thread
 
     def in_background(self, work) -> None:
-        """One after the other; work may return what is to be done when it has taken its time."""
+        """Queue background work. If it returns a callable, that runs after the simulated coding time."""
         self._work.append(work)
         while self._work and not self._is_coding:
             if (done := self._work.popleft()()) is not None:
                 self._is_coding = True
-                self.world.after(self.world.random.uniform(0.0, self.speed.coding_seconds), lambda: self._go_on(done))
+                self.world.after(
+                    self.world.random.uniform(0.0, self.speed.coding_seconds), lambda: self._finish_coding(done)
+                )
 
-    def _go_on(self, done) -> None:
+    def _finish_coding(self, done) -> None:
         self._is_coding = False
         if self.alive:
             done()
             self.in_background(lambda: None)
 
     def link_up(self) -> None:
-        self.say(self.progress.link_up())
-        self.look()
+        self.send(self.progress.link_up())
+        self.poll()
 
     def link_down(self) -> None:
         self.progress.link_down(self.world.now)
@@ -104,7 +105,7 @@ class Learner:
         if isinstance(action, Arrival):
             return lambda: self._decode(action, payload)
         self._perform(action)
-        self.look()
+        self.poll()
         return None
 
     def _decode(self, arrival: Arrival, payload: Value) -> None:
@@ -117,45 +118,45 @@ class Learner:
             if arrival.merged is not None:
                 correction = plus(correction, arrival.merged.payload)
         self._perform(self.progress.decoded(arrival, value, correction))
-        self.look()
+        self.poll()
 
     def _encode(self, cut: Cut) -> None:
         payload = plus(cut.anchor, cut.live, -1)
         assert payload.keys() <= {self.incarnation, BROKEN}
         assert self.speed.lag or payload.get(self.incarnation, 0) == -cut.update.steps
         self._perform(self.progress.encoded(cut, payload))
-        self.look()
+        self.poll()
 
     def _compare(self, offer: Arrival) -> None:
         publication = offer.publication
         is_known = offer.live == self.world.disk.published[publication.fragment_index, publication.version]
         self._perform(self.progress.decoded(offer, offer.live if is_known else None))
-        self.look()
+        self.poll()
 
     def _perform(self, action) -> None:
         match action:
             case Arrival():
                 self.in_background(lambda: lambda: self._compare(action))
             case Shipped():
-                self.say(action.update, action.payload or {})
+                self.send(action.update, action.payload or {})
             case Cut():
                 self.in_background(lambda: lambda: self._encode(action))
             case Settled(fragment_index=index, version=version):
                 self.overwritten[index] += action.overwritten_steps
                 accounted = self.live(index).get(self.incarnation, 0) + self.overwritten[index]
                 assert self.speed.lag or accounted == self.steps or (self.started_over and accounted > self.steps)
-                self.say(ms.Applied(fragment_index=index, version=version, digest=""))
+                self.send(ms.Applied(fragment_index=index, version=version, digest=""))
             case _ if action is not None:
-                self.say(action)
+                self.send(action)
 
-    def say(self, message: ms.Message, payload: Value | None = None) -> None:
+    def send(self, message: ms.Message, payload: Value | None = None) -> None:
         self.world.up(self, message, payload)
 
-    # --------------------------------------------------------------------------------------------- the training thread
+    # Training thread
 
     def step(self) -> None:
-        """One inner step is done; then the next one, or the end."""
-        if not self.alive or self.does != "train":
+        """Complete one inner step, then schedule the next one or finish."""
+        if not self.alive or self.activity != "train":
             return
         if self.world.now < self.frozen_until:
             self.world.at(self.frozen_until, self.step)
@@ -166,28 +167,28 @@ class Learner:
         has_ended = self.progress.stopped or self.progress.released
         self.boundary(steps=1)
         if has_ended or self.progress.clock.global_step >= self.world.total_steps:
-            self.does, self.finished_at = "finish", self.world.now
-            self.look()
+            self.activity, self.finished_at = "finish", self.world.now
+            self.poll()
         else:
             self.schedule_step()
 
     def schedule_step(self) -> None:
         self.world.after(self.speed.step_seconds * self.world.random.uniform(1.0, self.speed.jitter), self.step)
 
-    def look(self) -> None:
-        """Boundary after boundary without steps, until what it waits for is there."""
-        if not self.alive or self.does in ("train", "nothing") or self.world.now < self.frozen_until:
+    def poll(self) -> None:
+        """Run step boundaries without training, while the learner is joining, finishing or leaving."""
+        if not self.alive or self.activity in ("train", "nothing") or self.world.now < self.frozen_until:
             return
         if self._has_ended():
             return
         self.boundary()
-        if not self._has_ended() and (self.progress.has_work or not self._is_idle) and not self._is_looking:
-            self._is_looking = True
-            self.world.after(PAUSE_SECONDS, self._look_again)
+        if not self._has_ended() and (self.progress.has_work or not self._is_idle) and not self._is_polling:
+            self._is_polling = True
+            self.world.after(PAUSE_SECONDS, self._poll_again)
 
-    def _look_again(self) -> None:
-        self._is_looking = False
-        self.look()
+    def _poll_again(self) -> None:
+        self._is_polling = False
+        self.poll()
 
     @property
     def _is_idle(self) -> bool:
@@ -195,26 +196,28 @@ class Learner:
 
     def _has_ended(self) -> bool:
         progress = self.progress
-        if self.does == "join" and progress.has_begun and self._is_idle:
-            self.does = "finish" if progress.released else "train"  # who comes too late has nothing to train for
+        if self.activity == "join" and progress.has_begun and self._is_idle:
+            self.activity = (
+                "finish" if progress.released else "train"
+            )  # a learner that joins after the end does not train
             progress.begin(self.world.now)
             self.schedule_step()
-        elif self.does == "finish" and not progress.released:
+        elif self.activity == "finish" and not progress.released:
             for report in progress.last_words():
-                self.say(report, {})
-        elif self.does == "finish" and progress.has_final_values and self._is_idle:
-            self.does, self.released = "nothing", True
-            self.say(ms.Goodbye(reason="the run is over"), {})
-        elif self.does == "leave" and self._is_idle and not progress.unmerged_steps():
-            self.does, self.alive = "nothing", False
-            self.say(ms.Goodbye(reason="enough"), {})
-        elif self.does == "leave":
+                self.send(report, {})
+        elif self.activity == "finish" and progress.has_final_values and self._is_idle:
+            self.activity, self.released = "nothing", True
+            self.send(ms.Goodbye(reason="the run is over"), {})
+        elif self.activity == "leave" and self._is_idle and not progress.unmerged_steps():
+            self.activity, self.alive = "nothing", False
+            self.send(ms.Goodbye(reason="enough"), {})
+        elif self.activity == "leave":
             for message in progress.last_words("enough"):
-                self.say(message)
-        return self.does in ("train", "nothing")
+                self.send(message)
+        return self.activity in ("train", "nothing")
 
     def boundary(self, steps: int = 0) -> None:
-        """Plan, and execute what was planned some boundaries ago."""
+        """Plan operations, and execute those that were planned ``lag`` boundaries ago."""
         room = WINDOW - sum(len(operations) for _, operations in self._planned) if self.speed.lag else 1 << 30
         self._planned.append((steps, self.progress.plan(room, self.world.now)))
         if len(self._planned) > self.speed.lag:
@@ -229,7 +232,7 @@ class Learner:
             case Kind.WELCOME:
                 progress.clock.total_steps = progress.welcome.total_steps
             case Kind.SUPPLY:
-                self.say(ms.Supplied(), {})
+                self.send(ms.Supplied(), {})
             case Kind.CUT:
                 return self.live(index)
             case Kind.ADD:
@@ -242,19 +245,19 @@ class Learner:
                     self._write(own.index, own.anchor)
         progress.clock.keep_up(operation.outer_step)
         ours = (self.incarnation, BROKEN)
-        for settled in operation.settled:  # of others, the model holds what the syncer published and nothing else
+        for settled in operation.settled:  # the model must hold exactly the published steps of other learners
             live = self.live(settled.fragment_index)
             held = self.world.disk.published[settled.fragment_index, settled.version]
             assert all(live.get(who, 0) == held.get(who, 0) for who in live | held if who not in ours)
         return None
 
-    def spoil(self) -> None:
-        """The model breaks (a loss of NaN)."""
+    def corrupt(self) -> None:
+        """Corrupt the model, as a NaN loss would."""
         self._others = [plus(value, {BROKEN: 1}) for value in self._others]
 
     def _write(self, index: int, value: Value) -> None:
         self._others[index] = plus(value, {self.incarnation: self.steps}, -1)
 
     def live(self, index: int) -> Value:
-        """What the model holds of a fragment."""
+        """Return the live value of a fragment."""
         return plus(self._others[index], {self.incarnation: self.steps})

@@ -1,4 +1,4 @@
-"""An onlooker of one protocol machine: works out by itself what must follow, from the rules alone."""
+"""An oracle that derives the expected behavior of ``Rounds`` from the protocol's rules."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -14,8 +14,8 @@ from hf_diloco.core.settings import SyncerConfig
 
 
 @dataclass
-class Seen:
-    """What an onlooker knows of one learner from what is said alone."""
+class ObservedLearner:
+    """The oracle's view of one learner, derived from messages only."""
 
     incarnation: str
     versions: list[Version | None]
@@ -41,7 +41,7 @@ class Seen:
 
 
 @dataclass
-class SeenRound:
+class ObservedRound:
     fragment_index: int
     final: bool
     asked: dict[int, float] = field(default_factory=dict)
@@ -51,34 +51,34 @@ class SeenRound:
     close_at: float = 0.0
 
 
-class Onlooker:
-    """Feeds one machine and works out by itself which rounds must be open after all that happens."""
+class Oracle:
+    """Feeds events to ``Rounds`` and checks the resulting actions against its own model."""
 
     def __init__(self, config: SyncerConfig, recovered: Recovered | None = None) -> None:
         self.config, self.now = config, 0.0
         self.rounds = Rounds(config, incarnation=2 if recovered else 1, recovered=recovered)
         nothing: list[Version | None] = [None] * config.num_fragments
-        self.learners = {  # who was there when the last syncer died counts as just gone
-            who: Seen("", list(nothing), list(nothing), linked=False, training=True)
+        self.learners = {  # learners of a resumed run start out disconnected
+            who: ObservedLearner("", list(nothing), list(nothing), linked=False, training=True)
             for who in (recovered.known_learners if recovered else ())
         }
         for who in recovered.gone_learners if recovered else ():
-            self.learners[who] = Seen("", list(nothing), list(nothing), linked=False, left=True)
-        self.collecting: dict[RoundId, SeenRound] = {}
+            self.learners[who] = ObservedLearner("", list(nothing), list(nothing), linked=False, left=True)
+        self.collecting: dict[RoundId, ObservedRound] = {}
         self.known_rounds: list[RoundId] = []
         self.merging: list[MergeRound] = []
         self.participants: dict[RoundId, list[tuple[int, str]]] = {}
         self.num_merges = 0
 
-    def hear(self, who: int, message: ms.Message) -> None:
-        """A learner says something, or its link is lost."""
+    def deliver(self, who: int, message: ms.Message) -> None:
+        """Deliver a learner's message."""
         update = (who, message) if self._observe(who, message) else None
-        self.let(lambda now: self.rounds.handle(who, message, now), update)
+        self.apply(lambda now: self.rounds.handle(who, message, now), update)
 
-    def let(self, happen: Callable[[float], list[Action]], update: tuple[int, ms.Update] | None = None) -> None:
-        """Something happens; ``update`` is an answer that counts."""
+    def apply(self, event: Callable[[float], list[Action]], update: tuple[int, ms.Update] | None = None) -> None:
+        """Apply an event and check its actions. ``update`` is an answer that must be accepted."""
         t, versions = self.rounds.outer_step, list(self.rounds.current)
-        actions = happen(self.now)
+        actions = event(self.now)
         assert self.rounds.wake_at is None or self.rounds.wake_at > self.now
         assert self.rounds.outer_step >= t
         assert all(new >= old for new, old in zip(self.rounds.current, versions, strict=True))
@@ -87,17 +87,19 @@ class Onlooker:
         for action in actions:
             self._take_action(action)
         for open_round in self.rounds.open_rounds.values():
-            if open_round.collecting:  # also one that waits with nobody asked yet: a final one
+            if open_round.collecting:  # a final round may not have asked any learner yet
                 self._round(open_round.id, open_round.fragment_index)
         assert len(self.rounds.open_rounds) <= MOST_OPEN_ROUNDS
         assert {r.id for r in self.rounds.open_rounds.values() if r.collecting} == self.collecting.keys()
 
     def _observe(self, who: int, message: ms.Message) -> bool:
-        """Note what is said; whether it is an answer that counts."""
+        """Record a message, and return whether it is an answer that must be accepted."""
         seen, num_fragments = self.learners.get(who), self.config.num_fragments
         if isinstance(message, ms.Hello):
             if seen is None or seen.left or seen.incarnation != message.incarnation:
-                seen = self.learners[who] = Seen(message.incarnation, [None] * num_fragments, [None] * num_fragments)
+                seen = self.learners[who] = ObservedLearner(
+                    message.incarnation, [None] * num_fragments, [None] * num_fragments
+                )
             if len(message.held) == num_fragments:
                 seen.versions = [None if version == NOTHING else version for version in message.held]
             seen.in_flight = [None] * num_fragments
@@ -132,7 +134,7 @@ class Onlooker:
             if who not in round.answered:
                 round.asked.pop(who, None)
 
-    def _observe_answer(self, who: int, seen: Seen, update: ms.Update) -> bool:
+    def _observe_answer(self, who: int, seen: ObservedLearner, update: ms.Update) -> bool:
         round = self.collecting.get(update.round)
         if round is None or round.fragment_index != update.fragment_index:
             return False
@@ -170,7 +172,7 @@ class Onlooker:
         num_others = max(len(self.learners), self.config.expected_learners) - num_done
         return max(1, min(self.config.min_quorum, num_others))
 
-    def _should_close(self, round_id: RoundId, round: SeenRound) -> bool:
+    def _should_close(self, round_id: RoundId, round: ObservedRound) -> bool:
         present = {who for who, seen in self.learners.items() if seen.present(self.now)}
         timeout = self.config.link_timeout_seconds
         gone = {who for who, seen in self.learners.items() if seen.training and not seen.linked and not seen.left}
@@ -193,7 +195,7 @@ class Onlooker:
                 assert min(slowest, most) <= grace <= most
                 round.close_at = self.now + grace
             else:
-                round.close_at = self.now  # only right if the window can be empty
+                round.close_at = self.now  # only correct if the window can be empty
                 assert self.config.max_grace_seconds == 0
         return round.quorum_at is not None and self.now >= round.close_at
 
@@ -231,8 +233,8 @@ class Onlooker:
                 assert seen.versions == self.rounds.current
                 seen.released = True
 
-    def _round(self, round_id: RoundId, fragment_index: int) -> SeenRound:
+    def _round(self, round_id: RoundId, fragment_index: int) -> ObservedRound:
         if round_id not in self.collecting:
             final = self.rounds.open_rounds[fragment_index].final
-            self.collecting[round_id] = SeenRound(fragment_index, final)
+            self.collecting[round_id] = ObservedRound(fragment_index, final)
         return self.collecting[round_id]

@@ -1,7 +1,7 @@
-"""The syncer of the protocol tests: symbolic values, and a disk that outlives the process.
+"""A simulated syncer with symbolic values and a disk that survives its process.
 
-A value says of each learner process up to which of its inner steps it is in there. A merge is on disk, with its value,
-before anybody is told of it.
+A value maps each learner process to the last of its inner steps that the value contains. Merges are saved before they
+are published.
 """
 
 from collections.abc import Mapping
@@ -17,7 +17,7 @@ from hf_diloco.core.settings import SyncerConfig
 
 @dataclass(frozen=True)
 class Merge:
-    """One merge, for the assertions of the traces."""
+    """A record of one merge, for assertions."""
 
     time: float
     action: MergeRound
@@ -29,8 +29,8 @@ class Merge:
 
 
 @dataclass(frozen=True)
-class Kept:
-    """One fragment."""
+class StoredFragment:
+    """The stored state of one fragment."""
 
     version: Version
     value: Value
@@ -39,13 +39,13 @@ class Kept:
 
 @dataclass
 class Disk:
-    fragments: list[Kept] = field(default_factory=list)  # as they were published last; empty: no values yet
+    fragments: list[StoredFragment] = field(default_factory=list)  # as last published; empty before initialization
     num_starts: int = 0  # of syncers
-    known: set[int] = field(default_factory=set)  # learners that have joined, and not left for good ...
-    gone: set[int] = field(default_factory=set)  # ... and that have
+    known: set[int] = field(default_factory=set)  # learners that have joined and not left permanently
+    gone: set[int] = field(default_factory=set)  # learners that have left permanently
     started: bool = False
     final: bool = False
-    published: dict[tuple[int, Version], Value] = field(default_factory=dict)  # for the checks, not for the syncer
+    published: dict[tuple[int, Version], Value] = field(default_factory=dict)  # only used by assertions
     merged_in: dict[str, tuple[int, Version]] = field(default_factory=dict)  # by update id: fragment and version
     merges: list[Merge] = field(default_factory=list)
 
@@ -61,7 +61,7 @@ class Syncer:
         self.incarnation = disk.num_starts
         recovered = None
         if not disk.fragments:
-            disk.known.clear()  # the run begins anew, and waits for nobody
+            disk.known.clear()  # the run starts again from scratch
         else:
             recovered = Recovered(
                 held=[kept.version for kept in disk.fragments], merged=[kept.merged for kept in disk.fragments],
@@ -69,10 +69,11 @@ class Syncer:
                 ended=disk.final or (disk.started and not disk.known),
             )  # fmt: skip
         self.rounds = Rounds(config, incarnation=self.incarnation, recovered=recovered, now=now)
-        before = disk.fragments or [Kept(Version(0, 0), {}, {})] * config.num_fragments
+        before = disk.fragments or [StoredFragment(Version(0, 0), {}, {})] * config.num_fragments
         self.previous: list[Value] = [kept.value for kept in before]
         self.fragments = [
-            Kept(Version(self.incarnation, kept.version.outer_step), kept.value, kept.merged) for kept in before
+            StoredFragment(Version(self.incarnation, kept.version.outer_step), kept.value, kept.merged)
+            for kept in before
         ]
         self.accepted: dict[RoundId, list[tuple[Learner, Update, Value]]] = {}
         for index in range(config.num_fragments):
@@ -88,13 +89,13 @@ class Syncer:
         )  # fmt: skip
 
     def payload(self, publication: Publication) -> Value:
-        """What goes with it."""
+        """Return the payload of a publication."""
         index, kept = publication.fragment_index, self.fragments[publication.fragment_index]
         assert kept.version == publication.version
         return kept.value if publication.base is None else plus(kept.value, self.previous[index], -1)
 
     def merge(self, action: MergeRound, now: float) -> None:
-        """Every update must begin where the last one of its process ended in this very value."""
+        """Merge a round, checking that each update starts where its process's previous one ended."""
         index, updates = action.fragment_index, self.accepted.pop(action.round)
         assert [(who.learner_id, update.update_id) for who, update, _ in updates] == list(action.participants)
         before = self.fragments[index]
@@ -107,7 +108,7 @@ class Syncer:
             assert update.update_id not in self.disk.merged_in, "merged twice"
             self.disk.merged_in[update.update_id] = index, action.version
         assert action.version > before.version
-        self.previous[index], self.fragments[index] = before.value, Kept(action.version, value, merged)
+        self.previous[index], self.fragments[index] = before.value, StoredFragment(action.version, value, merged)
         self._publishable(index)
         self.save()
         self.disk.started = True

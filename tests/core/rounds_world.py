@@ -1,10 +1,10 @@
-"""A world in virtual time: a syncer, learners, their links, and faults.
+"""A simulated cluster in virtual time: a syncer, learners, connections and faults.
 
-Both halves of the protocol are the real ones, only values are symbolic (:mod:`rounds_learner`): a step that is merged
-twice, or lost, is noticed at once, also when the syncer dies.
+Both protocol state machines are the real ones. Values are symbolic (see :mod:`rounds_learner`), so a lost or duplicated
+step is detected immediately, even across syncer restarts.
 
-Messages of one direction keep their order, but those without payload may overtake the others. What is under way when a
-link is lost never arrives; what has arrived at a learner is still applied.
+Messages keep their order, except that those without a payload may overtake the others. Messages in flight on a lost
+connection never arrive, but those already received are still applied.
 """
 
 import heapq
@@ -24,14 +24,14 @@ from hf_diloco.core.rounds import Action, Rounds
 from hf_diloco.core.settings import SyncerConfig
 
 DRAIN_SECONDS = 60.0
-SAVE_SECONDS = 0.3  # at most, for the first and the last values
+SAVE_SECONDS = 0.3  # maximum time to save the initial or final values
 MERGE_SECONDS = 0.002
 RELINK_SECONDS = 0.2
-NOTHING = Version(0, 0)  # what a Hello says of a fragment that the learner does not hold
+NOTHING = Version(0, 0)  # the version that a Hello reports for a missing fragment
 
 
 class World:
-    """A syncer and its learners. Faults are methods, to be called between two ``run_until`` or put ``at`` a time."""
+    """A syncer and its learners. Call the fault methods between ``run_until`` calls, or schedule them with ``at``."""
 
     def __init__(self, config: SyncerConfig, speeds: list[Speed], *, total_steps: int, seed: int = 0) -> None:
         self.config = config
@@ -42,8 +42,8 @@ class World:
         self.learners: dict[int, Learner] = {}
         self.processes: list[Learner] = []
         self.discarded: list[RoundId] = []
-        self.rejected: list[tuple[int, int]] = []  # of which learner, and fragment
-        self.longest_gap = 0.0  # between merges, while somebody present made steps
+        self.rejected: list[tuple[int, int]] = []  # (learner id, fragment index)
+        self.longest_gap = 0.0  # between merges, while a present learner was training
         self._gap_since = 0.0
         self.random = random.Random(seed)
         self._queue: list[tuple[float, int, object]] = []
@@ -63,10 +63,10 @@ class World:
 
     @property
     def merged_until(self) -> dict[tuple[str, int], int]:
-        """By process and fragment: up to which step it is in the syncer's values."""
+        """The last merged step, by process and fragment."""
         return {(who, f): last for f, kept in enumerate(self.syncer.fragments) for who, last in kept.value.items()}
 
-    # -------------------------------------------------------------------------------------------------------- time
+    # Time
 
     def at(self, time: float, action) -> None:
         heapq.heappush(self._queue, (max(time, self.now), next(self._order), action))
@@ -82,13 +82,13 @@ class World:
             self.now = time
 
     def run(self, limit: float) -> None:
-        """To the end of the run, which must come before ``limit``."""
+        """Run to the end, which must come before ``limit``."""
         self.run_until(limit)
         assert self.done, f"still {self.rounds.phase} at {self.now}: {self.describe()}"
 
     @property
     def quorum(self) -> int:
-        """What K promises: fewer are merged only when the others are done."""
+        """The minimum size of a merge: K, or fewer once other learners have finished."""
         trains = [who for who in self.disk.known if self.learners[who].finished_at is None]
         num_new = max(self.config.expected_learners - len(self.learners), 0)
         return max(min(self.config.min_quorum, len(trains) + num_new), 1) if self.rounds.phase == "training" else 1
@@ -103,10 +103,10 @@ class World:
         states = {member.learner_id: member.state(self.now) for member in self.rounds.members.values()}
         return f"t={self.rounds.outer_step} {states} open={self.rounds.open_rounds}"
 
-    # ------------------------------------------------------------------------------------------------------ faults
+    # Faults
 
     def join(self, learner_id: int, speed: Speed) -> None:
-        """A new process under this id; it must not have a living one."""
+        """Start a new process with an id that no live process has."""
         assert learner_id not in self.learners or not self.learners[learner_id].alive
         learner = Learner(self, learner_id, len(self.processes), speed)
         self.learners[learner_id] = learner
@@ -114,7 +114,7 @@ class World:
         self._connect(learner)
 
     def cut(self, learner_id: int, seconds: float, *, silent: bool = False) -> None:
-        """The link is lost and comes back; if ``silent`` the syncer notices only by its time-out."""
+        """Drop a connection for ``seconds``. If ``silent``, the syncer only notices when it times out."""
         learner = self.learners[learner_id]
         if not (learner.alive and learner.linked):
             return
@@ -122,7 +122,7 @@ class World:
         self._connect_later(learner, seconds)
 
     def crash(self, learner_id: int, restart_after: float | None = None) -> None:
-        """SIGKILL; a new process takes the id over later, or never."""
+        """Kill a learner, and optionally restart it later."""
         learner = self.learners[learner_id]
         if not learner.alive:
             return
@@ -132,13 +132,13 @@ class World:
             self.after(restart_after, lambda: self.learners[learner_id].alive or self.join(learner_id, learner.speed))
 
     def hang(self, learner_id: int, seconds: float) -> None:
-        """The training thread does nothing for a while (an evaluation, a compile); the link stays."""
+        """Block the training thread, as an evaluation would. The connection stays up."""
         learner = self.learners[learner_id]
         learner.frozen_until = max(learner.frozen_until, self.now + seconds)
-        self.at(learner.frozen_until, learner.look)
+        self.at(learner.frozen_until, learner.poll)
 
     def stop(self, learner_id: int, seconds: float) -> None:
-        """SIGSTOP and, later, SIGCONT: beyond the time-out the link is given up."""
+        """Suspend a learner. Its connection is dropped if the pause exceeds the timeout."""
         learner, timeout = self.learners[learner_id], self.config.link_timeout_seconds
         self.hang(learner_id, seconds)
         if seconds > timeout and learner.linked:
@@ -146,22 +146,22 @@ class World:
             self._connect_later(learner, seconds + RELINK_SECONDS)
 
     def leave(self, learner_id: int) -> None:
-        """Take leave for good (early stopping): what is not merged goes with it."""
+        """Leave permanently, losing the unmerged steps."""
         learner = self.learners[learner_id]
         if learner.alive and learner.linked:
             learner.alive = False
-            learner.say(ms.Goodbye(reason="enough"), {})
+            learner.send(ms.Goodbye(reason="enough"), {})
 
-    def take_leave(self, learner_id: int) -> None:
-        """Train no more, wait until all that was done is merged, but not for ever, then take leave for good."""
+    def drain_and_leave(self, learner_id: int) -> None:
+        """Stop training, wait up to ``DRAIN_SECONDS`` for all steps to be merged, and leave permanently."""
         learner = self.learners[learner_id]
-        if learner.alive and learner.does == "train":
-            learner.does = "leave"
-            learner.look()
+        if learner.alive and learner.activity == "train":
+            learner.activity = "leave"
+            learner.poll()
             self.after(DRAIN_SECONDS, lambda: self.leave(learner_id) if self.learners[learner_id] is learner else None)
 
     def kill_syncer(self, down_seconds: float, late: dict[int, float] | None = None) -> None:
-        """SIGKILL; another process goes on from the disk. Learners link again within a second, or these seconds."""
+        """Kill the syncer and restart it from disk. Learners reconnect within a second, or after ``late`` seconds."""
         if not self.syncer.alive:
             return
         self.syncer.alive = False
@@ -177,15 +177,15 @@ class World:
             self._connect_later(learner, late.get(learner.learner_id, self.random.uniform(0.0, 1.0)))
         self._do(self.rounds.tick)
 
-    # ------------------------------------------------------------------------------------------------------- links
+    # Connections
 
     def _connect_later(self, learner: Learner, seconds: float) -> None:
         learner.cut_until = max(learner.cut_until, self.now + seconds)
         self.at(learner.cut_until, lambda: self._connect(learner))
 
     def _connect(self, learner: Learner) -> None:
-        goes_on = learner.alive and not learner.released
-        if goes_on and not learner.linked and self.syncer.alive and self.now >= learner.cut_until:
+        is_running = learner.alive and not learner.released
+        if is_running and not learner.linked and self.syncer.alive and self.now >= learner.cut_until:
             learner.linked = True
             learner.in_background(learner.link_up)
 
@@ -197,7 +197,7 @@ class World:
         def notice() -> None:
             is_last = learner.link == link and not learner.linked and self.learners[learner.learner_id] is learner
             if is_last and self.syncer is syncer:
-                self._tell(learner, ms.Goodbye(reason="the link is gone", for_good=False))
+                self._handle(learner, ms.Goodbye(reason="the link is gone", for_good=False))
 
         self.after(noticed_after, notice)
 
@@ -212,9 +212,9 @@ class World:
 
     def up(self, learner: Learner, message: ms.Message, payload: Value | None) -> None:
         if isinstance(message, ms.Hello):
-            self._hear(learner, message, payload)  # it is part of linking
+            self._receive(learner, message, payload)  # part of connecting
         elif learner.linked:
-            self._send(learner, True, payload is not None, lambda: self._hear(learner, message, payload))
+            self._send(learner, True, payload is not None, lambda: self._receive(learner, message, payload))
 
     def _down(self, learner_id: int, message: ms.Message, payload: Value | None = None) -> None:
         learner = self.learners[learner_id]
@@ -226,52 +226,52 @@ class World:
 
             self._send(learner, False, payload is not None, deliver)
 
-    # ------------------------------------------------------------------------------------------------------ syncer
+    # Syncer
 
-    def _hear(self, learner: Learner, message: ms.Message, payload: Value | None) -> None:
+    def _receive(self, learner: Learner, message: ms.Message, payload: Value | None) -> None:
         who = learner.learner_id
         match message:
             case ms.Supplied():
-                self._tell(learner, message)
+                self._handle(learner, message)
                 self._save_first()
             case ms.Update() if BROKEN in payload:
                 learner.num_refused += 1
                 index, start_over = message.fragment_index, learner.num_refused % 3 == 0
                 refused = ms.UpdateRefused(round=message.round, fragment_index=index, reason="", start_over=start_over)
                 self._down(who, refused)
-                self._tell(learner, replace(message, steps=0, tokens=0))
+                self._handle(learner, replace(message, steps=0, tokens=0))
             case ms.Update():
-                self._tell(learner, message, payload)
+                self._handle(learner, message, payload)
             case ms.Hello():
                 self.disk.known.add(who)
                 self._down(who, self.syncer.welcome(self.total_steps))
-                self._tell(learner, message)
+                self._handle(learner, message)
             case _:
-                self._tell(learner, message)
+                self._handle(learner, message)
 
-    def _tell(self, learner: Learner, message: ms.Message, payload: Value | None = None) -> None:
+    def _handle(self, learner: Learner, message: ms.Message, payload: Value | None = None) -> None:
         if isinstance(message, ms.Goodbye) and message.for_good and self.syncer.alive:
             self.disk.known.discard(learner.learner_id)
             self.disk.gone.add(learner.learner_id)
         self._do(lambda now: self.rounds.handle(learner.learner_id, message, now), (learner, message, payload))
 
-    def _do(self, happens: Callable[[float], list[Action]], said: tuple | None = None) -> None:
-        """Something happens at the syncer, unless it is dead; and what follows from it."""
+    def _do(self, happens: Callable[[float], list[Action]], received: tuple | None = None) -> None:
+        """Apply an event to the syncer, if it is alive, and perform the resulting actions."""
         if not self.syncer.alive:
             return
-        self._forgive_gap()
+        self._reset_gap_without_quorum()
         t, versions = self.rounds.outer_step, list(self.rounds.current)
         for action in happens(self.now):
-            self._perform(action, said)
+            self._perform(action, received)
         assert self.rounds.outer_step >= t
         assert all(new >= old for new, old in zip(self.rounds.current, versions, strict=True))
-        self._forgive_gap()
+        self._reset_gap_without_quorum()
         if self.rounds.wake_at is not None:
             self._tick += 1
             tick = self._tick
             self.at(self.rounds.wake_at, lambda: self._do(self.rounds.tick) if tick == self._tick else None)
 
-    def _perform(self, action: Action, said: tuple[Learner, ms.Update, Value] | None) -> None:
+    def _perform(self, action: Action, received: tuple[Learner, ms.Update, Value] | None) -> None:
         match action:
             case ms.Send(learner_ids, ms.Publication() as publication):
                 payload = self.syncer.payload(publication)
@@ -281,7 +281,7 @@ class World:
                 for learner_id in learner_ids:
                     self._down(learner_id, message)
             case AcceptUpdate():
-                self.syncer.accepted.setdefault(said[1].round, []).append(said)
+                self.syncer.accepted.setdefault(received[1].round, []).append(received)
             case MergeRound():
                 assert len(action.participants) >= self.quorum, self.describe()
                 self.syncer.merge(action, self.now)
@@ -292,17 +292,17 @@ class World:
                 self.syncer.accepted.pop(action.round, None)
                 self.discarded.append(action.round)
             case RejectUpdate():
-                self.rejected.append((action.learner_id, said[1].fragment_index))
+                self.rejected.append((action.learner_id, received[1].fragment_index))
             case SaveFinal():
                 self._soon(self.random.uniform(0.0, SAVE_SECONDS), self._save_last)
 
     def _soon(self, seconds: float, action) -> None:
-        """Unless the syncer dies before."""
+        """Schedule an action that is cancelled if the syncer dies first."""
         syncer = self.syncer
         self.after(seconds, lambda: action() if syncer.alive else None)
 
     def _save_first(self) -> None:
-        """Before anybody trains."""
+        """Save the initial values, which must precede training."""
 
         def saved() -> None:
             self.syncer.save()
@@ -311,18 +311,18 @@ class World:
         self._soon(self.random.uniform(0.0, SAVE_SECONDS), saved)
 
     def _save_last(self) -> None:
-        """Before anybody is released."""
+        """Save the final values, which must precede releasing the learners."""
         self.disk.final = True
         self._do(self.rounds.saved)
 
-    def _forgive_gap(self) -> None:
-        """Nobody is there, or too few: no merge is missing."""
+    def _reset_gap_without_quorum(self) -> None:
+        """Restart the gap between merges while too few learners are present to merge."""
         too_few = not self.rounds.present(self.now) or self.rounds.waits_for(self.now)
         if too_few or self.rounds.phase != "training":
             self._gap_since = self.now
 
     def note_step(self, learner: Learner) -> None:
-        """An inner step: if its learner is present, there should be merges."""
+        """Record an inner step. Merges are expected while a present learner trains."""
         member = self.rounds.members.get(learner.learner_id)
         if member and member.present(self.now) and self.syncer.alive:
             self._note_gap()
@@ -330,10 +330,10 @@ class World:
     def _note_gap(self) -> None:
         self.longest_gap = max(self.longest_gap, self.now - self._gap_since)
 
-    # ------------------------------------------------------------------------------------------------------ results
+    # Results
 
     def merged_share(self, learner_id: int) -> float:
-        """Steps merged over steps trained, mean over the fragments, of all processes under this id."""
+        """Return the fraction of a learner's steps that were merged, over all fragments and restarts."""
         processes = [learner for learner in self.processes if learner.learner_id == learner_id]
         fragments = self.config.num_fragments
         merged = sum(self.merged_until.get((who.incarnation, f), 0) for who in processes for f in range(fragments))

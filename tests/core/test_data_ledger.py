@@ -9,7 +9,7 @@ from hf_diloco.core.settings import SyncerConfig
 pytestmark = pytest.mark.fast
 
 
-def test_an_untrained_dataset_is_forgotten_when_all_its_readers_have_replaced_it():
+def test_replaced_untrained_dataset_is_forgotten():
     ledger = DataLedger(SyncerConfig())
     for dataset in ("broken", "fixed"):
         for learner_id in (0, 1):

@@ -29,7 +29,7 @@ def large_model(lag=0):
         yield
 
 
-def test_a_pause_does_not_put_the_whole_model_in_transit():
+def test_pause_does_not_put_whole_model_in_transit():
     with large_model():
         world = World(SyncerConfig(expected_learners=2), [Speed(), Speed()], total_steps=150)
     world.at(30, lambda: world.hang(1, 50))
@@ -78,7 +78,7 @@ def test_a_run_stored_without_the_cap_keeps_its_layout():
     assert Terms.from_dict(stored).layout.num_fragments == 24
 
 
-def test_the_window_does_not_grow_while_every_learner_is_paused():
+def test_window_does_not_grow_while_all_learners_pause():
     with large_model():
         world = World(SyncerConfig(), [Speed(step_seconds=3.0)], total_steps=100)
     world.at(20, lambda: world.hang(0, 100))

@@ -78,25 +78,25 @@ def test_tensors_that_fit_stay_whole():
     assert cut == {"wte"}
 
 
-def test_a_tensor_larger_than_the_mean_is_cut_into_slices_of_the_mean():
+def test_large_tensor_is_split_into_mean_sized_slices():
     layout = FragmentLayout.build({"embed": (150_000, 8)}, 24)
     assert [[(s.first_row, s.last_row) for s in f.slices] for f in layout.fragments] == [
         [(index * 6250, (index + 1) * 6250)] for index in range(24)
     ]
 
 
-def test_a_tensor_only_just_larger_than_the_mean_is_cut_too():
+def test_tensor_just_above_the_mean_is_split():
     layout = FragmentLayout.build({"a": (105,), "b": (95,)}, 2)
     assert [fragment.num_parameters for fragment in layout.fragments] == [100, 100]
 
 
-def test_rows_that_come_back_to_their_fragment_are_one_slice():
+def test_adjacent_rows_form_one_slice():
     shapes = {"a": (1, 96), "b": (1, 96), "c": (1, 95), "d": (1, 63), "m": (5, 10)}  # mean 100
     last = FragmentLayout.build(shapes, 4).fragments[3]  # 63, then three rows of m to fill it up, then one for balance
     assert [(piece.name, piece.first_row, piece.last_row) for piece in last.slices] == [("d", 0, 1), ("m", 0, 4)]
 
 
-def test_tensors_with_long_rows_come_first_where_the_balance_needs_it():
+def test_long_rows_are_placed_first_if_needed():
     # By size, the tensor of short rows is placed whole, and the third of the long ones no longer fits.
     layout = FragmentLayout.build({"fine": (2000,), "a": (1, 900), "b": (1, 900), "c": (1, 900)}, 2)
     assert largest_over_mean(layout) == 1.0
@@ -104,7 +104,7 @@ def test_tensors_with_long_rows_come_first_where_the_balance_needs_it():
 
 @settings(deadline=None)
 @given(SHAPES, st.data())
-def test_every_value_is_in_exactly_one_place(shapes, data):
+def test_every_value_is_in_exactly_one_slice(shapes, data):
     num_fragments = data.draw(st.integers(1, most_fragments(shapes)))
     layout = FragmentLayout.build(shapes, num_fragments)
     rows = {name: [] for name in shapes}
@@ -154,11 +154,11 @@ def test_the_order_of_the_tensors_does_not_matter(shapes, rng, data):
     assert ours.fingerprint == theirs.fingerprint
 
 
-def test_lists_are_shapes_too():
+def test_shapes_can_be_lists():
     assert FragmentLayout.build({"a": [4, 3]}, 2) == FragmentLayout.build({"a": (4, 3)}, 2)
 
 
-def test_the_fingerprint_sees_every_difference():
+def test_fingerprint_detects_every_difference():
     base = {"a": (4, 3), "b": (12,)}
     layouts = [
         FragmentLayout.build(base, 2),
@@ -168,13 +168,13 @@ def test_the_fingerprint_sees_every_difference():
         FragmentLayout.build(base | {"empty": (0,)}, 2),
     ]
     assert len({layout.fingerprint for layout in layouts}) == len(layouts)
-    # It is compared between machines and between runs: a new value makes old runs unreadable.
+    # The fingerprint is stored with each run, so changing it makes old runs unreadable.
     assert layouts[0].fingerprint == "b87ec6a8f55b136356915d8647655760"
 
 
 @settings(max_examples=30)
 @given(SHAPES)
-def test_most_fragments_is_the_limit(shapes):
+def test_maximum_number_of_fragments(shapes):
     most = most_fragments(shapes)
     assert all(len(fragment.slices) == 1 for fragment in FragmentLayout.build(shapes, most).fragments)
     with pytest.raises(
@@ -190,13 +190,13 @@ def test_most_fragments_is_the_limit(shapes):
         ({"a": (-3,)}, 1, r"tensor 'a' has shape \(-3,\); sizes must not be negative"),
     ],
 )
-def test_wrong_arguments(shapes, num_fragments, message):
+def test_invalid_arguments(shapes, num_fragments, message):
     with pytest.raises(ConfigError, match=message):
         FragmentLayout.build(shapes, num_fragments)
 
 
 @pytest.mark.parametrize("shapes", [{}, {"a": (0, 5)}])
-def test_nothing_to_train(shapes):
+def test_no_trainable_parameters(shapes):
     assert most_fragments(shapes) == 0
     with pytest.raises(NoTrainableParametersError, match="no parameter with requires_grad=True"):
         FragmentLayout.build(shapes, 24)
@@ -219,7 +219,7 @@ def test_first_difference(theirs, sentence):
 
 @settings(deadline=None)
 @given(SHAPES, SHAPES)
-def test_no_difference_if_and_only_if_the_shapes_are_equal(ours, theirs):
+def test_no_difference_only_for_equal_shapes(ours, theirs):
     assert (first_difference(ours, theirs) is None) == (ours == theirs)
     assert first_difference(ours, dict(ours)) is None
 

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.fast
         ({"preset": "paper", "outer_lr": 0.5}, "rda-per-tensor"),
     ],
 )
-def test_the_merge_rule_follows_from_explicit_settings_and_is_stored(given, rule):
+def test_merge_rule_is_derived_and_stored(given, rule):
     config = SyncerConfig(**given)
     assert config.merge == rule
     assert config_from_dict(json.loads(json.dumps(config_to_dict(config)))) == config
@@ -49,7 +49,7 @@ def test_the_merge_rule_follows_from_explicit_settings_and_is_stored(given, rule
         ({"outer_boost": 2, "outer_lr": 0.4}, 4, 0.8),
     ],
 )
-def test_the_length_of_the_outer_step(given, num_learners, length):
+def test_outer_step_length(given, num_learners, length):
     layout, value = FragmentLayout.build({"bias": (3,)}, 1), torch.zeros(3)
     optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, SyncerConfig(**given))
     optimizer.step({"value": torch.ones(3)}, num_learners)
@@ -62,7 +62,7 @@ def test_an_invalid_boost_is_rejected(boost):
         SyncerConfig(outer_boost=boost)
 
 
-def test_a_stored_run_keeps_the_values_that_its_preset_had(tmp_path):
+def test_stored_run_keeps_its_preset_values(tmp_path):
     stored = config_to_dict(SyncerConfig(preset="low-bandwidth", sync_every=100, wire_format="int4"))
     del stored["outer_boost"]
     directory = RunDirectory(tmp_path)
@@ -73,7 +73,7 @@ def test_a_stored_run_keeps_the_values_that_its_preset_had(tmp_path):
     assert (resumed.sync_every, resumed.wire_format, resumed.outer_boost, resumed.merge) == (100, "int4", 0, "auto")
 
 
-def test_an_explicit_setting_overrides_the_preset_even_if_it_equals_the_default():
+def test_explicit_default_overrides_the_preset():
     config = SyncerConfig(preset="low-bandwidth", wire_format="bf16")
     assert (config.sync_every, config.wire_format) == (40, "bf16")
 
@@ -83,7 +83,7 @@ def test_an_unknown_preset_is_rejected():
         SyncerConfig(preset="fast")
 
 
-def test_the_paper_averages_embeddings_and_applies_rda_to_whole_tensors():
+def test_paper_preset_uses_per_tensor_rda_and_averages_embeddings():
     (fragment,) = FragmentLayout.build({"embed_tokens.weight": (3, 4), "layer.weight": (5, 4)}, 1).fragments
     updates, weights = torch.randn(3, 32, generator=torch.Generator().manual_seed(0)), torch.tensor([2.0, 1.0, 5.0])
     accumulator = MergeAccumulator(fragment, SyncerConfig(preset="paper").merge)

@@ -1,4 +1,4 @@
-"""How rounds open, ask, close and merge, rule by rule; and what nonsense does to them."""
+"""The rules for opening, closing and merging rounds, and the handling of invalid input."""
 
 import pytest
 from rounds_by_hand import FIRST, Syncer, asked, at_first_round, finish_round, make_progress
@@ -11,7 +11,7 @@ from hf_diloco.core.pace import MOST_OPEN_ROUNDS, grace_seconds
 pytestmark = pytest.mark.fast
 
 
-def test_a_round_closes_at_once_when_all_have_answered():
+def test_round_closes_when_all_have_answered():
     syncer, round = at_first_round(2)
     assert not syncer.answer(0, round).got(MergeRound)
     (merge,) = syncer.answer(1, round).got(MergeRound)
@@ -20,14 +20,14 @@ def test_a_round_closes_at_once_when_all_have_answered():
     assert not syncer.got(ms.RoundClosed)
 
 
-def test_a_round_closes_when_the_others_have_left():
+def test_round_closes_when_the_others_have_left():
     syncer, round = at_first_round(3)
     syncer.answer(0, round)
     assert not syncer.lose(1).got(MergeRound)
     assert syncer.lose(2).got(MergeRound)
 
 
-def test_the_grace_window_opens_at_the_quorum_and_is_at_least_a_step_and_a_return_trip():
+def test_grace_window_starts_at_quorum_and_covers_a_return_trip():
     syncer, round = at_first_round(3, min_quorum=2)
     syncer.rounds.members[2].return_trip_seconds.value = 1.5
     syncer.now = 2.0
@@ -48,14 +48,14 @@ def test_the_grace_window_opens_at_the_quorum_and_is_at_least_a_step_and_a_retur
     assert syncer.got(ms.RoundClosed) == [Send((2,), ms.RoundClosed(round=round, fragment_index=0))]
 
 
-def test_the_grace_window_is_never_longer_than_its_maximum():
+def test_grace_window_is_capped():
     syncer, round = at_first_round(2, max_grace_seconds=2.5)
     syncer.rounds.members[1].step_seconds = 300.0
     syncer.answer(0, round)
     assert syncer.rounds.open_rounds[0].grace_seconds == 2.5
 
 
-def test_only_who_leaves_for_good_lowers_the_quorum():
+def test_only_permanent_departure_lowers_the_quorum():
     syncer, round = at_first_round(3, min_quorum=3)
     syncer.answer(0, round).answer(1, round)
     assert not syncer.lose(2).got(MergeRound)
@@ -70,7 +70,7 @@ def test_the_quorum_counts_an_answer_whose_sender_has_left():
     assert [who for who, _ in merge.participants] == [0, 1]
 
 
-def test_a_round_below_its_quorum_waits_for_a_lost_link_and_is_then_given_up():
+def test_round_without_quorum_is_discarded_after_timeout():
     syncer, round = at_first_round(2, min_quorum=2, link_timeout_seconds=10)
     syncer.answer(0, round).lose(1)
     assert syncer.rounds.wake_at == 10.0
@@ -80,7 +80,7 @@ def test_a_round_below_its_quorum_waits_for_a_lost_link_and_is_then_given_up():
     assert syncer.rounds.current[0] == FIRST
 
 
-def test_a_round_below_its_quorum_takes_the_answer_of_one_that_is_back():
+def test_round_without_quorum_accepts_a_reconnected_learner():
     syncer, round = at_first_round(2, min_quorum=2)
     held = tuple(syncer.rounds.current)
     syncer.answer(0, round).lose(1)
@@ -89,7 +89,7 @@ def test_a_round_below_its_quorum_takes_the_answer_of_one_that_is_back():
     assert len(merge.participants) == 2
 
 
-def test_without_a_quorum_no_round_opens_and_the_clock_goes_on_for_who_comes_back():
+def test_clock_advances_without_a_quorum():
     syncer = Syncer(2, min_quorum=2)
     syncer.lose(1)
     for g in range(2, 40):
@@ -103,14 +103,14 @@ def test_without_a_quorum_no_round_opens_and_the_clock_goes_on_for_who_comes_bac
     assert syncer.rounds.effective_sync_every == 4, "it was not the network that held merges up"
 
 
-def test_a_learner_that_never_came_counts_for_the_quorum():
+def test_expected_learner_counts_towards_the_quorum():
     syncer = Syncer(expected_learners=2, min_quorum=2, start_timeout_seconds=60).join(0).save()
     syncer.heal(0).tick(60.0)
     assert not syncer.step(0, 9).got(ms.Ask)
     assert syncer.rounds.waits_for(60.0) == {"learners_needed": 2, "learners_here": 1}
 
 
-def test_who_has_finished_is_not_waited_for_by_the_others_merges():
+def test_merges_do_not_wait_for_finished_learners():
     syncer = Syncer(2, min_quorum=2)
     syncer.step(0, 20, finished=True)
     for fragment in list(syncer.rounds.open_rounds):
@@ -129,7 +129,7 @@ def test_answers_without_steps_do_not_count_towards_the_quorum():
     assert syncer.rounds.open_rounds[0].quorum_at == 20.0
 
 
-def test_a_round_in_which_too_few_have_anything_is_given_up():
+def test_round_with_too_few_updates_is_discarded():
     syncer, round = at_first_round(2, min_quorum=2)
     assert syncer.answer(0, round).answer(1, round, steps=0).got(DiscardRound)
     assert syncer.got(ms.RoundClosed) == [Send((0, 1), ms.RoundClosed(round=round, fragment_index=0))]
@@ -144,7 +144,7 @@ def test_a_round_without_weight_is_discarded():
     assert syncer.rounds.current == before
 
 
-def test_a_late_answer_enters_no_round_and_its_sender_is_told():
+def test_late_answer_is_rejected_and_reported():
     syncer, round = at_first_round(2, max_grace_seconds=0)
     assert syncer.answer(0, round).got(MergeRound)
     for _ in range(2):
@@ -155,24 +155,24 @@ def test_a_late_answer_enters_no_round_and_its_sender_is_told():
         syncer.merge_all()
 
 
-def test_an_answer_sent_twice_is_ignored_whenever_it_comes():
+def test_duplicate_answer_is_ignored():
     syncer, round = at_first_round(2, max_grace_seconds=5)
     kinds = (AcceptUpdate, RejectUpdate, MergeRound)
     assert not syncer.answer(0, round).answer(0, round).got(*kinds)  # while the round is open
     syncer.answer(1, round)
-    assert not syncer.answer(0, round).got(*kinds)  # while it is merged: "rejected" would have it merged once more
+    assert not syncer.answer(0, round).got(*kinds)  # during the merge, where a rejection would cause a second merge
     syncer.merge_all()
     assert not syncer.answer(0, round).got(*kinds)  # and after
 
 
-def test_an_answer_that_was_not_asked_for_is_rejected():
+def test_unrequested_answer_is_rejected():
     syncer, round = at_first_round(2)
     syncer.join(2)
     assert syncer.answer(2, round).got(RejectUpdate)
     assert not syncer.got(AcceptUpdate)
 
 
-def test_the_same_incarnation_is_asked_again_after_a_lost_link():
+def test_request_is_repeated_after_reconnecting():
     syncer, round = at_first_round(3)
     held = tuple(syncer.rounds.current)
     syncer.lose(1)
@@ -180,7 +180,7 @@ def test_the_same_incarnation_is_asked_again_after_a_lost_link():
     assert syncer.answer(1, round).got(AcceptUpdate)
 
 
-def test_it_is_not_asked_again_if_its_answer_is_here():
+def test_answered_request_is_not_repeated():
     syncer, round = at_first_round(3)
     held = tuple(syncer.rounds.current)
     syncer.answer(1, round).lose(1)
@@ -190,7 +190,7 @@ def test_it_is_not_asked_again_if_its_answer_is_here():
     assert len(merge.participants) == 3
 
 
-def test_a_new_link_without_word_of_the_old_ones_end_is_asked_again_too():
+def test_request_is_repeated_after_an_unnoticed_disconnect():
     syncer, _ = at_first_round(2)
     assert asked(syncer.join(1, held=tuple(syncer.rounds.current))) == [(0, (1,))]
 
@@ -200,10 +200,10 @@ def test_a_new_incarnation_replaces_the_old_one():
     syncer.join(1, incarnation="b", g=4)
     assert not asked(syncer)  # it holds nothing
     assert syncer.rounds.members[1].steps == 0
-    assert syncer.answer(0, round).got(MergeRound)  # nobody waits for it
+    assert syncer.answer(0, round).got(MergeRound)  # the round does not wait for it
 
 
-def test_an_unhealed_newcomer_is_never_asked_nor_merged():
+def test_joining_learner_is_not_asked():
     syncer, round = at_first_round(2)
     syncer.join(2).acknowledge(2, 0)
     syncer.step(2, 500)
@@ -213,14 +213,14 @@ def test_an_unhealed_newcomer_is_never_asked_nor_merged():
     assert not syncer.got(AcceptUpdate)
 
 
-def test_who_needs_a_full_value_is_not_asked_until_it_has_it():
+def test_learner_awaiting_a_full_fragment_is_not_asked():
     syncer = Syncer(2)
-    syncer.say(1, ms.NeedFull(fragment_index=1)).step(0, 4)
+    syncer.send(1, ms.NeedFull(fragment_index=1)).step(0, 4)
     assert set(syncer.rounds.open_rounds[0].asked_at) == {0}
     assert (0, (1,)) in asked(syncer.acknowledge(1, 1))
 
 
-def test_who_is_healed_but_has_made_no_step_is_not_counted():
+def test_learner_is_not_counted_before_its_first_step():
     syncer, _ = at_first_round(2)
     syncer.join(2).heal(2)
     assert not asked(syncer)
@@ -241,7 +241,7 @@ def test_an_idle_learner_is_neither_waited_for_nor_counted():
     assert (0, (1,)) in asked(syncer.step(1, 5))  # until its next step
 
 
-def test_who_is_idle_still_counts_for_the_quorum():
+def test_idle_learner_does_not_lower_the_quorum():
     syncer, round = at_first_round(2, min_quorum=2)
     syncer.now = 29.0
     syncer.step(0, 5).answer(0, round)
@@ -256,7 +256,7 @@ def test_slow_steps_do_not_make_a_learner_idle():
     assert not syncer.tick(200.0).rounds.present(200.0)
 
 
-def test_who_was_merged_is_not_asked_again_before_it_has_applied_that_version():
+def test_learner_is_not_asked_before_applying_its_last_merge():
     syncer, round = at_first_round(2, max_grace_seconds=0)
     syncer.answer(0, round).merge_all()  # 1 was late
     syncer.step(0, 8).step(1, 8)
@@ -264,7 +264,7 @@ def test_who_was_merged_is_not_asked_again_before_it_has_applied_that_version():
     assert (0, (0,)) in asked(syncer.acknowledge(0, 0))
 
 
-def test_a_publication_names_what_is_in_it_and_which_round_is_over():
+def test_publication_lists_merged_updates_and_closed_round():
     syncer, round = at_first_round(2)
     syncer.answer(0, round, update_id="x").answer(1, round, steps=0).merge_all()
     ((learner_ids, publication),) = syncer.got(ms.Publication)
@@ -274,19 +274,19 @@ def test_a_publication_names_what_is_in_it_and_which_round_is_over():
     assert publication.closed_round == round
 
 
-def test_no_value_is_sent_while_the_next_one_is_merged():
-    # The round is closed, and whoever merges may have replaced the value already: it would go out as the one before.
+def test_fragment_is_not_published_during_its_merge():
+    # The merge may already have replaced the value, which would then be sent under the previous version.
     syncer, round = at_first_round(2)
     syncer.answer(0, round).answer(1, round)
     syncer.lose(0).join(0, held=(Version(0, 0), syncer.rounds.current[1]))
     assert syncer.got(ms.Publication) == []
     publications = syncer.merge_all().got(ms.Publication)
     assert {publication.version for _, publication in publications} == {Version(1, 4)}
-    assert set(syncer.told(ms.Publication)) == {0, 1}
+    assert set(syncer.recipients(ms.Publication)) == {0, 1}
 
 
-def test_who_joins_as_a_round_closes_is_not_sent_the_value_before_it():
-    # The grace window ends without a tick: the event that comes first is a learner that is to be sent the value.
+def test_joiner_does_not_receive_a_fragment_being_merged():
+    # The grace window expires without a tick, so the joining learner's event closes the round.
     syncer, round = at_first_round(3)
     syncer.lose(2).answer(0, round)
     assert syncer.open_round(0) == round
@@ -296,7 +296,7 @@ def test_who_joins_as_a_round_closes_is_not_sent_the_value_before_it():
     assert all(publication.fragment_index != 0 for _, publication in syncer.got(ms.Publication))
 
 
-def test_one_publication_of_a_fragment_is_under_way_and_the_next_skips_what_was_missed():
+def test_one_publication_per_fragment_is_in_flight():
     syncer, round = at_first_round(2, max_grace_seconds=0)
     syncer.answer(0, round).merge_all().acknowledge(0)
     for g in (8, 12):  # learner 1 acknowledges nothing
@@ -306,14 +306,14 @@ def test_one_publication_of_a_fragment_is_under_way_and_the_next_skips_what_was_
     assert (publication.version, publication.base) == (Version(1, 12), None)
 
 
-def test_what_did_not_fit_is_sent_in_full():
+def test_need_full_sends_the_full_fragment():
     syncer, round = at_first_round(2)
     syncer.answer(0, round).answer(1, round).merge_all()
-    ((learner_ids, publication),) = syncer.say(1, ms.NeedFull(fragment_index=0)).got(ms.Publication)
+    ((learner_ids, publication),) = syncer.send(1, ms.NeedFull(fragment_index=0)).got(ms.Publication)
     assert (learner_ids, publication.version, publication.base) == ((1,), Version(1, 4), None)
 
 
-def test_overwrite_refuses_an_update_from_before_the_previous_value():
+def test_overwrite_rejects_an_outdated_update():
     syncer, round = at_first_round(2, on_arrival="overwrite", max_grace_seconds=0)
     syncer.answer(0, round).merge_all().acknowledge(0).acknowledge(1)
     for g in (8, 12):
@@ -332,7 +332,7 @@ def test_overwrite_refuses_an_update_from_before_the_previous_value():
     assert syncer.answer(0, newest, anchor=Version(1, 4)).got(AcceptUpdate)[0].stale_anchor
 
 
-# --------------------------------------------------------------------------------------------------- pace, nonsense
+# Timing and invalid input
 
 
 @pytest.mark.parametrize(
@@ -345,7 +345,7 @@ def test_overwrite_refuses_an_update_from_before_the_previous_value():
         (1, 2.0, 0.0, 0.0, 1.0, 10.0, 2.0),
     ],
 )
-def test_grace_seconds_are_equation_3(overlap_steps, step, quorum, sync, fraction, most, expected):
+def test_grace_seconds_match_equation_3(overlap_steps, step, quorum, sync, fraction, most, expected):
     assert grace_seconds(
         step_seconds=step,
         quorum_seconds=quorum,
@@ -356,7 +356,7 @@ def test_grace_seconds_are_equation_3(overlap_steps, step, quorum, sync, fractio
     ) == pytest.approx(expected)
 
 
-def test_h_as_measured_grows_when_rounds_cannot_keep_up():
+def test_effective_interval_grows_when_rounds_fall_behind():
     syncer = Syncer(1, num_fragments=1, sync_every=4)
     assert syncer.rounds.effective_sync_every == 4
     for g in (4, 12, 20, 28, 36):  # each second one finds the round still open
@@ -380,14 +380,14 @@ def test_h_as_measured_grows_when_rounds_cannot_keep_up():
         lambda rounds: rounds.saved(0.0),
     ],
 )
-def test_what_makes_no_sense_changes_nothing(happens):
+def test_invalid_messages_change_nothing(happens):
     syncer, round = at_first_round(2)
     t = syncer.rounds.outer_step
     assert happens(syncer.rounds) == []
     assert (syncer.rounds.outer_step, syncer.open_round(0)) == (t, round)
 
 
-def test_a_step_of_no_time_at_all_does_not_raise():
+def test_zero_step_time_does_not_raise():
     syncer, round = at_first_round(1)
     syncer.now = 5.0
     syncer.answer(0, round).merge_all().acknowledge(0)

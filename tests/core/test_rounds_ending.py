@@ -1,4 +1,4 @@
-"""How a run comes to its end, rule by rule."""
+"""The rules for ending a run."""
 
 import pytest
 from rounds_by_hand import FIRST, Syncer, asked, finish_round
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 
 
 def drain(syncer, *who, steps=2):
-    """Everybody answers all last rounds."""
+    """Answer all final rounds for all learners."""
     for _ in range(10):
         for fragment, round in list(syncer.rounds.open_rounds.items()):
             for learner_id in sorted(round.asked_at.keys() - round.answered):
@@ -24,7 +24,7 @@ def drain(syncer, *who, steps=2):
             syncer.acknowledge(learner_id)
 
 
-def test_when_all_have_finished_everything_is_merged_once_more_saved_and_given_out():
+def test_final_rounds_merge_save_and_release():
     syncer = Syncer(2)
     syncer.step(0, 20, finished=True)
     assert syncer.rounds.phase == "training"
@@ -33,13 +33,13 @@ def test_when_all_have_finished_everything_is_merged_once_more_saved_and_given_o
     drain(syncer, 0, 1)
     assert syncer.rounds.phase == "saving"
     assert [version.outer_step for version in syncer.rounds.current] == [21, 21]
-    assert syncer.save().told(ms.Released) == [0, 1]
+    assert syncer.save().recipients(ms.Released) == [0, 1]
     assert not syncer.rounds.done(syncer.now)
     syncer.lose(0, for_good=True)
     assert syncer.lose(1, for_good=True).rounds.done(syncer.now)
 
 
-def test_nobody_is_released_before_the_values_are_on_disk():
+def test_learners_are_released_only_after_saving():
     syncer = Syncer(1)
     syncer.step(0, 20, finished=True)
     released = []
@@ -53,15 +53,15 @@ def test_nobody_is_released_before_the_values_are_on_disk():
     assert syncer.save().got(ms.Released)
 
 
-def test_who_still_trains_is_told_to_stop_after_finish_wait():
+def test_straggler_is_stopped_after_finish_wait():
     syncer = Syncer(2, finish_wait_seconds=20)
     syncer.now = 5.0
     syncer.step(0, 20, finished=True)
     assert syncer.rounds.wake_at == 25.0
     syncer.now = 24.0
     assert not syncer.step(1, 9).got(ms.Stop)
-    assert syncer.tick(25.0).told(ms.Stop) == [1]
-    assert syncer.rounds.phase == "training"  # it comes to its next boundary first
+    assert syncer.tick(25.0).recipients(ms.Stop) == [1]
+    assert syncer.rounds.phase == "training"  # it has to reach its next step boundary first
     assert not syncer.step(1, 10).got(ms.Stop)
     assert syncer.step(1, 10, finished=True).rounds.phase == "draining"
 
@@ -75,18 +75,18 @@ def test_a_finished_learner_is_never_idle():
     assert {member.learner_id for member in syncer.rounds.present(syncer.now)} == {0, 1}
 
 
-def test_an_idle_learner_is_waited_for_until_finish_wait_is_over():
+def test_idle_learner_is_awaited_until_finish_wait():
     syncer = Syncer(2, finish_wait_seconds=60)
     syncer.now = 40.0  # 1 has been evaluating for 40 seconds
     syncer.step(0, 20, finished=True)
     assert syncer.rounds.phase == "training"
     assert syncer.tick(99.0).rounds.phase == "training"
     assert syncer.tick(100.0).rounds.phase == "draining"
-    assert syncer.told(ms.Stop) == [1]
+    assert syncer.recipients(ms.Stop) == [1]
 
 
 def at_last_rounds(num_learners, **settings):
-    """Everybody has finished, the rounds that were open are over, the last ones are not."""
+    """Return a syncer whose learners have all finished and whose final rounds are open."""
     syncer = Syncer(num_learners, **settings)
     for who in range(num_learners):
         syncer.step(who, 20, finished=True)
@@ -97,7 +97,7 @@ def at_last_rounds(num_learners, **settings):
     return syncer
 
 
-def test_a_learner_that_dies_while_all_finish_is_waited_for_until_its_time_out():
+def test_final_rounds_wait_for_a_dead_learner_until_timeout():
     syncer = at_last_rounds(2, link_timeout_seconds=10)
     syncer.now = 3.0
     syncer.lose(1)
@@ -108,7 +108,7 @@ def test_a_learner_that_dies_while_all_finish_is_waited_for_until_its_time_out()
     assert syncer.merge_all().rounds.phase == "saving"
 
 
-def test_one_that_comes_back_in_time_is_merged_in_the_last_rounds():
+def test_reconnected_learner_joins_the_final_rounds():
     syncer = at_last_rounds(2, link_timeout_seconds=10)
     held = tuple(syncer.rounds.current)
     syncer.lose(1)
@@ -116,14 +116,14 @@ def test_one_that_comes_back_in_time_is_merged_in_the_last_rounds():
     assert sorted(asked(syncer.join(1, held=held))) == [(0, (1,)), (1, (1,))]
 
 
-def test_the_last_rounds_wait_for_everybody_beyond_any_grace():
+def test_final_rounds_ignore_the_grace_window():
     syncer = at_last_rounds(2, max_grace_seconds=0)
     syncer.answer(0, syncer.open_round(0))
     assert not syncer.tick(500.0).got(MergeRound)
     assert syncer.answer(1, syncer.open_round(0)).got(MergeRound)
 
 
-def test_absent_learners_do_not_hold_up_the_end():
+def test_absent_learners_do_not_block_the_end():
     syncer = Syncer(2, link_timeout_seconds=10)
     syncer.lose(1)
     syncer.now = 9.0
@@ -132,7 +132,7 @@ def test_absent_learners_do_not_hold_up_the_end():
     assert syncer.tick(10.0).rounds.phase == "draining"
 
 
-def test_the_run_ends_when_all_that_had_finished_are_dead():
+def test_run_ends_when_all_finished_learners_are_dead():
     syncer = Syncer(2, finish_wait_seconds=60)
     syncer.step(0, 20, finished=True).lose(0).lose(1)
     assert syncer.tick(59.0).rounds.phase == "training"
@@ -140,14 +140,14 @@ def test_the_run_ends_when_all_that_had_finished_are_dead():
     assert syncer.save().rounds.done(60.0)
 
 
-def test_the_run_goes_on_waiting_when_all_have_died_before_the_end():
+def test_run_waits_if_all_learners_die_early():
     syncer = Syncer(1).lose(0)
     assert syncer.tick(10_000.0).rounds.phase == "training"
     syncer.join(0, incarnation="b").heal(0)
     assert asked(syncer.step(0, 4))
 
 
-def test_last_rounds_in_which_nobody_has_anything_do_not_keep_the_run():
+def test_empty_final_rounds_end_the_run():
     syncer = Syncer(1)
     syncer.step(0, 20, finished=True)
     drain(syncer, 0, steps=0)
@@ -155,7 +155,7 @@ def test_last_rounds_in_which_nobody_has_anything_do_not_keep_the_run():
     assert syncer.rounds.current == [FIRST, FIRST]
 
 
-def test_when_everybody_takes_leave_early_the_run_ends():
+def test_run_ends_when_all_learners_leave_early():
     syncer = Syncer(2)
     syncer.lose(0, for_good=True)
     assert syncer.rounds.phase == "training"
@@ -172,20 +172,20 @@ def finished_run():
     return syncer.save().lose(0, for_good=True)
 
 
-def test_who_comes_after_the_end_gets_everything_and_is_released():
+def test_late_joiner_gets_final_values_and_is_released():
     syncer = finished_run()
     assert syncer.rounds.done(syncer.now)
     syncer.join(4)
     assert not syncer.rounds.done(syncer.now)
     assert [publication.base for _, publication in syncer.got(ms.Publication)] == [None, None]
     assert not syncer.got(ms.Start)
-    assert syncer.acknowledge(4).told(ms.Released) == [4]
-    syncer.lose(4)  # whether it has heard of its release, nobody knows
+    assert syncer.acknowledge(4).recipients(ms.Released) == [4]
+    syncer.lose(4)  # the release may not have arrived
     assert not syncer.rounds.done(syncer.now)
     assert syncer.rounds.done(syncer.now + syncer.rounds.config.link_timeout_seconds)
 
 
-def test_a_released_learner_that_says_nothing_is_not_waited_for_long():
+def test_silent_released_learner_times_out():
     syncer = Syncer(1, link_timeout_seconds=10)
     syncer.step(0, 20, finished=True)
     drain(syncer, 0)
@@ -196,7 +196,7 @@ def test_a_released_learner_that_says_nothing_is_not_waited_for_long():
 
 
 @pytest.mark.parametrize("has_trained", [True, False])
-def test_a_learner_that_hangs_does_not_hold_up_the_end_for_ever(has_trained):
+def test_hung_learner_does_not_block_the_end(has_trained):
     syncer = Syncer(2, finish_wait_seconds=60)
     if not has_trained:
         syncer.join(1, incarnation="b").heal(1)
@@ -211,7 +211,7 @@ def test_a_learner_that_hangs_does_not_hold_up_the_end_for_ever(has_trained):
     assert syncer.rounds.done(710.0)
 
 
-def test_one_that_hung_and_comes_back_with_what_it_had_gets_the_final_values():
+def test_recovered_learner_gets_the_final_values():
     syncer = Syncer(2, finish_wait_seconds=60, link_timeout_seconds=10)
     held = tuple(syncer.rounds.current)
     syncer.lose(1)
@@ -223,11 +223,11 @@ def test_one_that_hung_and_comes_back_with_what_it_had_gets_the_final_values():
     syncer.now = 101.0
     assert not syncer.join(1, held=held).rounds.done(700.9)
     assert syncer.rounds.wake_at == 701.0
-    assert syncer.acknowledge(1).told(ms.Released) == [1]
+    assert syncer.acknowledge(1).recipients(ms.Released) == [1]
 
 
 @pytest.mark.parametrize("finished", [True, False])
-def test_who_does_not_hang_is_waited_for_until_it_has_the_final_values(finished):
+def test_responsive_learner_is_awaited_until_it_has_final_values(finished):
     syncer = Syncer(2, finish_wait_seconds=60)
     syncer.now = 40.0
     syncer.step(0, 20, finished=True)
@@ -239,16 +239,16 @@ def test_who_does_not_hang_is_waited_for_until_it_has_the_final_values(finished)
     assert not syncer.rounds.done(700.0)
 
 
-def test_a_lost_release_is_said_again():
+def test_lost_release_is_resent():
     syncer = Syncer(1)
     syncer.step(0, 20, finished=True)
     drain(syncer, 0)
     syncer.save().lose(0)
-    assert syncer.join(0, held=tuple(syncer.rounds.current)).told(ms.Released) == [0]
+    assert syncer.join(0, held=tuple(syncer.rounds.current)).recipients(ms.Released) == [0]
 
 
-def test_who_had_left_for_good_does_not_count_for_the_quorum_of_the_next_syncer():
-    for gone, quorum in (({1}, 1), (set(), 2)):  # who was away may be back
+def test_departed_learner_lowers_the_quorum_after_restart():
+    for gone, quorum in (({1}, 1), (set(), 2)):  # a disconnected learner may return
         config = SyncerConfig(num_fragments=1, expected_learners=2, min_quorum=2)
         recovered = Recovered(
             held=[Version(1, 8)], merged=[{}], known_learners={0, 1} - gone, gone_learners=gone, started=True
@@ -256,7 +256,7 @@ def test_who_had_left_for_good_does_not_count_for_the_quorum_of_the_next_syncer(
         assert Rounds(config, incarnation=2, recovered=recovered).members.quorum() == quorum
 
 
-def test_people_are_told_why_somebody_is_missing_whom_the_last_syncer_knew():
+def test_status_explains_learners_missing_after_restart():
     recovered = Recovered(held=[Version(1, 8)], merged=[{}], known_learners={0}, gone_learners=set(), started=True)
     (missing,) = Rounds(SyncerConfig(num_fragments=1), incarnation=2, recovered=recovered).members.values()
     assert missing.state(0.0) == "absent"

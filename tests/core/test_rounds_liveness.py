@@ -23,13 +23,13 @@ def test_join_time_does_not_depend_on_the_merge_rate(num_fragments, sync_every, 
     world.join(1, Speed(step_seconds=0.03, up_seconds=latency, down_seconds=latency))
     num_round_trips = math.ceil(num_fragments / 4) + 1  # four fragments at a time, then the start message
     world.run_until(world.now + num_round_trips * (2 * latency + 0.02))
-    assert world.learners[1].does == "train", world.describe()
+    assert world.learners[1].activity == "train", world.describe()
 
 
 @settings(max_examples=20)
 @given(joins_at=st.floats(0, 4), freezes_after=st.none() | st.floats(0, 1.5))
 @example(joins_at=1.0, freezes_after=0.0)
-def test_a_late_or_frozen_joiner_does_not_keep_the_run_open(joins_at, freezes_after):
+def test_late_or_frozen_joiner_does_not_block_the_end(joins_at, freezes_after):
     world = World(SyncerConfig(num_fragments=12, sync_every=4), [Speed(step_seconds=0.1)], total_steps=30)
     world.at(joins_at, lambda: world.join(1, Speed(up_seconds=0.3, down_seconds=0.3)))
     if freezes_after is not None:

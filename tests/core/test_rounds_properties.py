@@ -1,11 +1,11 @@
-"""Properties that every sequence of events must keep: raw events, senseless ones too, and faults in a whole world."""
+"""Invariants under arbitrary event sequences and under faults in a simulated cluster."""
 
 import pytest
 from hypothesis import HealthCheck, event, given, settings
 from hypothesis import strategies as st
 from rounds_by_hand import make_progress, make_update
 from rounds_learner import Speed, make_hello
-from rounds_onlooker import Onlooker
+from rounds_oracle import Oracle
 from rounds_world import NOTHING, World
 
 from hf_diloco.core import messages as ms
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.fast
 relaxed = settings(suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
 
 
-# ------------------------------------------------------------------------------------------------------- raw events
+# Arbitrary events
 
 NUM_FRAGMENTS = 3
 raw_configs = st.builds(
@@ -33,81 +33,81 @@ raw_configs = st.builds(
     finish_wait_seconds=st.just(20.0),
     on_arrival=st.sampled_from(["carry", "overwrite"]),
 )
-# each four bytes are an event: what, learner, and two numbers that choose among what there is, or nonsense
+# Each event is four bytes: its type, a learner, and two numbers that select valid or invalid arguments.
 raw_bytes = st.binary(min_size=200, max_size=900)
 
 
-def let_happen(what: int, who: int, a: int, b: int, onlooker: Onlooker, steps: dict[int, int]) -> None:
+def apply_event(what: int, who: int, a: int, b: int, oracle: Oracle, steps: dict[int, int]) -> None:
     if what >= 20:
-        what, who, a, b = make_sensible(what, who, a, b, onlooker)
-    rounds = onlooker.rounds
-    current = onlooker.rounds.current
-    seen = onlooker.learners.get(who)
+        what, who, a, b = make_sensible(what, who, a, b, oracle)
+    rounds = oracle.rounds
+    current = oracle.rounds.current
+    seen = oracle.learners.get(who)
     fragment = a % (NUM_FRAGMENTS + 1) if b == 7 else a % NUM_FRAGMENTS
     if what <= 1:
         held = [(), tuple(current), (NOTHING,) * NUM_FRAGMENTS, tuple(current[:1])][b % 4]
-        onlooker.hear(who, make_hello(f"{a // 4}", a, held))
+        oracle.deliver(who, make_hello(f"{a // 4}", a, held))
     elif what == 2:
-        onlooker.hear(who, ms.Leaving(reason="") if a >= 5 else ms.Goodbye(reason="", for_good=a == 0))
+        oracle.deliver(who, ms.Leaving(reason="") if a >= 5 else ms.Goodbye(reason="", for_good=a == 0))
     elif what == 3:
-        onlooker.let(rounds.saved)
+        oracle.apply(rounds.saved)
     elif what <= 7:
         steps[who] = steps.get(who, 0) + a % 3
         seconds = [0.0, 1e-320, 1e9, 0.5, 1.0, 1.0, 1.0, 1.0][b]
-        onlooker.hear(who, make_progress(rounds.outer_step + b - 3, steps[who], seconds, what == 4 and b == 0))
+        oracle.deliver(who, make_progress(rounds.outer_step + b - 3, steps[who], seconds, what == 4 and b == 0))
     elif what <= 12:
         open_ids = [round.id for round in rounds.open_rounds.values()]
-        choice = [*open_ids, *onlooker.known_rounds[-3:], RoundId(1, 10**6)] if a == 7 else open_ids or [RoundId(1, 1)]
+        choice = [*open_ids, *oracle.known_rounds[-3:], RoundId(1, 10**6)] if a == 7 else open_ids or [RoundId(1, 1)]
         round_id = choice[b % len(choice)]
         fragments = {round.id: round.fragment_index for round in rounds.open_rounds.values()}
         anchor = seen.versions[0] if seen and seen.versions[0] and a == 1 else current[fragments.get(round_id, 0)]
         index = fragment if a == 6 else fragments.get(round_id, fragment)
-        onlooker.hear(who, make_update(round_id, index, f"{who}/{round_id.number}", a, anchor, b * 0.3))
-    elif what <= 14 and onlooker.merging:
-        merge = onlooker.merging.pop(a % len(onlooker.merging))
-        onlooker.let(lambda now: rounds.merged(merge.round, now))
+        oracle.deliver(who, make_update(round_id, index, f"{who}/{round_id.number}", a, anchor, b * 0.3))
+    elif what <= 14 and oracle.merging:
+        merge = oracle.merging.pop(a % len(oracle.merging))
+        oracle.apply(lambda now: rounds.merged(merge.round, now))
     elif what <= 17:
         in_flight = [f for f in range(NUM_FRAGMENTS) if seen and seen.in_flight[f]]
         index = in_flight[a % len(in_flight)] if in_flight else fragment
         version = (seen.in_flight[index] if in_flight else None) or Version(1, a)
-        onlooker.hear(who, ms.Applied(fragment_index=index, version=version, digest=""))
+        oracle.deliver(who, ms.Applied(fragment_index=index, version=version, digest=""))
     elif what == 18 and a > 5:
-        onlooker.hear(who, ms.NeedFull(fragment_index=fragment))
+        oracle.deliver(who, ms.NeedFull(fragment_index=fragment))
     elif what == 18:
-        onlooker.let(rounds.saved if a == 5 else lambda now: rounds.merged(RoundId(1, b), now))
+        oracle.apply(rounds.saved if a == 5 else lambda now: rounds.merged(RoundId(1, b), now))
     else:
-        onlooker.now = rounds.wake_at if a < 4 and rounds.wake_at else onlooker.now + [0.1, 1.0, 15.0, 40.0][b % 4]
-        onlooker.let(rounds.tick)
+        oracle.now = rounds.wake_at if a < 4 and rounds.wake_at else oracle.now + [0.1, 1.0, 15.0, 40.0][b % 4]
+        oracle.apply(rounds.tick)
 
 
-def make_sensible(what: int, who: int, a: int, b: int, onlooker: Onlooker) -> tuple[int, int, int, int]:
-    """Most events are those that an honest world would bring next."""
+def make_sensible(what: int, who: int, a: int, b: int, oracle: Oracle) -> tuple[int, int, int, int]:
+    """Replace most events with ones that a correct cluster would produce next."""
     if what < 34:
-        open_rounds = [round for round in onlooker.rounds.open_rounds.values() if round.collecting]
+        open_rounds = [round for round in oracle.rounds.open_rounds.values() if round.collecting]
         waiting = [(n, who) for n, r in enumerate(open_rounds) for who in sorted(r.asked_at.keys() - r.answered)]
         if waiting and what < 30:
             n, who = waiting[a % len(waiting)]
             return 8, who, (2, 2, 3, 4, 1, 0, 5, 6)[b], n
         return 13, who, a, b
     if what < 44:
-        owing = [(who, seen) for who, seen in sorted(onlooker.learners.items()) if any(seen.in_flight)]
+        owing = [(who, seen) for who, seen in sorted(oracle.learners.items()) if any(seen.in_flight)]
         return (15, owing[a % len(owing)][0], b, b) if owing else (6, who, 1, 4)
     return 6, who, 1 + a % 2, 3 + b % 3
 
 
-def settled_onlooker(config: SyncerConfig, recovered: Recovered | None) -> Onlooker:
-    """Three learners that hold everything and train, as most interesting sequences begin."""
-    onlooker = Onlooker(config, recovered)
+def training_oracle(config: SyncerConfig, recovered: Recovered | None) -> Oracle:
+    """Return an oracle with three training learners, the starting point of most interesting sequences."""
+    oracle = Oracle(config, recovered)
     held = tuple(recovered.held) if recovered else ()
     for who in range(3):
-        onlooker.hear(who, make_hello("0", held=held))
-    onlooker.let(onlooker.rounds.saved)
+        oracle.deliver(who, make_hello("0", held=held))
+    oracle.apply(oracle.rounds.saved)
     for who in range(3):
         for index in range(NUM_FRAGMENTS):
-            version = onlooker.rounds.current[index]
-            onlooker.hear(who, ms.Applied(fragment_index=index, version=version, digest=""))
-        onlooker.hear(who, make_progress(1, 1, 1.0, finished=False))
-    return onlooker
+            version = oracle.rounds.current[index]
+            oracle.deliver(who, ms.Applied(fragment_index=index, version=version, digest=""))
+        oracle.deliver(who, make_progress(1, 1, 1.0, finished=False))
+    return oracle
 
 
 recoveries = st.builds(
@@ -125,30 +125,30 @@ recoveries = st.builds(
 
 @st.composite
 def sequences(draw):
-    """A machine that is new, or goes on after its syncer died, and the bytes of the events that follow."""
+    """Draw a new or recovered state machine and the bytes of the events to apply."""
     config, recovered = draw(raw_configs), draw(st.none() | recoveries)
-    onlooker = settled_onlooker(config, recovered) if draw(st.booleans()) else Onlooker(config, recovered)
-    return onlooker, draw(raw_bytes), draw(st.booleans())
+    oracle = training_oracle(config, recovered) if draw(st.booleans()) else Oracle(config, recovered)
+    return oracle, draw(raw_bytes), draw(st.booleans())
 
 
-def check_sequence(onlooker: Onlooker, raw: bytes, finishing: bool) -> None:
+def check_sequence(oracle: Oracle, raw: bytes, finishing: bool) -> None:
     steps = dict.fromkeys(range(3), 1)
     for index, (what, who, a, b) in enumerate(zip(*[iter(raw)] * 4, strict=False)):
-        onlooker.now += 0.05
+        oracle.now += 0.05
         if finishing and 30 <= index < 33:
-            onlooker.hear(index - 30, make_progress(9, 99, 1.0, finished=True))
-        let_happen(what % 60, who % 3, a % 8, b % 8, onlooker, steps)
-    event(f"merges: {min(onlooker.num_merges, 5)}")
-    event(f"phase: {onlooker.rounds.phase}")
+            oracle.deliver(index - 30, make_progress(9, 99, 1.0, finished=True))
+        apply_event(what % 60, who % 3, a % 8, b % 8, oracle, steps)
+    event(f"merges: {min(oracle.num_merges, 5)}")
+    event(f"phase: {oracle.rounds.phase}")
 
 
 @relaxed
 @given(sequences())
-def test_no_sequence_of_events_breaks_the_machine(sequence):
+def test_invariants_hold_for_any_event_sequence(sequence):
     check_sequence(*sequence)
 
 
-# -------------------------------------------------------------------------------------------------- faults in a world
+# Faults in a simulated cluster
 
 speeds = st.builds(
     Speed,
@@ -161,7 +161,7 @@ speeds = st.builds(
     lag=st.sampled_from([0, 0, 1, 3]),
 )
 KINDS = [
-    "cut", "silent cut", "crash", "die", "stop", "hang", "leave", "join", "take leave", "kill", "kill late",
+    "cut", "silent cut", "crash", "die", "stop", "hang", "leave", "join", "drain", "kill", "kill late",
     "break",
 ]  # fmt: skip
 faults = st.lists(
@@ -198,7 +198,7 @@ def inject(world: World, kind: str, learner_id: int, seconds: float) -> None:
         world.join(learner_id, Speed(step_seconds=0.2))
     elif kind == "kill":
         world.kill_syncer(seconds)
-    elif kind == "kill late":  # this learner takes some seconds to link again: often too many
+    elif kind == "kill late":  # this learner reconnects late, often after the timeout
         world.kill_syncer(min(seconds, 1.0), {learner_id: seconds})
     elif learner_id in world.learners:
         match kind:
@@ -211,11 +211,11 @@ def inject(world: World, kind: str, learner_id: int, seconds: float) -> None:
             case "hang":
                 world.hang(learner_id, seconds)
             case "break":
-                world.learners[learner_id].spoil()
+                world.learners[learner_id].corrupt()
             case "leave":
                 world.leave(learner_id)
-            case "take leave":
-                world.take_leave(learner_id)
+            case "drain":
+                world.drain_and_leave(learner_id)
 
 
 def check_world(world: World, faults: list[tuple[float, str, int, float]]) -> None:
@@ -245,15 +245,15 @@ def test_no_fault_stalls_the_run_or_loses_progress(world, faults):
 
 
 def check_conservation(world: World, hit: set[int]) -> None:
-    """The world has checked already that nothing is merged twice, or into a value that lacks what was before it."""
+    """Check that no step is lost. The simulation has already checked for duplicate and out-of-order merges."""
     for learner in world.processes:
         for index, own in enumerate(learner.progress.fragments):
             merged = world.merged_until.get((learner.incarnation, index), 0)
             assert merged <= learner.steps
             if world.config.on_arrival == "carry" and learner.learner_id not in hit:
                 given_up = learner.overwritten[index]
-                assert learner.steps == own.accounted_steps  # nothing was lost, and it knows, ...
-                # ... but what was late for more than 4 H steps, give or take steps that were not counted yet.
+                assert learner.steps == own.accounted_steps  # every step is accounted for
+                # Only steps that were more than 4 H steps late may be discarded, apart from steps not counted yet.
                 num_times = given_up // (4 * world.config.sync_every)
                 assert abs(learner.steps - merged - given_up) <= learner.speed.lag * num_times
                 assert num_times or not given_up

@@ -1,4 +1,4 @@
-"""How a run starts, and how its clock makes fragments due, rule by rule."""
+"""The rules for starting a run and for scheduling fragments."""
 
 import pytest
 from rounds_by_hand import FIRST, Syncer, finish_round
@@ -11,82 +11,82 @@ from hf_diloco.core.pace import MOST_OPEN_ROUNDS
 pytestmark = pytest.mark.fast
 
 
-# ------------------------------------------------------------------------------------------------------- the start
+# Starting
 
 
 def test_the_first_learner_is_asked_for_the_values():
     syncer = Syncer().join(3)
-    assert syncer.told(ms.SendValues) == [3]
+    assert syncer.recipients(ms.SendValues) == [3]
     assert not syncer.got(ms.Publication)
     syncer.save()
     assert [publication.base for _, publication in syncer.got(ms.Publication)] == [None, None]
 
 
-def test_a_learner_with_much_on_its_way_is_not_sent_more_when_it_misses_a_fragment():
+def test_full_fragment_respects_the_transfer_window():
     syncer = Syncer(1, num_fragments=8)
     current, fragments = syncer.rounds.current, syncer.rounds.members[0].fragments
     for index in range(6):
         fragments[index].in_flight = current[index]
-    assert not syncer.say(0, ms.NeedFull(fragment_index=0)).got(ms.Publication), "5 are on their way, 4 are enough"
+    assert not syncer.send(0, ms.NeedFull(fragment_index=0)).got(ms.Publication), "5 are on their way, 4 are enough"
     assert not syncer.acknowledge(0, 1).got(ms.Publication)
     ((_, publication),) = syncer.acknowledge(0, 2).got(ms.Publication)
     assert publication.fragment_index == 0
 
 
-def test_the_next_one_is_asked_if_the_supplier_dies():
+def test_next_learner_initializes_if_the_first_dies():
     syncer = Syncer().join(3)
     assert not syncer.join(5).got(ms.SendValues)
-    assert syncer.lose(3).told(ms.SendValues) == [5]
+    assert syncer.lose(3).recipients(ms.SendValues) == [5]
     assert syncer.save().got(ms.Publication)
 
 
-def test_a_supplier_that_comes_back_on_a_new_link_is_asked_again():
+def test_reconnected_first_learner_is_asked_again():
     syncer = Syncer().join(3).join(3)
-    assert syncer.told(ms.SendValues) == [3]
+    assert syncer.recipients(ms.SendValues) == [3]
 
 
-def test_nobody_trains_before_the_expected_learners_are_healed():
+def test_training_waits_for_expected_learners():
     syncer = Syncer(expected_learners=2).join(0).save()
     assert not syncer.heal(0).got(ms.Start)
     assert not syncer.join(1).got(ms.Start)
     assert not syncer.acknowledge(1, 0).got(ms.Start)
-    assert syncer.acknowledge(1, 1).told(ms.Start) == [0, 1]
+    assert syncer.acknowledge(1, 1).recipients(ms.Start) == [0, 1]
 
 
-def test_the_start_gate_opens_when_the_time_is_up():
+def test_training_starts_after_the_start_timeout():
     syncer = Syncer(expected_learners=2, start_timeout_seconds=60).join(0)
     syncer.now = 5.0
     syncer.save().heal(0)
     assert syncer.rounds.wake_at == 65.0
     assert not syncer.tick(64.9).got(ms.Start)
-    assert syncer.tick(65.0).told(ms.Start) == [0]
+    assert syncer.tick(65.0).recipients(ms.Start) == [0]
 
 
-def test_who_joins_later_trains_as_soon_as_it_is_healed():
+def test_late_joiner_starts_once_it_has_all_fragments():
     syncer = Syncer(1).join(1)
     assert not syncer.got(ms.Start)
-    assert syncer.heal(1).told(ms.Start) == [1]
+    assert syncer.heal(1).recipients(ms.Start) == [1]
 
 
-def test_a_lost_start_is_said_again():
+def test_lost_start_is_resent():
     syncer = Syncer().join(0).save().heal(0)
     assert syncer.got(ms.Start)
     syncer.lose(0)
-    assert syncer.join(0, held=(FIRST, FIRST)).told(ms.Start) == [0]
+    assert syncer.join(0, held=(FIRST, FIRST)).recipients(ms.Start) == [0]
 
 
-def test_a_newcomer_has_few_full_fragments_under_way():
+def test_joiner_has_few_full_fragments_in_flight():
     syncer = Syncer(1, num_fragments=8, sync_every=8).join(1)
     assert len(syncer.got(ms.Publication)) == 4
     syncer.acknowledge(1, 0)
     assert [publication.fragment_index for _, publication in syncer.got(ms.Publication)] == [4]
 
 
-# ------------------------------------------------------------------------------------------------- clock and due rule
+# Scheduling
 
 
 @pytest.mark.parametrize(("num_fragments", "sync_every"), [(24, 24), (8, 24), (5, 12), (6, 4), (1, 7)])
-def test_fragment_p_is_due_at_floor_p_h_over_p(num_fragments, sync_every):
+def test_fragment_schedule(num_fragments, sync_every):
     syncer = Syncer(1, num_fragments=num_fragments, sync_every=sync_every)
     for fragment in list(syncer.rounds.open_rounds):
         finish_round(syncer, fragment, [0])  # due at t = 1
@@ -100,7 +100,7 @@ def test_fragment_p_is_due_at_floor_p_h_over_p(num_fragments, sync_every):
         assert sorted(due.get(g, [])) == expected, g
 
 
-def test_with_the_default_the_first_merges_are_closer():
+def test_default_interval_merges_more_often_at_first():
     def num_due(**settings):
         due, counts = DueFragments(SyncerConfig(**settings)), []
         for step in range(1, 501):
@@ -117,7 +117,7 @@ def test_with_the_default_the_first_merges_are_closer():
 
 
 @pytest.mark.parametrize(("min_quorum", "t"), [(1, 9), (2, 6), (3, 3)])
-def test_t_is_the_kth_largest_global_step(min_quorum, t):
+def test_outer_step_is_the_kth_largest_global_step(min_quorum, t):
     syncer = Syncer(3, min_quorum=min_quorum)
     syncer.step(0, 3).step(1, 9).step(2, 6)
     assert syncer.rounds.outer_step == t
@@ -125,7 +125,7 @@ def test_t_is_the_kth_largest_global_step(min_quorum, t):
     assert syncer.rounds.outer_step >= t
 
 
-def test_k_is_lowered_to_those_present_and_t_never_goes_back():
+def test_outer_step_is_monotonic_with_fewer_than_k_learners():
     syncer = Syncer(2, min_quorum=2)
     syncer.step(0, 9)
     assert syncer.rounds.outer_step == 1
@@ -134,7 +134,7 @@ def test_k_is_lowered_to_those_present_and_t_never_goes_back():
     assert syncer.rounds.outer_step == 9
 
 
-def test_t_jumping_over_several_periods_makes_each_fragment_due_once():
+def test_clock_jump_makes_each_fragment_due_once():
     syncer = Syncer(1)
     syncer.step(0, 23)
     assert [(round.fragment_index, round.outer_step) for round in syncer.rounds.open_rounds.values()] == [
@@ -143,7 +143,7 @@ def test_t_jumping_over_several_periods_makes_each_fragment_due_once():
     ]
 
 
-def test_due_again_while_queued_keeps_its_place_and_takes_the_newer_step():
+def test_queued_fragment_keeps_its_place_when_due_again():
     syncer = Syncer(1, num_fragments=4, sync_every=4, overlap_steps=1)
     syncer.step(0, 4)
     first = next(iter(syncer.rounds.open_rounds))
@@ -157,7 +157,7 @@ def test_due_again_while_queued_keeps_its_place_and_takes_the_newer_step():
     assert [version.outer_step for version in syncer.rounds.current] == [8, 1, 10, 11]
 
 
-def test_a_fragment_whose_round_is_open_does_not_hold_up_the_others():
+def test_open_round_does_not_block_other_fragments():
     syncer = Syncer(1, num_fragments=2, sync_every=4)
     syncer.step(0, 4)
     slow = syncer.open_round(0)
@@ -169,20 +169,20 @@ def test_a_fragment_whose_round_is_open_does_not_hold_up_the_others():
     assert syncer.rounds.current[1].outer_step == 14
 
 
-def test_at_most_so_many_rounds_are_open():
+def test_open_rounds_are_limited():
     syncer = Syncer(1, num_fragments=12, sync_every=12, overlap_steps=2)
     syncer.step(0, 12)
-    assert len(syncer.rounds.open_rounds) == 2  # tau, as long as nothing is known of the network
+    assert len(syncer.rounds.open_rounds) == 2  # tau, until round times are measured
     syncer.now += 30.0
     finish_round(syncer, next(iter(syncer.rounds.open_rounds)), [0])
     syncer.step(0, 24)
     assert len(syncer.rounds.open_rounds) == MOST_OPEN_ROUNDS
 
 
-# -------------------------------------------------------------------------------------------------- what people see
+# Status
 
 
-def test_people_are_told_of_a_silent_learner_before_it_is_idle():
+def test_status_reports_a_silent_learner_before_it_is_idle():
     syncer = Syncer(2)
     one = syncer.rounds.members[1]
     assert (one.state(4.9), one.note(4.9)) == ("training", "")

@@ -1,4 +1,4 @@
-"""Whole runs in virtual time, with the numbers that they must reach."""
+"""Complete runs in virtual time, with the results that they must reach."""
 
 from statistics import mean
 
@@ -17,7 +17,7 @@ def make_world(speeds, *, total_steps, seed=0, **settings):
 
 
 def steady_merges(world):
-    """Those after the first two periods and before the last rounds."""
+    """Return the merges after the first two periods and before the final rounds."""
     warm = 2 * world.config.sync_every
     return [merge for merge in world.merges if merge.phase == "training" and merge.action.version.outer_step > warm]
 
@@ -31,7 +31,7 @@ def share_of_merges(world, learner_id):
 
 
 def effective_sync_every(world):
-    """Outer steps between two merges of one fragment, from the merges themselves."""
+    """Return the measured number of outer steps between merges of a fragment."""
     last, gaps = {}, []
     for merge in steady_merges(world):
         fragment, outer_step = merge.action.fragment_index, merge.action.version.outer_step
@@ -45,12 +45,12 @@ def merges_between(world, start, end):
     return [merge for merge in world.merges if start <= merge.time < end]
 
 
-# --------------------------------------------------------------------------------------------------- return trips
+# Latency
 
 
 @pytest.mark.parametrize("num_fragments", [24, 8])
 @pytest.mark.parametrize("trip", [0.1, 0.5, 1.0, 2.0, 3.0, 5.0])
-def test_return_trips_of_some_inner_steps(trip, num_fragments):
+def test_return_trips_longer_than_a_step(trip, num_fragments):
     speed = Speed(step_seconds=1.0, jitter=1.1, up_seconds=trip / 2, down_seconds=trip / 2, link_jitter=1.2)
     world = make_world([speed] * 4, total_steps=150, num_fragments=num_fragments)
     world.run(1000)
@@ -62,7 +62,7 @@ def test_return_trips_of_some_inner_steps(trip, num_fragments):
     assert world.rounds.effective_sync_every == pytest.approx(effective_sync_every(world), rel=0.1)
 
 
-def test_h_in_effect_tells_of_a_slow_line_before_each_fragment_has_come_round_twice():
+def test_effective_interval_shows_a_slow_network_early():
     world = make_world([Speed()] * 2, total_steps=200)
     world.run_until(60)
     assert world.rounds.effective_sync_every == pytest.approx(24, rel=0.1)
@@ -74,7 +74,7 @@ def test_h_in_effect_tells_of_a_slow_line_before_each_fragment_has_come_round_tw
 
 
 @pytest.mark.parametrize("slow_trip", [1.0, 3.0])
-def test_one_learner_far_away(slow_trip):
+def test_one_distant_learner(slow_trip):
     near, far = Speed(jitter=1.1), Speed(jitter=1.1, up_seconds=slow_trip / 2, down_seconds=slow_trip / 2)
     world = make_world([near, near, near, far], total_steps=200)
     world.run(1000)
@@ -92,7 +92,7 @@ def test_two_processes_on_two_busy_cores(seed):
     assert effective_sync_every(world) <= 1.3 * 24
 
 
-def test_two_busy_processes_that_are_held_up_now_and_then():
+def test_occasionally_delayed_learners():
     speed = Speed(step_seconds=0.01, jitter=2.0, up_seconds=0.002, down_seconds=0.002, link_jitter=4.0)
     world = make_world([speed] * 2, total_steps=500, num_fragments=6)
     for n in range(1, 25):
@@ -102,10 +102,10 @@ def test_two_busy_processes_that_are_held_up_now_and_then():
     assert mean_participants(world) >= 0.9 * 2
 
 
-# ----------------------------------------------------------------------------------------------- unequal learners
+# Unequal learners
 
 
-def test_one_of_two_is_four_times_slower():
+def test_one_learner_four_times_slower():
     fast, slow = Speed(step_seconds=0.25), Speed(step_seconds=1.0)
     world = make_world([fast, slow], total_steps=400)
     world.run(300)
@@ -113,33 +113,34 @@ def test_one_of_two_is_four_times_slower():
     assert mean_participants(world) >= 1.9
     assert all(world.merged_share(who) >= 0.95 for who in (0, 1))
     finished_at = world.learners[0].finished_at
-    assert finished_at <= 400 * 0.25 * 1.02  # the fast one never waited ...
+    assert finished_at <= 400 * 0.25 * 1.02  # the fast learner never waited
     steady = [merge for merge in steady_merges(world) if merge.time < finished_at]
-    assert (steady[-1].time - steady[0].time) / (len(steady) - 1) == pytest.approx(0.25, rel=0.05)  # ... nor did merges
-    assert world.learners[1].steps <= 105  # its clock follows the others': it ends when they do
+    # merges did not wait either
+    assert (steady[-1].time - steady[0].time) / (len(steady) - 1) == pytest.approx(0.25, rel=0.05)
+    assert world.learners[1].steps <= 105  # its global step follows the faster learner, so both end together
 
 
-def test_a_slow_learner_of_several_ranks_is_merged_with_the_others():
-    """It executes a plan one step late, and more is published in that time than it may plan."""
+def test_slow_multi_rank_learner_is_merged_with_the_others():
+    """It executes operations one step late, and more are published in that time than it may plan."""
     world = make_world([Speed(step_seconds=0.25), Speed(step_seconds=0.5, jitter=1.1, lag=1)], total_steps=400)
     world.run(300)
     world.check_everything_merged()
     assert mean_participants(world) >= 0.9 * 2
 
 
-def test_a_learner_beyond_the_longest_grace_is_merged_late_and_loses_nothing():
+def test_learner_slower_than_max_grace_loses_nothing():
     world = make_world([Speed(step_seconds=0.25), Speed(step_seconds=2.0)], total_steps=400, max_grace_seconds=0.5)
     world.run(300)
     world.check_everything_merged()
-    assert len(world.rejected) > 20  # it is late again and again
+    assert len(world.rejected) > 20  # it is repeatedly late
     assert share_of_merges(world, 1) < 0.8
     assert world.merged_share(1) == 1.0
 
 
-# ------------------------------------------------------------------------------------------------- stops and jumps
+# Pauses and clock jumps
 
 
-def test_k_is_m_and_a_stopped_learner_comes_back_in_mid_round():
+def test_full_quorum_waits_for_a_briefly_paused_learner():
     world = make_world([Speed()] * 2, total_steps=150, min_quorum=2, link_timeout_seconds=10)
     world.at(60.2, lambda: world.stop(1, 6.0))
     world.run(400)
@@ -149,7 +150,7 @@ def test_k_is_m_and_a_stopped_learner_comes_back_in_mid_round():
     assert mean_participants(world) == 2  # it was asked once, and its answer was in time
 
 
-def test_k_is_m_and_without_a_stopped_learner_nothing_is_merged():
+def test_full_quorum_pauses_merges_while_a_learner_is_stopped():
     world = make_world([Speed()] * 2, total_steps=150, min_quorum=2, link_timeout_seconds=10)
     world.at(60.2, lambda: world.stop(1, 30.0))
     world.run(400)
@@ -157,11 +158,11 @@ def test_k_is_m_and_without_a_stopped_learner_nothing_is_merged():
     assert not merges_between(world, 62.5, 90.0)
     assert len(merges_between(world, 90.0, 106.0)) >= 24  # all that was due meanwhile
     assert mean_participants(world) == 2
-    assert world.learners[0].finished_at == pytest.approx(150.0, abs=0.5)  # it has trained on
+    assert world.learners[0].finished_at == pytest.approx(150.0, abs=0.5)  # it kept training
     assert world.rounds.effective_sync_every <= 1.3 * 24
 
 
-def test_t_jumps_by_five():
+def test_outer_step_jumps_by_five():
     def jump(clock):
         clock.keep_up(clock.global_step + 5)
 
@@ -187,7 +188,7 @@ def test_a_learner_late_twice_in_a_row_loses_nothing():
     world.check_everything_merged()
 
 
-def test_a_learner_that_misses_two_versions():
+def test_learner_misses_two_versions():
     world = make_world([Speed()] * 2, total_steps=150, num_fragments=4, sync_every=8, link_timeout_seconds=5)
     world.at(40.2, lambda: world.cut(1, 20.0))
     world.run_until(60.0)
@@ -199,11 +200,11 @@ def test_a_learner_that_misses_two_versions():
     world.check_everything_merged()
     key = (world.learners[1].incarnation, 0)
     assert before[key] <= 41
-    assert world.merged_until[key] == world.learners[1].steps  # the steps of the silence too
+    assert world.merged_until[key] == world.learners[1].steps  # including the steps made while disconnected
     assert len(world.processes) == 2
 
 
-def test_a_restarted_learner_loses_at_most_what_was_not_merged():
+def test_restarted_learner_loses_only_unmerged_steps():
     world = make_world([Speed()] * 2, total_steps=150, link_timeout_seconds=5)
     world.at(60.2, lambda: world.crash(1, restart_after=8.0))
     world.run(400)
@@ -212,11 +213,11 @@ def test_a_restarted_learner_loses_at_most_what_was_not_merged():
     for fragment in range(24):
         assert died.steps - world.merged_until[died.incarnation, fragment] <= 24 + 2
     world.check_everything_merged(0, 1)
-    assert len(merges_between(world, 60.2, 70.0)) >= 9  # the other one's merges go on
+    assert len(merges_between(world, 60.2, 70.0)) >= 9  # the other learner is still merged
     assert all(merge.learner_ids == {0, 1} for merge in merges_between(world, 75.0, 140.0))
 
 
-def test_a_learner_in_a_long_evaluation_is_idle_then_back():
+def test_long_evaluation_makes_a_learner_idle():
     world = make_world([Speed()] * 3, total_steps=200, min_quorum=3)
     world.at(60.2, lambda: world.hang(2, 50.0))
     world.run(600)
@@ -226,7 +227,7 @@ def test_a_learner_in_a_long_evaluation_is_idle_then_back():
     assert mean_participants(world) == 3
 
 
-def test_one_of_two_dies_for_good_and_the_other_ends_the_run_alone():
+def test_survivor_finishes_the_run_alone():
     world = make_world([Speed()] * 2, total_steps=150, min_quorum=2, link_timeout_seconds=10)
     world.at(60.2, lambda: world.crash(1))
     world.run(400)
@@ -236,16 +237,16 @@ def test_one_of_two_dies_for_good_and_the_other_ends_the_run_alone():
     world.check_everything_merged(0)
 
 
-def test_a_new_process_begins_where_the_one_that_was_left_is():
+def test_restarted_learner_starts_at_the_current_step():
     world = make_world([Speed()] * 2, total_steps=150, min_quorum=2)
     world.at(60.2, lambda: world.crash(1, restart_after=40.0))
     world.run(400)
     world.check_everything_merged(0, 1)
     assert mean_participants(world) == 2
-    assert [learner.steps for learner in world.processes][2] == pytest.approx(50, abs=3)  # of 150, 100 had gone
+    assert [learner.steps for learner in world.processes][2] == pytest.approx(50, abs=3)  # it joined at step 100 of 150
 
 
-# ------------------------------------------------------------------------------------------------------ the end
+# End of a run
 
 
 def test_learners_finish_at_different_times_and_one_is_dead():
@@ -257,7 +258,7 @@ def test_learners_finish_at_different_times_and_one_is_dead():
     assert first < last <= first + 20 + 0.7 + 0.1
     world.check_everything_merged(0, 1)
     assert all(world.learners[who].released for who in (0, 1))
-    assert world.now <= last + 10  # nobody waited for the dead one
+    assert world.now <= last + 10  # the run did not wait for the dead learner
 
 
 def test_finish_wait_bounds_a_straggler():
@@ -276,7 +277,7 @@ def test_finish_wait_bounds_a_straggler():
 
 
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
-def test_overwrite_loses_what_was_in_flight_and_carry_does_not(on_arrival):
+def test_only_overwrite_loses_steps_in_flight(on_arrival):
     speed = Speed(up_seconds=1.0, down_seconds=1.0, jitter=1.1)
     world = make_world([speed] * 2, total_steps=150, on_arrival=on_arrival)
     world.run(600)
@@ -285,11 +286,11 @@ def test_overwrite_loses_what_was_in_flight_and_carry_does_not(on_arrival):
     assert mean_participants(world) >= 1.8
 
 
-# ------------------------------------------------------------------------------------------------------ leave taken
+# Leaving
 
 
 def left_at(world, learner_id):
-    """When it was gone; all that it had done must be merged by then."""
+    """Return when a learner left, checking that all its steps were merged by then."""
     learner = world.learners[learner_id]
     while learner.alive:
         assert not world.done
@@ -300,39 +301,39 @@ def left_at(world, learner_id):
 
 
 @pytest.mark.parametrize("num_learners", [1, 3])
-def test_who_takes_leave_is_merged_at_once(num_learners):
+def test_leaving_learner_is_merged_immediately(num_learners):
     world = make_world([Speed()] * num_learners, total_steps=200, sync_every=100, num_fragments=4)
-    world.at(120.2, lambda: world.take_leave(0))
+    world.at(120.2, lambda: world.drain_and_leave(0))
     world.run_until(121.0)
     assert left_at(world, 0) <= 124.0
     world.run(600)
 
 
 @pytest.mark.parametrize("before", ["evaluation", "lost link"])
-def test_who_takes_leave_after_a_silence_is_merged(before):
-    """It counted as idle, and takes no further step that would end that."""
+def test_idle_learner_is_merged_when_it_leaves(before):
+    """It makes no further step that would end its idle state."""
     world = make_world([Speed()] * 2, total_steps=300, sync_every=100, num_fragments=4)
     world.at(60.2, lambda: world.hang(1, 50.0) if before == "evaluation" else world.cut(1, 50.0))
-    world.at(61.2, lambda: world.take_leave(1))
+    world.at(61.2, lambda: world.drain_and_leave(1))
     world.run_until(62.0)
     assert left_at(world, 1) <= 115.0
     world.run(600)
 
 
-def test_who_takes_leave_while_the_syncer_is_dead_waits_for_the_next_one():
+def test_leaving_learner_waits_for_a_restarted_syncer():
     world = make_world([Speed()] * 2, total_steps=300, sync_every=100, num_fragments=4)
     world.at(60.2, lambda: world.kill_syncer(40.0))
-    world.at(61.2, lambda: world.take_leave(1))
+    world.at(61.2, lambda: world.drain_and_leave(1))
     world.run_until(62.0)
     assert left_at(world, 1) <= 106.0
     world.run(600)
 
 
-# --------------------------------------------------------------------------------------------- syncers that die
+# Syncer failures
 
 
 @pytest.mark.parametrize("down_seconds", [0.5, 45.0])
-def test_learners_train_on_without_a_syncer_and_all_is_merged(down_seconds):
+def test_steps_trained_during_a_syncer_outage_are_merged(down_seconds):
     world = make_world([Speed(jitter=1.1)] * 3, total_steps=200, num_fragments=8)
     world.at(60.2, lambda: world.kill_syncer(down_seconds))
     world.run(600)
@@ -341,8 +342,8 @@ def test_learners_train_on_without_a_syncer_and_all_is_merged(down_seconds):
     assert len(merges_between(world, 60.2 + down_seconds, 66.0 + down_seconds)) >= 2
 
 
-def test_nothing_is_lost_when_the_holder_of_the_newest_values_comes_late():
-    """It alone was merged for some time; then the syncer dies, and it is away for longer than the link time-out."""
+def test_late_reconnect_after_syncer_restart_loses_nothing():
+    """Only this learner was merged before the syncer died, and it reconnects after the timeout."""
     world = make_world([Speed()] * 2, total_steps=200, num_fragments=4, sync_every=4)
     world.at(60.2, lambda: world.cut(0, 10.0))
     world.at(70.0, lambda: world.kill_syncer(0.1, late={0: 0.5, 1: 20.0}))
@@ -350,7 +351,7 @@ def test_nothing_is_lost_when_the_holder_of_the_newest_values_comes_late():
     world.check_everything_merged()
 
 
-def test_a_syncer_that_dies_when_all_is_saved_ends_the_run():
+def test_syncer_restart_after_final_save_ends_the_run():
     world = make_world([Speed()] * 2, total_steps=50, num_fragments=4, sync_every=4)
     while world.rounds.phase != "finished":
         world.run_until(world.now + 0.01)
@@ -360,9 +361,9 @@ def test_a_syncer_that_dies_when_all_is_saved_ends_the_run():
     assert world.learners[0].released
 
 
-def test_a_syncer_that_dies_when_everybody_has_gone_ends_the_run():
+def test_syncer_restart_after_all_learners_left_ends_the_run():
     world = make_world([Speed()] * 2, total_steps=50, num_fragments=4, sync_every=4)
     while not all(learner.released for learner in world.learners.values()):
         world.run_until(world.now + 0.001)
-    world.kill_syncer(5.0)  # what they said at parting has not arrived
+    world.kill_syncer(5.0)  # their goodbye messages are lost
     world.run(100)

@@ -23,7 +23,7 @@ def router():
     return router
 
 
-def test_nothing_of_an_old_session_reaches_the_learner(router):
+def test_messages_of_old_sessions_are_dropped(router):
     router.on_down(COORDINATOR)
     assert not router.accepts(1, PUBLICATION)
     assert router.on_routes(ms.ShardRoutes(session="second", endpoints=())) == {1: ms.Attach(session="second")}
@@ -33,7 +33,7 @@ def test_nothing_of_an_old_session_reaches_the_learner(router):
     assert router.accepts(1, PUBLICATION)
 
 
-def test_an_ask_that_its_publication_has_overtaken_is_dropped(router):
+def test_request_overtaken_by_its_publication_is_dropped(router):
     assert router.accepts(1, PUBLICATION)
     assert not router.accepts(COORDINATOR, ms.Ask(round=ms.RoundId(1, 7), fragment_index=1))
     assert router.accepts(COORDINATOR, ms.Ask(round=ms.RoundId(1, 8), fragment_index=1))
