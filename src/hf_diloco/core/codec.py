@@ -1,20 +1,17 @@
-"""Wire formats: how fp32 differences travel as bytes.
+"""Wire formats for fp32 differences. This is the reference implementation, in tensor operations.
 
-| format | bits a value | one block of 128 values |
+| Format | Bits per value | One block of 128 values |
 |---|---|---|
 | fp32 | 32     | no blocks; exact |
-| bf16 | 16     | no blocks; rounded to the nearest |
-| int8 | 8.125  | step (bf16), then one signed byte a value: value = step · byte |
+| bf16 | 16     | no blocks; rounded to nearest |
+| int8 | 8.125  | step (bf16), then one signed byte per value: value = step · byte |
 | int4 | 4.125  | scale (bf16), then 64 bytes of two values each: value = scale · level |
 | int2 | 2.25   | a small and a large magnitude (bf16), then 32 bytes of four values each: value = ±magnitude |
 
-The levels of int4 are E3M0, a sign and three bits of exponent: 0, ±2^-6, ±2^-5, … ±1 (Streaming DiLoCo, arXiv
-2501.18512, section 2.3; Decoupled DiLoCo, arXiv 2604.21428, table 10: it costs no quality). Step and scale are bf16
-because it has the range of fp32, and because its 8 bits times a 7-bit integer or a power of two are exact in fp32:
-decoding does not round, hence gives the same bits everywhere. The last block is filled up with zeros.
-
-Rounding is to the nearest and differs between machines for denormal numbers at most (some processors flush them).
-Numbers are in the byte order of the machine, which is little-endian wherever torch runs.
+The int4 levels are E3M0: 0, ±2^-6, ±2^-5, … ±1 (arXiv 2501.18512, section 2.3; arXiv 2604.21428, table 10, finds no
+loss of quality). Step and scale are bf16, which has the range of fp32, and whose product with a 7-bit integer or a
+power of two is exact in fp32. Decoding therefore never rounds and is identical on all machines. Encoding differs only
+on processors that flush denormals. The last block is zero-padded. Numbers are little-endian, as in PyTorch.
 """
 
 from __future__ import annotations
@@ -30,22 +27,22 @@ from hf_diloco.core.memory import new_buffer, new_scratch
 from hf_diloco.core.settings import WIRE_FORMATS
 from hf_diloco.errors import ConfigError, MessageError
 
-Slabs = Callable[[], Iterable[Tensor]]  # a flat vector as `slabs` gives it, each time it is asked for
+Slabs = Callable[[], Iterable[Tensor]]  # each call iterates over a flat vector, slab by slab
 
-_BLOCK = 128  # values with a common step or scale
-_SLAB = 4096 * _BLOCK  # values that are worked on at a time: the temporaries stay in the processor's cache
+BLOCK_VALUES = 128  # values that share a step or scale
+_SLAB = 4096 * BLOCK_VALUES  # values processed at a time, so that temporaries stay in cache
 _SCALE_BYTES = 2
-_ROW_BYTES = {name: num_bytes for name, (num_values, num_bytes) in WIRE_FORMATS.items() if num_values == _BLOCK}
-_BF16_MAX = torch.finfo(torch.bfloat16).max
-# The largest step of finite values, 2^121 · 129/128: the largest fp32 over 127, in bf16. 127 times it is finite.
-_INT8_MAX_STEP = 2.0**121 * 129 / 128
+_ROW_BYTES = {name: num_bytes for name, (num_values, num_bytes) in WIRE_FORMATS.items() if num_values == BLOCK_VALUES}
+BF16_MAX = torch.finfo(torch.bfloat16).max
+# The largest fp32 divided by 127, in bf16. Its product with 127 is finite.
+INT8_MAX_STEP = 2.0**121 * 129 / 128
 
 
 def encoded_size(num_values: int, wire_format: str) -> int:
-    """Number of bytes that :func:`encode` makes of ``num_values`` values.
+    """Return the number of bytes in an encoded vector.
 
     Raises:
-        ConfigError: unknown ``wire_format``.
+        ConfigError: The wire format is unknown.
     """
     if wire_format not in WIRE_FORMATS:
         raise ConfigError(f"wire_format must be one of {', '.join(WIRE_FORMATS)}, got {wire_format!r}")
@@ -54,22 +51,14 @@ def encoded_size(num_values: int, wire_format: str) -> int:
 
 
 def encode(tensor: Tensor, wire_format: str, *, minus: Tensor | None = None) -> Tensor:
-    """The bytes of a tensor in a wire format.
+    """Encode a floating-point tensor of any shape into a new uint8 vector of :func:`encoded_size` bytes.
 
-    Every finite value stays finite. NaN and infinity stay what they are in fp32 and bf16, so that the receiver sees
-    and refuses them; blocks with a common scale cannot carry them.
-
-    Args:
-        tensor: Any shape, floating point. Never changed; the result does not share its memory.
-        wire_format: "fp32", "bf16", "int8", "int4" or "int2".
-        minus: Of the same shape: what is encoded is the difference to it, which needs no memory.
-
-    Returns:
-        uint8, one dimension, ``encoded_size(tensor.numel(), wire_format)`` bytes.
+    Finite values stay finite. fp32 and bf16 preserve NaN and infinity, so that the receiver can reject them. With
+    ``minus``, the difference ``tensor - minus`` is encoded without being allocated.
 
     Raises:
-        ConfigError: unknown ``wire_format``.
-        ValueError: NaN or infinity, with an integer format.
+        ConfigError: The wire format is unknown.
+        ValueError: A value is NaN or infinite, and the format is an integer one.
     """
     flat = tensor.detach().reshape(-1)
     data = new_buffer(encoded_size(len(flat), wire_format), torch.uint8, device=flat.device)
@@ -85,7 +74,7 @@ def encode(tensor: Tensor, wire_format: str, *, minus: Tensor | None = None) -> 
 
 
 def encode_slab(values: Tensor, wire_format: str, out: Tensor) -> None:
-    """:func:`encode` one of the :func:`slabs` into its place among :func:`encoded_slabs`."""
+    """Encode one of :func:`slabs` into the matching one of :func:`encoded_slabs`."""
     if wire_format in _ROW_BYTES:
         {"int8": _encode_int8, "int4": _encode_int4, "int2": _encode_int2}[wire_format](_blocks(values), out)
     else:
@@ -93,7 +82,7 @@ def encode_slab(values: Tensor, wire_format: str, out: Tensor) -> None:
 
 
 def decode_slab(encoded: Tensor, wire_format: str, out: Tensor) -> Tensor:
-    """The other way round. Returns ``out``, which is fp32."""
+    """Decode one of :func:`encoded_slabs` into the fp32 vector ``out`` and return it."""
     if wire_format in _ROW_BYTES:
         _write(out, encoded, {"int8": _decode_int8, "int4": _decode_int4, "int2": _decode_int2}[wire_format])
         return out
@@ -101,19 +90,12 @@ def decode_slab(encoded: Tensor, wire_format: str, out: Tensor) -> Tensor:
 
 
 def decode(data: Tensor, wire_format: str, shape: Sequence[int]) -> Tensor:
-    """The values that :func:`encode` made these bytes of, as far as the format keeps them.
+    """Decode a uint8 vector into a new fp32 tensor of the given shape.
 
-    Args:
-        data: uint8, one dimension; comes from a peer. Not changed.
-        wire_format: As it was encoded.
-        shape: Of the tensor that was encoded.
-
-    Returns:
-        fp32, of that shape. Finite if all that was encoded was finite; bytes made up by a peer may
-        give NaN or infinity, which :class:`~hf_diloco.core.merge.MergeAccumulator` refuses.
+    Malformed bytes may give NaN or infinity, which :class:`~hf_diloco.core.merge.MergeAccumulator` rejects.
 
     Raises:
-        MessageError: unknown format, not as many bytes as the shape asks for, or a scale that no encoder makes.
+        MessageError: The format is unknown, the length does not match the shape, or a scale is invalid.
     """
     values = new_buffer(math.prod(shape), device=data.device)
     for _ in decoded_slabs(data, wire_format, len(values), out=values):
@@ -122,13 +104,7 @@ def decode(data: Tensor, wire_format: str, shape: Sequence[int]) -> Tensor:
 
 
 def decoded_slabs(data: Tensor, wire_format: str, num_values: int, *, out: Tensor | None = None) -> Iterator[Tensor]:
-    """As :func:`decode`, but :func:`slabs` of the values one by one, each as soon as it is decoded.
-
-    Args:
-        data, wire_format: As for :func:`decode`.
-        num_values: That were encoded.
-        out: flat fp32, where the values go; default: each slab takes the place of the one before.
-    """
+    """Decode like :func:`decode`, but yield one slab at a time. Without ``out``, each overwrites the previous one."""
     if wire_format not in WIRE_FORMATS:
         raise MessageError(f"unknown wire format {wire_format!r}; known are {', '.join(WIRE_FORMATS)}")
     if data.dtype != torch.uint8 or data.shape != (encoded_size(num_values, wire_format),):
@@ -136,7 +112,7 @@ def decoded_slabs(data: Tensor, wire_format: str, num_values: int, *, out: Tenso
             f"{num_values} values in {wire_format} are {encoded_size(num_values, wire_format)} bytes, "
             f"got shape {tuple(data.shape)} of {data.dtype}"
         )
-    if not data.is_contiguous() or data.storage_offset() % 4:  # viewing it in another dtype needs that
+    if not data.is_contiguous() or data.storage_offset() % 4:  # required for a view as another dtype
         data = data.clone(memory_format=torch.contiguous_format)
     room = new_slab(data)
     begin = 0
@@ -147,9 +123,9 @@ def decoded_slabs(data: Tensor, wire_format: str, num_values: int, *, out: Tenso
 
 
 def digest(tensor: Tensor) -> str:
-    """XXH3 of the values as little-endian fp32: 32 hex digits. Equal if the values are, bit for bit.
+    """Return the XXH3 hash of the values as little-endian fp32, in 32 hex digits.
 
-    It is as fast as memory, and finds what chance has changed; who holds the run's token could forge it.
+    It detects accidental corruption at memory speed. It is not cryptographic: a holder of the token could forge it.
     """
     hashed = xxhash.xxh3_128()
     for values in slabs(tensor.detach().reshape(-1)):
@@ -158,53 +134,52 @@ def digest(tensor: Tensor) -> str:
 
 
 def slabs(flat: Tensor) -> Iterator[Tensor]:
-    """Views of a vector, one behind the other, that are small enough to stay in the processor's cache."""
+    """Yield consecutive views of a vector that are small enough to stay in cache."""
     return (flat[start : start + _SLAB] for start in range(0, len(flat), _SLAB))
 
 
 def encoded_slabs(data: Tensor, wire_format: str) -> Iterator[Tensor]:
-    """Where in encoded data the bytes of each slab are: as values, or as rows of one block each."""
+    """Yield the encoded data of each slab, as values or as rows of one block each."""
     if wire_format not in _ROW_BYTES:
         return slabs(data.view(torch.float32 if wire_format == "fp32" else torch.bfloat16))
     rows = data.view(-1, _ROW_BYTES[wire_format])
-    return (rows[start : start + _SLAB // _BLOCK] for start in range(0, len(rows), _SLAB // _BLOCK))
+    return (rows[start : start + _SLAB // BLOCK_VALUES] for start in range(0, len(rows), _SLAB // BLOCK_VALUES))
 
 
 def new_slab(beside: Tensor) -> Tensor:
-    """fp32 for one slab on the same device. To be used again and again: fresh memory costs more than the arithmetic."""
+    """Allocate one fp32 slab on the same device. Reuse it: page faults cost more than the arithmetic."""
     return new_scratch(_SLAB, beside.device)
 
 
 def _within_bf16(values: Tensor) -> Tensor:
-    """Finite values above the largest bf16 made that; they would be rounded to infinity."""
-    if torch.dot(values, values) < _BF16_MAX:  # the cheapest way to know that none is
+    """Clamp finite values that would round to infinity in bf16."""
+    if torch.dot(values, values) < BF16_MAX:  # the cheapest check for large values
         return values
-    return torch.where(values.isinf(), values, values.clamp(-_BF16_MAX, _BF16_MAX))
+    return torch.where(values.isinf(), values, values.clamp(-BF16_MAX, BF16_MAX))
 
 
 # ----------------------------------------------------------------------------------------- blocks with one scale each
 
 
 def _blocks(values: Tensor) -> Tensor:
-    """fp32, (number of blocks, 128); the last one filled up with zeros."""
+    """Return zero-padded fp32 blocks of shape (blocks, 128)."""
     values = values.to(torch.float32)
-    if padding := -len(values) % _BLOCK:
+    if padding := -len(values) % BLOCK_VALUES:
         values = torch.nn.functional.pad(values, (0, padding))
-    return values.view(-1, _BLOCK)
+    return values.view(-1, BLOCK_VALUES)
 
 
 def _write(out: Tensor, rows: Tensor, decode_rows: Callable[[Tensor, Tensor], None]) -> None:
     """Decode rows into a flat vector, which may end within the last one."""
-    if len(out) % _BLOCK == 0:
-        decode_rows(rows, out.view(-1, _BLOCK))
+    if len(out) % BLOCK_VALUES == 0:
+        decode_rows(rows, out.view(-1, BLOCK_VALUES))
         return
-    whole = torch.empty(len(rows), _BLOCK, dtype=torch.float32, device=out.device)
+    whole = torch.empty(len(rows), BLOCK_VALUES, dtype=torch.float32, device=out.device)
     decode_rows(rows, whole)
     out.copy_(whole.view(-1)[: len(out)])
 
 
 def _largest(blocks: Tensor) -> Tensor:
-    """Largest absolute value of each block, (number of blocks, 1)."""
     largest = blocks.abs().amax(dim=1, keepdim=True)
     if not torch.isfinite(largest).all():
         raise ValueError("int8, int4 and int2 cannot carry NaN or infinity; has the training diverged?")
@@ -212,7 +187,7 @@ def _largest(blocks: Tensor) -> Tensor:
 
 
 def _write_scale(rows: Tensor, scale: Tensor) -> Tensor:
-    """Write the scales into the rows as bf16; return them as fp32 divisors, 1 instead of 0."""
+    """Write the scales as bf16 and return them as fp32 divisors, with 1 in place of 0."""
     rounded = scale.to(torch.bfloat16)
     rows[:, :_SCALE_BYTES] = rounded.view(torch.uint8)
     divisor = rounded.to(torch.float32)
@@ -232,17 +207,17 @@ def _encode_int8(blocks: Tensor, rows: Tensor) -> None:
 
 
 def _decode_int8(rows: Tensor, out: Tensor) -> None:
-    step = _read_scale(rows, _INT8_MAX_STEP)
+    step = _read_scale(rows, INT8_MAX_STEP)
     out.copy_(rows[:, _SCALE_BYTES:].view(torch.int8)).mul_(step)
 
 
 def _encode_int4(blocks: Tensor, rows: Tensor) -> None:
-    """Codes: bits 0-2 are 0 for zero, else 7 plus the level's exponent; bit 3 is the sign. The first of a pair is low.
+    """Write 4-bit codes, low nibble first: bits 0-2 are 0 for zero or 7 plus the exponent, and bit 3 is the sign.
 
-    The nearest power of two is found on the bits of a float: adding half to the mantissa carries into the exponent
-    from 1.5 on. Only below the smallest level the nearest is another rule: 2^-7 and more goes up to 2^-6.
+    Adding half to a float's mantissa carries into the exponent from 1.5 upward, which rounds to the nearest power of
+    two. Below the smallest level, 2^-7 and above round up to 2^-6.
     """
-    bits = blocks.div(_write_scale(rows, _largest(blocks).clamp_(max=_BF16_MAX))).view(torch.int32)
+    bits = blocks.div(_write_scale(rows, _largest(blocks).clamp_(max=BF16_MAX))).view(torch.int32)
     exponent = bits.bitwise_right_shift(23).to(torch.uint8)  # biased: 127 for 1; the cast cuts off the sign
     nearest = bits.add(1 << 22).bitwise_right_shift_(23).to(torch.uint8)
     codes = torch.maximum(nearest.clamp_(120, 127).sub_(120), exponent.clamp_(119, 120).sub_(119))
@@ -252,7 +227,7 @@ def _encode_int4(blocks: Tensor, rows: Tensor) -> None:
 
 
 def _int4_pairs() -> Tensor:
-    """The two fp32 levels of each byte, as one int64, so that one look-up fetches both."""
+    """Return the two fp32 levels of each byte as one int64, so that one lookup fetches both."""
     levels = [0.0, *(2.0**exponent for exponent in range(-6, 1))]
     levels += [-level for level in levels]
     pairs = torch.tensor([[levels[byte & 15], levels[byte >> 4]] for byte in range(256)], dtype=torch.float32)
@@ -265,11 +240,11 @@ _INT4_PAIRS = _int4_pairs()
 def _decode_int4(rows: Tensor, out: Tensor) -> None:
     codes = rows[:, _SCALE_BYTES:].to(torch.int32).view(-1)
     levels = _INT4_PAIRS.to(rows.device).index_select(0, codes).view(torch.float32).view(out.shape)
-    torch.mul(levels, _read_scale(rows, _BF16_MAX), out=out)
+    torch.mul(levels, _read_scale(rows, BF16_MAX), out=out)
 
 
 def _encode_int2(blocks: Tensor, rows: Tensor) -> None:
-    """Codes: bit 0 selects the large magnitude and bit 1 is the sign. The first of four values is lowest.
+    """Write 2-bit codes, lowest bits first: bit 0 selects the large magnitude and bit 1 is the sign.
 
     The magnitudes are the means of the block's small and large values (two iterations of Lloyd's algorithm). The error
     is therefore shorter than the block, which error feedback needs to converge. If a block contains a zero, its small
@@ -286,11 +261,11 @@ def _encode_int2(blocks: Tensor, rows: Tensor) -> None:
         torch.gt(sizes, threshold, out=is_large)
         num_large = is_large.sum(1, keepdim=True)
         total_large = (sizes * is_large).sum(1, keepdim=True)
-        small = (total - total_large).clamp_(min=0) / (_BLOCK - num_large).clamp_(min=1) * has_no_zero
+        small = (total - total_large).clamp_(min=0) / (BLOCK_VALUES - num_large).clamp_(min=1) * has_no_zero
         large = total_large / num_large.clamp_(min=1)
         threshold = (small + large) / 2
-    _write_scale(rows, (small * largest).clamp_(max=_BF16_MAX))
-    _write_scale(rows[:, _SCALE_BYTES:], (large * largest).clamp_(max=_BF16_MAX))
+    _write_scale(rows, (small * largest).clamp_(max=BF16_MAX))
+    _write_scale(rows[:, _SCALE_BYTES:], (large * largest).clamp_(max=BF16_MAX))
     codes = is_large.to(torch.uint8).add_(blocks.signbit().view(torch.uint8), alpha=2).view(torch.int32)
     codes |= codes >> 6
     rows[:, 2 * _SCALE_BYTES :] = (codes | codes >> 12).to(torch.uint8)
@@ -300,7 +275,7 @@ _INT2_CODES = torch.tensor([[byte >> shift & 3 for shift in (0, 2, 4, 6)] for by
 
 
 def _decode_int2(rows: Tensor, out: Tensor) -> None:
-    small = _read_scale(rows, _BF16_MAX)
-    large = _read_scale(rows[:, _SCALE_BYTES:], _BF16_MAX)
+    small = _read_scale(rows, BF16_MAX)
+    large = _read_scale(rows[:, _SCALE_BYTES:], BF16_MAX)
     codes = _INT2_CODES.to(rows.device).index_select(0, rows[:, 2 * _SCALE_BYTES :].to(torch.int32).view(-1))
     torch.gather(torch.cat([small, large, -small, -large], dim=1), 1, codes.view(out.shape), out=out)

@@ -1,13 +1,12 @@
-"""The merge: what learners' pseudogradients of one fragment become together.
+"""Merges the learners' pseudogradients of one fragment, with token weights and radial-directional averaging (RDA).
 
-Source: Decoupled DiLoCo (arXiv 2604.21428): token weights and radial-directional averaging (RDA). With
-φ(x) = x / ‖x‖ and φ(0) = 0,
+From Decoupled DiLoCo (arXiv 2604.21428), with φ(x) = x / ‖x‖ and φ(0) = 0:
 
     RDA({Δ_m, w_m}) = (Σ w_m ‖Δ_m‖ / Σ w_m) · φ(Σ w_m φ(Δ_m) / Σ w_m)
 
-for each row of a matrix (of an embedding: for each token), and for a vector as a whole. The paper prints the first
-factor as a mean of vectors; the mean of the norms is meant. Everything is summed up update by update, in one vector, so
-memory does not grow with the number of learners. The order of arrival changes the result by rounding only.
+This applies to each row of a matrix or embedding, and to a vector as a whole. The paper prints the first factor as a
+mean of vectors, but means the mean of the norms. Updates accumulate in one vector, so memory does not grow with the
+number of learners. Their order affects only the rounding.
 """
 
 from __future__ import annotations
@@ -28,17 +27,13 @@ from hf_diloco.core.settings import MERGE_RULES
 # One number per row. NumPy rounds them as torch does, with a fraction of the overhead per operation.
 _PerRow = NDArray[np.float64]
 
-# Directions whose mean is shorter than this have cancelled: what is left of unit vectors is rounding (fp32: 6e-8 each).
+# A shorter mean direction is only the rounding error of unit vectors that cancel (6e-8 each in fp32).
 _CANCELLED = 1e-5
-_FEW = 256  # values whose squares are summed up in fp32
+_CHUNK = 256  # values per fp32 sum of squares
 
 
 def pseudogradient(global_value: Tensor, local_value: Tensor) -> Tensor:
-    """``global_value - local_value`` in fp32: what the outer optimizer takes for a gradient (Δ of the paper).
-
-    Raises:
-        ValueError: the shapes differ.
-    """
+    """Return ``global_value - local_value`` in fp32, the paper's Δ. Raises ``ValueError`` if the shapes differ."""
     if global_value.shape != local_value.shape:
         raise ValueError(
             f"global value of shape {tuple(global_value.shape)}, local value of shape {tuple(local_value.shape)}"
@@ -47,12 +42,10 @@ def pseudogradient(global_value: Tensor, local_value: Tensor) -> Tensor:
 
 
 def token_weight(tokens: int, steps: int) -> float:
-    """Weight of an update that ``steps`` inner steps made of ``tokens`` tokens: tokens · (tokens / steps).
-
-    Both more work and more work per step count. 0.0 if ``steps`` is 0: nothing to merge.
+    """Return an update's weight, tokens · (tokens / steps), or 0 without steps.
 
     Raises:
-        ValueError: one of them is negative.
+        ValueError: An argument is negative.
     """
     if tokens < 0 or steps < 0:
         raise ValueError(f"tokens and steps must not be negative, got tokens={tokens}, steps={steps}")
@@ -60,59 +53,42 @@ def token_weight(tokens: int, steps: int) -> float:
 
 
 def weighted_average(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """Σ w_m Δ_m / Σ w_m of one tensor position.
-
-    Args:
-        tensors: One tensor per learner, all of the same shape.
-        weights: Their weights; they need not sum to 1.
-
-    Returns:
-        A new tensor of that shape; fp32, or fp64 if they are.
-
-    Raises:
-        ValueError: as :func:`radial_directional_average`.
-    """
+    """Return Σ w_m Δ_m / Σ w_m. Arguments and errors are those of :func:`radial_directional_average`."""
     return _merge(tensors, weights, directional=False)
 
 
 def radial_directional_average(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """RDA of one tensor position (the equation above): of each row, mean norm times direction of the mean direction.
-
-    Unlike a plain average it does not shrink when learners moved in different directions. Where the directions cancel,
-    there is none to keep: φ(0) = 0.
+    """Return the RDA of each row. Unlike an average, it does not shrink when learners move in different directions.
 
     Args:
         tensors: One tensor per learner, all of the same shape.
-        weights: Their weights; they need not sum to 1.
+        weights: Their weights, which need not sum to 1.
 
     Returns:
-        A new tensor of that shape; fp32, or fp64 if they are. Norms are taken in fp64.
+        A new fp32 tensor of that shape, or fp64 for fp64 inputs. Rows whose directions cancel are zero.
 
     Raises:
-        ValueError: not as many weights as tensors; different shapes; a weight is negative or not finite, or all are
-            zero; a tensor holds NaN or infinity.
+        ValueError: Lengths or shapes differ, a weight is negative, all weights are zero, or an input is not finite.
     """
     return _merge(tensors, weights, directional=True)
 
 
 class MergeAccumulator:
-    """Merges the updates of one fragment as they arrive.
-
-    Holds one fp32 vector of the fragment's length, however many updates are added.
+    """Merges the updates of one fragment as they arrive, in one fp32 vector.
 
     Args:
-        fragment: Whose updates these are.
+        fragment: The fragment that the updates belong to.
         merge: The merge rule. "auto" and "orthogonal" accumulate like "rda" and differ in the outer step.
-        room: fp32, at least as long as the fragment, to sum up in; default: new memory.
+        room: An fp32 buffer for the sum, at least as long as the fragment. By default, one is allocated.
 
     Raises:
-        ValueError: ``merge`` is something else.
+        ValueError: The merge rule is unknown.
     """
 
     def __init__(self, fragment: Fragment, merge: str, room: Tensor | None = None) -> None:
         if merge not in MERGE_RULES:
             raise ValueError(f"merge must be one of {', '.join(MERGE_RULES)}, got {merge!r}")
-        self.num_updates = 0  # with weight; others are not counted
+        self.num_updates = 0  # with a positive weight
         self.total_weight = 0.0
         self.room = torch.empty(fragment.num_parameters) if room is None else room
         self._fragment = fragment
@@ -122,17 +98,16 @@ class MergeAccumulator:
     def add(
         self, update: Slabs | Tensor, weight: float, norms: Tensor | None = None, *, in_place: bool = False
     ) -> float:
-        """Take one learner's update in; with weight 0 it is checked and has no effect. Returns its norm.
+        """Add one learner's update and return its norm. An update of weight 0 is only checked.
 
         Args:
-            update: The pseudogradient of the fragment. Not kept.
+            update: The fragment's pseudogradient. No reference to it is kept.
             weight: See :func:`token_weight`.
-            norms: What :func:`row_norms` says of it, if that is known.
-            in_place: Allow the update's slabs to be overwritten, which is faster and gives the same bits.
+            norms: The update's :func:`row_norms`, if already known.
+            in_place: Allow the update's slabs to be overwritten, which is faster and gives an identical result.
 
         Raises:
-            ValueError: wrong length, NaN or infinity, or a weight that is negative or not finite. The accumulator is
-                then as it was before.
+            ValueError: The length is wrong, the weight is negative, or an input is not finite. Nothing was added.
         """
         _check_weight(weight)
         if isinstance(update, Tensor):
@@ -151,10 +126,10 @@ class MergeAccumulator:
         return norm
 
     def result(self) -> Tensor:
-        """The merged pseudogradient, a flat fp32 vector: the one that was summed up in. No update comes after it.
+        """Finish the merge in place and return the flat pseudogradient. No update may follow.
 
         Raises:
-            ValueError: no update with weight has been added.
+            ValueError: No update had a positive weight.
         """
         _check_total(self.total_weight)
         merged = self.room[: self._fragment.num_parameters]
@@ -185,10 +160,10 @@ class MergeAccumulator:
 
 
 def row_norms(fragment: Fragment, flat: Slabs) -> Tensor:
-    """Euclidean norm of each row of a flat vector's slices, in fp64; NaN or infinite where a value is.
+    """Return the Euclidean norm of each row in fp64. NaN and infinity propagate.
 
     Raises:
-        ValueError: it has not as many values as the fragment.
+        ValueError: The vector's length differs from the fragment's.
     """
     num_rows = sum(_num_rows(piece.shape) for piece in fragment.slices)
     num_values = 0
@@ -204,21 +179,19 @@ def row_norms(fragment: Fragment, flat: Slabs) -> Tensor:
 
 
 def squared_norm(values: Tensor) -> float:
-    """Of a flat slab, the same for any number of threads."""
+    """Return a slab's squared norm, independent of the number of threads."""
     return float(_squares(values.view(1, -1))[0])
 
 
 def _squares(values: Tensor) -> _PerRow:
-    """Of the rows' norms. Summing up few values in fp32 loses nothing that matters, and is faster than fp64."""
+    """Return the squared row norms. Short sums in fp32 are accurate enough, and faster than fp64."""
     num_rows, width = values.shape
-    if width <= _FEW or width % _FEW == 0:
-        norms = torch.linalg.vector_norm(values.view(-1, min(width, _FEW)), dim=1)
+    if width <= _CHUNK or width % _CHUNK == 0:
+        norms = torch.linalg.vector_norm(values.view(-1, min(width, _CHUNK)), dim=1)
         squares: _PerRow = np.square(norms.numpy(force=True), dtype=np.float64)
-        if width > _FEW:  # summed by torch, whose order of addition stored runs replay with
+        if width > _CHUNK:  # summed by torch, whose order of addition stored runs replay with
             squares = torch.from_numpy(squares.reshape(num_rows, -1)).sum(1).numpy()
-        if (
-            squares.min() > 1e-25 and squares.max() < 1e35
-        ):  # else squares of single values may be out of the range of fp32
+        if squares.min() > 1e-25 and squares.max() < 1e35:  # otherwise squares may leave the range of fp32
             return squares
     wide = values.to(torch.float64)
     if num_rows == 1:
@@ -228,17 +201,16 @@ def _squares(values: Tensor) -> _PerRow:
 
 
 def _num_rows(shape: Sequence[int]) -> int:
-    """A vector or a single value is one row."""
     return shape[0] if len(shape) > 1 else 1
 
 
 def _parts(fragment: Fragment, flat: Iterable[Tensor]) -> Iterator[tuple[slice, int, Tensor]]:
-    """The slabs of a flat vector as rows: which of the fragment's they are, the first value, the rows.
+    """Split slabs into matrices, and yield each one's row range, its offset in the fragment and its values.
 
-    Where a slab or a slice ends within a row, that is in two parts, each a row with fewer values.
+    A row that crosses a slab boundary is yielded in two parts.
     """
     pieces = iter(fragment.slices)
-    begin = end = width = row = within = 0  # within: values of the row that were in the slab before
+    begin = end = width = row = within = 0  # within: values of the row in earlier slabs
     for slab in flat:
         first = 0
         size = slab.numel()
@@ -260,9 +232,9 @@ def _parts(fragment: Fragment, flat: Iterable[Tensor]) -> Iterator[tuple[slice, 
 
 
 class _Mean:
-    """How updates are summed up: their mean; or, for each row, that of their directions, and that of their norms.
+    """Tracks the per-row factors of a running average or RDA.
 
-    Directions are summed up in units of the first, which so is kept as it is: one update merges to itself.
+    Directions are summed in units of the first update, so that a single update merges to exactly itself.
     """
 
     def __init__(self, dtype: torch.dtype, *, directional: bool) -> None:
@@ -280,7 +252,7 @@ class _Mean:
     def add(
         self, norms: _PerRow, weight: float, total_weight: float, *, in_place: bool
     ) -> Callable[[Tensor, Tensor, slice], object]:
-        """One more update; what is to be done with rows of the sum so far and of the update."""
+        """Count an update and return the function that adds its rows to those of the sum."""
         self._num_updates += 1
         share = weight / total_weight
         units = np.where(norms == 0, 0.0, np.reciprocal(norms) * weight)
@@ -300,7 +272,7 @@ class _Mean:
 
     @np.errstate(all="ignore")
     def factors(self, lengths: _PerRow, total_weight: float) -> _PerRow:
-        """What the rows of the sum, which are so long, are to be multiplied by."""
+        """Return the final factors for rows of the sum with these lengths."""
         has_cancelled = lengths * self._units <= _CANCELLED * total_weight
         return np.where(has_cancelled, 0.0, self._norms / lengths)
 

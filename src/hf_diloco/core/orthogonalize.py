@@ -61,7 +61,7 @@ def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str) -> None:
 
 @contextmanager
 def _single_thread() -> Iterator[None]:
-    """BLAS splits sums between threads, so a replay with another thread count would round differently."""
+    """Limit BLAS to one thread, because its rounding depends on the thread count and replays must match."""
     num_threads = torch.get_num_threads()
     if num_threads == 1:
         yield

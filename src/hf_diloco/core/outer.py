@@ -1,7 +1,6 @@
-"""The outer optimizer: how a merged pseudogradient moves the global value of a fragment.
+"""The outer optimizer, which applies a merged pseudogradient to a fragment's global value.
 
-Source: DiLoCo (arXiv 2311.08105), Decoupled DiLoCo (arXiv 2604.21428): SGD with Nesterov momentum on Θ, with the
-merged Δ in place of a gradient:
+DiLoCo (arXiv 2311.08105) and Decoupled DiLoCo (arXiv 2604.21428) use SGD with Nesterov momentum on the merged Δ:
 
     b ← μ b + Δ          (b = Δ at the first step)
     u = Δ + μ b          with Nesterov momentum, u = b without
@@ -34,16 +33,16 @@ from hf_diloco.core.settings import SyncerConfig
 
 
 class OuterOptimizer:
-    """Moves named global values, in place.
+    """Updates named global values in place.
 
     Args:
-        values: The global values by name, fp32. They may lie in shared memory; they are never replaced.
-        lr: Outer learning rate. 1 without momentum sets the global value to the merged local one.
-        momentum: μ of SGD; 0 turns momentum off, and ``nesterov`` with it. None selects the default momentum.
-        nesterov: Look ahead by one step of the momentum.
+        values: The fp32 global values by name. They are never replaced, so they may be in shared memory.
+        lr: Outer learning rate. Without momentum, 1 sets the global value to the merged local one.
+        momentum: μ of SGD. 0 disables momentum, and ``None`` selects the default momentum.
+        nesterov: Use Nesterov momentum.
 
     Raises:
-        ValueError: a value is not fp32, or ``lr`` is negative.
+        ValueError: A value is not fp32, or ``lr`` is negative.
     """
 
     def __init__(
@@ -77,21 +76,17 @@ class OuterOptimizer:
         return optimizer
 
     def step(self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1) -> None:
-        """Move every value by one outer step.
-
-        Args:
-            pseudogradients: The merged Δ of each value, same names, shapes and dtype.
-            num_learners: The number of learners whose updates were merged.
+        """Take one outer step with the merged Δ of each value, from this many learners.
 
         Raises:
-            ValueError: a name is missing or unknown, or a shape or dtype differs; no value has moved then.
+            ValueError: The names, shapes or dtypes differ from those of the values. No value has changed.
         """
         for _ in self.moved_slabs(pseudogradients, num_learners):
             pass
 
     @torch.no_grad()
     def moved_slabs(self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1) -> Iterator[Tensor]:
-        """As :meth:`step`, but gives the slabs of the values, each as soon as it has moved. All must be taken."""
+        """Step like :meth:`step`, and yield each updated slab. The caller must exhaust the iterator."""
         self._check(pseudogradients, "pseudogradient")
         momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
         if not momentum:
@@ -118,14 +113,14 @@ class OuterOptimizer:
                 yield moving.sub_(mean, alpha=lr * momentum if self._nesterov else lr)
 
     def state_dict(self) -> dict[str, Tensor]:
-        """The momentum of each value by name; empty before the first step and without momentum. Not copies."""
+        """Return the momentum buffers by name, without copying. It is empty until a step has used momentum."""
         return dict(self._buffers)
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Go on from a copy of what :meth:`state_dict` returned; empty: from no momentum.
+        """Load a copy of :meth:`state_dict`. An empty one resets the momentum.
 
         Raises:
-            ValueError: a name is missing or unknown, or a shape or dtype differs.
+            ValueError: The names, shapes or dtypes differ from those of the values.
         """
         if state:
             self._check(state, "momentum")
@@ -149,7 +144,7 @@ def _slabs(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
 
 
 def _shortening(parts: Iterable[tuple[Tensor, ...]], momentum: float) -> float:
-    """‖Δ‖ / ‖Δ + μ b‖ of parts of Δ and b, each of which is looked at once."""
+    """Return ‖Δ‖ / ‖Δ + μ b‖, in one pass over the slabs of Δ and b."""
     own = both = 0.0
     room = torch.empty(0)
     for delta, mean in parts:

@@ -1,4 +1,4 @@
-"""The initial values, sent once, by the first learner; and what becomes of the running statistics among them."""
+"""Receives the initial model from the first learner, and averages its buffers at the end of the run."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.syncer.disk.checkpoint import check_plain_name
 from hf_diloco.syncer.state import GlobalState
 
-_NAMED = 3  # buffers, in a warning
+_NAMED = 3  # buffers listed in a warning
 
 
 class Supply:
-    """Collects what a learner sends of the model: fragments, constants (frozen parameters, buffers), files."""
+    """Collects the model's fragments, constants (frozen parameters and buffers) and files from a learner."""
 
     def __init__(self) -> None:
         self.complete = False
         self.constants: dict[str, Tensor] = {}
         self.files: dict[str, bytes] = {}
-        self.settled = False  # the constants are no longer those of earlier checkpoints
-        self.running: set[str] = set()  # the running statistics among them that are as the run began
-        self._statistics: dict[int, dict[str, Tensor]] = {}  # of each learner that has come to its end
-        self._of_leavers: dict[int, dict[str, Tensor]] = {}  # of each that took leave before
+        self.settled = False  # the constants differ from those of earlier checkpoints
+        self.running: set[str] = set()  # running statistics that still have their initial values
+        self._statistics: dict[int, dict[str, Tensor]] = {}  # from learners that finished
+        self._early_statistics: dict[int, dict[str, Tensor]] = {}  # from learners that left early
         self.final_buffers: Tensor | None = None  # the averaged buffers in safetensors format, for the learners
         self._supplier: int | None = None
         self._fragments: set[int] = set()
@@ -39,12 +39,10 @@ class Supply:
         self.complete = True
 
     def take(self, learner_id: int, message: ms.Message, payload: Tensor | None, state: GlobalState) -> bool:
-        """Take in one message; True when it was the last one.
-
-        Values go into ``state`` at once. A second supplier (the first one died) begins anew.
+        """Store one message and return whether it was the last. If another learner takes over, the upload restarts.
 
         Raises:
-            MessageError: the payload is missing, of the wrong size, or not finite; or something was left out.
+            MessageError: The payload is missing, has the wrong size or is not finite, or a fragment was omitted.
         """
         if self.complete:
             if isinstance(message, ms.SupplyFile) and payload is not None:  # training has changed the configuration
@@ -75,10 +73,10 @@ class Supply:
         return self.complete
 
     def take_statistic(self, learner_id: int, message: ms.Statistic, payload: Tensor | None) -> None:
-        """Take in a buffer as it is at the end of one learner.
+        """Store a learner's final value of a buffer.
 
         Raises:
-            MessageError: it is not one of the constants, or not finite.
+            MessageError: The buffer is unknown or not finite.
         """
         if payload is None:
             raise MessageError("Statistic needs a payload")
@@ -93,20 +91,17 @@ class Supply:
         self._statistics.setdefault(learner_id, {})[message.name] = value
 
     def take_leave(self, learner_id: int) -> None:
-        """What this learner has sent of a buffer is used only if nobody comes to the end with it."""
+        """Use this learner's buffers only if no learner finishes with them."""
         if learner_id in self._statistics:
-            self._of_leavers[learner_id] = self._statistics.pop(learner_id)
+            self._early_statistics[learner_id] = self._statistics.pop(learner_id)
 
     def settle(self, tokens: Mapping[int, int]) -> str | None:
-        """Make the final buffers: floating ones by average, weighted by the learners' tokens.
+        """Average floating-point buffers, weighted by tokens, and take counters from the first learner.
 
-        The others (counters) are those of the first learner.
-
-        Returns:
-            A warning, if learners have trained, but none has sent what its running statistics are.
+        Returns a warning if learners trained but none sent its running statistics.
         """
         sent: set[str] = set()
-        for learners in (self._statistics, self._of_leavers):
+        for learners in (self._statistics, self._early_statistics):
             for name in {name for values in learners.values() for name in values} - sent:
                 held = {who: values[name] for who, values in sorted(learners.items()) if name in values}
                 self.constants[name], self.settled = _average(held, tokens), True
@@ -114,7 +109,7 @@ class Supply:
         if sent:
             content = save({name: self.constants[name] for name in sent})
             self.final_buffers = torch.frombuffer(bytearray(content), dtype=torch.uint8)
-        self.running -= sent  # a syncer that goes on from here has nothing to warn of
+        self.running -= sent  # a resumed syncer need not warn about them
         if not self.running or not any(tokens.values()):
             return None
         names = sorted(self.running)

@@ -1,4 +1,4 @@
-"""The global parameters: true values, published values, outer optimizer, one fragment at a time."""
+"""The global parameters: true values, published values and the outer optimizer of each fragment."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ _NO_CHANGE = torch.empty(0, dtype=torch.uint8)
 
 @dataclass(frozen=True)
 class SavedFragment:
-    """One fragment as a checkpoint keeps it."""
+    """One fragment of a checkpoint."""
 
     version: Version
     digest: str  # of the published value
-    merged: Mapping[int, str]  # id of the last update of each learner that is in it
-    tensors: Mapping[str, Tensor]  # value, published and, if there is any, momentum; flat fp32
+    merged: Mapping[int, str]  # ID of each learner's last merged update
+    tensors: Mapping[str, Tensor]  # flat fp32: value, published and optionally momentum
 
 
 def published_tensors(layout: FragmentLayout, published: Sequence[Tensor]) -> dict[str, Tensor]:
@@ -48,15 +48,15 @@ def published_tensors(layout: FragmentLayout, published: Sequence[Tensor]) -> di
 
 
 class GlobalState:
-    """Theta, Theta-hat and outer momentum of every fragment, as flat fp32 tensors on the CPU.
+    """Holds the true value, published value and outer momentum of every fragment, as flat fp32 CPU tensors.
 
-    The published value (Theta-hat) is what learners hold. A merge moves the true value (Theta) by one outer step and
-    the published one by the decoded difference to it, so that what rounding loses goes into the next publication.
+    Learners hold the published value (Theta-hat). A merge moves the true value (Theta) by one outer step, and the
+    published value by the decoded difference, so rounding errors carry over into the next publication.
 
     Args:
         layout: The fragments of the model.
         config: The run's settings.
-        incarnation: Of the syncer process.
+        incarnation: The number of this syncer process in the run.
         owned: The fragments whose tensors are kept; by default all. The others have only their metadata.
         store_remote: Takes the initial value of a fragment that is not owned.
     """
@@ -81,9 +81,9 @@ class GlobalState:
         self.published = [torch.zeros(size) for size in sizes]
         self.digests = [""] * len(sizes)
         self.versions = [Version(incarnation, 0)] * len(sizes)
-        self.merged: list[dict[int, str]] = [{} for _ in sizes]  # of each learner the last update that is in it
+        self.merged: list[dict[int, str]] = [{} for _ in sizes]  # each learner's last merged update
         self.gate = FragmentGate()
-        self._previous: list[Tensor | None] = [None] * len(sizes)  # published before; only for `overwrite`
+        self._previous: list[Tensor | None] = [None] * len(sizes)  # previous published value, for `overwrite`
         # The encoded step from the previous published value to the current one, or a function that reads it from disk.
         self._differences: list[Tensor | Callable[[], Tensor | None] | None] = [None] * len(sizes)
         self._outer = [
@@ -123,10 +123,10 @@ class GlobalState:
         return MergeAccumulator(self.layout.fragments[fragment_index], self._config.merge, room)
 
     def pseudogradient(self, fragment_index: int, shipped: Slabs, *, stale_anchor: bool) -> Slabs:
-        """What a learner's shipped difference (anchor - value) means for the merge.
+        """Return the pseudogradient for a learner's difference (anchor - value).
 
-        Under `carry` it is the pseudogradient. Under `overwrite` the pseudogradient is taken from the current
-        published value (paper App. D.2), which is one version ahead of the anchor if that is stale.
+        Under `carry` it is the difference itself. Under `overwrite` it is relative to the current published value
+        (appendix D.2 of the paper), which is one version ahead of a stale anchor.
         """
         published = self.published[fragment_index]
         previous = self._previous[fragment_index]
@@ -138,10 +138,7 @@ class GlobalState:
         )
 
     def merge(self, fragment_index: int, merged: Tensor, version: Version, updates: Mapping[int, str]) -> None:
-        """Take the outer step with the merged pseudogradient (flat fp32); make and remember the publication.
-
-        ``updates`` are those that are part of it, by learner id.
-        """
+        """Take the outer step and encode the publication. ``updates`` maps learner IDs to the merged update IDs."""
         published = self.published[fragment_index]
         if self._config.on_arrival == "overwrite":
             self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
@@ -150,7 +147,7 @@ class GlobalState:
         self.note_merge(fragment_index, FragmentInfo(version, digest(published), dict(updates)))
 
     def _publish(self, value: Iterable[Tensor], published: Tensor) -> Tensor:
-        """Move the published value to the true one, as near as the wire format can; what is sent for it."""
+        """Move the published value as close to the true one as the format allows, and return the encoded step."""
         wire_format = self._config.wire_format
         room = new_slab(published)
         difference = new_buffer(encoded_size(len(published), wire_format), torch.uint8)
@@ -189,22 +186,20 @@ class GlobalState:
         self._previous = [None] * len(self.published)
 
     def settle(self) -> None:
-        """Theta := Theta-hat, so that the final values are exactly what every learner holds."""
+        """Set the true values to the published ones, so that the final model is exactly what learners hold."""
         for value, published in zip(self.values, self.published, strict=True):
             value.copy_(published)
 
     def tensors(self) -> dict[str, Tensor]:
-        """The published values by parameter name, in their shapes."""
+        """Return the published values by parameter name."""
         return published_tensors(self.layout, self.published)
 
     @property
     def size_bytes(self) -> int:
-        """Memory that the values take, with all that is kept of them."""
+        """The memory of all values, differences and momentum buffers."""
         momentum = [buffer for outer in self._outer for buffer in outer.state_dict().values()]
         held = [*self.values, *self.published, *self._previous, *self._differences, *momentum]
         return sum(tensor.nbytes for tensor in held if isinstance(tensor, Tensor))
-
-    # ------------------------------------------------------------------------------------------------- kept, given back
 
     def live_tensors(self, fragment_index: int) -> dict[str, Tensor]:
         """Return the tensors that a checkpoint stores, without copying. Other threads must hold :attr:`gate`."""
@@ -232,10 +227,9 @@ class GlobalState:
     def replay(
         self, fragment_index: int, difference: Tensor, version: Version, expected: str, updates: Mapping[int, str]
     ) -> bool:
-        """Take what a merge published once more: Theta := Theta-hat, the momentum stays as it is.
+        """Apply a difference from the journal to the published and true values. The momentum is unchanged.
 
-        Returns:
-            False, and nothing has changed, if the value that comes of it has not the ``expected`` digest.
+        Returns ``False`` and changes nothing if the result does not have the ``expected`` digest.
         """
         published = self.published[fragment_index]
         value = decode(difference, self._config.wire_format, published.shape).add_(published)
@@ -247,7 +241,7 @@ class GlobalState:
         return True
 
     def stamp(self, fragment_index: int, incarnation: int) -> None:
-        """Give it a version of this syncer incarnation; who holds the value need not be sent it again."""
+        """Assign a version of this syncer incarnation, which learners can adopt without a download."""
         self.versions[fragment_index] = Version(incarnation, self.versions[fragment_index].outer_step)
         self._differences[fragment_index] = _NO_CHANGE
         if self._config.on_arrival == "overwrite":

@@ -27,7 +27,7 @@ from hf_diloco.syncer.state import GlobalState
 
 logger = logging.getLogger(__name__)
 
-_START_OVER_AFTER = 3  # refused updates in a row: the learner gets the global parameters anew
+_START_OVER_AFTER = 3  # consecutive rejections after which a learner reloads the global parameters
 
 
 @dataclass
@@ -219,10 +219,10 @@ class Updates:
             self.owner.handle(command)
 
 
-_WINDOW = 32  # accepted updates of a fragment that its bound is taken from
-_FEWEST = 8  # before so many there is no bound
+_WINDOW = 32  # recent updates per fragment that determine the bound
+_MIN_UPDATES = 8  # updates needed for a bound
 _TIMES_MEDIAN = 100.0  # the bound; a learning rate that warms up or restarts stays well below
-_NEW_NORMAL = 8  # refusals of a fragment in a row, none accepted: not a broken learner, the run has changed
+_RESET_AFTER = 8  # consecutive rejections that reset a fragment's bound, because the whole run has changed
 
 
 class Inspector:
@@ -237,11 +237,11 @@ class Inspector:
 
     @property
     def norms(self) -> list[list[float]]:
-        """What the bounds are taken from: of each fragment the norms per inner step of the last accepted updates."""
+        """The norms per inner step of each fragment's recently accepted updates."""
         return [list(norms) for norms in self._norms]
 
     def restore(self, *earlier: Sequence[Sequence[float]]) -> None:
-        """Go on with the bounds of an earlier inspector; the oldest :attr:`norms` first."""
+        """Restore the :attr:`norms` of earlier inspectors, oldest first."""
         for norms in earlier:
             for own, given in zip(self._norms, norms, strict=False):
                 own.extend(given)
@@ -249,13 +249,13 @@ class Inspector:
     def judge(self, fragment_index: int, norm_per_step: float) -> str | None:
         """Return why an update with this norm must not be merged, or ``None``."""
         norms = self._norms[fragment_index]
-        median = statistics.median(norms) if len(norms) >= _FEWEST else math.inf
+        median = statistics.median(norms) if len(norms) >= _MIN_UPDATES else math.inf
         if norm_per_step <= _TIMES_MEDIAN * median or median == 0:
             norms.append(norm_per_step)
             self._refused_in_a_row[fragment_index] = 0
             return None
         self._refused_in_a_row[fragment_index] += 1
-        if self._refused_in_a_row[fragment_index] >= _NEW_NORMAL:
+        if self._refused_in_a_row[fragment_index] >= _RESET_AFTER:
             norms.clear()
             self._refused_in_a_row[fragment_index] = 0
         return (
