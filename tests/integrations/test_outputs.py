@@ -13,6 +13,7 @@ from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback, last_checkpoint
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.integrations.shared.results import RECORD, priority
 from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
 
 pytestmark = pytest.mark.fast
@@ -122,3 +123,40 @@ def test_a_replay_neither_reads_nor_writes_the_original_outputs(tmp_path, script
     trainer.save_model()
     assert last_checkpoint(str(out)) == str(tmp_path / "replay" / "learner-2" / "checkpoint-6")
     assert {path: path.stat().st_mtime_ns for path in out.rglob("*")} == before
+
+
+@pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
+@pytest.mark.parametrize("place", ["out", "out/final", "elsewhere"])
+@pytest.mark.parametrize("method", ["save_model", "save_pretrained"])
+def test_local_model_never_replaces_global(tmp_path, scripted, method, place):
+    early = make_trainer(tmp_path, DiLoCoCallback(plugin(0)), StopsEarly())
+    last = make_trainer(tmp_path, DiLoCoCallback(plugin(1)))
+    early.train()
+    last.train()
+    for trainer in (early, last, early):
+        getattr(trainer if method == "save_model" else trainer.model, method)(tmp_path / place)
+    assert_same(weights(tmp_path / place), last.model.state_dict())
+    assert_same(weights(tmp_path / place / "learner-0"), early.model.state_dict())
+    assert [path.name for path in (tmp_path / place).glob(".*")] == [RECORD]
+    assert priority(tmp_path / place / "model.safetensors") > priority(tmp_path / place / "learner-0" / "config.json")
+
+
+@pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
+def test_later_training_replaces_earlier_result(tmp_path, scripted):
+    for callbacks in ([], [StopsEarly()]):
+        trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), *callbacks)
+        trainer.train()
+        trainer.save_model()
+        assert_same(weights(tmp_path / "out"), trainer.model.state_dict())
+
+
+def test_edited_index_keeps_shards(tmp_path, scripted):
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
+    trainer.train()
+    trainer.model.save_pretrained(trainer.args.output_dir, max_shard_size="5KB")
+    index = Path(trainer.args.output_dir, "model.safetensors.index.json")
+    index.write_text(index.read_text() + "\n")
+    os.utime(index, ns=(0, index.stat().st_mtime_ns + 1))
+    trainer.save_state()
+    assert (tmp_path / "out" / index.name).read_text() == index.read_text()
+    assert_same(type(trainer.model).from_pretrained(tmp_path / "out").state_dict(), trainer.model.state_dict())

@@ -1,19 +1,16 @@
-"""Delivers what a script saves after training to its ``output_dir`` and to the Hub."""
+"""Delivers what a script saves to its ``output_dir`` and to the Hub."""
 
 from __future__ import annotations
 
 import atexit
 import contextlib
-import fcntl
-import filecmp
-import functools
 import inspect
 import logging
-import os
 import re
 import shutil
+import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -21,23 +18,28 @@ import psutil
 from transformers import Trainer
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.integrations.trainer.directories import is_assigned
+from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.results import RECORD, WEIGHTS, Result, priority, publish
+from hf_diloco.integrations.shared.saves import SaveGuard
+from hf_diloco.integrations.trainer.directories import TRAINER_STATE, is_assigned
 
 logger = logging.getLogger(__name__)
 
 _PER_LEARNER = re.compile(r"checkpoint-\d+|runs|wandb")
-_WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")
+_NOT_MIRRORED = re.compile(rf"\..*|.*\.(safetensors|bin|pt|index\.json)|{re.escape(TRAINER_STATE)}")
+_MODEL_SETTINGS = re.compile(r"(\w+_)?config\.json|tokenizer.*|chat_template.*|README\.md")
+_MAX_MIRRORED_BYTES = 64 << 20
 _CLOCK_SLACK_SECONDS = 2.0  # start times of processes and modification times of files are rounded
 
 
 class Outputs:
-    """Copies a learner's results from ``output_dir/learner-N`` to ``output_dir``, and lets one learner upload them.
+    """Keeps ``output_dir`` and ``output_dir/learner-N`` consistent, and lets one learner upload the model.
 
-    Results are copied after each ``save_model()``, and at exit for files that the script writes in other ways. Every
-    learner copies, so each machine has the model regardless of which learners survive.
+    After training, the learner's files are published whenever a save returns, and at exit for files that the script
+    writes in other ways. Every learner publishes, so each machine has the model regardless of which learners survive.
 
     Args:
-        trainer: A Trainer whose ``args.output_dir`` is the learner's directory. Its methods for saving are wrapped.
+        trainer: A Trainer whose ``args.output_dir`` is the learner's directory.
     """
 
     def __init__(self, trainer: Trainer) -> None:
@@ -45,13 +47,17 @@ class Outputs:
         self._args = trainer.args
         self._own = Path(trainer.args.output_dir or ".").absolute()
         self._writes = trainer.args.should_save
-        self._pushes = self._has_result = self._is_global = self._uploads = False
-        self._began_ns = 0
-        self._handled: dict[Path, int] = {}  # modification times of the learner's files that need no copy
-        self._replaceable: dict[Path, int] = {}  # ... and of the files in output_dir that no other learner wrote
-        self._wrap(trainer, "save_model", self._save_model)
-        self._wrap(trainer, "push_to_hub", self._push_to_hub)
-        self._wrap(trainer, "create_model_card", self._create_model_card)
+        self._pushes = self._has_result = self._has_finished = self._uploads = False
+        self._result = Result(is_global=False, joined_at=time.monotonic())
+        self._started_ns = (psutil.Process().create_time() - _CLOCK_SLACK_SECONDS) * 1e9
+        self._inherited: dict[Path, int] = {}  # modification times of the files that an earlier process left
+        self._handled: dict[Path, int] = {}  # ... and of the files that need no copy
+        self._guard = self._new_guard()
+        Override(trainer, "save_model", self._save_model)
+        Override(trainer, "push_to_hub", self._push_to_hub)
+        Override(trainer, "create_model_card", self._create_model_card)
+        Override(trainer, "save_state", self._then_copy)
+        Override(trainer, "save_metrics", self._then_copy)
 
     @classmethod
     def begin(cls, trainer: Trainer) -> Outputs:
@@ -59,133 +65,120 @@ class Outputs:
         self = _of_trainer[trainer] = _of_trainer.get(trainer) or cls(trainer)
         self._own = Path(trainer.args.output_dir or ".").absolute()
         self._pushes = self._pushes or trainer.args.push_to_hub
-        trainer.args.push_to_hub = self._has_result = self._is_global = self._uploads = False
-        started_ns = (psutil.Process().create_time() - _CLOCK_SLACK_SECONDS) * 1e9
-        self._handled = {name: written for name, written in self._results().items() if written < started_ns}
-        self._began_ns = self._now_ns()
+        trainer.args.push_to_hub = self._has_result = self._has_finished = self._uploads = False
+        self._result = Result(is_global=False, joined_at=time.monotonic())
+        self._inherited = {name: written for name, written in self._files().items() if written < self._started_ns}
+        self._handled = {}
+        self._guard.close()
+        self._guard = self._new_guard()  # model_init makes a new model for each train()
+        self._mirror()
         return self
 
-    def end(self, *, is_global: bool, uploads: bool) -> None:
+    def end(self, *, is_global: bool, uploads: bool, step: int = 0, best_score: float | None = None) -> None:
         """Enable copies and uploads after training.
 
         Args:
-            is_global: Whether the model holds the final global parameters.
+            is_global: Whether this learner received the final global parameters.
             uploads: Whether the syncer chose this learner to upload the model.
+            step: The step of the run at which it stopped.
+            best_score: The score of the model, if it is the best global model that this learner evaluated.
         """
         self._has_result = True
-        self._is_global = is_global
+        self._has_finished = is_global
         self._uploads = is_global and uploads
-        self._args.push_to_hub = self._pushes
-        self._pushes = False
+        self._result = self._result._replace(is_global=is_global or best_score is not None, step=step, score=best_score)
+        self._args.push_to_hub, self._pushes = self._pushes, False
         atexit.register(self.copy_results)
 
     def copy_results(self) -> None:
-        """Copy new and changed results to ``output_dir``, replacing each file atomically.
+        """Publish the learner's new and changed files to ``output_dir``.
 
         Raises:
             DiLoCoError: A file cannot be written.
         """
         if not (self._has_result and self._writes and is_assigned(self._own)):
             return
-        results = {name: written for name, written in self._results().items() if self._handled.get(name) != written}
+        files = dict(self._files().items() - self._inherited.items())
+        changed = {name for name, written in files.items() if self._handled.get(name) != written}
+        models = {name.parent for name in changed if WEIGHTS.fullmatch(name.name)}
+        changed |= {name for name in files if name.parent in models and WEIGHTS.fullmatch(name.name)}
         try:
-            with self._lock():
-                copied = [name for name in results if self._copy(name)]
-                for directory in {name.parent for name in copied if _WEIGHTS.fullmatch(name.name)}:
-                    self._remove_stale_weights(directory, results)
+            publish(self._own, self._own.parent, sorted(changed), self._result)
         except OSError as error:
             raise DiLoCoError(
                 f"The results could not be copied to {self._own.parent}: {error}. They are intact in {self._own}."
             ) from error
-        self._handled.update(results)
+        self._handled.update(files)
 
-    def _results(self) -> dict[Path, int]:
-        """Relative path and modification time of the learner's files, except checkpoints and logs."""
+    def _new_guard(self) -> SaveGuard:
+        return SaveGuard(
+            self._trainer.model,
+            self._own.name.removeprefix("learner-"),
+            lambda: self._result,
+            is_writer=self._writes,
+            own=self._own,
+            on_saved=self.copy_results,
+        )
+
+    def _files(self) -> dict[Path, int]:
+        """Return the modification times of the learner's files, except checkpoints and logs."""
         found = {}
         for entry in self._own.glob("*"):
             if not _PER_LEARNER.fullmatch(entry.name):
                 for path in filter(Path.is_file, [entry, *entry.rglob("*")]):
                     with contextlib.suppress(FileNotFoundError):  # a temporary file of another rank
-                        found[path.relative_to(self._own)] = path.stat().st_mtime_ns
+                        if path.name != RECORD:
+                            found[path.relative_to(self._own)] = path.stat().st_mtime_ns
         return found
 
-    def _now_ns(self) -> int:
-        """The time on the file system's clock, which can differ from this machine's."""
-        with contextlib.suppress(OSError):
-            os.utime(self._own)
-            return self._own.stat().st_mtime_ns
-        return 0
+    def _mirror(self) -> None:
+        """Copy the script's own files from ``output_dir``, because frameworks look for them next to a checkpoint."""
+        if not (self._writes and is_assigned(self._own)):
+            return
+        for path in filter(Path.is_file, self._own.parent.glob("*")):
+            with contextlib.suppress(FileNotFoundError, PermissionError):  # another learner's, or another user's
+                info, copy = path.stat(), self._own / path.name
+                is_earlier_model = info.st_mtime_ns < self._started_ns and _MODEL_SETTINGS.fullmatch(path.name)
+                is_result = _NOT_MIRRORED.fullmatch(path.name) or is_earlier_model or priority(path) > (0, 0)
+                if is_result or info.st_size > _MAX_MIRRORED_BYTES:
+                    continue
+                if not copy.exists() or copy.stat().st_mtime_ns < info.st_mtime_ns:
+                    shutil.copy2(path, copy)
+                    self._handled[Path(path.name)] = copy.stat().st_mtime_ns
 
-    def _copy(self, name: Path) -> bool:
-        source = self._own / name
-        target = self._own.parent / name
-        if target.exists():
-            written = target.stat().st_mtime_ns
-            if not self._is_global and written >= self._began_ns and written != self._replaceable.get(name):
-                return False  # a learner that stopped early must not replace the global model
-            if filecmp.cmp(source, target, shallow=False):
-                return True
-        target.parent.mkdir(parents=True, exist_ok=True)
-        temporary = target.with_name(f".{target.name}.{self._own.name}")
-        try:
-            shutil.copy(source, temporary)
-            temporary.replace(target)
-        finally:
-            temporary.unlink(missing_ok=True)
-        self._replaceable[name] = target.stat().st_mtime_ns
-        return True
+    def _save_model(self, original: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+        self._mirror()
+        directory = self._args.output_dir if output_dir is None else output_dir
 
-    def _remove_stale_weights(self, directory: Path, results: dict[Path, int]) -> None:
-        """An earlier model's single file would take precedence over the new model's shards."""
-        for path in (self._own.parent / directory).iterdir():
-            if _WEIGHTS.fullmatch(path.name) and directory / path.name not in results:
-                path.unlink(missing_ok=True)
+        def write(path: Any) -> Any:
+            # A subclass may tell the final save from others by the missing argument.
+            is_default = output_dir is None and path is directory and not args
+            return original(**kwargs) if is_default else original(path, *args, **kwargs)
 
-    @contextlib.contextmanager
-    def _lock(self) -> Iterator[None]:
-        """Exclude the other learners that share ``output_dir``, if the file system supports locks."""
-        with contextlib.ExitStack() as stack:
-            with contextlib.suppress(OSError):
-                descriptor = os.open(self._own.parent, os.O_RDONLY)
-                stack.callback(os.close, descriptor)
-                fcntl.flock(descriptor, fcntl.LOCK_EX)
-            yield
+        return self._guard.save(write, directory)
 
-    def _wrap(self, trainer: Trainer, name: str, wrapper: Callable[..., Any]) -> None:
-        reference = weakref.ref(trainer)
-        override = vars(trainer).get(name)
-        function = getattr(type(trainer), name)
-
-        def method(*args: Any, **kwargs: Any) -> Any:
-            return wrapper(override or functools.partial(function, reference()), *args, **kwargs)
-
-        setattr(trainer, name, method)
-
-    def _save_model(self, save_model: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        result = save_model(*args, **kwargs)
+    def _then_copy(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        returned = original(*args, **kwargs)
         self.copy_results()
-        return result
+        return returned
 
-    def _push_to_hub(self, push_to_hub: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        result = None
+    def _push_to_hub(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self._uploads or not self._trainer.is_world_process_zero():  # other ranks only take part in saving
-            result = push_to_hub(*args, **kwargs)
+            return self._then_copy(original, *args, **kwargs)
+        self._then_copy(self._trainer.save_model, _internal_call=True)
+        if self._has_finished:
+            logger.info("Skipping push_to_hub: the syncer did not choose this learner to upload the model.")
         else:
-            self._trainer.save_model(_internal_call=True)
-            if self._is_global:
-                logger.info("Skipping push_to_hub: the syncer did not choose this learner to upload the model.")
-            else:
-                logger.warning(
-                    "Skipping push_to_hub: this learner does not hold the final global model. A learner that finishes "
-                    "the run uploads it. If none does, run `hf upload REPOSITORY RUN_DIR/model`."
-                )
-        self.copy_results()
-        return result
+            logger.warning(
+                "Skipping push_to_hub: this learner does not hold the final global model. A learner that finishes "
+                "the run uploads it. If none does, run `hf upload REPOSITORY RUN_DIR/model`."
+            )
+        return None
 
-    def _create_model_card(self, create_model_card: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if not args and "model_name" in inspect.signature(create_model_card).parameters:
+    def _create_model_card(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not args and "model_name" in inspect.signature(original).parameters:
             kwargs["model_name"] = kwargs.get("model_name") or self._own.parent.name
-        return create_model_card(*args, **kwargs)
+        return self._then_copy(original, *args, **kwargs)
 
 
 _of_trainer: weakref.WeakKeyDictionary[Trainer, Outputs] = weakref.WeakKeyDictionary()

@@ -1,0 +1,60 @@
+"""The one mechanism for overriding a method of another library's object or class."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import weakref
+from collections.abc import Callable
+from types import MethodType
+from typing import Any
+
+
+class Override:
+    """Makes ``target.<name>(...)`` call ``wrapper(original, ...)`` until it is removed.
+
+    The target and the object of a bound wrapper are held weakly, so that a learner disconnects when its Trainer is
+    collected. Once that object is gone, calls pass through.
+
+    Args:
+        target: An instance, or a class to override the method for all its instances.
+        name: The name of the method.
+        wrapper: Receives the bound original method and the arguments of the call.
+    """
+
+    def __init__(self, target: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        self._target = weakref.ref(target)
+        self._name = name
+        self._wrapper: Callable[[], Callable[..., Any] | None] = (
+            weakref.WeakMethod(wrapper) if inspect.ismethod(wrapper) else lambda: wrapper
+        )
+        self._previous = vars(target).get(name)
+        current = getattr(target, name)
+        if isinstance(target, type):
+
+            @functools.wraps(current)
+            def method(instance: Any, /, *args: Any, **kwargs: Any) -> Any:
+                return self._call(MethodType(current, instance), *args, **kwargs)
+        else:
+
+            def method(*args: Any, **kwargs: Any) -> Any:  # type: ignore[misc]
+                instance = self._target()
+                original = self._previous or getattr(type(instance), name).__get__(instance)
+                return self._call(original, *args, **kwargs)
+
+            vars(method).update(__signature__=inspect.signature(current))
+        self._method = weakref.ref(method)
+        setattr(target, name, method)
+
+    def remove(self) -> None:
+        """Restore the method, or pass calls through if another override was added on top. Idempotent."""
+        self._wrapper = lambda: None
+        target, method = self._target(), self._method()
+        if target is not None and method is not None and vars(target).get(self._name) is method:
+            delattr(target, self._name)
+            if self._previous is not None:
+                setattr(target, self._name, self._previous)
+
+    def _call(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        wrapper = self._wrapper()
+        return wrapper(original, *args, **kwargs) if wrapper else original(*args, **kwargs)

@@ -1,0 +1,99 @@
+"""Applies the rule of :mod:`~hf_diloco.integrations.shared.results` to a script's ``save_pretrained`` calls."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import threading
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+from torch import nn
+from transformers import FeatureExtractionMixin, PreTrainedModel, PreTrainedTokenizerBase, ProcessorMixin
+from transformers.image_processing_base import ImageProcessingMixin
+
+from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.results import Result, staged
+
+_T = TypeVar("_T")
+_SAVERS = (PreTrainedModel, PreTrainedTokenizerBase, ImageProcessingMixin, FeatureExtractionMixin, ProcessorMixin)
+
+_guards: weakref.WeakKeyDictionary[SaveGuard, None] = weakref.WeakKeyDictionary()  # in order of creation
+_thread = threading.local()
+
+
+class SaveGuard:
+    """Guards the saves of one learner's model for as long as this object lives.
+
+    ``save_pretrained`` is overridden on classes, because an attribute of the model would be copied and pickled with it.
+
+    Args:
+        model: The model. Its submodules are guarded too, because ``merge_and_unload()`` returns one.
+        learner_id: This learner's id.
+        result: Returns what the model holds.
+        is_writer: Whether this rank writes the model's files.
+        own: A directory that only this learner writes to. Saves to it need no guard.
+        on_saved: Called after anything was saved to ``own``.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        learner_id: int | str | None,
+        result: Callable[[], Result],
+        *,
+        is_writer: bool,
+        own: Path | None = None,
+        on_saved: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._models = weakref.WeakSet(one for one in model.modules() if hasattr(type(one), "save_pretrained"))
+        self._learner_id = learner_id
+        self._result = result
+        self._is_writer = is_writer
+        self._own = own
+        self._on_saved = on_saved
+        for kind in {*_SAVERS, *map(type, self._models)}:
+            _override(next(base for base in kind.__mro__ if "save_pretrained" in vars(base)))
+        _guards[self] = None
+
+    def save(self, write: Callable[[Any], _T], directory: Any) -> _T:
+        """Call ``write`` with ``directory``, or with a staging directory if other learners may save there."""
+        if getattr(_thread, "is_saving", False) or not self._is_writer or Path(directory).is_file():
+            return write(directory)
+        _thread.is_saving = True  # Trainer and wrapper models call save_pretrained in turn
+        try:
+            if not self._owns(directory):
+                with staged(Path(directory), self._learner_id, self._result()) as staging:
+                    return write(str(staging))
+            returned = write(directory)
+        finally:
+            _thread.is_saving = False
+        self._on_saved()
+        return returned
+
+    def close(self) -> None:
+        """Stop guarding. Idempotent."""
+        _guards.pop(self, None)
+
+    def _owns(self, directory: Any) -> bool:
+        return self._own is not None and Path(directory).resolve().is_relative_to(self._own.resolve())
+
+
+@functools.cache
+def _override(kind: type) -> None:
+    if inspect.isfunction(vars(kind)["save_pretrained"]):
+        Override(kind, "save_pretrained", _save_pretrained)
+
+
+def _save_pretrained(original: Any, *args: Any, **kwargs: Any) -> Any:
+    if not args and "save_directory" in kwargs:
+        args = (kwargs.pop("save_directory"),)
+    if args and not kwargs.get("push_to_hub"):  # the repository is named after the directory
+        for guard in reversed(list(_guards)):
+            if guard._owns(args[0]) or (
+                isinstance(original.__self__, nn.Module) and original.__self__ in guard._models
+            ):
+                return guard.save(lambda directory: original(directory, *args[1:], **kwargs), args[0])
+    return original(*args, **kwargs)
