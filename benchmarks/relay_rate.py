@@ -43,7 +43,7 @@ def be_courier(port: int, certificate: str) -> None:
 
 def be_door(port: int, certificate: str) -> None:
     """Relay from a port, which is printed, to ``port``."""
-    context = tls.door_context(Path(certificate)) if certificate else None
+    context = tls.server_context(Path(certificate)) if certificate else None
     with socket.create_server(("127.0.0.1", 0)) as listener:
         print(listener.getsockname()[1], flush=True)
         while True:
@@ -87,7 +87,7 @@ def seconds_for(num_bytes: int, listener: socket.socket, port: int) -> float:
 
 def handshake_seconds(certificate: str, *, resumed: bool) -> float:
     """Median of a hundred handshakes over loopback, both ends in this process."""
-    server = tls.door_context(Path(certificate))
+    server = tls.server_context(Path(certificate))
     server.num_tickets = 1 if resumed else 0
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE

@@ -109,6 +109,14 @@ MOVED_NAMES = {
     "core.rounds.RoundsConfig": "core.settings.SyncerConfig",
     "core.rounds.grace_seconds": "core.pace.grace_seconds",
     "learner.learner.Learner": "learner.leader.Leader",
+    "links.courier.Courier": "links.torch_rpc.client.RpcClient",
+    "links.courier.in_words": "links.torch_rpc.client.describe_disconnect",
+    "links.gateway.Gateway": "links.torch_rpc.server.RpcServer",
+    "links.host.loop.UNTOLD_TIMEOUT_SECONDS": "links.host.loop.DEFAULT_TIMEOUT_SECONDS",
+    "links.port.tls.door_context": "links.port.tls.server_context",
+    "links.torch_rpc.courier.Courier": "links.torch_rpc.client.RpcClient",
+    "links.torch_rpc.courier.in_words": "links.torch_rpc.client.describe_disconnect",
+    "links.torch_rpc.gateway.Gateway": "links.torch_rpc.server.RpcServer",
 }
 
 

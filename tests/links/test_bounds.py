@@ -26,11 +26,10 @@ from hf_diloco.links.host.loop import Loop
 from hf_diloco.links.port import tls
 from hf_diloco.links.port.relay import relay
 from hf_diloco.links.port.token import Token, make_certificate, read_token, write_token
-from hf_diloco.links.torch_rpc import client as courier
-from hf_diloco.links.torch_rpc import server as gateway
-from hf_diloco.links.torch_rpc.client import in_words
-from hf_diloco.links.torch_rpc.fork_server import _Zygote
-from hf_diloco.links.torch_rpc.server import Gateway
+from hf_diloco.links.torch_rpc import client, server
+from hf_diloco.links.torch_rpc.client import describe_disconnect
+from hf_diloco.links.torch_rpc.fork_server import _ForkServer
+from hf_diloco.links.torch_rpc.server import RpcServer
 
 pytestmark = pytest.mark.fast
 
@@ -46,9 +45,9 @@ class Syncer:
         self.releases: list = []
         self._loop = Loop()
         self._channel = Channel(ours, self._loop, self._take, lambda _reason: None)
-        self.gateway = Gateway(theirs, "token", 10.0)
+        self.server = RpcServer(theirs, "token", 10.0)
         self._loop.start("test-syncer")
-        self.gateway._loop.start("test-gateway")
+        self.server._loop.start("test-server")
 
     def _take(self, message: dict, _payload: torch.Tensor | None, release: object) -> None:
         if message["op"] == "message":
@@ -58,7 +57,7 @@ class Syncer:
     def put(self, number: int, total: int, offset: int = 0, *, last: bool = True, size: int | None = None):
         size = min(PIECE_BYTES, total - offset) if size is None else size
         piece = torch.ones(size, dtype=torch.uint8) if size else None
-        return self.gateway.put("token", number, offset, total, [MESSAGE, 0] if last else None, piece)
+        return self.server.put("token", number, offset, total, [MESSAGE, 0] if last else None, piece)
 
     def release_next(self) -> None:
         wait_until(lambda: self.releases, "a message")
@@ -66,14 +65,14 @@ class Syncer:
 
     def close(self) -> None:
         # the gateway first: at the end of its channel it would end this process
-        for loop, channel in ((self.gateway._loop, self.gateway._channel), (self._loop, self._channel)):
+        for loop, channel in ((self.server._loop, self.server._channel), (self._loop, self._channel)):
             loop.stop()
             channel.close()
-        for transfer in self.gateway._transfers.values():
+        for transfer in self.server._transfers.values():
             if transfer.buffer:
-                self.gateway._pool.release(transfer.buffer)
-        self.gateway._transfers.clear()
-        self.gateway._pool.close()
+                self.server._pool.release(transfer.buffer)
+        self.server._transfers.clear()
+        self.server._pool.close()
 
 
 @pytest.fixture
@@ -85,7 +84,7 @@ def syncer() -> Iterator[Syncer]:
 
 def test_an_announcement_takes_no_memory(syncer: Syncer) -> None:
     syncer.put(0, 4 << 30, last=False)
-    (transfer,) = syncer.gateway._transfers.values()
+    (transfer,) = syncer.server._transfers.values()
     assert os.fstat(transfer.buffer.fd).st_blocks * 512 == PIECE_BYTES
 
 
@@ -94,7 +93,7 @@ def test_an_announcement_takes_no_memory(syncer: Syncer) -> None:
     [
         (0, MAX_PAYLOAD_BYTES + 1, 0, 1),
         (0, -1, 0, 1),
-        (gateway._MAX_TRANSFERS, 1, 0, 1),
+        (server._MAX_TRANSFERS, 1, 0, 1),
         (0, 10, 0, 9),  # pieces are whole,
         (0, 3 * PIECE_BYTES, 1, PIECE_BYTES),  # in their places,
         (0, 10, PIECE_BYTES, 1),  # and inside
@@ -110,11 +109,11 @@ def test_what_is_no_piece_is_refused(syncer: Syncer, number: int, total: int, of
 
 def test_another_token_is_refused(syncer: Syncer) -> None:
     with pytest.raises(MessageError, match="another connection"):
-        syncer.gateway.put("other", 0, 0, 1, None, torch.ones(1, dtype=torch.uint8))
+        syncer.server.put("other", 0, 0, 1, None, torch.ones(1, dtype=torch.uint8))
 
 
 def test_a_piece_is_answered_when_there_is_room(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway, "MAX_HELD_BYTES", 3 << 16)
+    monkeypatch.setattr(server, "MAX_HELD_BYTES", 3 << 16)
     answers = [syncer.put(number, 1 << 16) for number in range(5)]
     assert [answer.done() for answer in answers] == [True, True, False, False, False]
     wait_until(lambda: len(syncer.messages) == 5, "all messages")  # the syncer has them, and has not used them yet
@@ -124,7 +123,7 @@ def test_a_piece_is_answered_when_there_is_room(syncer: Syncer, monkeypatch: pyt
 
 
 def test_a_payload_larger_than_the_room_goes_through(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway, "MAX_HELD_BYTES", 1 << 16)
+    monkeypatch.setattr(server, "MAX_HELD_BYTES", 1 << 16)
     total = 2 * PIECE_BYTES
     first = syncer.put(0, total, last=False)
     assert first.done()
@@ -137,7 +136,7 @@ def test_a_payload_larger_than_the_room_goes_through(syncer: Syncer, monkeypatch
 
 def test_downloads_larger_than_the_room_go_through(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also when others wait behind them; and however slow the line is, they have the time."""
-    monkeypatch.setattr(courier, "MAX_HELD_BYTES", 1 << 16)
+    monkeypatch.setattr(client, "MAX_HELD_BYTES", 1 << 16)
     timeouts, delivered = set(), []
 
     def call(_peer: object, name: str, *arguments: int, timeout_seconds: float) -> torch.futures.Future:
@@ -146,7 +145,7 @@ def test_downloads_larger_than_the_room_go_through(monkeypatch: pytest.MonkeyPat
         answer.set_result(torch.full((arguments[3],), arguments[1], dtype=torch.uint8) if name == "get" else None)
         return answer
 
-    monkeypatch.setattr(courier.wire, "call", call)
+    monkeypatch.setattr(client.wire, "call", call)
     ours, theirs = socket.socketpair()
     trainer = Loop()
 
@@ -155,12 +154,12 @@ def test_downloads_larger_than_the_room_go_through(monkeypatch: pytest.MonkeyPat
         release()
 
     channel = Channel(ours, trainer, take, lambda _reason: None)
-    link = courier.Courier(theirs, {"host_name": "here"})
+    link = client.RpcClient(theirs, {"host_name": "here"})
     link._token, link._down = "token", None
     for number in (1, 2, 3):
         link._downloads.put((number, 1 << 16, MESSAGE))
     trainer.start("test-trainer")
-    link._loop.start("test-courier")
+    link._loop.start("test-client")
 
     def download() -> None:
         with contextlib.suppress(TypeError):  # the last one is none
@@ -188,7 +187,7 @@ def test_a_fork_that_fails_costs_one_link_only(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(os, "fork", fork)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        parent = _Zygote(theirs, os.getppid(), "gateway")
+        parent = _ForkServer(theirs, os.getppid(), "gateway")
         link, far_end = socket.socketpair()
         with link:
             parent._fork(7, {}, far_end.detach())
@@ -197,7 +196,7 @@ def test_a_fork_that_fails_costs_one_link_only(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_no_more_pieces_than_a_window(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway, "MAX_HELD_BYTES", 1)
+    monkeypatch.setattr(server, "MAX_HELD_BYTES", 1)
     for number in range(WINDOW):
         assert not syncer.put(number, 1 << 16).done()
     with pytest.raises(MessageError, match="in flight"):
@@ -325,20 +324,20 @@ def _receive_all(sock: socket.socket, size: int) -> bytes:
 def test_bytes_go_both_ways_through_tls_at_once(tmp_path: Path) -> None:
     (tmp_path / "certificate.pem").write_text(make_certificate())
     pinned = read_token(write_token("x", (tmp_path / "certificate.pem").read_text())).fingerprint
-    near, courier_in = socket.socketpair()
-    courier_out, door_in = socket.socketpair()
-    door_out, far = socket.socketpair()
+    near, client_in = socket.socketpair()
+    client_out, listener_in = socket.socketpair()
+    listener_out, far = socket.socketpair()
     for sock in (near, far):
         sock.settimeout(60)
 
-    def courier() -> None:
-        relay(courier_in, tls.secure(courier_out, pinned, "here"))
+    def client() -> None:
+        relay(client_in, tls.secure(client_out, pinned, "here"))
 
-    def door() -> None:
-        relay(tls.door_context(tmp_path / "certificate.pem").wrap_socket(door_in, server_side=True), door_out)
+    def listener() -> None:
+        relay(tls.server_context(tmp_path / "certificate.pem").wrap_socket(listener_in, server_side=True), listener_out)
 
     up, down = random.Random(0).randbytes((9 << 20) + 1), random.Random(1).randbytes((5 << 20) + 3)
-    work = [courier, door, lambda: near.sendall(up), lambda: far.sendall(down)]
+    work = [client, listener, lambda: near.sendall(up), lambda: far.sendall(down)]
     threads = [threading.Thread(target=function) for function in work]
     for thread in threads:
         thread.start()
@@ -359,5 +358,5 @@ def test_bytes_go_both_ways_through_tls_at_once(tmp_path: Path) -> None:
 
 def test_the_end_of_a_connection_is_said_in_words() -> None:
     ended = RuntimeError("EOF: end of file (this error originated at tensorpipe/transport/uv/connection_impl.cc:132)")
-    assert in_words(ended) == "the connection to the syncer ended"
-    assert in_words(MessageError("the syncer announces more than it may")) is None
+    assert describe_disconnect(ended) == "the connection to the syncer ended"
+    assert describe_disconnect(MessageError("the syncer announces more than it may")) is None

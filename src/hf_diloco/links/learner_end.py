@@ -23,9 +23,9 @@ from hf_diloco.links.host.buffers import LEARNER_MAX_FREE_BYTES, BufferPool
 from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.helper import Helper, require_linux
 from hf_diloco.links.host.loop import (
+    DEFAULT_TIMEOUT_SECONDS,
     LOCAL_TICK_SECONDS,
     SHORTEST_LOCAL_TIMEOUT_SECONDS,
-    UNTOLD_TIMEOUT_SECONDS,
     Loop,
 )
 from hf_diloco.links.inbox import Inbox, LentReceived
@@ -65,7 +65,7 @@ class RpcLearnerLink:
     def __init__(self, host: str, port: int, token: str, learner_id: int, incarnation: str) -> None:
         require_linux()
         self.learner_id = learner_id
-        self._timeout = UNTOLD_TIMEOUT_SECONDS
+        self._timeout = DEFAULT_TIMEOUT_SECONDS
         self._courier_args: dict[str, Any] = {
             "host_name": host,
             "port": port,

@@ -12,6 +12,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from hf_diloco._deprecated import moved_attributes
 
 logger = logging.getLogger(__name__)
 
@@ -19,7 +22,7 @@ READ = selectors.EVENT_READ
 WRITE = selectors.EVENT_WRITE
 
 
-UNTOLD_TIMEOUT_SECONDS = 10.0  # what a learner goes by until the door has told it the run's link_timeout_seconds
+DEFAULT_TIMEOUT_SECONDS = 10.0  # what a learner goes by until the door has told it the run's link_timeout_seconds
 SHORTEST_LOCAL_TIMEOUT_SECONDS = 2.0  # between trainer and courier, which ...
 LOCAL_TICK_SECONDS = 0.5  # ... tell each other so often that they live, before and after that
 
@@ -119,3 +122,7 @@ class Loop:
             callback(*args)
         except Exception:
             logger.exception("A callback failed in the connection event loop")
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

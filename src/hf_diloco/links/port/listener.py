@@ -84,7 +84,7 @@ class _Door:
             self._timeout = message["timeout"]
             certificate = message["certificate"]
             self._status = Path(message["status"]) if message["status"] else None
-            self._tls = tls.door_context(Path(certificate)) if certificate else None
+            self._tls = tls.server_context(Path(certificate)) if certificate else None
             listener = socket.socket(fileno=message["fds"][0])
             listener.setblocking(True)
             tick = tick_seconds(self._timeout)

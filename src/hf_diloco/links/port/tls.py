@@ -12,7 +12,9 @@ import ipaddress
 import socket
 import ssl
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import AuthenticationError, MessageError
 from hf_diloco.links.port.token import fingerprint
 
@@ -26,7 +28,7 @@ def is_loopback(address: str) -> bool:
     return (mapped or ip).is_loopback
 
 
-def door_context(certificate: Path) -> ssl.SSLContext:
+def server_context(certificate: Path) -> ssl.SSLContext:
     """What the door needs to serve TLS, from a file with its key and certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -52,7 +54,7 @@ def secure(sock: socket.socket, pinned: str, where: str) -> ssl.SSLSocket:
         MessageError: the peer does not speak TLS, or the connection broke.
         TimeoutError: it says nothing.
     """
-    secured = _courier_context().wrap_socket(sock, do_handshake_on_connect=False)
+    secured = _client_context().wrap_socket(sock, do_handshake_on_connect=False)
     try:
         secured.do_handshake()
         certificate = secured.getpeercert(binary_form=True) or b""
@@ -78,10 +80,14 @@ def secure(sock: socket.socket, pinned: str, where: str) -> ssl.SSLSocket:
 
 
 @functools.cache
-def _courier_context() -> ssl.SSLContext:
+def _client_context() -> ssl.SSLContext:
     """No certificate authority is asked: :func:`secure` compares the certificate itself."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     return context
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

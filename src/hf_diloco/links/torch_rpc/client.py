@@ -33,9 +33,9 @@ from hf_diloco.links.host.buffers import (
 )
 from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.loop import (
+    DEFAULT_TIMEOUT_SECONDS,
     LOCAL_TICK_SECONDS,
     SHORTEST_LOCAL_TIMEOUT_SECONDS,
-    UNTOLD_TIMEOUT_SECONDS,
     Loop,
     tick_seconds,
 )
@@ -48,9 +48,9 @@ from hf_diloco.links.torch_rpc.agent import Agent
 logger = logging.getLogger(__name__)
 
 _NO_TIMEOUT = 0.0  # slow is not dead: death is for the beats to find, and for TCP
-_LAST_WORDS_SECONDS = 2.0
-_MAX_TELL_MESSAGES = 64
-_MAX_TELL_BYTES = 4 << 20
+_REASON_WAIT_SECONDS = 2.0
+_MAX_BATCH_MESSAGES = 64
+_MAX_BATCH_BYTES = 4 << 20
 _MAX_DOWNLOADS = 1000  # announced and not fetched yet; an honest syncer has one a fragment under way
 _LONGEST_TIMEOUT_SECONDS = 86_400.0
 
@@ -64,30 +64,30 @@ class _Upload:
     release: Callable[[], None]
 
 
-class Courier:
+class RpcClient:
     """One link, from the door's answer to the first thing that goes wrong."""
 
     def __init__(self, sock: socket.socket, args: dict[str, Any]) -> None:
         self._args = args
         self._address: str = args["host_name"]
-        self._timeout = UNTOLD_TIMEOUT_SECONDS
-        self._room = threading.Condition()
-        self._loop, self._pool = Loop(), BufferPool(self._has_room, max_free_bytes=LEARNER_MAX_FREE_BYTES)
-        self._tells: deque[tuple[int, dict[str, Any]]] = deque()
-        self._tell_there = threading.Semaphore(0)
+        self._timeout = DEFAULT_TIMEOUT_SECONDS
+        self._memory_released = threading.Condition()
+        self._loop, self._pool = Loop(), BufferPool(self._on_memory_released, max_free_bytes=LEARNER_MAX_FREE_BYTES)
+        self._control_messages: deque[tuple[int, dict[str, Any]]] = deque()
+        self._control_ready = threading.Semaphore(0)
         self._uploads: queue.SimpleQueue[_Upload] = queue.SimpleQueue()
         self._downloads: queue.SimpleQueue[tuple[int, int, dict[str, Any]]] = queue.SimpleQueue()
         self._lock = threading.Lock()
-        self._num_tells = self._num_uploads = self._acknowledged = 0
+        self._num_control_messages = self._num_uploads = self._acknowledged = 0
         self._draining = False
-        self._channel = Channel(sock, self._loop, self._told_by_trainer, lambda _reason: os._exit(0), self._pool)
+        self._channel = Channel(sock, self._loop, self._on_trainer_message, lambda _reason: os._exit(0), self._pool)
         self._channel.post({"op": "born", "pid": os.getpid()})
 
     def run(self) -> NoReturn:
         self._loop.every(LOCAL_TICK_SECONDS, self._tick)
         self._loop.start("trainer-channel")
         try:
-            control, answer = self._knock()
+            control, answer = self._request_admission()
             self._token = str(answer["token"])
             port = int(answer["port"])
         except AuthenticationError as error:
@@ -111,7 +111,7 @@ class Courier:
         except Exception as error:
             self._end(f"cannot reach the syncer's RPC server: {str(error)[:200]}", kind="unreachable")
         self._channel.post({"op": "up"})
-        for work in (self._watch_control, self._send_tells, self._poll, self._upload, self._download):
+        for work in (self._watch_control, self._send_control_messages, self._poll, self._upload, self._download):
             threading.Thread(target=self._guarded, args=(work, control), name=work.__name__, daemon=True).start()
         while True:
             time.sleep(tick_seconds(self._timeout))
@@ -128,8 +128,8 @@ class Courier:
 
     def _failed(self, error: Exception, what: str) -> NoReturn:
         """End, but let the syncer say why first, if it ended the link: its word may come after its gateway has gone."""
-        time.sleep(_LAST_WORDS_SECONDS)  # the thread that hears it ends this process
-        self._end(in_words(error) or f"{what}: {str(error)[:200]}")
+        time.sleep(_REASON_WAIT_SECONDS)  # the thread that hears it ends this process
+        self._end(describe_disconnect(error) or f"{what}: {str(error)[:200]}")
 
     def _end(self, reason: str, kind: str = "lost") -> NoReturn:
         self._channel.post({"op": "ended", "kind": kind, "reason": reason})
@@ -143,7 +143,7 @@ class Courier:
 
     # ------------------------------------------------------------------------------------------------- coming in
 
-    def _knock(self) -> tuple[socket.socket, dict[str, Any]]:
+    def _request_admission(self) -> tuple[socket.socket, dict[str, Any]]:
         request = {name: self._args[name] for name in ("learner_id", "incarnation", "host")}
         request["host_key"] = handshake.host_key()
         control = self._connect(handshake.CONTROL, request)
@@ -182,7 +182,7 @@ class Courier:
 
     # ------------------------------------------------------------------------------------------------- from the trainer
 
-    def _told_by_trainer(self, message: dict[str, Any], payload: Tensor | None, release: Callable[[], None]) -> None:
+    def _on_trainer_message(self, message: dict[str, Any], payload: Tensor | None, release: Callable[[], None]) -> None:
         op = message["op"]
         if op == "leave":
             os._exit(0)
@@ -191,12 +191,14 @@ class Courier:
                 self._draining = True
             self._check_drained()
         elif op == "message" and payload is None:
-            self._num_tells += 1
-            self._tells.append((len(str(message["message"])), message["message"]))
-            self._tell_there.release()
+            self._num_control_messages += 1
+            self._control_messages.append((len(str(message["message"])), message["message"]))
+            self._control_ready.release()
         elif op == "message":
             assert payload is not None
-            self._uploads.put(_Upload(self._num_uploads, message["message"], self._num_tells, payload, release))
+            self._uploads.put(
+                _Upload(self._num_uploads, message["message"], self._num_control_messages, payload, release)
+            )
             self._num_uploads += 1
 
     def _acknowledge(self, count: int) -> None:
@@ -206,7 +208,7 @@ class Courier:
 
     def _check_drained(self) -> None:
         with self._lock:
-            drained = self._draining and self._acknowledged == self._num_tells + self._num_uploads
+            drained = self._draining and self._acknowledged == self._num_control_messages + self._num_uploads
             self._draining = self._draining and not drained
         if drained:
             self._channel.post({"op": "drained"})
@@ -224,16 +226,18 @@ class Courier:
             reason = "the connection to the syncer was lost"
         self._end(reason)
 
-    def _send_tells(self, _control: socket.socket) -> None:
+    def _send_control_messages(self, _control: socket.socket) -> None:
         sent = 0
         while True:
-            self._tell_there.acquire()
-            size, message = self._tells.popleft()
+            self._control_ready.acquire()
+            size, message = self._control_messages.popleft()
             batch = [message]
             while (
-                len(batch) < _MAX_TELL_MESSAGES and size < _MAX_TELL_BYTES and self._tell_there.acquire(blocking=False)
+                len(batch) < _MAX_BATCH_MESSAGES
+                and size < _MAX_BATCH_BYTES
+                and self._control_ready.acquire(blocking=False)
             ):
-                num_bytes, message = self._tells.popleft()
+                num_bytes, message = self._control_messages.popleft()
                 batch.append(message)
                 size += num_bytes
             wire.call(self._ctl, "tell", self._token, sent, batch, timeout_seconds=_NO_TIMEOUT).wait()
@@ -241,24 +245,24 @@ class Courier:
             self._acknowledge(len(batch))
 
     def _upload(self, _control: socket.socket) -> None:
-        under_way: deque[tuple[wire.Future, _Upload | None]] = deque()
+        in_flight: deque[tuple[wire.Future, _Upload | None]] = deque()
 
         def finish_oldest() -> None:
-            future, finished = under_way.popleft()
+            future, finished = in_flight.popleft()
             future.wait()
             if finished:
                 finished.release()
                 self._acknowledge(1)
 
         while True:
-            while under_way and self._uploads.empty():
+            while in_flight and self._uploads.empty():
                 finish_oldest()
             upload = self._uploads.get()
             for arguments, is_last in _pieces(upload):
-                if len(under_way) == WINDOW:
+                if len(in_flight) == WINDOW:
                     finish_oldest()
                 future = wire.call(self._up, "put", self._token, *arguments, timeout_seconds=_NO_TIMEOUT, is_async=True)
-                under_way.append((future, upload if is_last else None))
+                in_flight.append((future, upload if is_last else None))
 
     def _poll(self, _control: socket.socket) -> None:
         seen = 0
@@ -278,40 +282,40 @@ class Courier:
                     self._channel.post({"op": "message", "message": item["message"]})
 
     def _download(self, _control: socket.socket) -> None:
-        under_way: deque[tuple[wire.Future, int, int, Buffer, Callable[[], None] | None]] = deque()
+        in_flight: deque[tuple[wire.Future, int, int, Buffer, Callable[[], None] | None]] = deque()
 
         def finish_oldest() -> None:
-            future, offset, length, buffer, deliver = under_way.popleft()
+            future, offset, length, buffer, deliver = in_flight.popleft()
             buffer.write(offset, length, future.wait())
             if deliver:
                 deliver()
 
         while True:
-            while under_way and self._downloads.empty():
+            while in_flight and self._downloads.empty():
                 finish_oldest()
             number, size, message = self._downloads.get()
             if not size:
-                while under_way:
+                while in_flight:
                     finish_oldest()
                 self._deliver(number, 0, message, None)
                 continue
-            while under_way and self._pool.held_bytes >= MAX_HELD_BYTES:
+            while in_flight and self._pool.held_bytes >= MAX_HELD_BYTES:
                 finish_oldest()  # what is under way itself may take all the room
-            with self._room:
-                self._room.wait_for(lambda: self._pool.held_bytes < MAX_HELD_BYTES)
+            with self._memory_released:
+                self._memory_released.wait_for(lambda: self._pool.held_bytes < MAX_HELD_BYTES)
             buffer = self._pool.take(size)
             for offset in range(0, size, PIECE_BYTES):
-                if len(under_way) == WINDOW:
+                if len(in_flight) == WINDOW:
                     finish_oldest()
                 length = min(PIECE_BYTES, size - offset)
                 future = wire.call(self._down, "get", self._token, number, offset, length, timeout_seconds=_NO_TIMEOUT)
                 last = offset + length == size
                 deliver = partial(self._deliver, number, size, message, buffer) if last else None
-                under_way.append((future, offset, length, buffer, deliver))
+                in_flight.append((future, offset, length, buffer, deliver))
 
-    def _has_room(self) -> None:
-        with self._room:
-            self._room.notify()
+    def _on_memory_released(self) -> None:
+        with self._memory_released:
+            self._memory_released.notify()
 
     def _deliver(self, number: int, size: int, message: dict[str, Any], buffer: Buffer | None) -> None:
         self._channel.post({"op": "message", "message": message, "size": size}, buffer=buffer)
@@ -334,7 +338,7 @@ def _pieces(upload: _Upload) -> Iterator[tuple[list[Any], bool]]:
         yield [upload.number, offset, total, last if is_last else None, piece], is_last
 
 
-def in_words(error: Exception) -> str | None:
+def describe_disconnect(error: Exception) -> str | None:
     """What to say of an error of RPC's transport, whose own text names C++ files; None: another error."""
     text = str(error)
     logger.info("%s: %s", type(error).__name__, text)
@@ -343,4 +347,4 @@ def in_words(error: Exception) -> str | None:
 
 def main(sock: socket.socket, args: dict[str, Any]) -> None:
     """Be the courier of one link."""
-    Courier(sock, args).run()
+    RpcClient(sock, args).run()

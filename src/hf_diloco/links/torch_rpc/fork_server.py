@@ -26,7 +26,7 @@ _END_SECONDS = 0.5  # children that were told to leave get this long before they
 Role = Callable[[socket.socket, dict[str, Any]], None]
 
 
-class _Zygote:
+class _ForkServer:
     role: Role
     sandboxed: bool
 
@@ -38,7 +38,7 @@ class _Zygote:
         self._reader = FrameReader(sock)
         self._pids: dict[int, int] = {}  # of the children that live, by the parent's number for them
 
-    def say(self, **message: Any) -> None:
+    def send(self, **message: Any) -> None:
         try:
             self._sock.sendall(encode_frame(message))
         except OSError:
@@ -56,13 +56,13 @@ class _Zygote:
             if frames is None:
                 break
             for frame in frames:
-                self._obey(frame.message, frame.fds)
+                self._handle(frame.message, frame.fds)
         self._end()
 
-    def _obey(self, message: dict[str, Any], fds: list[int]) -> None:
+    def _handle(self, message: dict[str, Any], fds: list[int]) -> None:
         op = message["op"]
         if op == "tick":
-            self.say(op="tick")
+            self.send(op="tick")
         elif op == "fork":
             self._fork(message["number"], message["args"], fds[0])
         elif op == "kill" and (pid := self._pids.get(message["number"])):
@@ -71,20 +71,20 @@ class _Zygote:
             self._end()
 
     def _fork(self, number: int, args: dict[str, Any], fd: int) -> None:
-        zygote = os.getpid()
+        fork_server = os.getpid()
         try:
             pid = os.fork()
         except OSError as error:  # too many processes, or no memory: this link fails, the others stay
             helper.logger.error("Cannot start an RPC process (%s): %s", self._name, error)
             os.close(fd)
-            self.say(op="exited", number=number)
+            self.send(op="exited", number=number)
             return
         if pid:
             os.close(fd)
             self._pids[number] = pid
             return
         try:
-            helper.end_with(zygote)
+            helper.end_with(fork_server)
             self._sock.close()
             helper.set_name(self._name)
             self.role(socket.socket(fileno=fd), {**args, "sandboxed": self.sandboxed})
@@ -97,7 +97,7 @@ class _Zygote:
         for number, pid in list(self._pids.items()):
             if os.waitpid(pid, os.WNOHANG)[0]:
                 del self._pids[number]
-                self.say(op="exited", number=number)
+                self.send(op="exited", number=number)
 
     def _end(self) -> None:
         deadline = time.monotonic() + _END_SECONDS
@@ -131,7 +131,7 @@ def _self_test(*, sandboxed: bool) -> str | None:
     return text or (f"torch.distributed.rpc ended the process with status {status}" if status else None)
 
 
-def _prepare(zygote: _Zygote, name: str) -> tuple[str | None, str | None]:
+def _prepare(fork_server: _ForkServer, name: str) -> tuple[str | None, str | None]:
     """Import and try out all that a link needs. Why links cannot be made; and why they have no sandbox."""
     try:
         import torch
@@ -142,13 +142,13 @@ def _prepare(zygote: _Zygote, name: str) -> tuple[str | None, str | None]:
         torch.ones(1).add_(1)  # the first operation reads about the processor, which the sandbox forbids later
         wire.install()
         module = {"courier": "client", "gateway": "server"}[name]
-        zygote.role = importlib.import_module(f"hf_diloco.links.torch_rpc.{module}").main
+        fork_server.role = importlib.import_module(f"hf_diloco.links.torch_rpc.{module}").main
     except UnsupportedError as error:
         return str(error), None
     except (ImportError, AttributeError) as error:
         return f"Cannot import torch.distributed.rpc ({error}). Install a Linux build of torch {TESTED_TORCH}.", None
     no_sandbox = _self_test(sandboxed=True)
-    zygote.sandboxed = no_sandbox is None
+    fork_server.sandboxed = no_sandbox is None
     return _self_test(sandboxed=False) if no_sandbox else None, no_sandbox
 
 
@@ -156,14 +156,14 @@ def main() -> None:
     """Be the zygote of this role."""
     name = sys.argv[3]
     sock, parent = helper.begin(f"{name}-0")
-    zygote = _Zygote(sock, parent, name)
-    problem, no_sandbox = _prepare(zygote, name)
+    fork_server = _ForkServer(sock, parent, name)
+    problem, no_sandbox = _prepare(fork_server, name)
     if problem:
-        zygote.say(op="unsupported", text=problem)
+        fork_server.send(op="unsupported", text=problem)
     else:
         gc.freeze()  # collections in the children would copy the pages they share
-        zygote.say(op="ready", no_sandbox=no_sandbox)
-    zygote.run()
+        fork_server.send(op="ready", no_sandbox=no_sandbox)
+    fork_server.run()
 
 
 if __name__ == "__main__":

@@ -61,7 +61,7 @@ class _Outgoing:
     release: Callable[[], None]
 
 
-class Gateway:
+class RpcServer:
     """The endpoints, and the traffic with the syncer's main process."""
 
     def __init__(self, sock: socket.socket, token: str, timeout_seconds: float) -> None:
@@ -69,9 +69,9 @@ class Gateway:
         self._timeout = timeout_seconds
         self._loop, self._pool = Loop(), BufferPool(self._answer_puts)
         self._lock = threading.RLock()
-        self._called = time.monotonic()
+        self._last_call = time.monotonic()
         self._is_up = False
-        self._next_told = 0
+        self._next_message = 0
         self._next_transfer = 0
         self._transfers: dict[int, _Transfer] = {}
         self._unanswered: list[tuple[int, bool, wire.Future]] = []  # puts: payload, whether its last piece, answer
@@ -80,7 +80,7 @@ class Gateway:
         self._outgoing: dict[int, _Outgoing] = {}
         self._poll: tuple[int, wire.Future] | None = None
         self._draining = False
-        self._channel = Channel(sock, self._loop, self._told_by_syncer, lambda _reason: os._exit(0), self._pool)
+        self._channel = Channel(sock, self._loop, self._on_syncer_message, lambda _reason: os._exit(0), self._pool)
 
     def run(self, *, sandboxed: bool) -> None:
         for name in ("beat", "tell", "get", "took"):
@@ -100,19 +100,19 @@ class Gateway:
     def _tick(self) -> None:
         self._channel.post({"op": "tick"})
         now = time.monotonic()
-        if now - self._called > self._timeout:
-            self._leave(f"no heartbeat from the learner for {self._timeout:g} s")
+        if now - self._last_call > self._timeout:
+            self._exit(f"no heartbeat from the learner for {self._timeout:g} s")
         if now - self._channel.heard > self._timeout:
-            self._leave(f"the syncer has not responded for {self._timeout:g} s")
+            self._exit(f"the syncer has not responded for {self._timeout:g} s")
 
-    def _leave(self, reason: str) -> None:
+    def _exit(self, reason: str) -> None:
         self._channel.post({"op": "ended", "reason": reason})
         self._channel.flush(0.4)
         os._exit(0)
 
     # ------------------------------------------------------------------------------------------------ from the syncer
 
-    def _told_by_syncer(self, message: dict[str, Any], payload: Tensor | None, release: Callable[[], None]) -> None:
+    def _on_syncer_message(self, message: dict[str, Any], payload: Tensor | None, release: Callable[[], None]) -> None:
         if message["op"] == "leave":
             self._channel.flush(0.4)  # a goodbye may be among it
             os._exit(0)
@@ -129,7 +129,7 @@ class Gateway:
             self._items.append((self._num_items, len(str(message["message"])), item))
             self._answer_poll()
             if len(self._items) > _MAX_ITEMS:
-                self._leave("the learner is not reading the syncer's messages")
+                self._exit("the learner is not reading the syncer's messages")
 
     def _check_drained(self) -> None:
         if self._draining and not self._items and not self._outgoing:
@@ -141,7 +141,7 @@ class Gateway:
     def _check(self, token: str) -> None:
         if not hmac.compare_digest(str(token), self._token):
             raise MessageError("this call belongs to another connection")
-        self._called = time.monotonic()
+        self._last_call = time.monotonic()
 
     def beat(self, token: str) -> None:
         """The learner lives. The first one makes the link."""
@@ -202,8 +202,8 @@ class Gateway:
         self._check(token)
         with self._lock:
             for number, message in enumerate(messages, first):
-                if number == self._next_told:
-                    self._next_told += 1
+                if number == self._next_message:
+                    self._next_message += 1
                     self._channel.post({"op": "message", "message": message})
             self._deliver()
 
@@ -258,7 +258,7 @@ class Gateway:
     def _deliver(self) -> None:
         """Payloads that are whole, in order, and none before the messages that were sent before it."""
         while transfer := self._transfers.get(self._next_transfer):
-            if transfer.message is None or transfer.missing or transfer.after > self._next_told:
+            if transfer.message is None or transfer.missing or transfer.after > self._next_message:
                 break
             del self._transfers[self._next_transfer]
             self._next_transfer += 1
@@ -284,4 +284,4 @@ class Gateway:
 
 def main(sock: socket.socket, args: dict[str, Any]) -> None:
     """Be the gateway of one link."""
-    Gateway(sock, args["token"], args["timeout"]).run(sandboxed=args["sandboxed"])
+    RpcServer(sock, args["token"], args["timeout"]).run(sandboxed=args["sandboxed"])
