@@ -1,1 +1,1 @@
-"""The command line, ``hf-diloco``: one file a command. Exit codes: 0 done, 1 the run failed, 2 wrong use."""
+"""The ``hf-diloco`` command line, with one module per command. Exit codes: 0 success, 1 failure, 2 usage error."""

@@ -28,7 +28,7 @@ def export(
     directory = RunDirectory(run_dir, create=False)
     if out.exists() and not out.is_dir():
         raise ConfigError(f"{out} is a file. Specify a directory.")
-    _refuse_to_lose(directory, out, force)
+    _check_replaceable(directory, out, force)
 
     from hf_diloco.syncer.accounting import Account
     from hf_diloco.syncer.disk.saved_run import latest_run, run_of_step
@@ -56,8 +56,8 @@ def export(
     typer.echo(f"Exported the model at step {outer_step} to {out}")
 
 
-def _refuse_to_lose(directory: RunDirectory, out: Path, force: bool) -> None:
-    """``export`` replaces OUT: nothing but an exported model may be lost by that."""
+def _check_replaceable(directory: RunDirectory, out: Path, force: bool) -> None:
+    """Raise if replacing OUT would delete anything other than an exported model."""
     target = out.resolve()
     own = target == directory.model.resolve()
     if not own and (target == directory.path or target in directory.path.parents or directory.path in target.parents):

@@ -1,4 +1,4 @@
-"""``hf-diloco``: the command line, and how its errors look."""
+"""The entry point of ``hf-diloco``, and its error output."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from hf_diloco.errors import ConfigError, DiLoCoError
 
 
 def main() -> None:
-    """Run the command that ``sys.argv`` names."""
+    """Run the command given in ``sys.argv``."""
     try:
         match sys.argv[1:]:
-            # Asked again and again, by people and by scripts: typer takes longer to load than this to answer.
+            # `status` is polled often, and importing typer would take longer than the command itself.
             case ["status", run, *json] if not run.startswith("-") and json in ([], ["--json"]):
                 from hf_diloco.monitoring.status import show_status
 
@@ -26,7 +26,7 @@ def main() -> None:
         _fail(error, 2)
     except DiLoCoError as error:
         _fail(error, 1)
-    except BrokenPipeError:  # nobody reads any more, as with `| head`; what is still to be written goes nowhere
+    except BrokenPipeError:  # the reader has exited, as with `| head`; discard the remaining output
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(1)
 

@@ -66,19 +66,19 @@ def replay(
     learners = _Learners(links, directory, launchers, words, recording.config.num_shards)
     with learners, Progress(console=console) as progress:
         task = progress.add_task("Merges", total=len(recording.merges))
-        again = Replay(recording, links, learners, lambda: progress.advance(task))
-        again.run()
+        replayed = Replay(recording, links, learners, lambda: progress.advance(task))
+        replayed.run()
         learners.wait(console)
-    export_model(again.state.tensors(), again.supply.constants, again.supply.files, directory.model)
-    came = "followed the simulation" if recording.is_simulated else "are bitwise identical"
+    export_model(replayed.state.tensors(), replayed.supply.constants, replayed.supply.files, directory.model)
+    outcome = "followed the simulation" if recording.is_simulated else "are bitwise identical"
     console.print(
-        f"All {len(recording.merges):,} merges {came}"
+        f"All {len(recording.merges):,} merges {outcome}"
         f"{'' if recording.is_whole else f'; after them, {recording.ends}'}. The model is in {shorter(directory.model)}"
     )
 
 
 class _Learners:
-    """The learners' processes, as ``hf-diloco launch`` starts them; none is left when this context is."""
+    """Manages the learner processes of a replay, and stops them all on exit."""
 
     def __init__(
         self,
@@ -102,7 +102,6 @@ class _Learners:
         self._num_started = 0
 
     def start(self, learner_id: int) -> None:
-        """Start its next process."""
         self._num_started += 1
         launcher = self._launchers[learner_id]
         join = {"HF_DILOCO_SYNCER": self._links.address, "HF_DILOCO_LEARNER_ID": str(learner_id)}
@@ -115,7 +114,6 @@ class _Learners:
         )
 
     def kill(self, learner_id: int) -> None:
-        """End it at once."""
         child = self._children[learner_id]
         for process in child.processes():
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -124,13 +122,13 @@ class _Learners:
         child.stop()
 
     def epitaph(self, learner_id: int) -> str | None:
-        """How it ended, with its last lines, if it did."""
+        """Return the exit status and last output of a learner, or ``None`` if it is running."""
         child = self._children[learner_id]
         code = child.poll()
         return None if code is None else f"It ended with {meaning(code)}. {child.tail()}"
 
     def wait(self, console: Console) -> None:
-        """Until those that came to the end of the run have evaluated and saved what they want."""
+        """Wait for the finished learners to complete their scripts."""
         for child in self._children.values():
             while not child.wait(_KILL_SECONDS):
                 console.print(f"{child.name} is still running its script. See {child.log}", markup=False)

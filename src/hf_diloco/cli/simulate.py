@@ -27,7 +27,7 @@ from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.simulate.cluster import DECOUPLED, METHODS, Cluster
 
 Row = dict[str, Any]
-_HEADER_WIDTH = 9  # of a column: that of a result
+_HEADER_WIDTH = 9  # the width of a result column
 _MATTER_TO_OTHERS = {
     "preset",
     "sync_every",
@@ -95,7 +95,7 @@ def simulate(
 
 
 def _check_output(plot: Path | None, is_twofold: bool) -> None:
-    """Before anything is simulated."""
+    """Validate the output options before simulating."""
     if is_twofold:
         raise ConfigError("Pass either --json or --csv, not both.")
     if plot is not None and importlib.util.find_spec("plotly") is None:
@@ -129,17 +129,13 @@ def _write_tape(cluster: Cluster, settings: Row, run_dir: Path) -> None:
 
 
 def _parse(name: str, text: str) -> Any:
-    """One value of a field of Cluster.
-
-    Raises:
-        ConfigError: it is none.
-    """
+    """Parse one value of a `Cluster` field, or raise `ConfigError`."""
     kind = typing.get_type_hints(Cluster)[name]
     try:
         if kind is bool:
             return {"true": True, "false": False}[text]
         if kind is int:
-            number = float(text)  # so that 2.4e6 will do
+            number = float(text)  # accepts 2.4e6 for an integer
             return int(number) if number == int(number) else number / 0
         return float(text) if kind is float else tuple(map(float, text.split(":")))
     except (ArithmeticError, KeyError, ValueError):
@@ -150,7 +146,7 @@ def _parse(name: str, text: str) -> Any:
 def _simulate(
     cells: Sequence[tuple[Row, Cluster, str]], config: SyncerConfig, days: float, num_seeds: int
 ) -> Iterator[Row]:
-    """A row for each: what was varied, the method, and each result with its standard error."""
+    """Return one row per cluster and method, with each result and its standard error."""
     from hf_diloco.simulate.cluster_run import measure
 
     console = Console(stderr=True)
@@ -181,14 +177,14 @@ def _table(rows: Sequence[Row]) -> Table:
 
 def _cell(row: Row, name: str) -> str:
     value = row[name]
-    if f"{name}_error" in row:  # it is a result
+    if f"{name}_error" in row:  # a result column
         error = row[f"{name}_error"]
         return f"{value:,.1f}" if error is None else f"{value:,.1f} ± {error:.1f}"
     return f"{value:,.10g}" if isinstance(value, int | float) and not isinstance(value, bool) else str(value)
 
 
 def _draw(rows: Sequence[Row], varied: Sequence[str], path: Path) -> None:
-    """Goodput against what was varied first; a line for each method, and for each of the rest."""
+    """Plot goodput against the first varied option, with a line per method and remaining option value."""
     from plotly.graph_objects import Figure
 
     figure = Figure()

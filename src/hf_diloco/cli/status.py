@@ -53,11 +53,11 @@ def _how_to_join(run: str) -> str:
             f"\nAll {found.num_shards} data shards are taken. If the script calls shard_dataset, a new learner "
             "repeats another learner's data. Set --data-shards at the start of a run to leave room for more learners."
         )
-    return f"{lines}\n{_what_for(found)}".rstrip()
+    return f"{lines}\n{_describe_one_more_learner(found)}".rstrip()
 
 
-def _what_for(status: Status) -> str:
-    """What one more learner would bring and cost, by those that train."""
+def _describe_one_more_learner(status: Status) -> str:
+    """Estimate the throughput and traffic of one more learner from those that are training."""
     training = [row for row in status.learners if row.state == "training" and row.tokens_per_second]
     if not training or not status.model_bytes:
         return ""

@@ -64,7 +64,7 @@ def syncer(
     with directory:
         if directory.has_run:
             settings = directory.settings_of_run(settings)
-            port = port or _port_of_run(directory, host)
+            port = port or _previous_port(directory, host)
         if advertise:
             directory.advertised.write_text(advertise, encoding="utf-8")
         config = config_from_dict(settings)
@@ -97,7 +97,7 @@ def _serve(
     tracking: Tracking | None = None,
     go_back_to: int | None = None,
 ) -> bool:
-    """Run the syncer and write the model. Returns whether the run came to its end."""
+    """Run the syncer and export the model. Return whether the run finished."""
     from hf_diloco.links.syncer_end import RpcSyncerLinks  # these load torch, which takes seconds
     from hf_diloco.syncer.service import Syncer
 
@@ -111,14 +111,14 @@ def _serve(
         return True
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: service.stop())
-    over = threading.Event()
-    watcher = threading.Thread(target=_watch, args=(directory, display, tracking, over), daemon=True)
+    stopped = threading.Event()
+    watcher = threading.Thread(target=_watch, args=(directory, display, tracking, stopped), daemon=True)
     watcher.start()
 
     try:
         service.run()
     finally:
-        over.set()
+        stopped.set()
         watcher.join()
     status = as_status(service.status())
     if tracking:
@@ -139,8 +139,8 @@ def _serve(
     return finished
 
 
-def _port_of_run(directory: RunDirectory, host: str) -> int:
-    """Where the learners of the run look for their syncer, if it was told to listen at any free port."""
+def _previous_port(directory: RunDirectory, host: str) -> int:
+    """Return the port that the run last used on this host, so that its learners can reconnect, or 0."""
     address = directory.read_address()
     if address is None:
         return 0
@@ -148,15 +148,15 @@ def _port_of_run(directory: RunDirectory, host: str) -> int:
     return port if host_before == host else 0
 
 
-def _watch(directory: RunDirectory, display: Display, tracking: Tracking | None, over: threading.Event) -> None:
-    """Keep the display and the trackers going, from what the syncer writes down."""
-    told, last_written = False, directory.load_status().time  # by the last process
-    while not over.wait(_REFRESH_SECONDS):
+def _watch(directory: RunDirectory, display: Display, tracking: Tracking | None, stopped: threading.Event) -> None:
+    """Update the display and the trackers from the status file."""
+    has_printed_instructions, last_written = False, directory.load_status().time  # written by the previous process
+    while not stopped.wait(_REFRESH_SECONDS):
         status = directory.load_status()
         if status.time in (None, last_written):
             continue
-        if not told:
-            told = True
+        if not has_printed_instructions:
+            has_printed_instructions = True
             display.message(join_instructions(status.address, directory, status.syncer_shards or 1))
         display.update(status)
         if tracking:
@@ -169,7 +169,7 @@ def parse_listen(listen: str) -> tuple[str, int]:
 
 
 def _set_up_logging(console: Console, directory: RunDirectory) -> None:
-    """A line a merge, to standard output; on a terminal, which shows a table, to a file, and only warnings there."""
+    """Log to standard output. On a terminal, which shows the table, log to a file and show only warnings."""
     logging.captureWarnings(True)
     root = logging.getLogger()
     handlers: list[logging.Handler] = []
