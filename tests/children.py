@@ -1,4 +1,4 @@
-"""Child processes of the tests: real ones, started, watched, killed by pid. Python begins with torch loaded."""
+"""Starts, watches and kills the tests' child processes. Python children start with torch preloaded."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from typing import Any
 import preloaded
 import psutil
 
-DEADLINE_SECONDS = 300.0  # a run of two learners takes ten, but the cores may have other work
+DEADLINE_SECONDS = 300.0  # a run of two learners takes ten seconds, but the machine may be busy
 
 
 def wait_until(condition: Callable[[], Any], what: str, seconds: float = DEADLINE_SECONDS) -> Any:
-    """The first true value of ``condition``, looked at every 20 ms; fails after the deadline, saying ``what``."""
+    """Poll ``condition`` every 20 ms and return its first true value. Fail with ``what`` after the deadline."""
     deadline = time.monotonic() + seconds
     while not (value := condition()):
         if time.monotonic() > deadline:
@@ -33,7 +33,7 @@ def wait_until(condition: Callable[[], Any], what: str, seconds: float = DEADLIN
 
 
 class _Server:
-    """The process that forks others; it ends with this one."""
+    """The fork server, which exits with this process."""
 
     def __init__(self) -> None:
         self._sock, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -86,7 +86,7 @@ class Process:
             self.pid: int = server().ask(request, [stdin, output.fileno(), output.fileno(), *fds])
 
     def poll(self) -> int | None:
-        """Its exit code; None while it runs."""
+        """Return the exit code, or ``None`` if the process is running."""
         if self._exit_code is None:
             self._exit_code = server().ask(self.pid)
         return self._exit_code
@@ -96,7 +96,7 @@ class Process:
 
     def signal(self, number: int) -> None:
         if self.running():
-            with contextlib.suppress(ProcessLookupError):  # it has ended since, and the server has reaped it
+            with contextlib.suppress(ProcessLookupError):  # it has exited and been reaped
                 os.kill(self.pid, number)
 
     def kill(self) -> None:
@@ -104,7 +104,7 @@ class Process:
         self.wait()
 
     def wait(self, seconds: float = DEADLINE_SECONDS) -> int:
-        """Its exit code; with the end of its output in the failure if it does not end."""
+        """Return the exit code. On a timeout, fail with the end of the output."""
         deadline = time.monotonic() + seconds
         while self.running():
             if time.monotonic() > deadline:
@@ -117,9 +117,10 @@ class Process:
 
 
 def running_children() -> dict[psutil.Process, str]:
-    """All that this process and its children have started, and what these left behind when they died."""
+    """Return all running descendants of this process, including orphans."""
     found = {}
-    forks_others = server().process.pid if server.cache_info().currsize else None  # not started just to be left out
+    # do not start the server only to exclude it
+    forks_others = server().process.pid if server.cache_info().currsize else None
     for process in psutil.Process().children(recursive=True):
         with contextlib.suppress(psutil.NoSuchProcess):
             if process.status() != psutil.STATUS_ZOMBIE and process.pid != forks_others:

@@ -1,4 +1,4 @@
-"""For all tests: every one says what it needs, and none leaves a process behind."""
+"""Global test setup: checks that every test has a marker and leaves no process behind."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 
 import environment  # isolates os.environ, so it comes before torch and the Hugging Face libraries
 
-# The scripts of learners import what tests share, too.
+# Training scripts import the test helpers too.
 os.environ["PYTHONPATH"] = os.pathsep.join([os.path.dirname(__file__), os.environ.get("PYTHONPATH", "")]).rstrip(":")
 
 import hypothesis
@@ -23,16 +23,16 @@ import pytest
 from children import running_children
 from small_disk import SmallDisk
 
-# A suite that runs in the background ignores Ctrl-C, and so would all processes that it starts.
+# A suite that runs in the background ignores SIGINT, and its children would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# The same examples each time: what fails then was broken by a change. `search` looks for new ones.
+# Fixed examples keep failures reproducible. The `search` profile looks for new ones.
 hypothesis.settings.register_profile("fixed", derandomize=True, deadline=None)
 hypothesis.settings.register_profile("search", max_examples=5000, deadline=None)
 hypothesis.settings.load_profile("fixed")
 
 KINDS = {"fast", "distributed", "examples"}
-_LINGER_SECONDS = 30.0  # for the helpers of a process that was killed, while others use the cores
+_LINGER_SECONDS = 30.0  # for the helpers of a killed process to exit on a busy machine
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -40,20 +40,21 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         marks = {mark.name for mark in item.iter_markers()}
         kinds = KINDS & marks
-        if len(kinds) != 1 and not (not kinds and "long" in marks):  # too long for `fast`, and no processes
+        # a `long` test without processes needs no other marker
+        if len(kinds) != 1 and not (not kinds and "long" in marks):
             wrong.append(f"{item.nodeid}: {', '.join(sorted(kinds)) or 'none'}")
     if wrong:
         raise pytest.UsageError(f"every test must carry exactly one of {sorted(KINDS)}:\n  " + "\n  ".join(wrong))
 
 
 def pytest_collection_finish() -> None:
-    """What is imported by now stays: each training ends with a garbage collection, which took most of its time."""
+    """Exclude imported modules from garbage collection, which otherwise dominates the time of short trainings."""
     gc.freeze()
 
 
 @pytest.fixture(autouse=True)
 def no_process_left(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fails a test with real processes that leaves some running, and kills them. Only children of this process."""
+    """Fail a test that leaves child processes running, and kill them."""
     if KINDS & {mark.name for mark in request.node.iter_markers()} <= {"fast"}:
         yield
         return
@@ -72,8 +73,8 @@ def no_process_left(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def logging_as_before() -> Iterator[None]:
-    """A command that is run in this process sets up logging for good, to a stream that is this test's only."""
+def restore_logging() -> Iterator[None]:
+    """Undo the logging setup of commands that ran in this process."""
     root, ours = logging.getLogger(), logging.getLogger("hf_diloco")
     handlers, levels = list(root.handlers), (root.level, ours.level)
     yield
@@ -86,8 +87,8 @@ def logging_as_before() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def no_data_divided() -> Iterator[None]:
-    """Learners of the next test have the same numbers."""
+def reset_sharding() -> Iterator[None]:
+    """Clear the record of sharded datasets, because the next test reuses the learner ids."""
     yield
     if sharding := sys.modules.get("hf_diloco.data.sharding"):
         sharding._divided.clear()

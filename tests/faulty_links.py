@@ -1,4 +1,4 @@
-"""Links inside one process that delay, reorder and lose what is sent, as links between processes may."""
+"""In-process connections that delay, reorder and lose messages."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from hf_diloco.links.base import LinkEvent, Received
 
 @dataclass(frozen=True, kw_only=True)
 class Weather:
-    """What links suffer at random."""
+    """Random faults of a connection."""
 
-    loss_chance: float = 0.0  # that a link goes down when something is sent on it, which is lost with all under way
-    max_down_seconds: float = 0.0  # until it may come back
-    max_delay_seconds: float = 0.0  # of a message; those after it on the same link wait for it
+    loss_chance: float = 0.0  # probability that a send drops the connection, losing all messages in flight
+    max_down_seconds: float = 0.0  # time until it may reconnect
+    max_delay_seconds: float = 0.0  # per message; later messages on the connection wait for it
 
 
 class FaultyHub(InProcessHub):
-    """``cut`` takes a link down (what was under way is lost) until ``heal``.
+    """A hub whose connections can be dropped with ``cut`` and restored with ``heal``.
 
     Args:
-        seed: if given, messages without payload overtake earlier payloads at random, as they may.
-        weather: what else happens at random; needs a seed.
+        seed: If given, messages without a payload randomly overtake earlier payloads.
+        weather: Further random faults. Requires a seed.
     """
 
     def __init__(self, *, seed: int | None = None, weather: Weather | None = None) -> None:
@@ -69,7 +69,7 @@ class FaultyHub(InProcessHub):
 
 class _FaultyLink(InProcessLearnerLink):
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
-        """In pieces, since the link may come back meanwhile."""
+        """Wait in short intervals, because the connection may be restored meanwhile."""
         deadline = time.monotonic() + timeout_seconds
         while True:
             left = max(deadline - time.monotonic(), 0.0)
@@ -79,7 +79,7 @@ class _FaultyLink(InProcessLearnerLink):
 
 
 class _LateArrivals(Arrivals):
-    """Messages take their time; those without payload sometimes overtake earlier payloads."""
+    """Delays messages, and sometimes lets those without a payload overtake earlier payloads."""
 
     def __init__(self, changed: threading.Condition, rng: random.Random | None, max_delay_seconds: float) -> None:
         super().__init__(changed)
@@ -90,7 +90,7 @@ class _LateArrivals(Arrivals):
         if self._rng and isinstance(event, Received):
             if self._max_delay_seconds:
                 arrives_at = time.monotonic() + self._rng.uniform(0.0, self._max_delay_seconds)
-                object.__setattr__(event, "arrives_at", arrives_at)  # it is frozen
+                object.__setattr__(event, "arrives_at", arrives_at)  # the event is frozen
             while event.payload is None and position and self._may_overtake(event, self._events[position - 1]):
                 if self._rng.random() < 0.5:
                     break
@@ -106,7 +106,8 @@ class _LateArrivals(Arrivals):
         deadline = time.monotonic() + timeout_seconds
         while True:
             now = time.monotonic()
-            waiting: dict[int, float] = {}  # of these links the first event has not arrived: the others stand behind it
+            # connections whose first event is still delayed, which blocks the later ones
+            waiting: dict[int, float] = {}
             for position, event in enumerate(self._events):
                 if event.learner_id not in waiting:
                     if (arrives_at := getattr(event, "arrives_at", 0.0)) <= now:

@@ -1,7 +1,6 @@
-"""Links inside one process: the same guarantees as links between processes, without processes or sockets.
+"""In-process connections with the same guarantees as real ones, for learners that are threads.
 
-For learners that are threads of the syncer's process. Nothing here starts a thread: a link that went down comes back
-when the learner's end next calls ``receive``.
+This module starts no thread. A dropped connection is restored when the learner next calls ``receive``.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.links.base import LinkDown, LinkEvent, LinkUp, Received
 from hf_diloco.links.inbox import LentReceived
 
-_POISON = 0xA5  # written over released payloads, so that a test notices who still reads them
+_POISON = 0xA5  # overwrites released payloads, to expose any later read
 
 
 class Arrivals:
-    """Events of one end, in order. All methods are called with ``changed`` held."""
+    """The ordered events of one endpoint. Call all methods with ``changed`` held."""
 
     def __init__(self, changed: threading.Condition) -> None:
         self._changed = changed
@@ -36,7 +35,7 @@ class Arrivals:
         return self._events.pop(0) if self._changed.wait_for(lambda: self._events, timeout_seconds) else None
 
     def lose(self, learner_id: int) -> None:
-        """Forget what has not been received yet of this learner's link."""
+        """Drop the undelivered events of this learner's connection."""
         self._events = [
             event for event in self._events if not (isinstance(event, Received) and event.learner_id == learner_id)
         ]
@@ -45,14 +44,14 @@ class Arrivals:
         self._events.clear()
 
     def has_down(self, learner_id: int) -> bool:
-        """Whether a LinkDown is still to be received: then a LinkUp before it tells of a link that is gone."""
+        """Return whether a LinkDown is pending, which makes any earlier LinkUp obsolete."""
         return any(isinstance(event, LinkDown) and event.learner_id == learner_id for event in self._events)
 
 
 class InProcessHub:
-    """The syncer's ends of links to learners in the same process; ``connect`` makes the learner's end.
+    """The syncer's side of in-process connections. ``connect`` creates the learner's side.
 
-    ``open`` after ``close`` is a syncer that came back: links that were not closed come up again.
+    Calling ``open`` after ``close`` simulates a restarted syncer, to which open learner links reconnect.
     """
 
     def __init__(self) -> None:
@@ -62,14 +61,14 @@ class InProcessHub:
         self._is_open = False
         self._ends: list[InProcessLearnerLink] = []  # opened and not closed
         self._up: dict[int, InProcessLearnerLink] = {}
-        self._known: set[int] = set()  # whose LinkUp the syncer has received
+        self._known: set[int] = set()  # learners whose LinkUp the syncer has received
 
     def connect(self, learner_id: int, incarnation: str = "0") -> InProcessLearnerLink:
-        """The learner's end of a link; ``open`` it to begin."""
+        """Return a learner's endpoint, which is not open yet."""
         return InProcessLearnerLink(self, learner_id, incarnation)
 
     def open(self) -> None:
-        """Let learners link. What was sent to a syncer before this one is not for it."""
+        """Accept connections, discarding messages for an earlier syncer."""
         with self._changed:
             self._arrivals.clear()
             self._is_open = True
@@ -96,19 +95,19 @@ class InProcessHub:
             self._take_down(learner_id, reason)
 
     def close(self, *, drain_seconds: float = 0.0) -> None:
-        """End all links. What was sent before is still received at the other end."""
+        """Close all connections. Messages that were already sent are still delivered."""
         with self._changed:
             self._is_open = False
             for learner_id in list(self._up):
                 self._take_down(learner_id, "the syncer closed its links", lose=False)
 
-    # ------------------------------------------------------------------------------------------- for both ends
+    # Shared by both endpoints
 
     def _new_arrivals(self) -> Arrivals:
         return Arrivals(self._changed)
 
     def _carry(self, learner_id: int, message: Message, payload: Tensor | None, *, up: bool) -> None:
-        """To the other end of this learner's link: a message that went through JSON, and bytes of its own."""
+        """Deliver a message to the other endpoint, through JSON and with a copy of its payload."""
         received = LentReceived(learner_id, from_wire(json.loads(json.dumps(to_wire(message)))))
         if payload is not None:
             assert (payload.dtype, payload.dim()) == (torch.uint8, 1)
@@ -151,18 +150,18 @@ class InProcessHub:
 
 
 class InProcessLearnerLink:
-    """The learner's end; made by :meth:`InProcessHub.connect`."""
+    """The learner's endpoint, created by :meth:`InProcessHub.connect`."""
 
     def __init__(self, hub: InProcessHub, learner_id: int, incarnation: str) -> None:
         self.learner_id = learner_id
         self._incarnation = incarnation
         self._hub = hub
         self._arrivals = hub._new_arrivals()
-        self._knows_up = False  # LinkUp of the present link has been received: from now on sending makes sense
+        self._knows_up = False  # the current connection's LinkUp was received, so messages can be sent
         self._error: str | None = None
 
     def open(self) -> None:
-        """Link, now or when the hub opens."""
+        """Connect now, or when the hub opens."""
         with self._hub._changed:
             if self not in self._hub._ends:
                 self._hub._ends.append(self)
@@ -190,7 +189,7 @@ class InProcessLearnerLink:
         return self._error
 
     def close(self, *, drain_seconds: float = 0.0) -> None:
-        """Leave. What was sent before is still received by the syncer."""
+        """Disconnect. Messages that were already sent are still delivered."""
         hub = self._hub
         with hub._changed:
             if self in hub._ends:

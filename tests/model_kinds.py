@@ -1,4 +1,4 @@
-"""Users' scripts for all kinds of models, each as small as it gets."""
+"""Minimal training scripts for many model types."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def llava() -> hf.PreTrainedModel:
 
 
 def qwen_vl() -> hf.PreTrainedModel:
-    """Its images are patches of 4 x 4, of which 2 x 2 make a token."""
+    """Create a Qwen-VL model whose images have 4 x 4 patches, with 2 x 2 patches per token."""
     vision = {
         "depth": 2, "hidden_size": 16, "out_hidden_size": 16, "intermediate_size": 32, "num_heads": 2,
         "patch_size": 4, "window_size": 8, "fullatt_block_indexes": [1],
@@ -85,7 +85,7 @@ def qwen_vl() -> hf.PreTrainedModel:
     return hf.Qwen2_5_VLForConditionalGeneration(config)
 
 
-# What a script trains from nothing, and the public class that loads it.
+# Models that are trained from scratch, each with the public class that loads it.
 WHOLE = {
     "llama": (llama, hf.AutoModelForCausalLM),
     "mixtral": (mixtral, hf.AutoModelForCausalLM),
@@ -103,7 +103,7 @@ TOKENS = {
 
 
 def tokens_of(kind: str) -> int:
-    """Of a sample, as the token weights should see them."""
+    """Return the expected token count of one sample."""
     return TOKENS.get(kind, NUM_TOKENS)
 
 
@@ -117,14 +117,14 @@ def tokenizer() -> hf.PreTrainedTokenizerFast:
 
 
 def processor() -> hf.LlavaProcessor:
-    """Tokenizer and image processor in one, as scripts for LLaVA have it."""
+    """Create a combined tokenizer and image processor, as LLaVA scripts use."""
     size = {"height": IMAGE_SIZE, "width": IMAGE_SIZE}
     images = hf.CLIPImageProcessorPil(size=size, crop_size=size)
     return hf.LlavaProcessor(images, tokenizer(), patch_size=4, image_token=f"w{IMAGE_TOKEN}")
 
 
 def save_base(path: Path) -> None:
-    """The model that adapters are trained on: much larger than any of them."""
+    """Save the base model for adapters, which is much larger than any of them."""
     torch.manual_seed(0)
     llama(vocab_size=4096, hidden_size=64, tie_word_embeddings=False).save_pretrained(path)
     tokenizer().save_pretrained(path)
@@ -146,7 +146,7 @@ def text_row(kind: str) -> dict[str, Any]:
 
 
 def patches(ids: list[int]) -> dict[str, Any]:
-    """An image as the processor of Qwen-VL prepares it (which as a whole needs torchvision, for videos)."""
+    """Return an image in the format of Qwen-VL's processor, which itself would need torchvision."""
     processor = hf.Qwen2VLImageProcessorPil(patch_size=4, size={"shortest_edge": 256, "longest_edge": 256})
     image = processor(torch.randint(256, (3, 16, 16), dtype=torch.uint8).numpy())
     types = [int(token == IMAGE_TOKEN) for token in ids]
@@ -154,7 +154,7 @@ def patches(ids: list[int]) -> dict[str, Any]:
 
 
 def collate_patches(rows: list[dict[str, Any]]) -> dict[str, torch.Tensor]:
-    """The patches of all images of a batch come as one list."""
+    """Concatenate the patches of all images in a batch."""
     batch = hf.default_data_collator(rows)
     return {**batch, **{name: batch[name].flatten(0, 1) for name in ("pixel_values", "image_grid_thw")}}
 
@@ -186,12 +186,12 @@ def reward(completion_ids: list[list[int]], **_: Any) -> list[float]:
 
 
 def make_trl_trainer(kind: str, base: str, arguments: dict[str, Any], **rest: Any) -> hf.Trainer:
-    """A script that leaves the model to TRL."""
+    """Create a TRL trainer that loads the model itself."""
     arguments = {**arguments, "model_init_kwargs": {"dtype": "float32"}}
     rest = {**rest, "model": base, "peft_config": peft.LoraConfig(r=2, target_modules="all-linear")}
     if kind == "lora-dpo":
         return trl.DPOTrainer(args=trl.DPOConfig(**arguments), **rest)
-    if kind == "lora-grpo":  # two updates with what was generated at once: an older model's, and there is a reference
+    if kind == "lora-grpo":  # two updates per generation, so that both an old policy and a reference model are used
         config = trl.GRPOConfig(
             **arguments, num_generations=2, steps_per_generation=2, beta=0.04,
             max_completion_length=COMPLETION_LENGTH, generation_kwargs={"min_new_tokens": COMPLETION_LENGTH},
@@ -206,7 +206,7 @@ def make_trl_trainer(kind: str, base: str, arguments: dict[str, Any], **rest: An
 def make_trainer(
     kind: str, base: Path, output: Path, learner_id: int, shard: Callable[..., Any], *callbacks: hf.TrainerCallback
 ) -> hf.Trainer:
-    """The whole script of a user, but for the choice of the kind."""
+    """Create the Trainer that a user's script would build for this model type."""
     arguments = {
         "output_dir": str(output), "max_steps": 30, "per_device_train_batch_size": BATCH_SIZE, "learning_rate": 1e-2,
         "use_cpu": True, "report_to": "none", "save_strategy": "no", "disable_tqdm": True, "logging_steps": 10,

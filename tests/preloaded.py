@@ -1,8 +1,7 @@
-"""``python preloaded.py FD``: starts processes for tests, those that run Python with torch and transformers loaded.
+"""``python preloaded.py FD``: a fork server that starts test processes with torch and Transformers preloaded.
 
-A syncer and a learner of a short test spend most of their time on the same imports. Here they are made once, in a
-process with a single thread, which can be forked safely. What a process leaves behind becomes a child of this one, so
-that the test finds it. The other end is ``children.py``.
+Imports would otherwise dominate short tests. This process has a single thread, so it can fork safely. It adopts
+orphaned descendants, so that tests can detect them. ``children.py`` is its client.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 
 def serve(sock: socket.socket) -> dict[str, Any]:
-    """Until the test process is gone. Returns in each child, with what it is to do."""
+    """Serve requests until the test process exits. In each forked child, return its request."""
     sock.settimeout(0.05)
     exit_codes: dict[int, int | None] = {}
     while True:
@@ -56,7 +55,7 @@ def serve(sock: socket.socket) -> dict[str, Any]:
 
 
 def reap(exit_codes: dict[int, int | None]) -> None:
-    """Also who was left to this process, and is nobody's business."""
+    """Reap exited children, including adopted orphans."""
     while True:
         try:
             pid, status = os.waitpid(-1, os.WNOHANG)
@@ -69,7 +68,7 @@ def reap(exit_codes: dict[int, int | None]) -> None:
 
 
 def is_python(command: list[str]) -> bool:
-    """Whether it is Python without options."""
+    """Return whether a command runs Python without interpreter options."""
     return command[0] == sys.executable and (command[1] == "-m" or not command[1].startswith("-"))
 
 
@@ -82,18 +81,19 @@ def load() -> None:
 
 
 def show(command: list[str]) -> None:
-    """As the command line in /proc: ps and tests read it, and a learner to see whether a launcher has started it."""
+    """Set the command line in /proc, which tests read and learners use to detect their launcher."""
     with open("/proc/self/stat", encoding="utf-8") as stat:
         start, end = map(int, stat.read().rpartition(")")[2].split()[45:47])
     ctypes.memmove(start, "\0".join(command).encode().ljust(end - start, b"\0"), end - start - 1)
 
 
 class Fork:
-    """A child of this process, with as much of ``subprocess.Popen`` as links need."""
+    """A forked child with the subset of the ``subprocess.Popen`` interface that links use."""
 
     def __init__(self, pid: int) -> None:
         self.pid, self._exit_code = pid, None
-        self._lock = threading.Lock()  # a link's loop looks at it while its trainer ends it, and one of them reaps it
+        # a link's event loop polls it while the trainer ends it, and only one may reap it
+        self._lock = threading.Lock()
 
     def poll(self) -> int | None:
         with self._lock:
@@ -155,7 +155,7 @@ def become(
 
 
 def run(command: list[str], environment: dict[str, str], directory: str) -> None:
-    """Python with these arguments, in this process."""
+    """Run a Python command line in this process."""
     show(command)
     os.environ.clear()
     os.environ.update(environment)
@@ -168,7 +168,7 @@ def run(command: list[str], environment: dict[str, str], directory: str) -> None
 
 
 def main() -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the test process, which then ends what it started
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C goes to the test process, which stops its children
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     with socket.socket(fileno=int(sys.argv[1])) as sock:
         request = serve(sock)

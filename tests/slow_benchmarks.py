@@ -82,7 +82,7 @@ def test_sorted_labels(tmp_path, hub_environment):
         assert figures(output, f"^{case}: mean accuracy #") == [1]
 
 
-def test_storm(tmp_path):
+def test_chaos_goodput(tmp_path):
     output = run_benchmark("chaos_goodput.py --seeds 1 --minutes 0.25", tmp_path)
     num_faults, goodput, _, loss_ratio = figures(output, "^ 1 # # # s #")
     assert num_faults >= 1

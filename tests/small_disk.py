@@ -1,4 +1,4 @@
-"""A disk of 2 MB that is soon full."""
+"""A 2 MB file system for testing a full disk."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 
 class SmallDisk:
-    """Mounted at ``path``. Skips the test where that is not allowed."""
+    """A small file system mounted at ``path``. Skips the test if mounting is not allowed."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

@@ -1,4 +1,4 @@
-"""Event tapes as the syncer writes them, of runs that are too large to take place in a test."""
+"""Synthetic event tapes of runs that are too large for a test."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NUM_FRAGMENTS = 8
 
 
 class Fault(NamedTuple):
-    """A learner is gone for some steps, and comes back as another process if it was killed."""
+    """An absence of a learner for some steps. A killed learner returns as a new process."""
 
     step: int
     learner_id: int
@@ -24,18 +24,18 @@ class Fault(NamedTuple):
 
 
 def update(learner_id: int, update_id: str, tokens: int = 1, **fields: Any) -> events.Participant:
-    """A merged update of one step."""
+    """Return a merged update of one step."""
     return events.Participant(learner_id=learner_id, update_id=update_id, steps=1, tokens=tokens, **fields)
 
 
 def merge_of(*updates: events.Participant, version: tuple[int, int] = (1, 1), **fields: Any) -> events.Round:
-    """A merge, of fragment 0 by default."""
+    """Return a merge event, of fragment 0 by default."""
     fields = {"fragment_index": 0, "digest": "", **fields}
     return events.Round(round=RoundId(*version), version=Version(*version), participants=list(updates), **fields)
 
 
 def many_faults(num_learners: int, num_steps: int) -> list[Fault]:
-    """One every fifth step, each time at another learner."""
+    """Return a fault for every fifth step, each at a different learner."""
     return [
         Fault(step, learner_id=37 * step % num_learners, steps_away=20 + step % 90, kills=step % 3 > 0)
         for step in range(40, num_steps - 120, 5)
@@ -43,7 +43,7 @@ def many_faults(num_learners: int, num_steps: int) -> list[Fault]:
 
 
 def write_run(path: Path, num_learners: int, num_steps: int, faults: Sequence[Fault] = ()) -> Path:
-    """A run directory with nothing but the tape."""
+    """Write a run directory that contains only the tape."""
     path.mkdir(parents=True, exist_ok=True)
     with (path / "tape.jsonl").open("w") as file:
         file.writelines(f"{json.dumps(line)}\n" for line in lines(num_learners, num_steps, faults))
@@ -51,7 +51,7 @@ def write_run(path: Path, num_learners: int, num_steps: int, faults: Sequence[Fa
 
 
 def lines(num_learners: int, num_steps: int, faults: Sequence[Fault] = ()) -> Iterator[dict[str, Any]]:
-    """One step and one merge a second, from second 10 on."""
+    """Yield the events of a run with one step and one merge per second, starting at second 10."""
     yield {"kind": "start", "seconds": 0.5, "time": 1.8e9, "incarnation": 1}
     yield {"kind": "layout", "seconds": 5, "num_fragments": NUM_FRAGMENTS, "total_steps": num_steps}
     begun = dict.fromkeys(range(num_learners), 0)  # the step at which the learner's process began

@@ -1,4 +1,4 @@
-"""The tree is the architecture: imports point down, the core is pure, the package is light."""
+"""Architecture checks: imports point down, the core is pure, and importing the package is fast."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ pytestmark = pytest.mark.fast
 
 SOURCE = Path(hf_diloco.__file__).parent
 
-# From the bottom to the top; the rooms of one line never import each other.
-FLOORS = (
+# From bottom to top. Packages in one layer never import each other.
+LAYERS = (
     ("errors", "_deprecated"),
     ("core",),
     ("config", "processes"),
@@ -28,16 +28,16 @@ FLOORS = (
     ("cli",),
 )
 MAY_IMPORT = {
-    room: {below for lower in FLOORS[:height] for below in lower}
-    for height, floor in enumerate(FLOORS)
-    for room in floor
+    package: {below for lower in LAYERS[:height] for below in lower}
+    for height, layer in enumerate(LAYERS)
+    for package in layer
 }
 IMPURE = ("time", "threading", "os", "logging", "torch.distributed", "socket", "subprocess", "asyncio", "random")
 MODULES = sorted(SOURCE.rglob("*.py"))
 
 
 def imported_names(path: Path) -> set[str]:
-    """Full names of all that a module imports, also inside functions and for types only."""
+    """Return the full names that a module imports, including inside functions and for type checking."""
     names: set[str] = set()
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
@@ -56,9 +56,9 @@ def part_of(path: Path) -> str:
 def test_imports_point_down(path):
     part = part_of(path)
     if part == "__init__":
-        return  # names the homes of what is public
+        return  # it lists the modules of the public names
     assert part in MAY_IMPORT, f"{part} has no place in the order of the tree"
-    # The version, and no more, may be taken from the package itself.
+    # Only the version may be imported from the top-level package.
     ours = {name.split(".")[1] for name in imported_names(path) if name.startswith("hf_diloco.")} - {"__version__"}
     assert ours <= MAY_IMPORT[part] | {part}
 
@@ -71,9 +71,8 @@ def test_the_core_is_pure(path):
     assert not impure
 
 
-def test_nothing_that_waits_looks_at_the_wall_clock():
-    """It may jump: only the tape has it, for people, and to tell how long there was no syncer; `status` tells by it
-    how old a file is, and `doctor` compares it."""
+def test_timeouts_do_not_use_the_wall_clock():
+    """The wall clock can jump, so it is used only for timestamps, the age of the status file and `doctor`."""
     found = {str(path.relative_to(SOURCE)) for path in MODULES if "time.time()" in path.read_text(encoding="utf-8")}
     assert found == {
         "chaos/injector.py",
@@ -95,15 +94,15 @@ def loaded_by(code: str) -> set[str]:
 @pytest.mark.parametrize(
     "code", ["import hf_diloco", "import hf_diloco.config", "import hf_diloco.cli.app as m; m.make_app()"]
 )
-def test_what_must_be_light_loads_neither_torch_nor_transformers(code):
+def test_light_imports_avoid_torch_and_transformers(code):
     assert not loaded_by(code) & {"torch", "transformers", "accelerate", "datasets", "numpy"}
 
 
-def test_the_guard_is_smaller_still():
+def test_guard_avoids_heavy_imports():
     assert not loaded_by("import hf_diloco.processes.guard") & {"torch", "typer", "rich"}
 
 
-def test_public_names_are_those_in_all():
+def test_all_lists_the_public_names():
     assert set(hf_diloco.__all__) == {*hf_diloco._HOMES, "__version__"}
     for name in hf_diloco.__all__:
         assert getattr(hf_diloco, name) is not None

@@ -1,4 +1,4 @@
-"""The quality benchmark compares like with like, and docs/quality.md shows its recorded results."""
+"""The quality benchmark is a fair comparison, and docs/quality.md shows its recorded results."""
 
 import importlib
 import math

@@ -1,4 +1,4 @@
-"""What `make wheel` builds is all that `pip install` needs."""
+"""The wheel contains everything that an installation needs."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""What the tests of the command line share."""
+"""Fixtures for the command line tests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hf_diloco.cli.main import main
 
 @pytest.fixture
 def launch(tmp_path: Path) -> Iterator[Callable[..., Launch]]:
-    """Starts launches, and kills all that is left of them."""
+    """Return a factory for `Launch`, and kill its remaining processes afterwards."""
     started: list[Launch] = []
 
     def start(*words: object, **settings: Any) -> Launch:
@@ -29,7 +29,7 @@ def launch(tmp_path: Path) -> Iterator[Callable[..., Launch]]:
 
 @pytest.fixture
 def hf_diloco(monkeypatch, capsys):
-    """Runs the command line in this process: exit code, standard output, standard error."""
+    """Return a function that runs the CLI in this process and returns the exit code, stdout and stderr."""
     monkeypatch.setenv("COLUMNS", "200")
     monkeypatch.setenv("NO_COLOR", "1")
 

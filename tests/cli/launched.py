@@ -18,7 +18,7 @@ if "--deaf" in sys.argv:
         time.sleep(1)
 if "--one-life" in sys.argv:
     mark = Path(f"lived-{os.environ['HF_DILOCO_LEARNER_ID']}")
-    while mark.exists():  # the second life never gets so far as to train
+    while mark.exists():  # the restarted process never reaches training
         time.sleep(1)
     mark.touch()
 
@@ -29,16 +29,13 @@ from hf_diloco import DiLoCoCallback, shard_dataset
 
 
 def wait_at(gate: str) -> None:
-    """While there is a file of this name, this learner waits."""
+    """Block while a file with this name exists."""
     while Path(f"gate-{os.environ['HF_DILOCO_LEARNER_ID']}-{gate}").exists():
         time.sleep(0.02)
 
 
 class Pace(TrainerCallback):
-    """With --slow, a step takes a while: the run is still going on when a learner has been started again.
-
-    With --chatty, each step prints more than fits into what is left of a page on a full disk.
-    """
+    """Slows down steps (--slow) so that a run outlasts a restart, or prints enough to fill a disk (--chatty)."""
 
     def on_step_begin(self, args, state, *others, **kwargs) -> None:
         wait_at(str(state.global_step))
@@ -47,7 +44,7 @@ class Pace(TrainerCallback):
 
 
 class Normalized(LlamaForCausalLM):
-    """With --batch-norm: has running statistics."""
+    """A model with running statistics, for --batch-norm."""
 
     def __init__(self, config: LlamaConfig) -> None:
         super().__init__(config)

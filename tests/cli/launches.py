@@ -17,7 +17,7 @@ TRAIN = Path(__file__).parent / "launched.py"
 
 
 class Launch(Process):
-    """One `hf-diloco launch`."""
+    """A running `hf-diloco launch` command."""
 
     def __init__(
         self,
@@ -31,13 +31,13 @@ class Launch(Process):
         self.path, self.directory = path, RunDirectory(path / "run", create=True)
         command = [*prefix, sys.executable, "-m", "hf_diloco.cli.main", "launch", "--num-learners", "2"]
         command += ["--run-dir", self.directory.path, "--num-fragments", "4", "--sync-every", "4"]
-        command += ["--grace-seconds", 120, *options, TRAIN, *words]  # on busy cores draining takes its time
+        command += ["--grace-seconds", 120, *options, TRAIN, *words]  # draining is slow on a busy machine
         self.output = path / "output.txt"
-        self.output.unlink(missing_ok=True)  # of the launch before
+        self.output.unlink(missing_ok=True)  # left by the previous launch
         super().__init__(command, self.output, environment, directory=path, stdin=terminal)
 
     def trainers(self) -> list[psutil.Process]:
-        """The training scripts themselves, below `accelerate launch`; not who stands by."""
+        """Return the training processes below `accelerate launch`, excluding standbys."""
         found = []
         for process in running_children():
             try:
@@ -53,12 +53,12 @@ class Launch(Process):
         return next(item for item, env in environments if (env["HF_DILOCO_LEARNER_ID"], env.get("RANK", "0")) == wanted)
 
     def joins(self, learner_id: int) -> list[str]:
-        """Incarnations of a learner, one a join."""
+        """Return a learner's incarnation for each of its joins."""
         lines = [line for line in read_tape(self.directory.tape) if line["kind"] == "join"]
         return [line["incarnation"] for line in lines if line["learner_id"] == learner_id]
 
     def merged(self) -> list[str]:
-        """Ids of all updates that were merged; they name the sender's incarnation."""
+        """Return the ids of all merged updates, which contain the sender's incarnation."""
         rounds = [line for line in read_tape(self.directory.tape) if line["kind"] == "round"]
         return [item["update_id"] for line in rounds for item in line["participants"]]
 
@@ -66,13 +66,13 @@ class Launch(Process):
         return [line for line in read_tape(self.directory.tape) if line["kind"] == "leave"]
 
     def accounts(self) -> list[dict[str, Any]]:
-        """What the syncer's status says of the two learners."""
+        """Return the status rows of both learners."""
         accounts = self.directory.read_status()["learners"]
         assert [account["learner_id"] for account in accounts] == [0, 1]
         return accounts
 
     def assert_drained_and_saved(self) -> None:
-        """Both learners took leave when they were told to stop, saved, and ended with 0; then the syncer ended."""
+        """Check that both learners left, saved and exited with 0, and that the syncer then exited."""
         for learner_id in (0, 1):
             assert f"Learner {learner_id} exited (exit code 0)." in self.output.read_text(), self.text()
             (checkpoint,) = (self.path / "out" / f"learner-{learner_id}").glob("checkpoint-*")
@@ -101,7 +101,7 @@ class Launch(Process):
         return "\n".join(f"--- {log.name}\n{log.read_text(errors='replace')[-3000:]}" for log in self.logs())
 
     def logs(self) -> list[Path]:
-        """All that was printed."""
+        """Return all output."""
         return [self.output, *sorted(self.directory.logs.iterdir())]
 
     def assert_nothing_left(self, seconds: float = 10.0) -> None:

@@ -1,4 +1,4 @@
-"""``hf-diloco chaos``: a run of real processes that comes to its end whatever is done to it."""
+"""``hf-diloco chaos`` with real processes."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ TRAIN = Path(__file__).parent / "launched.py"
 
 @pytest.mark.distributed
 @pytest.mark.long
-@pytest.mark.timeout(1800)  # killed learners import torch again and again, and the cores may have other work
-def test_a_storm(tmp_path: Path) -> None:
-    """Every kind of fault once, the seed says so; then every token is accounted for, and nothing is left behind."""
+@pytest.mark.timeout(1800)  # killed learners import torch repeatedly, possibly on a busy machine
+def test_all_fault_kinds(tmp_path: Path) -> None:
+    """This seed injects each fault kind once. Every token is accounted for, and no process is left."""
     settings = ("--num-learners", 2, "--num-fragments", 4, "--sync-every", 4, "--link-timeout-seconds", 5)
     storm = ("--minutes", 1, "--every-seconds", 3, "--seed", 107, "--no-compare")
     command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", tmp_path / "chaos", *settings, *storm]
@@ -31,8 +31,8 @@ def test_a_storm(tmp_path: Path) -> None:
 
 @pytest.mark.distributed
 @pytest.mark.long
-def test_a_shard_the_coordinator_and_everything_are_killed(tmp_path: Path) -> None:
-    """In the order that this seed draws, each fault finds a victim even if the last one has not restarted yet."""
+def test_sharded_run_survives_kills(tmp_path: Path) -> None:
+    """With this seed, each fault has a target even if the previous one has not restarted yet."""
     kinds = ["kill:shard", "kill:syncer", "kill:everything"]
     settings = ("--num-learners", 2, "--syncer-shards", 2, "--num-fragments", 4, "--checkpoint-every-seconds", 3)
     storm = ("--kinds", ",".join(kinds), "--minutes", 0.4, "--every-seconds", 6, "--seed", 131, "--no-compare")

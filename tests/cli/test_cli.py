@@ -24,7 +24,7 @@ pytestmark = pytest.mark.fast
 
 @pytest.fixture
 def untouched_process():
-    """What the syncer command changes in its process is set back."""
+    """Restore the process state that the syncer command changes."""
     root, handlers = (
         logging.getLogger(),
         {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)},
@@ -41,7 +41,7 @@ def untouched_process():
         signal.signal(number, action)
 
 
-# ------------------------------------------------------------------------------------------------------ help, wrong use
+# Help and usage errors
 
 
 def test_help_names_the_commands(hf_diloco):
@@ -126,7 +126,7 @@ def test_every_setting_has_a_flag_with_its_own_help(hf_diloco, command):
         (["syncer", "--listen", "127.0.0.1:0", "--run-dir", "BEGUN", "--outer-lr", "0.5"], "--outer-lr 1.0, not 0.5"),
     ],
 )
-def test_wrong_use_is_said_and_exits_with_2(hf_diloco, tmp_path, monkeypatch, words, said):
+def test_usage_errors_exit_with_2(hf_diloco, tmp_path, monkeypatch, words, said):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text("")
     for name in ("used", "begun"):
@@ -152,7 +152,7 @@ def test_wrong_use_is_said_and_exits_with_2(hf_diloco, tmp_path, monkeypatch, wo
         (["--listen", "127.0.0.1:0", "--start-timeout-seconds", "inf"], "--start-timeout-seconds"),
     ],
 )
-def test_a_first_start_that_fails_leaves_nothing(hf_diloco, untouched_process, tmp_path, monkeypatch, words, said):
+def test_failed_first_start_leaves_no_files(hf_diloco, untouched_process, tmp_path, monkeypatch, words, said):
     monkeypatch.setattr(handshake, "_BIND_SECONDS", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         words = [word.replace("TAKEN", str(taken.getsockname()[1])) for word in words]
@@ -162,7 +162,7 @@ def test_a_first_start_that_fails_leaves_nothing(hf_diloco, untouched_process, t
     assert not any(tmp_path.iterdir())
 
 
-def test_a_restart_that_fails_keeps_the_port(hf_diloco, untouched_process, tmp_path, monkeypatch):
+def test_failed_restart_keeps_the_port(hf_diloco, untouched_process, tmp_path, monkeypatch):
     monkeypatch.setattr(handshake, "_BIND_SECONDS", 0.1)
     with RunDirectory(tmp_path) as directory:
         directory.tape.write_text('{"kind": "start", "incarnation": 1, "seconds": 0.0}\n')
@@ -185,7 +185,7 @@ def test_an_unwritable_run_directory_exits_with_1(hf_diloco):
     assert "Traceback" not in err
 
 
-# -------------------------------------------------------------------------------------------------------------- export
+# Export
 
 
 def checkpoint(directory: RunDirectory, step: int) -> None:
@@ -219,7 +219,7 @@ def test_export_without_a_checkpoint_is_an_error(hf_diloco, tmp_path):
     assert "holds no checkpoint yet" in err
 
 
-def test_export_of_no_run_is_wrong_use(hf_diloco, tmp_path):
+def test_export_of_a_missing_run_is_a_usage_error(hf_diloco, tmp_path):
     code, _, err = hf_diloco("export", tmp_path / "run", tmp_path / "out")
     assert code == 2
     assert "There is no run directory" in err
@@ -231,7 +231,7 @@ def test_export_of_no_run_is_wrong_use(hf_diloco, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:the architecture")
-def test_export_takes_the_newest_or_the_one_named(hf_diloco, tmp_path):
+def test_export_uses_the_newest_or_named_checkpoint(hf_diloco, tmp_path):
     directory = RunDirectory(tmp_path / "run")
     for step in (7, 9):
         checkpoint(directory, step)
@@ -268,7 +268,7 @@ def test_export_overwrites_only_with_force(hf_diloco, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:the architecture")
-def test_export_replaces_nothing_but_an_exported_model(hf_diloco, tmp_path):
+def test_export_only_replaces_an_exported_model(hf_diloco, tmp_path):
     directory = RunDirectory(tmp_path / "box" / "run")
     checkpoint(directory, 9)
     (tmp_path / "box" / "notes.txt").write_text("mine")
@@ -285,7 +285,7 @@ def test_export_replaces_nothing_but_an_exported_model(hf_diloco, tmp_path):
     assert (tmp_path / "mine" / "sub").is_dir()
 
 
-def test_export_says_which_file_is_broken(hf_diloco, tmp_path):
+def test_export_names_a_corrupt_file(hf_diloco, tmp_path):
     directory = RunDirectory(tmp_path / "run")
     checkpoint(directory, 9)
     (directory.checkpoints / "step-00000009" / "fragment-0000.safetensors").write_bytes(b"")
@@ -294,7 +294,7 @@ def test_export_says_which_file_is_broken(hf_diloco, tmp_path):
     assert "fragment-0000.safetensors is broken" in err
 
 
-# ----------------------------------------------------------------------------------------------- what the syncer prints
+# Listen addresses
 
 
 @pytest.mark.parametrize(
@@ -306,6 +306,6 @@ def test_listen_addresses(listen, expected):
 
 
 @pytest.mark.parametrize("listen", ["", "host", ":1", "host:", "host:-1", "host:x", "host:65536"])
-def test_what_is_no_address(listen):
+def test_invalid_listen_addresses(listen):
     with pytest.raises(ConfigError, match="not an address"):
         parse_listen(listen)

@@ -1,4 +1,4 @@
-"""What another machine is told of a run, by `hf-diloco status HOST:PORT` and `hf-diloco doctor HOST:PORT`."""
+"""`hf-diloco status HOST:PORT` and `hf-diloco doctor HOST:PORT` from another machine."""
 
 import contextlib
 import json
@@ -28,7 +28,7 @@ def check_transfer():
 
 @pytest.fixture
 def address(tmp_path, monkeypatch):
-    """Of a door that only answers questions, and to which ``secret`` is the token."""
+    """Return the address of a listener that only answers inquiries, with the token ``secret``."""
     status = tmp_path / "status.json"
     learners = [{"learner_id": 0, "state": "training", "global_step": 7}]
     status.write_text(json.dumps({"state": "training", "num_shards": 2, "version": "0.0.9", "outer_step": 7,
@@ -64,7 +64,7 @@ def test_status_from_another_machine(hf_diloco, address, monkeypatch):
     assert f"hf-diloco join {address} --token-file 'their token' train.py" in out
 
 
-def test_what_does_not_pass_comes_with_what_to_do(hf_diloco, address):
+def test_failed_checks_suggest_a_remedy(hf_diloco, address):
     code, out, _ = hf_diloco("doctor", address)
     assert code == 1
     assert "ok      token      accepted by the syncer" in out
@@ -73,7 +73,7 @@ def test_what_does_not_pass_comes_with_what_to_do(hf_diloco, address):
     assert "ok      bandwidth" in out
 
 
-def test_a_wrong_token_is_said(hf_diloco, address, monkeypatch):
+def test_wrong_token_is_reported(hf_diloco, address, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_TOKEN", "of another run")
     for command in ("status", "doctor"):
         code, out, error = hf_diloco(command, address)
@@ -108,7 +108,7 @@ def test_a_failed_transfer_is_reported(hf_diloco, check_transfer):
     assert re.search("NOT OK  transfer .*no shared memory", out)
 
 
-def test_nobody_there(hf_diloco, monkeypatch):
+def test_unreachable_syncer(hf_diloco, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_TOKEN", "secret")
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"

@@ -26,7 +26,7 @@ DRAINS = "import signal, sys; signal.signal(15, lambda *_: sys.exit(CODE)); prin
         ([], 143, True, 143),
     ],
 )
-def test_who_was_told_to_stop_can_be_told_from_who_has_finished(options, own_code, stopped, code):
+def test_exit_code_distinguishes_stopped_from_finished(options, own_code, stopped, code):
     script = DRAINS.replace("CODE", str(own_code)) if stopped else f"print('ready'); raise SystemExit({own_code})"
     with subprocess.Popen(
         [*GUARD, *options, sys.executable, "-c", script], stdout=subprocess.PIPE, text=True

@@ -13,7 +13,7 @@ from launches import TRAIN
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 CLI = [sys.executable, "-m", "hf_diloco.cli.main"]
-# Is killed on its first start, and then waits for the file `exit`.
+# This script is killed on its first start, and then waits for the file `exit`.
 STAND_IN = """
 import os, pathlib, sys, time
 learner_id = os.environ["HF_DILOCO_LEARNER_ID"]

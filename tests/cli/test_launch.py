@@ -1,4 +1,4 @@
-"""`hf-diloco launch` with real processes: whatever happens, it ends, says how, and leaves nothing behind."""
+"""`hf-diloco launch` with real processes: it always exits, reports the outcome and leaves no process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hf_diloco.syncer.disk.tape import read_tape
 pytestmark = pytest.mark.distributed
 
 
-def test_a_run_that_finishes(launch):
+def test_successful_run(launch):
     run = launch("--steps", 20, "--help-me=1", RANK="3", WORLD_SIZE="4", MASTER_ADDR="nowhere")
     assert run.wait() == 0, run.text()
     run.assert_nothing_left()
@@ -54,7 +54,7 @@ def test_ctrl_c_in_a_terminal(launch):
 
 @pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may make a pid namespace")
-def test_as_the_first_process_of_a_container(launch):
+def test_launch_as_pid_1_of_a_container(launch):
     run = launch("--steps", 100_000, prefix=("unshare", "--pid", "--fork", "--mount-proc", "--kill-child"))
     run.until_training()
     (first,) = psutil.Process(run.pid).children()
@@ -65,7 +65,7 @@ def test_as_the_first_process_of_a_container(launch):
 
 
 @pytest.mark.long
-def test_when_all_learners_are_preempted_the_syncer_writes_the_model(launch):
+def test_model_is_saved_when_all_learners_are_preempted(launch):
     run = launch("--steps", 100_000)
     run.until_training()
     for process in run.trainers():
@@ -76,8 +76,8 @@ def test_when_all_learners_are_preempted_the_syncer_writes_the_model(launch):
 
 
 @pytest.mark.long
-def test_the_syncer_is_started_again_and_what_it_warns_of_is_shown(launch):
-    """Without --restart too. In the end all learners are killed, and nobody has said all of the model."""
+def test_syncer_restarts_and_its_warnings_are_shown(launch):
+    """This needs no --restart. Finally all learners are killed before sending their buffers."""
     run = launch("--steps", 100_000, "--batch-norm")
     run.until_training()
     psutil.Process(run.directory.read_status()["pid"]).kill()
@@ -95,7 +95,7 @@ def test_the_syncer_is_started_again_and_what_it_warns_of_is_shown(launch):
 
 
 @pytest.mark.long
-def test_ctrl_c_before_anything_runs(launch):
+def test_ctrl_c_during_startup(launch):
     run = launch("--steps", 100_000)
     wait_until(lambda: "Run directory" in run.output.read_text(), "the start")
     run.signal(signal.SIGINT)
@@ -104,7 +104,7 @@ def test_ctrl_c_before_anything_runs(launch):
 
 
 @pytest.mark.long
-def test_when_launch_is_killed_nothing_stays(launch):
+def test_killing_launch_leaves_no_process(launch):
     run = launch("--steps", 100_000)
     run.until_training()
     run.kill()
@@ -114,8 +114,8 @@ def test_when_launch_is_killed_nothing_stays(launch):
 
 @pytest.mark.long
 @pytest.mark.parametrize("twice", [False, True])
-def test_a_script_that_ignores_signals_is_killed(launch, twice):
-    """After the grace time, or when the user has lost patience."""
+def test_script_that_ignores_signals_is_killed(launch, twice):
+    """It is killed after the shutdown time, or on a second Ctrl-C."""
     run = launch("--deaf", options=("--grace-seconds", 600 if twice else 5))
     wait_until(lambda: len(run.trainers()) == 2, "the scripts")
     wait_until(lambda: "deaf" in (run.directory.logs / "learner-0.log").read_text(), "a deaf script")
@@ -123,14 +123,14 @@ def test_a_script_that_ignores_signals_is_killed(launch, twice):
     if twice:
         wait_until(lambda: "Stopping the learners" in run.output.read_text(), "the first to be taken notice of")
         with pytest.raises(AssertionError, match="did not end"):
-            run.wait(2)  # longer than the time for which a second one is taken for the same
+            run.wait(2)  # longer than the interval in which two signals count as one
         run.signal(signal.SIGTERM)
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
 
 
 @pytest.mark.long
-def test_a_learner_that_is_killed_is_named_and_the_other_goes_on(launch):
+def test_killed_learner_is_reported_and_the_other_finishes(launch):
     run = launch("--steps", 400)
     run.until_training()
     run.trainer(1).kill()
@@ -143,7 +143,7 @@ def test_a_learner_that_is_killed_is_named_and_the_other_goes_on(launch):
     assert "Learner 0 exited (exit code 0)" in output
 
 
-def test_scripts_that_do_not_use_hf_diloco_are_told_so(launch):
+def test_scripts_that_never_join_are_reported(launch):
     run = launch("--without-us")
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
@@ -154,11 +154,11 @@ def test_scripts_that_do_not_use_hf_diloco_are_told_so(launch):
 
 
 @pytest.mark.long
-def test_who_is_refused_is_named_and_why_the_others_wait(launch):
+def test_rejected_learner_and_waiting_reason_are_reported(launch):
     run = launch("--steps", 20, "--other-model-at", 1)
     wait_until(lambda: "Press Ctrl-C to stop" in run.output.read_text(), "what is said of it")
     output = run.output.read_text()
-    assert "Learner 1 was rejected: " in output or "Learner 0 was rejected: " in output  # whoever came second
+    assert "Learner 1 was rejected: " in output or "Learner 0 was rejected: " in output  # whichever joined second
     assert "Training has not started: the run is waiting for learners (" in output
     run.signal(signal.SIGINT)
     assert run.wait() == 1, run.text()
@@ -166,14 +166,14 @@ def test_who_is_refused_is_named_and_why_the_others_wait(launch):
 
 
 @pytest.mark.long
-def test_scripts_that_all_fail_end_the_run(launch):
+def test_run_ends_when_all_scripts_fail(launch):
     run = launch("--fail")
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
     output = run.output.read_text()
     assert "Learner 0 failed (exit code 1)" in output
     assert "a mistake in the script" in output  # its last lines
-    first, said, rest = output.partition("No launched learner is left")  # of both, if they died at once
+    first, said, rest = output.partition("No launched learner is left")  # covers both if they failed together
     assert said
     assert first.count("The other learners continue") <= 1
     assert "The other learners continue" not in rest
@@ -181,8 +181,8 @@ def test_scripts_that_all_fail_end_the_run(launch):
 
 
 @pytest.mark.long
-def test_what_dies_is_started_again(launch):
-    """A learner, and then the syncer, while the learners train on."""
+def test_dead_processes_are_restarted(launch):
+    """A learner is killed, and then the syncer, while training continues."""
     run = launch("--steps", 100_000, "--slow", options=("--restart",))
     run.until_training()
     wait_until(lambda: [who.name() for who in running_children()].count("hfd-standby") == 2, "those who stand by")
@@ -208,8 +208,8 @@ def test_what_dies_is_started_again(launch):
 
 
 @pytest.mark.long
-def test_who_is_not_back_in_time_is_called_off(launch):
-    """The second life of the learner has not begun to train when the run is over."""
+def test_late_restart_is_cancelled(launch):
+    """The restarted learner has not begun training when the run ends."""
     run = launch("--steps", 300, "--one-life", options=("--restart",))
     run.until_training()
     run.trainer(1).kill()
@@ -219,7 +219,7 @@ def test_who_is_not_back_in_time_is_called_off(launch):
 
 
 @pytest.mark.long
-def test_what_dies_again_and_again_is_given_up(launch):
+def test_repeatedly_failing_process_is_abandoned(launch):
     run = launch("--fail", options=("--max-restarts", 1))
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
@@ -233,7 +233,7 @@ def test_what_dies_again_and_again_is_given_up(launch):
 
 
 @pytest.mark.long
-def test_a_run_that_was_stopped_is_resumed(launch):
+def test_stopped_run_resumes(launch):
     run = launch("--steps", 400, "--slow")
     run.until_training()
     for number in (signal.SIGTERM, signal.SIGINT):  # two at once are one request
@@ -257,7 +257,7 @@ def test_a_run_that_was_stopped_is_resumed(launch):
     assert run.directory.read_status()["state"] == "finished"  # and `hf-diloco status` still says so
 
 
-def test_a_syncer_that_cannot_start_is_shown(launch, tmp_path):
+def test_syncer_startup_failure_is_reported(launch, tmp_path):
     (tmp_path / "sitecustomize.py").write_text("import sys\nif 'syncer' in sys.argv: sys.exit('no syncer today')\n")
     run = launch("--steps", 10, PYTHONPATH=str(tmp_path))
     assert run.wait() == 1, run.text()
@@ -266,8 +266,8 @@ def test_a_syncer_that_cannot_start_is_shown(launch, tmp_path):
 
 
 @pytest.mark.long
-def test_learners_of_one_and_of_two_processes(launch, tmp_path):
-    """Their files are those of `accelerate config`. A dead rank has its learner started again; a signal reaches all."""
+def test_single_and_multi_process_learners(launch, tmp_path):
+    """They use `accelerate config` files. A dead rank restarts its learner, and a signal reaches all ranks."""
     text = "compute_environment: LOCAL_MACHINE\ndistributed_type: '{}'\nuse_cpu: true\nnum_processes: {}\n"
     options = ["--restart"]
     for kind, num_processes in (("NO", 1), ("MULTI_CPU", 2)):
@@ -290,16 +290,16 @@ def test_learners_of_one_and_of_two_processes(launch, tmp_path):
     run.signal(signal.SIGTERM)
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
-    last_words = {line["learner_id"]: line["reason"] for line in run.leaves()}  # learner 1 left twice
+    leave_reasons = {line["learner_id"]: line["reason"] for line in run.leaves()}  # learner 1 left twice
     for learner_id in (0, 1):
-        assert "told to stop" in last_words[learner_id]
+        assert "told to stop" in leave_reasons[learner_id]
         assert f"Learner {learner_id} exited (exit code 0)." in run.output.read_text(), run.text()
         assert list((run.path / "out" / f"learner-{learner_id}").glob("checkpoint-*/optimizer.pt")), run.text()
 
 
 @pytest.mark.long
-def test_learners_train_on_while_the_disk_with_their_logs_is_full(launch, small_disk, tmp_path):
-    """And they drain and save there when they are told to stop because launch is gone."""
+def test_training_continues_when_the_log_disk_is_full(launch, small_disk, tmp_path):
+    """The learners also drain and save when they are stopped because launch has died."""
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "logs").symlink_to(small_disk.path)
     run = launch("--steps", 100_000, "--slow", "--chatty")

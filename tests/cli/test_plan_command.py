@@ -1,4 +1,4 @@
-"""`hf-diloco plan`, from a model to numbers."""
+"""The `hf-diloco plan` command."""
 
 import json
 import re
@@ -29,13 +29,13 @@ def test_a_model_is_planned_without_its_weights(hf_diloco, model):
     assert "hf-diloco launch --num-learners 3 train.py" in out
 
 
-def test_of_adapters_only_they_are_counted(hf_diloco, model):
+def test_plan_counts_only_adapters(hf_diloco, model):
     code, out, _ = hf_diloco("plan", model / "config.json", "--lora-rank", 2)
     assert code == 0
     assert "4,352 trained parameters" in out
 
 
-def test_a_slow_line_gets_the_settings_that_it_carries(hf_diloco):
+def test_low_bandwidth_gets_settings_that_fit(hf_diloco):
     code, out, _ = hf_diloco("plan", "7B", "--learners", 4, "--line-mbit", 1000, "--spot", "--min-quorum", 2)
     assert code == 0
     assert "7,000,000,000 trained parameters" in out
@@ -43,7 +43,7 @@ def test_a_slow_line_gets_the_settings_that_it_carries(hf_diloco):
     assert "--wire-format int4 --min-quorum 2 train.py" in out
 
 
-def test_an_interval_that_the_lines_do_not_carry_is_called_that(hf_diloco):
+def test_interval_that_exceeds_the_bandwidth_is_flagged(hf_diloco):
     code, out, _ = hf_diloco("plan", "7B", "--line-mbit", 1, "--sync-every", 24)
     assert code == 0
     assert "times less frequent than requested" in out
@@ -87,7 +87,7 @@ def test_an_unusable_config_is_a_usage_error(hf_diloco, model, config):
         (("7B", "--wire-format", "int3"), "int4"),
     ],
 )
-def test_wrong_use_is_said(hf_diloco, monkeypatch, words, said):
+def test_usage_errors(hf_diloco, monkeypatch, words, said):
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     code, _, error = hf_diloco("plan", *words)
     assert code == 2

@@ -1,4 +1,4 @@
-"""`hf-diloco replay`: a run of real processes, with a death and a late learner, done again."""
+"""`hf-diloco replay` of a real run with a killed learner and a late one."""
 
 import sys
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long]
 WORDS = ["--steps", 100]
 
 
-def test_the_same_bits_come_of_it(launch, tmp_path):
+def test_replay_is_bitwise_identical(launch, tmp_path):
     late, first, second = (tmp_path / f"gate-{name}" for name in ("1-join", "0-40", "1-10"))
     for gate in (late, first, second):
         gate.touch()
@@ -20,14 +20,14 @@ def test_the_same_bits_come_of_it(launch, tmp_path):
     run.until_training(1)
     late.unlink()
     wait_until(lambda: run.joins(1), "the late learner")
-    run.trainer(0).kill()  # which waits at its gate, if it is there yet
+    run.trainer(0).kill()  # it is blocked by its gate file, or has not reached it yet
     first.unlink()
     wait_until(lambda: len({*run.joins(0)}) == 2, "the return of the other one")
     second.unlink()
     assert run.wait() == 0, run.text()
 
     again = tmp_path / "again"
-    again.mkdir()  # the script writes into the present directory; and there are no gates
+    again.mkdir()  # the script writes to its working directory, which has no gate files
     command = [sys.executable, "-m", "hf_diloco.cli.main", "replay", tmp_path / "run", "--run-dir", "run", "--", TRAIN]
     process = Process([*command, *WORDS], again / "output.txt", directory=again)
     assert process.wait() == 0, process.tail()
@@ -36,7 +36,7 @@ def test_the_same_bits_come_of_it(launch, tmp_path):
     assert expected.keys() == found.keys()
     assert all(expected[name].equal(found[name]) for name in expected)
 
-    command[command.index("--run-dir") + 1] = tmp_path / "run"  # whose model it would replace
+    command[command.index("--run-dir") + 1] = tmp_path / "run"  # the replay would replace this run's model
     process = Process([*command, *WORDS], again / "refused.txt", directory=again)
     assert process.wait() == 2
     assert "choose another --run-dir" in process.tail()

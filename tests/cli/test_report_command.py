@@ -1,4 +1,4 @@
-"""`hf-diloco report`, from a tape to a page."""
+"""The `hf-diloco report` command."""
 
 import json
 import re
@@ -10,7 +10,7 @@ from tapes import Fault, many_faults, write_run
 pytestmark = pytest.mark.fast
 
 
-def test_a_page_that_needs_nothing_else_shows_every_fault(hf_diloco, tmp_path):
+def test_report_is_self_contained_and_shows_every_fault(hf_diloco, tmp_path):
     run = write_run(tmp_path / "run", 3, 100, [Fault(30, 1, steps_away=20, kills=True)])
     evil = '{"kind": "refusal", "seconds": 120, "learner_id": 7, "reason": "</script><img src=x>"}\n'
     with (run / "tape.jsonl").open("a") as tape:
@@ -25,7 +25,7 @@ def test_a_page_that_needs_nothing_else_shows_every_fault(hf_diloco, tmp_path):
     assert not re.findall(r"<(?:script|link|img)[^>]*(?:src|href)=", page.rpartition("plotly.js v")[2][-200_000:])
 
 
-def test_faults_that_were_done_are_shown_though_nobody_noticed(hf_diloco, tmp_path):
+def test_undetected_injected_faults_are_shown(hf_diloco, tmp_path):
     run = write_run(tmp_path / "run", 3, 100, [Fault(30, 1, steps_away=20, kills=True)])
     fault = {"kind": "fault", "time": 1.8e9 + 59.5, "learner_id": 2, "fault": "kill:gateway"}
     (run / "faults.jsonl").write_text(f"{json.dumps(fault)}\n")
@@ -55,7 +55,7 @@ def test_300_learners_fit_on_a_page(hf_diloco, tmp_path):
         ("not JSON\n", 1, "is damaged or is not an event tape"),
     ],
 )
-def test_what_cannot_be_drawn_is_said(hf_diloco, tmp_path, tape, code, said):
+def test_unusable_tape_is_reported(hf_diloco, tmp_path, tape, code, said):
     if tape is not None:
         (tmp_path / "tape.jsonl").write_text(tape)
     found, _, error = hf_diloco("report", tmp_path)
@@ -63,20 +63,20 @@ def test_what_cannot_be_drawn_is_said(hf_diloco, tmp_path, tape, code, said):
     assert not (tmp_path / "report.html").exists()
 
 
-def test_a_place_that_cannot_be_written(hf_diloco, tmp_path):
+def test_unwritable_output_path(hf_diloco, tmp_path):
     code, _, error = hf_diloco("report", write_run(tmp_path / "run", 1, 10), "--out", tmp_path)
     assert code == 1
     assert "--out" in error
 
 
-def test_without_the_plotting_library_its_installation_is_named(hf_diloco, tmp_path, monkeypatch):
+def test_missing_plotly_names_the_install_command(hf_diloco, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "plotly", None)
     code, _, error = hf_diloco("report", tmp_path)
     assert code == 2
     assert "pip install 'hf-diloco[report]'" in error
 
 
-def test_coverage_is_that_of_the_last_checkpoint(hf_diloco, tmp_path):
+def test_coverage_comes_from_the_last_checkpoint(hf_diloco, tmp_path):
     run = write_run(tmp_path / "run", 2, 10)
     with (run / "tape.jsonl").open("a") as tape:
         for num_trained in (600, 1200):

@@ -1,4 +1,4 @@
-"""`hf-diloco status`: a run seen from another terminal."""
+"""The `hf-diloco status` command."""
 
 import json
 import os
@@ -22,14 +22,14 @@ def run(tmp_path):
     return directory
 
 
-def test_it_shows_what_launch_shows(hf_diloco, run):
+def test_status_matches_the_launch_display(hf_diloco, run):
     code, out, error = hf_diloco("status", run.path)
     assert (code, error) == (0, "")
     assert out.startswith("training · step 7 of -")
     assert "learner 0: training, step 7" in out
 
 
-def test_it_prints_what_another_learner_is_started_by(hf_diloco, run):
+def test_status_prints_the_join_command(hf_diloco, run):
     rows = [{"learner_id": 0, "state": "training", "tokens_per_second": 1500.0}, {"learner_id": 2, "state": "absent"}]
     network = {"model_bytes": 538_000_000, "bytes_received_per_second": 7e6, "bytes_sent_per_second": 6e6}
     run.status.write_text(json.dumps({"address": "10.0.0.5:29600", "num_shards": 2, "learners": rows, **network}))
@@ -44,19 +44,19 @@ def test_it_prints_what_another_learner_is_started_by(hf_diloco, run):
     assert "6.0 MB/s (merges become 4 times less frequent" in hf_diloco("status", run.path, "--join")[1]
 
 
-def test_as_json(hf_diloco, run):
+def test_json_output(hf_diloco, run):
     _, out, _ = hf_diloco("status", run.path, "--json")
     assert json.loads(out) == json.loads(run.status.read_text())
 
 
-def test_a_syncer_that_says_nothing_any_more(hf_diloco, run):
+def test_unresponsive_syncer(hf_diloco, run):
     os.utime(run.status, (0, 0))
     _, out, error = hf_diloco("status", run.path)
     assert out.startswith("silent · step 7")
     assert f"--resume --run-dir {run.path}" in error
 
 
-def test_a_run_that_was_stopped(hf_diloco, run):
+def test_stopped_run(hf_diloco, run):
     run.status.write_text(json.dumps({**json.loads(run.status.read_text()), "state": "stopped"}))
     os.utime(run.status, (0, 0))
     code, out, error = hf_diloco("status", run.path, "--watch")
@@ -68,7 +68,7 @@ def test_a_run_that_was_stopped(hf_diloco, run):
 def test_watching_ends_with_the_run(run, capsys, monkeypatch):
     run.status.unlink()
     seen = statuses(str(run.path), watch=True, every_seconds=0.001)
-    with monkeypatch.context() as patch:  # the syncer is there after the first look
+    with monkeypatch.context() as patch:  # the syncer appears after the first poll
         patch.setattr(time, "sleep", lambda _: run.status.write_text('{"state": "training"}'))
         assert next(seen) == {"state": "training"}
     assert capsys.readouterr().err.count("Waiting for the syncer") == 1
@@ -76,7 +76,7 @@ def test_watching_ends_with_the_run(run, capsys, monkeypatch):
     assert list(seen) == [{"state": "finished"}]
 
 
-def test_what_is_not_there_or_no_status_is_said(hf_diloco, run, tmp_path):
+def test_missing_or_invalid_status(hf_diloco, run, tmp_path):
     assert hf_diloco("status", tmp_path / "no")[0] == 2
     assert "is not a run directory" in hf_diloco("status", tmp_path)[2]
     run.status.write_text("[1")
@@ -87,8 +87,8 @@ def test_what_is_not_there_or_no_status_is_said(hf_diloco, run, tmp_path):
     assert "was simulated" in hf_diloco("status", run.path, "--watch")[2]
 
 
-def test_a_syncer_that_died_is_missed_at_once(hf_diloco, run):
-    """By whoever looks from its own machine; others wait for a sign of life."""
+def test_dead_syncer_is_detected_immediately(hf_diloco, run):
+    """This works on the syncer's machine. Other machines wait for the heartbeat to time out."""
     child = subprocess.Popen(["true"])
     child.wait()
     run.status.write_text(json.dumps({"state": "training", "host": socket.gethostname(), "pid": child.pid}))

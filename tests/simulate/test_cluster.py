@@ -1,4 +1,4 @@
-"""Clusters that fail: what is known beforehand comes out, and steps are those that the protocol lets learners make."""
+"""The cluster simulation reproduces results that can be derived analytically."""
 
 import math
 
@@ -16,7 +16,7 @@ STORMY = {"num_chips": 4096, "chips_per_slice": 64, "chip_hours_between_failures
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_without_failures_and_alike_everybody_works_all_the_time(method):
+def test_identical_learners_without_failures_have_full_goodput(method):
     result = measure(Cluster(**CALM), method, days=1)
     assert result["goodput_percent"] == pytest.approx(100)
     assert result["uptime_percent"] == pytest.approx(100)
@@ -27,21 +27,21 @@ def test_without_failures_and_alike_everybody_works_all_the_time(method):
     ("method", "goodput"),
     [(DECOUPLED, 100), (DATA_PARALLEL, 75), (STREAMING, 75), (SYNCHRONOUS, 75)],
 )
-def test_all_but_decoupled_learners_wait_for_the_slowest(method, goodput):
+def test_synchronous_methods_wait_for_the_slowest(method, goodput):
     cluster = Cluster(num_learners=4, step_seconds=(1, 2), **CALM)
     assert measure(cluster, method, days=1)["goodput_percent"] == pytest.approx(goodput, abs=0.1)
 
 
 @pytest.mark.parametrize(("method", "goodput"), [(DECOUPLED, 100), (DATA_PARALLEL, 87.5)])
-def test_a_learner_that_is_slow_for_a_while_holds_up_only_who_waits(method, goodput):
-    """Each of two is slow half of the time; as one of them is, the other works for half of its time."""
+def test_slowdown_affects_only_synchronous_methods(method, goodput):
+    """Each of two learners is slow half of the time. While one is, the other works for half of its time."""
     slow = {"hours_between_slowdowns": 0.1, "slowdown": 2, "slowdown_seconds": 360}
     result = measure(Cluster(num_learners=2, **slow, **CALM), method, days=10)
     assert result["goodput_percent"] == pytest.approx(goodput, abs=1)
 
 
-def test_a_restart_costs_what_it_takes():
-    """A failure takes effect at the end of its step; none counts while the run stands still."""
+def test_restart_time_reduces_goodput():
+    """A failure takes effect at the end of its step, and none occurs while the run is stalled."""
     cluster = Cluster(
         num_chips=8, num_learners=1, chip_hours_between_failures=8, step_seconds=(10,), restart_seconds=600
     )
@@ -52,7 +52,7 @@ def test_a_restart_costs_what_it_takes():
     assert run.uptime == pytest.approx(run.goodput)
 
 
-def test_who_waits_for_others_loses_what_they_lose():
+def test_synchronous_methods_share_failure_costs():
     goodputs = {method: measure(Cluster(**STORMY), method, days=3)["goodput_percent"] for method in METHODS}
     assert min(goodputs, key=goodputs.get) == DATA_PARALLEL
     assert max(goodputs.values()) == goodputs[DECOUPLED] > max(goodputs[ELASTIC], goodputs[STREAMING]) + 5
@@ -63,7 +63,7 @@ def test_the_same_seed_gives_the_same_failures():
     assert first == second != other
 
 
-def test_cost_follows_the_failures_not_the_steps():
+def test_simulation_cost_scales_with_failures():
     def events(**cluster):
         run, count = ClusterRun(Cluster(**{**STORMY, **cluster}), DECOUPLED), 0
         original = run._advance
@@ -81,13 +81,13 @@ def test_cost_follows_the_failures_not_the_steps():
     assert events(num_chips=40960) < 7
 
 
-def test_scavenged_learners_work_while_they_are_here():
+def test_scavenged_learners_train_while_available():
     cluster = Cluster(num_learners=4, num_chips=32, num_scavenged_learners=2, scavenged_hours=6, grow_seconds=0, **CALM)
     result = measure(cluster, ELASTIC, days=4)
     assert result["slice_steps_per_second"] == pytest.approx(4 + 2 * 6 / 24, rel=0.001)
 
 
-def test_a_line_that_is_too_thin_holds_up_all_but_decoupled_learners():
+def test_low_bandwidth_slows_only_synchronous_methods():
     cluster = Cluster(num_sites=2, num_parameters=5e9, line_gbits=1, **CALM)
     config = SyncerConfig(sync_every=100, num_fragments=10, overlap_steps=1)
     goodputs = {method: measure(cluster, method, config, days=0.1)["goodput_percent"] for method in METHODS}
@@ -109,6 +109,6 @@ def test_a_line_that_is_too_thin_holds_up_all_but_decoupled_learners():
         ({"away_seconds": math.nan}, "above 0"),
     ],
 )
-def test_what_cannot_be_is_refused(wrong, said):
+def test_invalid_clusters_are_rejected(wrong, said):
     with pytest.raises(ConfigError, match=said):
         Cluster(**wrong)

@@ -24,7 +24,7 @@ SHAPES = {"embedding": (1000, 64), "layer": (300, 300), "bias": (300,)}
 @pytest.mark.parametrize("num_learners", [1, 4])
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
 @pytest.mark.parametrize("wire_format", ["fp32", "bf16", "int4"])
-def test_memory_and_disk_are_those_of_a_syncer(tmp_path, num_learners, on_arrival, wire_format):
+def test_memory_and_disk_match_a_real_syncer(tmp_path, num_learners, on_arrival, wire_format):
     config = SyncerConfig(num_fragments=5, on_arrival=on_arrival, wire_format=wire_format)
     needs = Needs(SHAPES, config, num_learners)
     state = GlobalState(needs.layout, config)
@@ -119,7 +119,7 @@ def test_shards_relieve_the_network_of_the_syncer():
 
 # Millions of chips, and the goodput of one learner of 1,024-chip slices: table 1 of arXiv 2604.21428.
 @pytest.mark.parametrize(("chips", "published"), [(0.15, 0.88), (0.3, 0.80), (0.6, 0.69), (1.2, 0.58), (2.4, 0.40)])
-def test_elastic_data_parallel_training_is_as_good_as_the_paper_says(chips, published):
+def test_elastic_data_parallel_goodput_matches_the_paper(chips, published):
     slices, year = round(chips * 1e6 / 1024), 365 * 86400
     machines = Machines(up_seconds=year / 1024, away_seconds=600)
     site = Site(num_learners=slices, step_seconds=1, learner_mbit=1e9, syncer_mbit=1e9, machines=machines)
@@ -128,7 +128,7 @@ def test_elastic_data_parallel_training_is_as_good_as_the_paper_says(chips, publ
     assert there * goodput(needs, site, ELASTIC) == pytest.approx(published, abs=0.05)
 
 
-def test_what_is_recommended_fits_the_lines():
+def test_recommendation_fits_the_bandwidth():
     shapes, sizes = {"all": (7 * 10**9,)}, []
     for mbit in (20_000, 5000, 2000, 100):
         site = Site(num_learners=2, step_seconds=1, learner_mbit=mbit, syncer_mbit=2 * mbit)

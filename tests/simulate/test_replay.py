@@ -1,4 +1,4 @@
-"""A run with a death and a late learner, done again from its tape."""
+"""Replay of a run with a killed learner and a late one."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ STEPS = 40
 
 
 class Threads:
-    """Learners of a replay that are threads."""
+    """Runs the learners of a replay as threads."""
 
     def __init__(self, model):
         self.hub = InProcessHub()
@@ -67,21 +67,21 @@ class Threads:
 
 @pytest.fixture(scope="module", params=["carry", "overwrite"])
 def run(request, tmp_path_factory):
-    """A syncer and three learners: one dies and comes back, one comes late."""
+    """Record a run of three learners, of which one is restarted and one joins late."""
     path = tmp_path_factory.mktemp("run")
     world = World(path, expected_learners=2, num_fragments=3, sync_every=12, on_arrival=request.param)
-    model, death = make_model(), threading.Event()  # made once: threads share the seed
+    model, death = make_model(), threading.Event()  # created once, because threads share the random seed
 
     def live(learner_id, **options):
         train(world, learner_id, steps=STEPS, model=copy.deepcopy(model), **options)
 
-    def mortal():
+    def killable():
         try:
             live(1, at={14: death.set}, dies=death.is_set)
         except SystemExit:
             live(1)
 
-    def await_beginnings(learner_id, number):
+    def wait_for_starts(learner_id, number):
         def count():
             return sum(learner_id in line["learner_ids"] for line in world.tape("begin"))
 
@@ -89,10 +89,10 @@ def run(request, tmp_path_factory):
 
     def late():
         world.start(live, 2)
-        await_beginnings(2, 1)
+        wait_for_starts(2, 1)
 
-    world.start(live, 0, at={9: late, 25: lambda: await_beginnings(1, 2)}, pace_seconds=0.01)
-    world.start(mortal)
+    world.start(live, 0, at={9: late, 25: lambda: wait_for_starts(1, 2)}, pace_seconds=0.01)
+    world.start(killable)
     world.join()
     return read_tape(world.directory.tape), world
 
@@ -107,7 +107,7 @@ def replay(tape, model=None):
     return replay, threads
 
 
-def test_it_ends_with_the_same_bits(run):
+def test_replay_is_bitwise_identical(run):
     tape, world = run
     lives = [line["incarnation"] for line in tape if line["kind"] == "join" and line["learner_id"] == 1]
     assert len(lives) == 2
@@ -118,8 +118,8 @@ def test_it_ends_with_the_same_bits(run):
     assert torch.equal(parameters(threads.models[0]), parameters(world.models[0]))
 
 
-def test_it_goes_on_past_the_restart_of_a_syncer(tmp_path):
-    """With momentum, of which a syncer that dies loses what came after its checkpoint; one learner is cut off, too."""
+def test_replay_crosses_a_syncer_restart(tmp_path):
+    """The syncer loses the momentum since its last checkpoint, and one learner is also disconnected."""
     world = RestartWorld(tmp_path, expected_learners=2, num_fragments=3, sync_every=6, outer_momentum=0.5)
     model = make_model()
 
@@ -138,12 +138,12 @@ def test_it_goes_on_past_the_restart_of_a_syncer(tmp_path):
 
 
 def changed(tape, kind, number=0):
-    """A copy of the tape, and one of its lines, to be changed."""
+    """Return a copy of the tape and one of its lines, for the test to modify."""
     tape = copy.deepcopy(tape)
     return tape, [line for line in tape if line["kind"] == kind][number]
 
 
-def test_the_first_merge_that_differs_is_named(run):
+def test_first_differing_merge_is_reported(run):
     tape, _ = run
     tape, line = changed(tape, "round", 5)
     line["participants"][0]["tokens"] += 8
@@ -151,19 +151,19 @@ def test_the_first_merge_that_differs_is_named(run):
         replay(tape)
 
 
-def test_a_changed_digest_is_named(run):
+def test_changed_digest_is_reported(run):
     tape, line = changed(run[0], "round", 7)
     line["digest"] = "0" * 32
     with pytest.raises(DiLoCoError, match=rf"\(line {tape.index(line) + 1}\): the parameters differ"):
         replay(tape)
 
 
-def test_the_first_unlike_shape_of_another_script_is_named(run):
+def test_mismatched_shape_is_reported(run):
     with pytest.raises(DiLoCoError, match=r"script differs .*'0.bias' of shape"):
         replay(run[0], nn.Linear(4, 2))
 
 
-def test_a_tape_that_breaks_off_is_done_again_as_far_as_it_goes(run):
+def test_truncated_tape_replays_up_to_its_end(run):
     rounds = [number for number, line in enumerate(run[0]) if line["kind"] == "round"]
     tape = run[0][: rounds[len(rounds) // 2] + 1]
     again, _ = replay(tape)
@@ -171,7 +171,7 @@ def test_a_tape_that_breaks_off_is_done_again_as_far_as_it_goes(run):
     assert [again.state.digests[index] for index in digests] == list(digests.values())
 
 
-def test_a_model_is_trained_through_failures_that_were_only_simulated(tmp_path):
+def test_simulated_tape_trains_a_real_model(tmp_path):
     failures = {"chip_hours_between_failures": 0.01, "restart_seconds": 9}
     cluster = Cluster(num_chips=3, chips_per_slice=1, num_learners=3, **failures)
     config = SyncerConfig(total_steps=STEPS, num_fragments=3, sync_every=12, expected_learners=3, num_shards=4)

@@ -1,4 +1,4 @@
-"""A cluster's run on an event tape: the protocol does what the faster simulation takes for granted."""
+"""The full protocol simulation confirms the assumptions of the fast cluster simulation."""
 
 from pathlib import Path
 
@@ -28,7 +28,7 @@ def record(path, elastic):
 
 
 @pytest.mark.parametrize("elastic", [True, False])
-def test_both_simulations_foretell_the_same(tmp_path, elastic):
+def test_both_simulations_agree(tmp_path, elastic):
     cluster, tape = record(tmp_path, elastic)
     seconds = max(line["seconds"] for line in tape if line["kind"] == "round" and line["version"][1] <= 400)
     fast = ClusterRun(cluster, DECOUPLED)
@@ -42,7 +42,7 @@ def test_both_simulations_foretell_the_same(tmp_path, elastic):
     assert (len(trained) == 2) is elastic
 
 
-def test_the_tape_is_one_that_a_syncer_could_have_written(tmp_path):
+def test_simulated_tape_is_valid(tmp_path):
     _, tape = record(tmp_path, elastic=False)
     rounds = [line for line in tape if line["kind"] == "round"]
     names = {name for line in [*tape, *(one for line in rounds for one in line["participants"])] for name in line}
@@ -53,7 +53,7 @@ def test_the_tape_is_one_that_a_syncer_could_have_written(tmp_path):
     assert story.tokens.merged > 0.8 * sum(story.tokens)
 
 
-def test_what_is_there_is_not_written_over(tmp_path):
+def test_existing_tape_is_not_overwritten(tmp_path):
     (tmp_path / "tape.jsonl").write_text("precious")
     with pytest.raises(ConfigError, match="already exists"):
         record(tmp_path, elastic=True)

@@ -1,4 +1,4 @@
-"""Runs in virtual time: what is merged is what was trained."""
+"""Runs in virtual time merge exactly the steps that were trained."""
 
 import pytest
 import torch
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.fast
 
 
 class Counting:
-    """A model that an inner step adds 1 to, everywhere."""
+    """A model in which each inner step adds 1 to every parameter."""
 
     shapes = {"weight": (6, 2), "bias": (4,)}  # noqa: RUF012
 
@@ -50,7 +50,7 @@ def run(speeds, **settings):
 
 
 @pytest.mark.parametrize("num_learners", [1, 3])
-def test_every_step_is_merged_once_and_the_models_end_with_the_global_values(num_learners):
+def test_every_step_is_merged_once(num_learners):
     models, virtual = run([1.0] * num_learners)
     virtual.run()
     assert virtual.is_over
@@ -63,7 +63,7 @@ def test_every_step_is_merged_once_and_the_models_end_with_the_global_values(num
     assert set(virtual.participants) == {num_learners}
 
 
-def test_the_same_arguments_give_the_same_run():
+def test_runs_are_deterministic():
     runs = [run([1.0, 1.0, 2.5])[1] for _ in range(2)]
     for virtual in runs:
         virtual.run()
@@ -72,7 +72,7 @@ def test_the_same_arguments_give_the_same_run():
     assert all(map(torch.equal, runs[0].state.published, runs[1].state.published))
 
 
-def test_a_learner_that_dies_comes_back_while_the_other_goes_on():
+def test_killed_learner_rejoins_while_the_other_trains():
     models, virtual = run([1.0, 1.0])
     virtual.run(until=20.0)
     virtual.crash(1, away_seconds=15.0)
@@ -84,8 +84,8 @@ def test_a_learner_that_dies_comes_back_while_the_other_goes_on():
 
 
 @pytest.mark.parametrize("settings", [{}, {"min_quorum": 2}, {"on_arrival": "overwrite"}])
-def test_nobody_waits_which_is_what_the_simulation_of_clusters_rests_on(settings):
-    """However long a message takes, and however many must be in a merge."""
+def test_learners_never_wait(settings):
+    """The cluster simulation assumes this for every latency and quorum."""
     speeds = [Speed(step_seconds=1.0, link_seconds=3.0), Speed(step_seconds=1.7, link_seconds=0.1)]
     models, virtual = run(speeds, **settings)
     virtual.run(until=20.0)
@@ -94,7 +94,7 @@ def test_nobody_waits_which_is_what_the_simulation_of_clusters_rests_on(settings
     assert [model.num_steps - old for model, old in zip(models, before, strict=True)] == [34, 20]
 
 
-def test_a_learner_that_is_cut_off_trains_on():
+def test_disconnected_learner_keeps_training():
     models, virtual = run([1.0, 1.0])
     virtual.run(until=20.0)
     virtual.cut(1, seconds=5.0)

@@ -1,4 +1,4 @@
-"""What became of a learner's tokens, over all its processes."""
+"""Token accounting across a learner's processes."""
 
 import json
 
@@ -25,7 +25,7 @@ def report(account, tokens, *, overwritten=0):
 
 
 def merge(ledger, incarnation, tokens, *, trained=0):
-    """Of one of two fragments."""
+    """Merge tokens into one of two fragments."""
     ledger.add_merge([update(1, f"{incarnation}/1.7", tokens, tokens_trained=trained)])
 
 
@@ -33,7 +33,7 @@ def tokens(account):
     return account.tokens_trained, account.tokens_merged, account.tokens_lost
 
 
-def test_what_is_not_merged_yet_is_not_lost():
+def test_unmerged_tokens_are_not_lost():
     ledger = Ledger(2)
     begin(ledger.account(1), "a")
     report(ledger.account(1), 100)
@@ -44,7 +44,7 @@ def test_what_is_not_merged_yet_is_not_lost():
     assert tokens(ledger.account(1)) == (100, 70, 0)
 
 
-def test_what_died_with_a_process_stays_visible():
+def test_tokens_of_a_dead_process_count_as_lost():
     ledger = Ledger(2)
     begin(ledger.account(1), "a")
     report(ledger.account(1), 100)
@@ -52,14 +52,14 @@ def test_what_died_with_a_process_stays_visible():
     assert begin(ledger.account(1), "a") == 0
     assert begin(ledger.account(1), "b") == 30
     assert tokens(ledger.account(1)) == (100, 70, 30)
-    merge(ledger, "a", 20)  # this one was here already
+    merge(ledger, "a", 20)  # this update had already arrived
     report(ledger.account(1), 50)
     merge(ledger, "b", 60)
     account = Account(**json.loads(json.dumps(ledger.account(1).save())))
     assert tokens(account) == (150, 110, 20), "a checkpoint keeps it"
 
 
-def test_what_a_learner_gives_up_is_lost_at_once_and_only_once():
+def test_overwritten_tokens_are_counted_as_lost_once():
     account = Account(1)
     begin(account, "a")
     report(account, 100, overwritten=10)
@@ -68,7 +68,7 @@ def test_what_a_learner_gives_up_is_lost_at_once_and_only_once():
     assert tokens(account) == (100, 0, 100)
 
 
-def test_when_the_run_is_over_nothing_is_under_way():
+def test_no_tokens_are_pending_after_the_run():
     ledger = Ledger(2)
     begin(ledger.account(1), "a")
     report(ledger.account(1), 100)
@@ -77,8 +77,8 @@ def test_when_the_run_is_over_nothing_is_under_way():
     assert tokens(ledger.account(1)) == (100, 80, 20)
 
 
-def test_merges_tell_what_was_trained_by_a_process_that_the_checkpoint_does_not_know():
-    """The power was cut before the first checkpoint: the next process of the learner is told what is lost."""
+def test_merges_account_for_a_process_missing_from_the_checkpoint():
+    """Power failed before the first checkpoint, and the learner's next process still learns what was lost."""
     facts = Facts(1, 0, started=True, known_learners=[1], accounts=[Account(1, incarnation="earlier").save()],
                   num_merges=0, num_participants=0, tape_bytes=0, bytes_sent=3)  # fmt: skip
     ledger = Ledger(2)
@@ -96,6 +96,6 @@ def test_merges_tell_what_was_trained_by_a_process_that_the_checkpoint_does_not_
     assert account.loss is None, "that was another process"
 
 
-def test_a_rate_leaves_out_what_was_done_before_anybody_listened():
+def test_rate_excludes_tokens_before_the_first_report():
     rate = Rate()
     assert [rate.of(total, now) for now, total in ((0, 80), (5, 80), (10, 300), (15, 310))] == [None, 0, None, 2]

@@ -39,9 +39,9 @@ def tiny(kind: str):
 
 
 def parts(model, directory):
-    """What a learner supplies: parameters once, other tensors, files."""
+    """Return what the first learner uploads: parameters, other tensors and files."""
     for parameter in model.parameters():
-        nn.init.normal_(parameter)  # also biases and norms: no two tensors alike
+        nn.init.normal_(parameter)  # including biases and norms, so that all tensors differ
     values = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
     known = {id(parameter) for parameter in model.parameters()}
     constants = {
@@ -118,7 +118,7 @@ def test_notes_cannot_place_files_outside_the_model(tmp_path, path):
             export_model({}, {}, {"file": b"", NOTES_FILE: notes.to_bytes()}, tmp_path / "model")
 
 
-def test_the_card_names_the_base_model_and_the_notes_are_not_written(tmp_path):
+def test_card_names_the_base_model_and_notes_are_omitted(tmp_path):
     values, constants, files = parts(tiny("gpt2")[0], tmp_path)
     files[NOTES_FILE] = ModelNotes(base_model="some/model").to_bytes()
     export_model(values, constants, files, tmp_path / "model")
@@ -126,7 +126,7 @@ def test_the_card_names_the_base_model_and_the_notes_are_not_written(tmp_path):
     assert not (tmp_path / "model" / NOTES_FILE).exists()
 
 
-def test_mixtral_gets_the_names_of_the_hub(tmp_path):
+def test_mixtral_uses_hub_tensor_names(tmp_path):
     from safetensors import safe_open
 
     export_model(*parts(tiny("mixtral")[0], tmp_path), tmp_path / "model")
@@ -159,7 +159,7 @@ def test_a_bf16_run_is_written_in_fp32(tmp_path):
         ({"architectures": ["LlamaForCausalLM"], "hidden_size": -1}, "cannot be built"),
     ],
 )
-def test_a_foreign_model_keeps_its_names_and_says_so(tmp_path, config, why):
+def test_custom_model_keeps_its_tensor_names(tmp_path, config, why):
     from safetensors.torch import load_file
 
     values = {"body.weight": torch.randn(3, 4)}
@@ -171,14 +171,14 @@ def test_a_foreign_model_keeps_its_names_and_says_so(tmp_path, config, why):
     assert loaded["count"] == 3
 
 
-def test_another_shape_is_named(tmp_path):
+def test_shape_mismatch_is_reported(tmp_path):
     values, constants, files = parts(tiny("llama tied")[0], tmp_path)
     values["model.norm.weight"] = torch.ones(17)
     notice = export_model(values, constants, files, tmp_path / "model")
     assert "model.norm.weight has shape [17] in the run, but has shape [16]" in notice
 
 
-def test_an_existing_model_is_replaced_whole(tmp_path):
+def test_existing_model_is_replaced_completely(tmp_path):
     out = tmp_path / "model"
     out.mkdir()
     (out / "old.txt").write_text("old")
@@ -188,14 +188,14 @@ def test_an_existing_model_is_replaced_whole(tmp_path):
     assert_equal(auto_class.from_pretrained(out), model)
 
 
-def test_when_it_cannot_be_written_nothing_changes(tmp_path):
+def test_failed_export_changes_nothing(tmp_path):
     (tmp_path / "file").write_text("kept")
     with pytest.raises(DiLoCoError, match="could not be written"):
         export_model(*parts(tiny("gpt2")[0], tmp_path), tmp_path / "file" / "model")
     assert (tmp_path / "file").read_text() == "kept"
 
 
-def test_files_of_weights_are_left_out_and_names_checked(tmp_path):
+def test_weight_files_are_skipped_and_file_names_validated(tmp_path):
     values, constants, files = parts(tiny("gpt2")[0], tmp_path)
     export_model(values, constants, {**files, "pytorch_model.bin": b"evil", "README.md": b"x"}, tmp_path / "model")
     assert not (tmp_path / "model" / "pytorch_model.bin").exists()

@@ -20,12 +20,12 @@ def take(to, learner_id, name, value):
     to.take_statistic(learner_id, message, value.reshape(-1).view(torch.uint8))
 
 
-def test_running_statistics_are_averaged_by_tokens_and_counters_are_the_first_learners():
+def test_statistics_are_token_weighted_and_counters_copied():
     ours = supply()
     for learner_id, mean, count in ((3, 1.0, 30), (1, 5.0, 10)):
         take(
             ours, learner_id, "norm.running_mean", torch.tensor([9.0, 9.0])
-        )  # sent again on a new link: the last counts
+        )  # resent after reconnecting; the last one counts
         take(ours, learner_id, "norm.running_mean", torch.tensor([mean, -mean]))
         take(ours, learner_id, "norm.count", torch.tensor(count))
     assert ours.settle({3: 300, 1: 100, 7: 5000}) is None
@@ -35,7 +35,7 @@ def test_running_statistics_are_averaged_by_tokens_and_counters_are_the_first_le
     assert ours.settled
 
 
-def test_without_any_nothing_changes_and_a_warning_names_them():
+def test_missing_statistics_warn():
     ours = supply()
     assert ours.settle({0: 0}) is None, "nobody has trained"
     take(ours, 0, "frozen", torch.full((3,), 2.0))
@@ -43,7 +43,7 @@ def test_without_any_nothing_changes_and_a_warning_names_them():
     assert torch.equal(ours.constants["norm.running_mean"], torch.zeros(2))
 
 
-def test_what_leavers_sent_is_used_only_where_nobody_came_to_the_end():
+def test_early_leavers_count_only_if_no_learner_finished():
     ours = supply()
     for learner_id, mean in ((0, 1.0), (1, 3.0), (2, 7.0)):
         take(ours, learner_id, "norm.running_mean", torch.full((2,), mean))
@@ -62,7 +62,7 @@ def test_what_leavers_sent_is_used_only_where_nobody_came_to_the_end():
     assert torch.equal(alone.constants["norm.running_mean"], torch.full((2,), 2.0))
 
 
-def test_a_floating_buffer_in_another_precision_is_taken():
+def test_buffer_in_another_precision_is_accepted():
     ours = supply()
     take(ours, 0, "norm.running_mean", torch.ones(2, dtype=torch.bfloat16))
     ours.settle({0: 1})
@@ -78,6 +78,6 @@ def test_a_floating_buffer_in_another_precision_is_taken():
         ("norm.running_mean", torch.tensor([0.0, torch.nan]), "NaN"),
     ],
 )
-def test_what_is_no_statistic_of_this_model_is_refused(name, value, why):
+def test_unknown_statistic_is_rejected(name, value, why):
     with pytest.raises(MessageError, match=why):
         take(supply(), 0, name, value)

@@ -80,7 +80,7 @@ def test_an_uncommitted_merge_never_reaches_a_checkpoint(owner):
         owner.state.save_fragment(0)
 
 
-def test_an_evicted_difference_is_read_from_the_journal_or_replaced_by_the_full_value(owner, monkeypatch, tmp_path):
+def test_evicted_difference_falls_back_to_journal_or_full_value(owner, monkeypatch, tmp_path):
     monkeypatch.setattr(owner_module, "MERGE_CACHE_BYTES", 0)
     publication = ms.Publication(fragment_index=0, version=SECOND, base=FIRST, merged_updates=(), closed_round=None)
     merge(owner, 0)

@@ -40,13 +40,13 @@ def inspector():
         ({"scale": 1e18}, "norm of 2.83e+18"),
     ],
 )
-def test_what_is_malformed_is_refused(inspector, change, says):
+def test_malformed_updates_are_rejected(inspector, change, says):
     assert inspect(inspector) is None
     assert says in inspect(inspector, **change)
 
 
-def test_an_absurd_norm_is_refused_once_the_usual_one_is_known(inspector):
-    assert inspect(inspector, scale=1e9, fragment_index=1) is None  # nothing is known of this fragment
+def test_outlier_norm_is_rejected_after_calibration(inspector):
+    assert inspect(inspector, scale=1e9, fragment_index=1) is None  # this fragment has no history yet
     for _ in range(8):
         assert inspect(inspector) is None
     assert "times the usual" in inspect(inspector, scale=101.0)
@@ -56,19 +56,19 @@ def test_an_absurd_norm_is_refused_once_the_usual_one_is_known(inspector):
     assert inspect(inspector, scale=1e9, fragment_index=1) is None
 
 
-def test_the_bound_follows_a_run_that_changes(inspector):
-    """A learning rate that rises from nothing, linearly or by a fifth each time, is no broken learner."""
+def test_norm_bound_adapts_during_a_run(inspector):
+    """A learning rate that rises linearly from zero, or by a fifth per update, is not an outlier."""
     for number in range(300):
         assert inspect(inspector, scale=1e-6 * (2 * number + 1)) is None
         assert inspect(inspector, scale=1e-30 * 1.2**number, fragment_index=1) is None
     for _ in range(7):
         assert inspect(inspector, scale=1e6) is not None
-    assert inspect(inspector, scale=6e-4) is None  # somebody's updates are as ever: the others stay refused
+    assert inspect(inspector, scale=6e-4) is None  # while one learner's updates are normal, the outliers stay rejected
     refused = [inspect(inspector, scale=1e6) is not None for _ in range(9)]
-    assert refused == [True] * 8 + [False]  # nobody's are: this is what updates are like now
+    assert refused == [True] * 8 + [False]  # if all updates are large, the bound adapts
 
 
-def test_bounds_outlive_the_inspector(inspector):
+def test_norm_bounds_can_be_restored(inspector):
     for number in range(40):
         assert inspect(inspector, scale=number + 1.0) is None
     heir = Inspector(FragmentLayout.build({"a": (8,), "b": (8,)}, 2))

@@ -1,4 +1,4 @@
-"""A whole run inside this process: the real syncer, real learners in threads, links that fail on demand."""
+"""An in-process run with the real syncer, real learners in threads, and connections that fail on demand."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from hf_diloco.syncer.service import Syncer
 
 
 class World:
-    """A syncer in a thread, and learners in threads of their own."""
+    """A syncer and its learners, each in a thread."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class World:
         def run() -> None:
             try:
                 target(*args, **kwargs)
-            except SystemExit:  # a death that a test asked for
+            except SystemExit:  # a simulated crash
                 self.died.append(thread)
             except BaseException as error:
                 self.failures.append(error)
@@ -92,14 +92,14 @@ class World:
         assert not self.failures, self.failures
 
     def accounts(self) -> dict[int, dict[str, Any]]:
-        """What the syncer says of each learner that was there."""
+        """Return the syncer's status row for each learner that joined."""
         rows = {row["learner_id"]: row for row in self.syncer.status()["learners"]}
         assert rows.keys() == self.models.keys()
         return rows
 
 
 class DyingSyncer(Syncer):
-    """One whose process ends between two events: nothing is written, nobody is told, links just end."""
+    """A syncer that crashes between two events, without writing or sending anything more."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -117,7 +117,7 @@ class DyingSyncer(Syncer):
 
 
 class RestartWorld(World):
-    """A world whose syncer can be killed and started again; between the two, learners are alone."""
+    """A world whose syncer can be killed and restarted."""
 
     def __init__(self, path: Path, *, seed: int | None = None, weather: Weather | None = None, **settings: Any) -> None:
         super().__init__(path, seed=seed, weather=weather, syncer_class=DyingSyncer, **settings)
@@ -128,7 +128,7 @@ class RestartWorld(World):
         self.syncer.dies.set()
         self.syncer_thread.join(DEADLINE_SECONDS)
         assert not self.syncer_thread.is_alive()
-        for thread in threading.enumerate():  # a process that dies takes its threads along
+        for thread in threading.enumerate():  # a real crash would end these threads too
             if thread.name == "hf-diloco checkpoint":
                 thread.join(DEADLINE_SECONDS)
 
@@ -164,7 +164,8 @@ def train(
 ) -> None:
     """Train a model as a user's loop would.
 
-    ``at`` are faults by step. The loop ends early at ``until``; a learner that ``dies`` tells nobody.
+    ``at`` maps steps to faults, and ``until`` ends the loop early. A learner that ``dies`` stops without leaving the
+    run.
     """
     learner = world.learner(learner_id, steps=steps, **options)
     model = world.models[learner_id]

@@ -1,4 +1,4 @@
-"""Whole runs in this process whose settings, links, learners and deaths are drawn from a seed."""
+"""In-process runs whose settings, connections, learners and failures are drawn from a seed."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from hf_diloco.syncer.disk import saved_run
 from hf_diloco.syncer.disk.tape import read_tape
 
 
-class MortalWorld(RestartWorld):
-    """A world whose learners can be killed and started again, too."""
+class KillableWorld(RestartWorld):
+    """A world whose learners can also be killed and restarted."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
-        self.killed: set[int] = set()  # learners; what they had not had merged is lost
+        self.killed: set[int] = set()  # learners that lost their unmerged steps
         self._mortals: dict[int, tuple[threading.Event, threading.Thread, dict[str, Any]]] = {}
 
     def start_learner(self, learner_id: int, **options: Any) -> None:
@@ -34,7 +34,7 @@ class MortalWorld(RestartWorld):
         self._mortals[learner_id] = dies, thread, options
 
     def kill_learners(self, *learner_ids: int) -> None:
-        """Those that have not ended yet; ``restart_learners`` brings them back."""
+        """Kill the learners that are still running. ``restart_learners`` restarts them."""
         for learner_id in learner_ids:
             self._mortals[learner_id][0].set()
         for learner_id in learner_ids:
@@ -49,15 +49,15 @@ class MortalWorld(RestartWorld):
                 self.start_learner(learner_id, **options)
 
     @property
-    def mortals(self) -> list[int]:
+    def killable_learners(self) -> list[int]:
         return list(self._mortals)
 
 
 def random_run(path: Path, seed: int) -> None:
-    """Two or three learners over links that delay, reorder and lose messages; the syncer may die and come back.
+    """Run two or three learners over connections that delay, reorder and lose messages, with syncer restarts.
 
-    Learners may die with it, or come back later than it does. In some runs one learner more takes leave in mid-run. In
-    some the first learner has two ranks. In some the constants count as large: checkpoints share them.
+    Depending on the seed, learners die with the syncer or return after it, an extra learner leaves early, the first
+    learner has two ranks, and checkpoints share their constants.
     """
     rng = random.Random(seed)
     num_learners, num_faults = rng.randint(2, 3), rng.choice([0, 0, 1, 2])
@@ -78,7 +78,7 @@ def random_run(path: Path, seed: int) -> None:
         "link_timeout_seconds": 3.0,
     }
     steps = rng.randint(80, 250)
-    world = MortalWorld(
+    world = KillableWorld(
         path, seed=seed, weather=weather, expected_learners=num_learners + (leaver is not None), **settings
     )
     ranked = RankedLearner(world, 0, steps=steps).start() if random.Random(f"{seed} ranks").random() < 0.4 else None
@@ -89,7 +89,7 @@ def random_run(path: Path, seed: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(saved_run, "_LINK_FROM_BYTES", rng.choice([0, saved_run._LINK_FROM_BYTES]))
         for _ in range(num_faults):
-            _do_a_fault(world, rng)
+            _inject_fault(world, rng)
         world.join()
     if ranked is not None:
         ranked.check_ranks_agree()
@@ -97,8 +97,8 @@ def random_run(path: Path, seed: int) -> None:
     check_run(world, num_learners, carry=settings["on_arrival"] == "carry")
 
 
-def _do_a_fault(world: MortalWorld, rng: random.Random) -> None:
-    """After some more merges; or not at all, if the run ends before."""
+def _inject_fault(world: KillableWorld, rng: random.Random) -> None:
+    """Inject one fault after a few more merges, unless the run ends first."""
     deadline = time.monotonic() + DEADLINE_SECONDS
     wanted = len(world.tape("round")) + rng.randint(1, 40)
     while len(world.tape("round")) < wanted:
@@ -107,7 +107,7 @@ def _do_a_fault(world: MortalWorld, rng: random.Random) -> None:
         assert time.monotonic() < deadline, "merges no longer come"
         threading.Event().wait(0.002)
     kind = rng.choice(["kill", "stop", "late", "with a learner", "everything"])
-    victim = rng.choice(world.mortals)
+    victim = rng.choice(world.killable_learners)
     if kind == "late":
         world.hub.cut(victim)
     if kind == "stop":
@@ -115,18 +115,18 @@ def _do_a_fault(world: MortalWorld, rng: random.Random) -> None:
         world.syncer_thread.join(DEADLINE_SECONDS)
     else:
         world.kill_syncer()
-    if all(line["stopped"] for line in world.tape("finish")):  # else it had just ended by itself
+    if all(line["stopped"] for line in world.tape("finish")):  # otherwise the run had just finished
         if kind in ("with a learner", "everything"):
-            world.kill_learners(*(world.mortals if kind == "everything" else [victim]))
-        threading.Event().wait(rng.choice([0.0, 0.1, 0.5]))  # learners train on alone
+            world.kill_learners(*(world.killable_learners if kind == "everything" else [victim]))
+        threading.Event().wait(rng.choice([0.0, 0.1, 0.5]))  # the learners train without a syncer
         world.restart_syncer()
         world.restart_learners()
     if kind == "late":
-        threading.Event().wait(rng.choice([0.1, 0.5]))  # the others train on without it
+        threading.Event().wait(rng.choice([0.1, 0.5]))  # the others train without it
         world.hub.heal(victim)
 
 
-def check_run(world: MortalWorld, num_learners: int, *, carry: bool) -> None:
+def check_run(world: KillableWorld, num_learners: int, *, carry: bool) -> None:
     first = parameters(world.models[0])
     assert all(torch.equal(parameters(world.models[who]), first) for who in range(1, num_learners))
     values, _, _ = world.syncer.model()
@@ -137,13 +137,13 @@ def check_run(world: MortalWorld, num_learners: int, *, carry: bool) -> None:
         parted = {line["learner_id"] for line in world.tape("leave") if line["for_good"]}
         for row in world.accounts().values():
             if row["learner_id"] not in parted:
-                continue  # what it said last of its tokens was lost with its link
+                continue  # its last token report was lost with its connection
             given_up = row["tokens_lost"] if row["learner_id"] in world.killed else row["tokens_overwritten"]
             assert row["tokens_merged"] + given_up == pytest.approx(row["tokens_trained"], abs=1), row
 
 
 def check_applied(world: RestartWorld) -> None:
-    """What learners applied has the digest that the syncer gave it, and its versions never go back."""
+    """Check that applied fragments match the syncer's digests and that their versions never decrease."""
     digests: dict[tuple[int, tuple[int, int]], str] = {}
     newest: dict[tuple[int, int], tuple[int, int]] = {}
     for line in read_tape(world.directory.tape):

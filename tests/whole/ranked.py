@@ -1,4 +1,4 @@
-"""A learner of several ranks for runs in this process: each rank is a thread with a model of its own."""
+"""A multi-rank learner for in-process runs. Each rank is a thread with its own model."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def sgd(params: Any) -> torch.optim.Optimizer:
 
 
 class RankedLearner:
-    """Trains as DDP does: each rank on its own data, with averaged gradients.
+    """Trains as DDP does, with separate data on each rank and averaged gradients.
 
     Args:
-        world: the run.
-        learner_id: of the learner.
-        steps: how long the run is.
-        at: by (rank, step): what happens there.
-        until: ends the training early, at the same step on all ranks.
+        world: The run.
+        learner_id: The learner's id.
+        steps: The length of the run.
+        at: Callbacks by (rank, step).
+        until: Ends training early, at the same step on all ranks.
     """
 
     def __init__(
@@ -137,7 +137,7 @@ class RankedLearner:
         return bool(votes)
 
     def check_ranks_agree(self) -> None:
-        """All ranks have had the same clock and the same parameters after each step, and ended alike."""
+        """Check that all ranks had the same global step and parameters after each step, and the same outcome."""
         assert len(set(self.ended)) == 1, self.ended
         assert self.seen[0]
         for others in self.seen[1:]:

@@ -8,7 +8,7 @@ from typing import Any
 
 from children import DEADLINE_SECONDS, wait_until
 from faulty_links import FaultyHub, Weather
-from random_runs import MortalWorld
+from random_runs import KillableWorld
 
 from hf_diloco.core.messages import ShardEndpoint
 from hf_diloco.core.shards import FIRST_SHARD_LINK_ID
@@ -17,7 +17,7 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.shards.service import ShardService
 
 
-class ShardedWorld(MortalWorld):
+class ShardedWorld(KillableWorld):
     """Each shard is a thread with its own directory and links. A restarted shard listens on a new port."""
 
     def __init__(self, path: Path, *, seed: int | None = None, weather: Weather | None = None, **settings: Any) -> None:
@@ -47,13 +47,13 @@ class ShardedWorld(MortalWorld):
         return ShardService(index, directory, self._connect(FIRST_SHARD_LINK_ID + index), listen)
 
     def start_shards(self) -> None:
-        """Start those that are not running."""
+        """Start the shards that are not running."""
         for index in set(range(1, self.settings["syncer_shards"])) - self.shards.keys():
             service = self.shard(index)
             self.shards[index] = service, self.start(service.run)
 
     def kill_shards(self, *indices: int) -> None:
-        """Kill these, or all. A shard writes nothing when it stops, so stopping it is the same as a crash."""
+        """Kill the given shards, or all. A shard writes nothing when it stops, so a stop equals a crash."""
         victims = [self.shards.pop(index) for index in indices or list(self.shards)]
         for service, _ in victims:
             service.stop()

@@ -1,4 +1,4 @@
-"""What becomes of running statistics and other buffers that training changes, in whole runs inside this process."""
+"""Running statistics and other buffers that change during training, in in-process runs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.fast
 
 
 class Counting(nn.Module):
-    """A batch norm, a buffer of its own that training changes, and one that it does not."""
+    """A model with a batch norm, a buffer that training changes and a constant buffer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -51,12 +51,12 @@ def train_some(world: World, learner_id: int, num_steps: int, *, ends: str = "le
 
 
 def between(value: torch.Tensor, ends: list[torch.Tensor]) -> bool:
-    """An average: not beyond any of them, and not one of them."""
+    """Return whether a value lies strictly between the learners' values."""
     low, high = torch.stack(ends).min(0).values, torch.stack(ends).max(0).values
     return bool(((low < value) & (value < high)).all())
 
 
-def test_when_all_learners_leave_the_model_has_the_average_of_their_buffers(tmp_path: Path) -> None:
+def test_buffers_are_averaged_when_all_learners_leave(tmp_path: Path) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     world.start(train_some, world, 0, 20)
     world.start(train_some, world, 1, 40)
@@ -80,7 +80,7 @@ def test_learners_finish_with_the_buffers_of_the_exported_model(tmp_path: Path) 
         torch.testing.assert_close(dict(world.models[learner_id].named_buffers()), dict(constants), rtol=0, atol=0)
 
 
-def test_buffers_of_those_who_come_to_the_end_win(tmp_path: Path) -> None:
+def test_buffers_of_finished_learners_take_precedence(tmp_path: Path) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     world.start(train_some, world, 0, 10, steps=60)
     world.start(train_some, world, 1, 60, steps=60, ends="finishes")
@@ -90,7 +90,7 @@ def test_buffers_of_those_who_come_to_the_end_win(tmp_path: Path) -> None:
         assert torch.equal(constants[name], world.models[1].get_buffer(name)), name
 
 
-def test_without_a_word_of_any_learner_the_syncer_warns(tmp_path: Path) -> None:
+def test_missing_buffers_warn(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=2, sync_every=4)
     learner = world.start(train_some, world, 0, 30, ends="is gone")
     learner.join(DEADLINE_SECONDS)

@@ -1,4 +1,4 @@
-"""Whole runs inside this process."""
+"""Complete in-process runs."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ pytestmark = pytest.mark.fast
 
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
 @pytest.mark.parametrize("wire_format", ["fp32", "bf16", "int8", "int4", "int2"])
-def test_a_run_ends_with_the_same_values_everywhere(tmp_path: Path, wire_format: str, on_arrival: str) -> None:
-    # 4 H is more than the steps of the run: nothing is given up, however late a thread is on a busy machine.
+def test_all_learners_end_with_the_global_model(tmp_path: Path, wire_format: str, on_arrival: str) -> None:
+    # The run is shorter than 4 H steps, so no progress is discarded even on a busy machine.
     world = World(
         tmp_path, expected_learners=2, num_fragments=3, sync_every=16, wire_format=wire_format, on_arrival=on_arrival
     )
@@ -58,8 +58,8 @@ def test_a_run_ends_with_the_same_values_everywhere(tmp_path: Path, wire_format:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_links_that_fail_again_and_again_leave_no_token_unaccounted(tmp_path: Path, seed: int) -> None:
-    """Messages overtake each other; both links go down and come back in mid-run, with whatever is under way."""
+def test_flapping_links_account_for_every_token(tmp_path: Path, seed: int) -> None:
+    """Messages are reordered, and both connections repeatedly drop with messages in flight."""
     world = World(tmp_path, seed=seed, expected_learners=2, num_fragments=3, sync_every=3)
 
     def flap(learner_id: int) -> Callable[[], None]:
@@ -74,7 +74,7 @@ def test_links_that_fail_again_and_again_leave_no_token_unaccounted(tmp_path: Pa
         world.start(train, world, learner_id, at=faults)
     world.join()
     assert torch.equal(parameters(world.models[0]), parameters(world.models[1]))
-    for row in world.accounts().values():  # carried for longer than 4 H, progress is given up, and counted
+    for row in world.accounts().values():  # progress older than 4 H steps is discarded and counted
         assert row["tokens_merged"] + row["tokens_overwritten"] == pytest.approx(row["tokens_trained"], abs=1), row
     merged: dict[tuple[int, int], list[str]] = {}
     for line in world.tape("round"):
@@ -83,7 +83,7 @@ def test_links_that_fail_again_and_again_leave_no_token_unaccounted(tmp_path: Pa
     assert all(len(ids) == len(set(ids)) for ids in merged.values()), "an update was merged twice"
 
 
-def test_a_link_that_is_down_for_long_keeps_the_progress(tmp_path: Path) -> None:
+def test_long_disconnect_keeps_local_progress(tmp_path: Path) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=3, sync_every=12)
     faults = {10: lambda: world.hub.cut(1), 17: lambda: world.hub.heal(1)}
     world.start(train, world, 0)
@@ -95,8 +95,8 @@ def test_a_link_that_is_down_for_long_keeps_the_progress(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_progress_is_given_up_only_if_none_of_it_is_under_way(tmp_path: Path, seed: int) -> None:
-    """No grace, fragments due at every other step: many answers come late, so much is carried for too long."""
+def test_progress_in_flight_is_never_discarded(tmp_path: Path, seed: int) -> None:
+    """Without a grace window and with frequent merges, many updates are late and progress expires."""
     world = World(
         tmp_path, seed=seed, expected_learners=2, num_fragments=2, sync_every=2, max_grace_seconds=0, overlap_steps=1
     )
@@ -109,7 +109,7 @@ def test_progress_is_given_up_only_if_none_of_it_is_under_way(tmp_path: Path, se
     assert min(steps) > 0
 
 
-def test_one_learner_alone_is_plain_training(tmp_path: Path) -> None:
+def test_single_learner_equals_plain_training(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=3, sync_every=6, outer_lr=1.0, outer_momentum=0.0, wire_format="fp32")
     world.start(train, world, 0)
     world.join()
@@ -125,8 +125,8 @@ def test_one_learner_alone_is_plain_training(tmp_path: Path) -> None:
     assert (parameters(world.models[0]) - parameters(model)).norm() <= 1e-5 * moved
 
 
-def test_with_a_quorum_of_two_nobody_is_merged_alone_and_nothing_is_given_up(tmp_path: Path) -> None:
-    """One of two is away while the other trains on for much longer than 4 H steps."""
+def test_quorum_of_two_survives_a_long_disconnect(tmp_path: Path) -> None:
+    """One learner is disconnected for much longer than 4 H steps. Nothing is merged alone or discarded."""
     world = World(
         tmp_path, expected_learners=2, min_quorum=2, num_fragments=2, sync_every=4, link_timeout_seconds=0.2
     )  # fmt: skip
@@ -147,8 +147,8 @@ def test_with_a_quorum_of_two_nobody_is_merged_alone_and_nothing_is_given_up(tmp
 
 
 @pytest.mark.parametrize(("factor", "says"), [(float("nan"), "NaN"), (1e6, "times the usual")])
-def test_a_learner_whose_updates_are_refused_starts_over(tmp_path: Path, factor: float, says: str) -> None:
-    """Its model breaks in mid-run: what the others have is never touched by it, and it is merged again later."""
+def test_diverged_learner_resets_to_the_global_model(tmp_path: Path, factor: float, says: str) -> None:
+    """Its invalid updates never reach the others, and it is merged again after the reset."""
     world = World(tmp_path, expected_learners=2, min_quorum=2, num_fragments=2, sync_every=4)  # rounds wait for both
 
     def poison() -> None:
@@ -174,7 +174,7 @@ def test_a_learner_whose_updates_are_refused_starts_over(tmp_path: Path, factor:
 
 
 @pytest.mark.parametrize("wire_format", ["bf16", "int8"])
-def test_a_first_update_near_the_end_of_fp32_is_refused(tmp_path: Path, wire_format: str) -> None:
+def test_first_update_near_fp32_overflow_is_rejected(tmp_path: Path, wire_format: str) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4, wire_format=wire_format)
 
     def spoil() -> None:
@@ -191,7 +191,7 @@ def test_a_first_update_near_the_end_of_fp32_is_refused(tmp_path: Path, wire_for
 
 
 @pytest.mark.parametrize("num_others", [0, 1])
-def test_a_learner_that_takes_leave_has_all_it_did_merged(tmp_path: Path, num_others: int) -> None:
+def test_leaving_learner_is_fully_merged(tmp_path: Path, num_others: int) -> None:
     world = World(tmp_path, expected_learners=1 + num_others, num_fragments=3, sync_every=60)
     for learner_id in range(1, 1 + num_others):
         world.start(train, world, learner_id, steps=10_000, at={100: lambda: world.syncer.stop()}, ends=False)
@@ -202,14 +202,14 @@ def test_a_learner_that_takes_leave_has_all_it_did_merged(tmp_path: Path, num_ot
     assert [line["for_good"] for line in world.tape("leave") if line["learner_id"] == 0] == [True]
 
 
-def test_a_learner_that_takes_leave_says_all_it_has_trained(tmp_path: Path) -> None:
+def test_leaving_learner_reports_all_its_tokens(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=2, sync_every=60)
     world.start(leave_at, world, 0, 7, drain_seconds=0.0)
     world.join()
     assert world.accounts()[0]["tokens_trained"] == 56
 
 
-def test_a_learner_leaves_in_time_when_the_syncer_is_away(tmp_path: Path) -> None:
+def test_leaving_times_out_without_a_syncer(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=2, sync_every=60)
     learner = world.learner(0, steps=10_000)
     learner.join()
@@ -230,7 +230,7 @@ def test_a_learner_leaves_in_time_when_the_syncer_is_away(tmp_path: Path) -> Non
         ({"steps": 99}, r"set to train 99 steps, but the run has 60.*max_steps=60"),
     ],
 )
-def test_a_learner_that_does_not_fit_is_refused(tmp_path: Path, change: dict[str, Any], says: str) -> None:
+def test_incompatible_learner_is_rejected(tmp_path: Path, change: dict[str, Any], says: str) -> None:
     world = World(tmp_path, expected_learners=1, num_fragments=2, sync_every=4)
     entered, done = threading.Event(), threading.Event()
 
@@ -247,8 +247,8 @@ def test_a_learner_that_does_not_fit_is_refused(tmp_path: Path, change: dict[str
     assert [line["learner_id"] for line in world.tape("refusal")] == [1]
 
 
-def test_steps_that_follow_from_epochs_are_no_demand(tmp_path: Path) -> None:
-    """Shards are not all of one size, so the same number of epochs is not the same number of steps."""
+def test_step_counts_derived_from_epochs_may_differ(tmp_path: Path) -> None:
+    """Shards differ in size, so the same number of epochs gives different numbers of steps."""
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     world.start(train, world, 0, steps=60, steps_from_epochs=True)
     world.start(train, world, 1, steps=59, steps_from_epochs=True)
@@ -259,24 +259,24 @@ def test_steps_that_follow_from_epochs_are_no_demand(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("num_fragments", [24, 1000])
 def test_more_fragments_than_the_model_allows(tmp_path: Path, num_fragments: int) -> None:
-    world = World(tmp_path, num_fragments=num_fragments)  # 24: the default, but given
+    world = World(tmp_path, num_fragments=num_fragments)  # 24 is the default, but given explicitly
     said = f"num_fragments={num_fragments}, but this model .* 4 pieces at most.*--num-fragments 4 or less"
     with pytest.raises(LearnerRefusedError, match=said):
         world.learner(0, model=nn.Sequential(nn.Linear(4, 2))).join()
     world.syncer_thread.join(DEADLINE_SECONDS)
-    with pytest.raises(ConfigError, match=said):  # whose mistake it is
+    with pytest.raises(ConfigError, match=said):  # the message names the setting's origin
         raise world.failures.pop()
     world.join()
 
 
-def test_the_default_number_of_fragments_is_lowered(tmp_path: Path) -> None:
+def test_default_fragment_count_adapts_to_small_models(tmp_path: Path) -> None:
     world = World(tmp_path)
     world.start(train, world, 0, model=nn.Sequential(nn.Linear(4, 2)))
     world.join()
     assert world.syncer.status()["num_fragments"] == 4  # two rows of the weight, two values of the bias
 
 
-def test_nobody_says_how_long_the_run_is(tmp_path: Path) -> None:
+def test_missing_total_steps(tmp_path: Path) -> None:
     world = World(tmp_path)
     with pytest.raises(LearnerRefusedError, match="--total-steps"):
         world.learner(0, steps=None).join()
@@ -285,7 +285,7 @@ def test_nobody_says_how_long_the_run_is(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("num_shards", [None, 4])
-def test_two_learners_with_undivided_data_are_told_once(tmp_path: Path, num_shards: int | None) -> None:
+def test_unsharded_data_warns_once(tmp_path: Path, num_shards: int | None) -> None:
     world = World(tmp_path, expected_learners=3, num_fragments=2, sync_every=4)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", DiLoCoWarning)
@@ -298,7 +298,7 @@ def test_two_learners_with_undivided_data_are_told_once(tmp_path: Path, num_shar
     assert all("shard_dataset" in line["text"] for line in lines)
 
 
-def test_another_number_of_shards_is_refused_with_the_remedy(tmp_path: Path) -> None:
+def test_mismatched_shard_count_is_rejected(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=2, sync_every=4, num_shards=3)
     with pytest.raises(LearnerRefusedError, match=r"into 4 shards, the run into 3\. Set HF_DILOCO_NUM_SHARDS=3"):
         world.learner(0, num_shards=4).join()
@@ -307,7 +307,7 @@ def test_another_number_of_shards_is_refused_with_the_remedy(tmp_path: Path) -> 
 
 
 class WritesBack(torch.optim.SGD):
-    """Trains copies of the weights that only it knows."""
+    """An optimizer that trains private copies of the weights and writes them back."""
 
     def __init__(self, live: Iterable[nn.Parameter], lr: float) -> None:
         self.live = list(live)
@@ -327,8 +327,8 @@ class WritesBack(torch.optim.SGD):
             parameter.grad = None
 
 
-def test_an_optimizer_that_undoes_what_is_merged_is_refused(tmp_path: Path) -> None:
-    """Else this learner would train alone, with all it gets "merged"."""
+def test_optimizer_that_overwrites_merges_is_rejected(tmp_path: Path) -> None:
+    """Otherwise the learner would silently train alone."""
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=24)  # merges are larger than steps
     options = {"steps": 1_000_000, "ends": False}
     world.start(train, world, 0, model=make_model(width=64), **options)
@@ -342,7 +342,7 @@ def test_an_optimizer_that_undoes_what_is_merged_is_refused(tmp_path: Path) -> N
     world.join()
 
 
-def test_stop_writes_the_model_of_that_moment(tmp_path: Path) -> None:
+def test_stop_saves_the_current_model(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=2, sync_every=4)
     reached = threading.Event()
 
@@ -360,10 +360,10 @@ def test_stop_writes_the_model_of_that_moment(tmp_path: Path) -> None:
     world.join()
     assert reached.is_set()
     assert world.syncer.has_model
-    assert latest_run(world.directory).facts.outer_step >= 1  # not the one that was written at the beginning
+    assert latest_run(world.directory).facts.outer_step >= 1  # not the initial checkpoint
 
 
-def test_what_a_learner_waits_for(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_wait_messages_name_the_cause(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(joining, "_SAY_EVERY_SECONDS", 0.0)
     link = InProcessHub().connect(3)
     hello = ms.Hello(
@@ -382,7 +382,7 @@ def test_what_a_learner_waits_for(monkeypatch: pytest.MonkeyPatch, caplog: pytes
     assert "waiting for a new connection to the syncer at host:1: " in said[2]
 
 
-def test_who_joins_when_the_run_is_at_its_end_does_not_go_beyond(tmp_path: Path) -> None:
+def test_joiner_at_the_end_does_not_exceed_total_steps(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=3, total_steps=4)
     learner = world.learner(0, steps=4)
     assert learner.join()

@@ -1,4 +1,4 @@
-"""Runs of the real syncer and real learners, each with faults of its own; tests/core has thousands in virtual time."""
+"""Many in-process runs with random faults. tests/core runs thousands more in virtual time."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_all_is_accounted_for_whatever_the_links_do(tmp_path: Path, seed: int) -> None:
+def test_random_faults_account_for_all_tokens(tmp_path: Path, seed: int) -> None:
     random_run(tmp_path, seed)

@@ -1,4 +1,4 @@
-"""A handful of random runs; two hundred are in test_many_random_runs.py."""
+"""A few runs with random faults. test_many_random_runs.py has two hundred."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("seed", range(1000, 1006))
-def test_all_is_accounted_for_whatever_the_links_do(tmp_path: Path, seed: int) -> None:
+def test_random_faults_account_for_all_tokens(tmp_path: Path, seed: int) -> None:
     random_run(tmp_path, seed)

@@ -1,4 +1,4 @@
-"""Learners of several ranks in whole runs inside this process: all ranks do the same, and nothing is lost."""
+"""Multi-rank learners in in-process runs: all ranks agree, and no progress is lost."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from hf_diloco.core import messages as ms
 
 pytestmark = pytest.mark.fast
 
-ENDLESS = 10**6  # steps of a run that the test ends
+ENDLESS = 10**6  # the length of a run that the test stops itself
 
 
 @pytest.mark.parametrize(
     ("wire_format", "on_arrival"),
     [("bf16", "carry"), ("int4", "carry"), ("fp32", "overwrite"), ("bf16", "overwrite")],
 )
-def test_a_learner_of_two_ranks_beside_one_of_one(tmp_path: Path, wire_format: str, on_arrival: str) -> None:
+def test_two_rank_and_single_rank_learners_share_a_run(tmp_path: Path, wire_format: str, on_arrival: str) -> None:
     world = World(
         tmp_path, expected_learners=2, num_fragments=3, sync_every=6, wire_format=wire_format, on_arrival=on_arrival,
         min_quorum=2,
@@ -48,7 +48,7 @@ def test_a_learner_of_two_ranks_beside_one_of_one(tmp_path: Path, wire_format: s
         assert row["tokens_merged"] == row["tokens_trained"]
 
 
-def test_all_ranks_hold_the_published_values_for_an_evaluation_and_then_their_own(tmp_path: Path) -> None:
+def test_all_ranks_evaluate_global_values_and_restore_local_ones(tmp_path: Path) -> None:
     world, seen = World(tmp_path, num_fragments=3, sync_every=6), {}
 
     def look(ranked: RankedLearner, rank: int) -> None:
@@ -65,7 +65,7 @@ def test_all_ranks_hold_the_published_values_for_an_evaluation_and_then_their_ow
     assert torch.equal(seen[0], seen[1])
 
 
-def test_alone_it_is_plain_training(tmp_path: Path) -> None:
+def test_single_multi_rank_learner_equals_plain_training(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=3, sync_every=6, outer_lr=1.0, outer_momentum=0.0, wire_format="fp32")
     ranked = RankedLearner(world, 0, num_ranks=3).start()
     world.join()
@@ -85,7 +85,7 @@ def test_alone_it_is_plain_training(tmp_path: Path) -> None:
 
 
 class Withholding(FaultyHub):
-    """Values for learner 0 are lost while ``withholds``; what is said to it arrives."""
+    """Drops payloads for learner 0 while ``withholds`` is set, but delivers its other messages."""
 
     withholds = False
 
@@ -94,8 +94,8 @@ class Withholding(FaultyHub):
         super().send(kept, message, payload)
 
 
-def test_on_a_new_link_all_ranks_take_over_the_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """At once: it is not the first value that brings it."""
+def test_all_ranks_advance_the_clock_on_reconnect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The clock advances immediately, without waiting for a publication."""
     monkeypatch.setattr("in_process_world.FaultyHub", Withholding)
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     ranked = RankedLearner(world, 0, steps=500, pace_seconds=0.05).start()
@@ -126,7 +126,7 @@ def test_on_a_new_link_all_ranks_take_over_the_clock(tmp_path: Path, monkeypatch
     assert ranked.ended[0] == "finished"
 
 
-def test_all_ranks_start_over_at_the_same_step(tmp_path: Path) -> None:
+def test_all_ranks_reset_at_the_same_step(tmp_path: Path) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
 
     def poison(rank: int) -> Any:
@@ -157,7 +157,7 @@ def test_all_ranks_start_over_at_the_same_step(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("told", [0, 1])
-def test_one_rank_told_to_stop_takes_all_along(tmp_path: Path, told: int) -> None:
+def test_preempting_one_rank_stops_all(tmp_path: Path, told: int) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=3, sync_every=60)
     ranked = RankedLearner(
         world, 0, steps=ENDLESS, at={(told, 20): lambda ranked: ranked.told_to_stop[told].set()}
@@ -177,7 +177,7 @@ def test_one_rank_told_to_stop_takes_all_along(tmp_path: Path, told: int) -> Non
     assert [line["for_good"] for line in world.tape("leave") if line["learner_id"] == 0] == [False]
 
 
-def test_told_to_stop_at_the_start_gate(tmp_path: Path) -> None:
+def test_preemption_before_the_run_starts(tmp_path: Path) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=2)
     ranked = RankedLearner(world, 0).start()
     while not world.directory.tape.exists() or not world.tape("join"):
@@ -190,7 +190,7 @@ def test_told_to_stop_at_the_start_gate(tmp_path: Path) -> None:
     assert ranked.ended == ["at the gate", "at the gate"]
 
 
-def test_what_rank_0_is_refused_for_ends_all_ranks(tmp_path: Path) -> None:
+def test_rejection_of_rank_0_fails_all_ranks(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=1000)
     ranked = RankedLearner(world, 0).start()
     while not all(ranked.ended):
@@ -204,10 +204,10 @@ def test_what_rank_0_is_refused_for_ends_all_ranks(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("restored", [(), (0, 1), (1,)], ids=["none", "all", "one"])
-def test_an_optimizer_that_begins_in_mid_run_keeps_its_state_or_is_warmed_up(
+def test_late_optimizer_keeps_its_state_or_warms_up(
     tmp_path: Path, restored: tuple[int, ...], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """On all ranks alike, also if only one has state: of sharded optimizers a rank's part may be empty."""
+    """All ranks decide together, because a rank's part of a sharded optimizer may be empty."""
     world = World(tmp_path, num_fragments=2, sync_every=4)
     started = threading.Event()
     first = RankedLearner(world, 0, steps=200, at={(0, 10): lambda ranked: started.set()}).start()

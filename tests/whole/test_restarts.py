@@ -1,4 +1,4 @@
-"""The syncer dies in mid-run and a new one goes on from its run directory; learners train on and need no restart."""
+"""The syncer crashes and resumes from its run directory while the learners keep training."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.fast
 
 
 def check_tape(world: World) -> None:
-    """Versions only grow, nothing is merged twice into what the run went on from, and the digests agree."""
+    """Check that versions increase, that no update is merged twice, and that the digests agree."""
     made: dict[int, dict[tuple[int, int], tuple[str, list[str]]]] = {}
     for line in read_tape(world.directory.tape):
         if line["kind"] == "values":
@@ -49,14 +49,14 @@ def check_tape(world: World) -> None:
 
 
 def last_digests(world: World) -> list[str]:
-    """Of each fragment: what was merged last."""
+    """Return the digest of each fragment's last merge."""
     found = {line["fragment_index"]: line["digest"] for line in world.tape("round")}
     return [digest for _, digest in sorted(found.items())]
 
 
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
 @pytest.mark.parametrize("seed", range(3))
-def test_a_killed_syncer_goes_on(tmp_path: Path, on_arrival: str, seed: int) -> None:
+def test_killed_syncer_resumes(tmp_path: Path, on_arrival: str, seed: int) -> None:
     world = RestartWorld(
         tmp_path, seed=seed, expected_learners=2, num_fragments=3, sync_every=3, on_arrival=on_arrival,
         checkpoint_every_seconds=0.05 if seed else 1000.0,
@@ -90,10 +90,8 @@ def test_a_killed_syncer_goes_on(tmp_path: Path, on_arrival: str, seed: int) -> 
 
 
 @pytest.mark.parametrize("checkpoint_every_seconds", [0.05, 1000.0])
-def test_a_syncer_that_was_restarted_still_knows_what_is_absurd(
-    tmp_path: Path, checkpoint_every_seconds: float
-) -> None:
-    """From its checkpoint, or from what the tape says of the merges after that."""
+def test_restarted_syncer_keeps_its_outlier_bounds(tmp_path: Path, checkpoint_every_seconds: float) -> None:
+    """The bounds come from the checkpoint, or from the later merges on the tape."""
     world = RestartWorld(
         tmp_path, expected_learners=2, num_fragments=2, sync_every=4, checkpoint_every_seconds=checkpoint_every_seconds
     )
@@ -122,8 +120,8 @@ def test_a_syncer_that_was_restarted_still_knows_what_is_absurd(
     assert largest_norm() < 1e3
 
 
-def test_a_merge_that_nobody_was_told_of_counts(tmp_path: Path) -> None:
-    """The syncer dies between writing a merge down and publishing it."""
+def test_unpublished_merge_survives_a_crash(tmp_path: Path) -> None:
+    """The syncer dies after saving a merge and before publishing it."""
     world = RestartWorld(tmp_path, expected_learners=1, num_fragments=2, sync_every=4, checkpoint_every_seconds=1000.0)
     send = world.hub.send
     died = threading.Event()
@@ -151,13 +149,13 @@ def test_a_merge_that_nobody_was_told_of_counts(tmp_path: Path) -> None:
     assert row["tokens_merged"] == row["tokens_trained"] > 0
 
 
-def test_nothing_is_lost_when_the_holder_of_the_newest_values_comes_late(tmp_path: Path) -> None:
+def test_late_reconnect_after_syncer_restart_loses_nothing(tmp_path: Path) -> None:
     world = RestartWorld(tmp_path, expected_learners=2, num_fragments=2, sync_every=8, checkpoint_every_seconds=1000.0)
     for learner_id in (0, 1):
         world.start(train, world, learner_id, steps=10_000, ends=False)
     wait_for_merges(world, 10)
-    given_up = [row["tokens_overwritten"] for row in world.accounts().values()]  # late again and again, on busy cores
-    world.hub.cut(0)  # learner 1 alone has what is merged from now on
+    given_up = [row["tokens_overwritten"] for row in world.accounts().values()]  # updates can expire on a busy machine
+    world.hub.cut(0)  # from now on, only learner 1 receives merges
     wait_for_merges(world, len(world.tape("round")) + 6)
     world.kill_syncer()
     before = last_digests(world)
@@ -178,12 +176,12 @@ def test_nothing_is_lost_when_the_holder_of_the_newest_values_comes_late(tmp_pat
     check_tape(world)
     (recovered,) = world.tape("recovered")
     assert [fragment["digest"] for fragment in recovered["fragments"]] == before
-    # Each did far more than 4 H steps while it could not be merged.
+    # Each learner trained far more than 4 H steps while it could not be merged.
     assert [row["tokens_overwritten"] for row in world.accounts().values()] == given_up
 
 
-def test_tokens_that_died_with_a_learner_stay_visible(tmp_path: Path) -> None:
-    """Also when the syncer dies after it. Nothing is merged before the end of this run."""
+def test_lost_tokens_survive_a_syncer_restart(tmp_path: Path) -> None:
+    """Nothing is merged before the end of this run."""
     world = RestartWorld(tmp_path, expected_learners=2, num_fragments=2, sync_every=1000, checkpoint_every_seconds=0.05)
     world.start(train, world, 0, steps=400)
     first = world.learner(1, steps=400)
@@ -194,7 +192,7 @@ def test_tokens_that_died_with_a_learner_stay_visible(tmp_path: Path) -> None:
     assert world.accounts()[1]["tokens_lost"] == 0, "it may still be merged"
     first.close()
     num_checkpoints = len(world.tape("checkpoint"))
-    while len(world.tape("checkpoint")) < num_checkpoints + 2:  # one may have been begun before
+    while len(world.tape("checkpoint")) < num_checkpoints + 2:  # the first may have started earlier
         threading.Event().wait(0.005)
     world.kill_syncer()
     world.restart_syncer()
@@ -205,14 +203,14 @@ def test_tokens_that_died_with_a_learner_stay_visible(tmp_path: Path) -> None:
     assert row["tokens_lost"] == row["tokens_trained"] - row["tokens_merged"] >= trained
 
 
-def test_a_run_that_has_ended_is_not_begun_again(tmp_path: Path) -> None:
+def test_finished_run_does_not_restart(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=2, sync_every=4)
     world.start(train, world, 0)
     world.join()
     assert Syncer(SyncerConfig(num_fragments=2), world.hub, world.directory).has_ended
 
 
-def test_a_stopped_run_goes_on_with_new_processes(tmp_path: Path) -> None:
+def test_stopped_run_resumes_with_new_processes(tmp_path: Path) -> None:
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
     first = world.learner(0, steps=60)
     first.join()
@@ -237,7 +235,7 @@ def test_a_stopped_run_goes_on_with_new_processes(tmp_path: Path) -> None:
     world.join()
 
 
-def test_a_syncer_that_lost_its_checkpoints_refuses_learners_in_training(tmp_path: Path) -> None:
+def test_syncer_without_checkpoints_rejects_running_learners(tmp_path: Path) -> None:
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
     learner = world.learner(0, steps=10_000)
     learner.join()
@@ -258,7 +256,7 @@ def test_a_syncer_that_lost_its_checkpoints_refuses_learners_in_training(tmp_pat
 
 
 @pytest.mark.parametrize("what", ["tape.jsonl", "checkpoints"])
-def test_what_somebody_has_deleted_of_a_run_is_missed(tmp_path: Path, what: str) -> None:
+def test_deleted_run_files_are_detected(tmp_path: Path, what: str) -> None:
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
     world.start(train, world, 0, steps=10_000)
     wait_for_merges(world, 3)
@@ -276,8 +274,8 @@ def test_what_somebody_has_deleted_of_a_run_is_missed(tmp_path: Path, what: str)
     world.syncer_thread.join(DEADLINE_SECONDS)
 
 
-def test_an_older_copy_of_the_run_directory_refuses_learners_that_hold_newer_values(tmp_path: Path) -> None:
-    """Else their clock, which is ahead of these values, would become the run's."""
+def test_outdated_run_directory_rejects_newer_learners(tmp_path: Path) -> None:
+    """Otherwise the run would adopt a global step that is ahead of its parameters."""
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
     path, copy = world.directory.path, tmp_path / "copy"
     refused: list[LearnerRefusedError] = []
@@ -305,8 +303,8 @@ def test_an_older_copy_of_the_run_directory_refuses_learners_that_hold_newer_val
     world.join()
 
 
-def test_a_new_run_begins_at_the_step_of_its_values(tmp_path: Path) -> None:
-    """As when the syncer's disk is gone, and the first learner has resumed from its own checkpoint."""
+def test_new_run_starts_at_the_checkpoint_step(tmp_path: Path) -> None:
+    """This happens when the syncer's disk is lost and the first learner resumes from its own checkpoint."""
     world = RestartWorld(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     world.start(train, world, 0, steps=60, resumed_at=40)
     wait_until(lambda: world.tape("values"), "the initial values")
@@ -318,8 +316,8 @@ def test_a_new_run_begins_at_the_step_of_its_values(tmp_path: Path) -> None:
     check_tape(world)
 
 
-def test_a_longer_run_is_longer_for_those_who_train_already(tmp_path: Path) -> None:
-    """The learner that fixed the length abandons its first attempt, for a smaller batch."""
+def test_new_run_length_reaches_running_learners(tmp_path: Path) -> None:
+    """The learner that set the length retries with a smaller batch size."""
     world = World(tmp_path, num_fragments=2, sync_every=4)
     first = world.learner(0, steps=20, steps_from_epochs=True)
     first.join()
@@ -333,7 +331,7 @@ def test_a_longer_run_is_longer_for_those_who_train_already(tmp_path: Path) -> N
     assert world.accounts()[1]["steps"] > 20
 
 
-def test_what_is_newer_than_what_is_gone_back_to_is_put_aside(tmp_path: Path) -> None:
+def test_rollback_sets_newer_checkpoints_aside(tmp_path: Path) -> None:
     directory = RunDirectory(tmp_path)
     for kind in (directory.checkpoints, directory.journal):
         for step in (20, 40, 60):

@@ -1,4 +1,4 @@
-"""The number of syncer shards does not change a single bit of the result."""
+"""The result is bitwise independent of the number of syncer shards."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SETTINGS = {"expected_learners": 2, "num_fragments": 8, "sync_every": 8, "outer_
 
 
 def start_learners(world, **options):
-    model = make_model()  # once: threads share the seed
+    model = make_model()  # created once, because threads share the random seed
     for learner_id in (0, 1):
         world.start_learner(learner_id, model=copy.deepcopy(model), pace_seconds=0.02, **options)
 

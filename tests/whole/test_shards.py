@@ -86,7 +86,7 @@ def test_the_end_of_the_run_waits_for_a_dead_shard(tmp_path):
 
 
 @fast
-def test_a_stopped_run_resumes_with_another_number_of_shards(tmp_path):
+def test_stopped_run_resumes_with_a_different_shard_count(tmp_path):
     world = Training(tmp_path)
     for num_shards in (2, 1, 4):
         world.stop_syncer()
@@ -104,7 +104,7 @@ def test_a_stopped_run_resumes_with_another_number_of_shards(tmp_path):
 
 
 @fast
-def test_a_wrong_shard_directory_is_rejected_and_nothing_is_lost(tmp_path):
+def test_wrong_shard_directory_is_rejected(tmp_path):
     world = Training(tmp_path)
     world.kill_shards(1)
     with pytest.raises(ConfigError, match="no usable checkpoint of the 2 fragments of syncer shard 1"):
@@ -128,7 +128,7 @@ def test_a_wrong_shard_directory_is_rejected_and_nothing_is_lost(tmp_path):
 
 
 @fast
-def test_a_run_that_lost_a_shard_directory_rolls_back_to_its_last_stop(tmp_path, monkeypatch):
+def test_lost_shard_directory_rolls_back_to_last_stop(tmp_path, monkeypatch):
     world = Training(tmp_path, checkpoint_every_seconds=0.1, keep_checkpoints=1)
     world.stop_syncer()
     stopped = latest_run(world.directory)
@@ -175,7 +175,7 @@ def test_a_run_that_lost_a_shard_directory_rolls_back_to_its_last_stop(tmp_path,
 
 
 @fast
-def test_a_lost_journal_is_given_up_only_by_restarting_the_coordinator(tmp_path):
+def test_lost_journal_requires_a_coordinator_restart(tmp_path):
     world = Training(tmp_path)
     world.kill_shards(1)
     shutil.rmtree(tmp_path / "shard-1" / "journal")
@@ -192,7 +192,7 @@ def test_a_lost_journal_is_given_up_only_by_restarting_the_coordinator(tmp_path)
 
 
 @fast
-def test_lost_merges_do_not_count_although_a_checkpoint_included_them(tmp_path, monkeypatch):
+def test_lost_merges_are_removed_from_the_counts(tmp_path, monkeypatch):
     world = Training(tmp_path)
     world.kill_shards(1)
     world.await_warning("shard 1 disconnected")
@@ -221,7 +221,7 @@ def test_lost_merges_do_not_count_although_a_checkpoint_included_them(tmp_path, 
 
 
 @fast
-def test_a_checkpoint_from_the_middle_of_the_run_can_be_exported_and_rolled_back_to(tmp_path):
+def test_intermediate_checkpoint_supports_export_and_rollback(tmp_path):
     world = Training(tmp_path, checkpoint_every_seconds=0.1, keep_checkpoints=1000)
     num_checkpoints = len(world.tape("checkpoint"))
     wait_until(lambda: len(world.tape("checkpoint")) > num_checkpoints + 1, "a checkpoint with merges")
@@ -251,7 +251,7 @@ def test_a_checkpoint_from_the_middle_of_the_run_can_be_exported_and_rolled_back
     ("lacking", "says"),
     [("fragments", "only 20 fragments"), ("memory", "GB of memory for 58 parameters"), ("disk", "GB of disk space")],
 )
-def test_a_run_that_cannot_fit_fails_before_it_starts(tmp_path, monkeypatch, lacking, says):
+def test_oversized_run_fails_before_starting(tmp_path, monkeypatch, lacking, says):
     if lacking == "memory":
         monkeypatch.setattr(capacity, "memory_limit_bytes", lambda: 8 * 58 - 1)
     if lacking == "disk":
@@ -273,7 +273,7 @@ def test_more_shards_than_fragments_is_a_config_error():
 
 
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.long if seed else fast) for seed in range(6)])
-def test_every_token_is_accounted_for_after_kills_on_lossy_links(tmp_path, seed):
+def test_kills_on_lossy_links_account_for_all_tokens(tmp_path, seed):
     rng = random.Random(seed)
     world = Training(
         tmp_path,

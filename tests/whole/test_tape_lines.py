@@ -1,4 +1,4 @@
-"""What a real run writes on its event tape."""
+"""The events that a real run writes to its tape."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.fast
 PAGE = Path(__file__).parent.parent.parent / "docs" / "tape.md"
 
 
-def test_every_line_is_documented_and_says_what_a_replay_needs(tmp_path):
+def test_events_are_documented_and_sufficient_for_replay(tmp_path):
     world = World(tmp_path, num_fragments=3, sync_every=6, expected_learners=2)
     for learner_id in (0, 1):
         world.start(train, world, learner_id, steps=20)

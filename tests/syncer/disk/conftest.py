@@ -1,4 +1,4 @@
-"""Runs for the tests of what a syncer writes down."""
+"""Fixtures for the storage tests."""
 
 from __future__ import annotations
 

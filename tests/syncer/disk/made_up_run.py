@@ -1,4 +1,4 @@
-"""What a syncer writes down, out of merges that are made up."""
+"""A synthetic run that writes the syncer's files."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class MadeUpRun:
             self.published[index, version] = self.state.published[index].clone()
 
     def successor(self, directory: RunDirectory | None = None) -> tuple[GlobalState, int, int]:
-        """What the next syncer goes on from; merges that it has on top of its checkpoint, and that are lost."""
+        """Return the state that a restarted syncer recovers, with the numbers of replayed and lost merges."""
         directory = directory or self.directory
         saved = latest_run(directory)
         assert saved is not None

@@ -52,7 +52,7 @@ def assert_whole(checkpoint, step, value=1.0):
             assert torch.equal(found, tensor)
 
 
-def test_what_is_saved_is_loaded(tmp_path):
+def test_save_and_load_round_trip(tmp_path):
     path = save(tmp_path, 123)
     assert path == tmp_path / "step-00000123"
     assert_whole(load_checkpoint(path), 123)
@@ -67,7 +67,7 @@ def test_latest_is_the_newest_by_number(tmp_path):
     assert [path.name for path in checkpoint_paths(tmp_path)] == ["step-00000005", "step-00000040", "step-123456789"]
 
 
-def test_copies_beside_them_are_let_alone(tmp_path):
+def test_unrelated_directories_are_ignored(tmp_path):
     for step in (5, 123456789):
         save(tmp_path, step)
     copy = shutil.copytree(tmp_path / "step-00000005", tmp_path / "step-00000005.bak")
@@ -76,7 +76,7 @@ def test_copies_beside_them_are_let_alone(tmp_path):
     assert [path.name for path in checkpoint_paths(tmp_path)] == ["step-123456789"]
 
 
-def test_the_same_step_is_replaced(tmp_path):
+def test_checkpoint_of_the_same_step_is_replaced(tmp_path):
     save(tmp_path, 7, value=1)
     save(tmp_path, 7, value=2)
     assert_whole(latest_checkpoint(tmp_path), 7, value=2)
@@ -85,7 +85,7 @@ def test_the_same_step_is_replaced(tmp_path):
 
 @pytest.mark.parametrize("name", ["global.safetensors", "constants.safetensors", "files/config.json"])
 @pytest.mark.parametrize("damage", ["flip", "cut", "remove"])
-def test_a_damaged_file_is_named_and_the_previous_one_used(tmp_path, name, damage):
+def test_damaged_checkpoint_falls_back_to_the_previous(tmp_path, name, damage):
     save(tmp_path, 1)
     file = save(tmp_path, 2) / name
     content = bytearray(file.read_bytes())
@@ -102,7 +102,7 @@ def test_a_damaged_file_is_named_and_the_previous_one_used(tmp_path, name, damag
         assert_whole(latest_checkpoint(tmp_path), 1)
 
 
-def test_a_directory_of_another_step_than_its_name_says_is_passed_over(tmp_path):
+def test_misnamed_checkpoint_is_skipped(tmp_path):
     save(tmp_path, 1)
     save(tmp_path, 2).rename(tmp_path / "step-00000007")
     with pytest.warns(DiLoCoWarning, match="step-00000007 holds the checkpoint of step 2"):
@@ -110,13 +110,13 @@ def test_a_directory_of_another_step_than_its_name_says_is_passed_over(tmp_path)
 
 
 @pytest.mark.parametrize("index", [None, "", "[]", "{}", '{"format": 99, "outer_step": 1, "files": {}, "meta": {}}'])
-def test_a_broken_index_is_named(tmp_path, index):
+def test_corrupt_index_is_reported(tmp_path, index):
     file = save(tmp_path, 2) / "checkpoint.json"
     file.unlink() if index is None else file.write_text(index)
     with pytest.raises(DiLoCoError, match=r"checkpoint\.json"):
         load_checkpoint(tmp_path / "step-00000002")
     with pytest.raises(DiLoCoError, match=r"no complete checkpoint.*new run in another --run-dir"):
-        latest_checkpoint(tmp_path)  # without a warning: there is none before it to fall back to
+        latest_checkpoint(tmp_path)  # no warning, because there is no earlier checkpoint to fall back to
 
 
 def test_an_unwritable_directory_is_an_error(tmp_path):
@@ -125,7 +125,7 @@ def test_an_unwritable_directory_is_an_error(tmp_path):
         save(tmp_path / "file", 1)
 
 
-def test_when_the_disk_is_full_the_previous_one_stays_whole(tmp_path):
+def test_full_disk_keeps_the_previous_checkpoint(tmp_path):
     save(tmp_path, 1)
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     big = [("global", {"a": torch.zeros(1_000_000)})]
@@ -140,7 +140,7 @@ def test_when_the_disk_is_full_the_previous_one_stays_whole(tmp_path):
     assert_whole(latest_checkpoint(tmp_path), 1)
 
 
-def test_what_a_killed_process_left_is_tidied(tmp_path):
+def test_leftovers_of_a_crash_are_cleaned_up(tmp_path):
     save(tmp_path, 1)
     (tmp_path / ".step-00000002.99").mkdir()
     (tmp_path / "step-00000001").rename(tmp_path / ".step-00000001.old.99")  # killed between the two moves
@@ -150,7 +150,7 @@ def test_what_a_killed_process_left_is_tidied(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["../x", "a/b", "", ".", "..", ".hidden", "a\\b", "/etc/passwd", "x" * 300])
-def test_names_cannot_lead_out_of_the_directory(tmp_path, name):
+def test_path_traversal_is_rejected(tmp_path, name):
     with pytest.raises(DiLoCoError, match="plain file name"):
         save_checkpoint(tmp_path, 1, [], {}, {name: b""})
     with pytest.raises(DiLoCoError, match="plain file name"):
@@ -171,7 +171,7 @@ def test_only_the_newest_are_kept(tmp_path):
     assert_whole(latest_checkpoint(tmp_path), 4, value=4)
 
 
-def test_what_has_not_changed_is_not_written_again(tmp_path):
+def test_unchanged_files_are_not_rewritten(tmp_path):
     first = save(tmp_path, 1)
     changing = [(name, tensors) for name, tensors in groups().items() if name != "constants"]
     second = save_checkpoint(

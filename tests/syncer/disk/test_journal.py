@@ -1,4 +1,4 @@
-"""Whatever becomes of the disk, a run goes on from values that were published, and knows what it has lost."""
+"""After any disk failure, a run resumes from published values and reports the merges that it lost."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MERGE_BYTES = 2 * FRAGMENT_PARAMETERS  # bf16
 
 
 @pytest.mark.parametrize("wire_format", ["fp32", "bf16", "int8", "int4", "int2"])
-def test_what_was_published_last_is_there(make_run: MakeRun, wire_format: str) -> None:
+def test_last_published_values_are_recovered(make_run: MakeRun, wire_format: str) -> None:
     run = make_run(wire_format=wire_format)
     run.save()
     run.merge(8)
@@ -35,8 +35,8 @@ def test_what_was_published_last_is_there(make_run: MakeRun, wire_format: str) -
     assert all(torch.equal(value, published) for value, published in zip(state.values, state.published, strict=True))
 
 
-def test_a_checkpoint_may_have_some_of_the_merges_already(make_run: MakeRun) -> None:
-    """It copies one fragment after the other while merges go on."""
+def test_checkpoint_may_already_contain_some_merges(make_run: MakeRun) -> None:
+    """A checkpoint copies one fragment at a time while merges continue."""
     run = make_run()
     run.save()
     facts = run.facts()
@@ -50,8 +50,8 @@ def test_a_checkpoint_may_have_some_of_the_merges_already(make_run: MakeRun) -> 
 
 @pytest.mark.parametrize("kept", [0, 1, 100, 256, 700, 1000, 2047])
 @pytest.mark.parametrize("damage", ["cut", "zeros"])
-def test_a_torn_journal_costs_its_end(make_run: MakeRun, kept: int, damage: str) -> None:
-    """A power cut: the file is as long as it was and holds zeros, or is shorter."""
+def test_torn_journal_loses_only_its_tail(make_run: MakeRun, kept: int, damage: str) -> None:
+    """After a power failure, the end of the file is zeroed or missing."""
     run = make_run()
     run.save()
     run.merge(8)
@@ -65,8 +65,8 @@ def test_a_torn_journal_costs_its_end(make_run: MakeRun, kept: int, damage: str)
     assert max(version.outer_step for version in state.versions) == merged
 
 
-def test_a_copy_that_was_made_while_the_run_went_on(make_run: MakeRun, tmp_path: Path) -> None:
-    """File by file, each later than the one before it."""
+def test_copy_of_a_running_run_recovers(make_run: MakeRun, tmp_path: Path) -> None:
+    """The files are copied one by one, each at a later time."""
     run = make_run()
     run.save()
     run.merge(5)
@@ -86,7 +86,7 @@ def test_a_copy_that_was_made_while_the_run_went_on(make_run: MakeRun, tmp_path:
         assert max(version.outer_step for version in state.versions) >= before
 
 
-def test_nothing_is_lost_when_the_newest_checkpoint_is_broken(make_run: MakeRun) -> None:
+def test_corrupt_newest_checkpoint_loses_nothing(make_run: MakeRun) -> None:
     run = make_run()
     run.save()
     for _ in range(4):
@@ -101,7 +101,7 @@ def test_nothing_is_lost_when_the_newest_checkpoint_is_broken(make_run: MakeRun)
     assert state.versions == run.state.versions
 
 
-def test_on_a_full_disk_merges_go_on_and_the_next_checkpoint_makes_it_good(make_run: MakeRun) -> None:
+def test_merges_continue_on_a_full_disk(make_run: MakeRun) -> None:
     run = make_run()
     run.save()
     run.merge(2)
@@ -120,7 +120,7 @@ def test_on_a_full_disk_merges_go_on_and_the_next_checkpoint_makes_it_good(make_
     assert "File too large" in warning
 
 
-def test_a_checkpoint_is_due_when_the_journal_is_as_large(make_run: MakeRun) -> None:
+def test_large_journal_triggers_a_checkpoint(make_run: MakeRun) -> None:
     run = make_run(checkpoint_every_seconds=1000.0)
     run.save()
     run.merge(4 * NUM_FRAGMENTS)

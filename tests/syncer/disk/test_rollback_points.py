@@ -9,7 +9,7 @@ from hf_diloco.syncer.disk.saved_run import latest_run, put_newer_aside, run_of_
 pytestmark = pytest.mark.fast
 
 
-def test_they_outlive_regular_checkpoints_and_can_be_rolled_back_to(tmp_path):
+def test_rollback_points_outlive_regular_checkpoints(tmp_path):
     run = MadeUpRun(tmp_path, save_every=3, keep_checkpoints=2)
     run.save()
     for step in range(1, 12):

@@ -20,20 +20,20 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 pytestmark = pytest.mark.fast
 
 
-def test_it_is_made_with_its_parts(tmp_path):
+def test_subdirectories_are_created(tmp_path):
     directory = RunDirectory(tmp_path / "runs" / "a")
     assert directory.checkpoints.is_dir()
     assert directory.logs.is_dir()
     assert {item.name for item in directory.path.iterdir()} == {"checkpoints", "logs"}
 
 
-def test_a_directory_that_cannot_be_written_is_named(tmp_path):
+def test_unwritable_directory_is_reported(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(DiLoCoError, match=r"file/a is not a directory"):
         RunDirectory(tmp_path / "file" / "a")
 
 
-def test_without_create_it_must_be_there(tmp_path):
+def test_missing_directory_without_create(tmp_path):
     with pytest.raises(ConfigError, match="There is no run directory"):
         RunDirectory(tmp_path / "a", create=False)
     assert not (tmp_path / "a").exists()
@@ -54,7 +54,7 @@ def test_token_and_certificate_are_made_once_and_private(tmp_path):
     assert {item.name for item in tmp_path.iterdir()} == {"checkpoints", "logs", "token", "certificate.pem"}
 
 
-def test_without_tls_the_token_is_the_secret_alone(tmp_path):
+def test_token_without_tls_has_no_fingerprint(tmp_path):
     directory = RunDirectory(tmp_path)
     token = directory.read_or_make_token()
     assert directory.read_or_make_token(tls=False) == token.partition(".")[0]
@@ -64,7 +64,7 @@ def test_without_tls_the_token_is_the_secret_alone(tmp_path):
 
 @pytest.mark.parametrize("name", ["token", "certificate.pem"])
 @pytest.mark.parametrize("mode", [0o604, 0o644])
-def test_a_secret_that_others_can_read_is_refused(tmp_path, name, mode):
+def test_world_readable_secret_is_rejected(tmp_path, name, mode):
     RunDirectory(tmp_path).read_or_make_token()
     (tmp_path / name).chmod(mode)
     with pytest.raises(ConfigError, match=rf"mode {mode:04o}.*chmod 600 {tmp_path / name}"):
@@ -72,14 +72,14 @@ def test_a_secret_that_others_can_read_is_refused(tmp_path, name, mode):
 
 
 @pytest.mark.parametrize("name", ["token", "certificate.pem"])
-def test_a_broken_secret_is_named(tmp_path, name):
+def test_corrupt_secret_is_reported(tmp_path, name):
     RunDirectory(tmp_path).read_or_make_token()
     (tmp_path / name).write_text("")
     with pytest.raises(DiLoCoError, match=rf"{name} is empty or broken"):
         RunDirectory(tmp_path).read_or_make_token()
 
 
-def test_an_earlier_run_is_gone_on_with_under_its_own_settings(tmp_path):
+def test_resumed_run_keeps_its_settings(tmp_path):
     directory = RunDirectory(tmp_path)
     assert not directory.has_run
     with directory:
@@ -96,7 +96,7 @@ def test_an_earlier_run_is_gone_on_with_under_its_own_settings(tmp_path):
             directory.settings_of_run({})
 
 
-def test_what_the_first_learner_said_is_a_setting_of_the_run(tmp_path):
+def test_first_learners_values_become_run_settings(tmp_path):
     directory = RunDirectory(tmp_path)
     directory.config.write_text(json.dumps(config_to_dict(SyncerConfig())))
     told = {"kind": "layout", "num_shards": 3, "num_fragments": 4}
@@ -117,7 +117,7 @@ def test_what_the_first_learner_said_is_a_setting_of_the_run(tmp_path):
 
 
 def fail_to_start(path, tape=""):
-    """A start that makes everything, and fails; the token it had."""
+    """Simulate a start that creates all files and then fails. Return its token."""
     with RunDirectory(path) as directory:
         token = directory.read_or_make_token()
         directory.tape.write_text(tape)
@@ -125,13 +125,13 @@ def fail_to_start(path, tape=""):
         raise ZeroDivisionError(token)
 
 
-def test_a_start_that_fails_takes_away_what_it_made(tmp_path):
+def test_failed_start_removes_its_files(tmp_path):
     with pytest.raises(ZeroDivisionError):
         fail_to_start(tmp_path / "runs" / "a")
     assert not any(tmp_path.iterdir())
 
 
-def test_a_start_that_fails_takes_away_nothing_else(tmp_path):
+def test_failed_start_keeps_existing_files(tmp_path):
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs" / "mine").touch()
     with pytest.raises(ZeroDivisionError):
@@ -142,13 +142,13 @@ def test_a_start_that_fails_takes_away_nothing_else(tmp_path):
     assert failure.value.args == (RunDirectory(tmp_path).read_or_make_token(),), "a run had begun"
 
 
-def test_two_syncers_never_share_it(tmp_path):
+def test_second_syncer_is_locked_out(tmp_path):
     claim = f"from hf_diloco.syncer.disk.run_directory import RunDirectory; RunDirectory({str(tmp_path)!r}).claim()"
     with RunDirectory(tmp_path):
         second = subprocess.run([sys.executable, "-c", claim], capture_output=True, text=True)
         assert second.returncode != 0
         assert f"in use by the syncer with pid {os.getpid()} on {os.uname().nodename}" in second.stderr
-    assert subprocess.run([sys.executable, "-c", claim]).returncode == 0  # and its death gives it back
+    assert subprocess.run([sys.executable, "-c", claim]).returncode == 0  # the lock is released when its holder exits
     RunDirectory(tmp_path).claim()
 
 
@@ -165,7 +165,7 @@ def not_implemented(*args):
 
 
 @pytest.mark.parametrize("has_locks", [True, False])
-def test_the_heartbeat_decides_where_locks_do_not_reach(tmp_path, monkeypatch, caplog, has_locks):
+def test_heartbeat_replaces_unsupported_locks(tmp_path, monkeypatch, caplog, has_locks):
     directory = RunDirectory(tmp_path)
 
     def write_status(now):

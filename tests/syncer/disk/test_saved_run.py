@@ -1,4 +1,4 @@
-"""What a tape says of a run that goes on, line by line."""
+"""Recovery of a run's history from its event tape."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def history(*lines: dict[str, Any], known: tuple[int, ...] = (0, 1)) -> History:
     return History(set(known), set(), incarnation=1, started=True).read(lines)
 
 
-def test_what_a_syncer_went_on_without_is_void() -> None:
+def test_merges_lost_in_a_restart_are_ignored() -> None:
     read = history(
         round_line(8),
         round_line(12),
@@ -33,7 +33,7 @@ def test_what_a_syncer_went_on_without_is_void() -> None:
     assert read.incarnation == 2
 
 
-def test_who_has_left_for_good_is_not_known_any_more() -> None:
+def test_departed_learner_is_forgotten() -> None:
     away = {"kind": "leave", "learner_id": 0, "for_good": False}
     gone = {"kind": "leave", "learner_id": 0, "for_good": True}
     assert history(away).known_learners == {0, 1}
@@ -41,7 +41,7 @@ def test_who_has_left_for_good_is_not_known_any_more() -> None:
     assert history(gone, {"kind": "join", "learner_id": 7, "incarnation": "a"}).known_learners == {1, 7}
 
 
-def test_a_run_that_everybody_has_left_has_ended() -> None:
+def test_run_has_ended_when_all_learners_left() -> None:
     gone = {"kind": "leave", "learner_id": 0, "for_good": True}
     assert not history(gone).ended
     assert history(gone, known=(0,)).ended
@@ -52,7 +52,7 @@ def test_a_run_that_everybody_has_left_has_ended() -> None:
 
 
 @pytest.mark.parametrize("stopped", [True, False])
-def test_a_run_that_has_finished(stopped: bool) -> None:
+def test_finished_run(stopped: bool) -> None:
     finish = {"kind": "finish", "stopped": stopped}
     assert history(finish).finished == (not stopped)
     assert not history(finish, {"kind": "start", "incarnation": 2}).finished

@@ -1,4 +1,4 @@
-"""When a checkpoint is written, when the next one is due, and what happens if it cannot be written."""
+"""Scheduling of checkpoints, and handling of write failures."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from hf_diloco.syncer.disk.tape import read_tape
 pytestmark = pytest.mark.fast
 
 
-def test_the_last_one_takes_its_frozen_parameters_from_the_one_that_was_under_way(make_run):
-    """Which has just taken the place of the only one that was kept."""
+def test_final_checkpoint_reuses_constants_of_the_previous_one(make_run):
+    """That checkpoint has just replaced the only one that was kept."""
     one = make_run(keep_checkpoints=1, frozen_values=17 << 20)
     one.save(0)
     one.saver.begin(one.facts(50))
@@ -21,7 +21,7 @@ def test_the_last_one_takes_its_frozen_parameters_from_the_one_that_was_under_wa
 
 
 @pytest.mark.parametrize("stopped", [False, True])
-def test_a_full_disk_holds_up_the_last_one_until_there_is_room_or_the_run_is_stopped(make_run, monkeypatch, stopped):
+def test_final_checkpoint_waits_for_disk_space(make_run, monkeypatch, stopped):
     one, tries = make_run(), []
 
     def save_run(*arguments, **options):

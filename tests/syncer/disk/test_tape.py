@@ -16,7 +16,7 @@ from hf_diloco.syncer.disk.tape import Tape, iterate_tape, read_events, read_tap
 pytestmark = pytest.mark.fast
 
 
-def test_what_is_written_is_read(tmp_path):
+def test_write_and_read_round_trip(tmp_path):
     tape = Tape(tmp_path / "tape.jsonl")
     tape.write("start", time=1.0, incarnation=1)
     middle = tape.size_bytes
@@ -29,7 +29,7 @@ def test_what_is_written_is_read(tmp_path):
 
 
 @pytest.mark.parametrize("torn", [b"", b'{"kind": "rou', b"x" * 100_000])
-def test_a_line_that_a_crash_cut_off_is_removed(tmp_path, torn):
+def test_truncated_last_line_is_removed(tmp_path, torn):
     path = tmp_path / "tape.jsonl"
     path.write_bytes(b'{"kind": "start", "seconds": 0, "incarnation": 3}\n' + torn)
     assert len(read_tape(path)) == 1
@@ -40,7 +40,7 @@ def test_a_line_that_a_crash_cut_off_is_removed(tmp_path, torn):
     assert [json.loads(line)["kind"] for line in path.read_text().splitlines()] == ["start", "finish"]
 
 
-def test_seconds_go_on_after_a_restart(tmp_path):
+def test_timestamps_continue_after_a_restart(tmp_path):
     path = tmp_path / "tape.jsonl"
     path.write_text(json.dumps({"kind": "start", "seconds": 2.0, "time": time.time() - 100}) + "\n")
     tape = Tape(path)
@@ -50,7 +50,7 @@ def test_seconds_go_on_after_a_restart(tmp_path):
 
 
 class FullDisk:
-    """No file of this process can grow beyond ``limit`` bytes, as on a disk that is full."""
+    """Limits this process's files to ``limit`` bytes, to simulate a full disk."""
 
     def __init__(self, limit):
         self._limit = limit
@@ -64,7 +64,7 @@ class FullDisk:
         resource.setrlimit(resource.RLIMIT_FSIZE, self._before)
 
 
-def test_a_full_disk_holds_the_writer_up_until_there_is_room(tmp_path, caplog):
+def test_writer_waits_for_disk_space(tmp_path, caplog):
     tape = Tape(tmp_path / "tape.jsonl")
     tape.write("start", time=1.0)
     writer = threading.Thread(target=lambda: tape.write("round", durable=True, text="x" * 200))
@@ -80,7 +80,7 @@ def test_a_full_disk_holds_the_writer_up_until_there_is_room(tmp_path, caplog):
     assert [line["kind"] for line in read_tape(tmp_path / "tape.jsonl")] == ["start", "round"]
 
 
-def test_a_full_disk_does_not_hold_up_the_end(tmp_path):
+def test_full_disk_does_not_block_closing(tmp_path):
     stopping = threading.Event()
     tape = Tape(tmp_path / "tape.jsonl", stopping)
     stopping.set()
@@ -89,8 +89,8 @@ def test_a_full_disk_does_not_hold_up_the_end(tmp_path):
     tape.close()
 
 
-def test_a_copy_that_is_shorter_than_its_checkpoint_says_is_filled_up(tmp_path):
-    """Lines that come later are found where the checkpoint says that they begin."""
+def test_short_tape_is_padded_to_the_checkpoint_offset(tmp_path):
+    """Later lines must start at the offset that the checkpoint recorded."""
     path = tmp_path / "tape.jsonl"
     path.write_text('{"kind": "start", "seconds": 0, "incarnation": 3}\n{"kind": "ro')
     tape = Tape(path, least_bytes=1000)
