@@ -10,7 +10,7 @@ from processes import Run
 
 @pytest.fixture
 def start_run(tmp_path: Path) -> Iterator[Any]:
-    """Starts syncers (with the given settings), and ends all that is left of them and their learners."""
+    """Start syncers with the given settings, and kill the remaining processes after the test."""
     runs: list[Run] = []
 
     def start(name: str = "main", **settings: Any) -> Run:

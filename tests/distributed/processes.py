@@ -34,7 +34,7 @@ class Run:
         self.start_syncer()
 
     def start_syncer(self, *flags: str) -> None:
-        """The first one, or one that goes on after the last has ended."""
+        """Start the syncer, or restart it after it has exited."""
         self.syncer = Process([*self._syncer_command, *flags], self.path / "syncer.log", zygote="gateway")
         self._all.append(self.syncer)
 
@@ -44,7 +44,7 @@ class Run:
         return json.loads(path.read_text()) if path.exists() else {}
 
     def accounts(self) -> dict[int, dict[str, Any]]:
-        """What the syncer's status says of each learner that was started."""
+        """Return each started learner's row of the syncer's status."""
         rows = {row["learner_id"]: row for row in self.status()["learners"]}
         assert rows.keys() == self.learners.keys()
         return rows
@@ -57,7 +57,7 @@ class Run:
         return [line for line in self.tape() if line["kind"] == "round"]
 
     def learner_environment(self, learner_id: int, token: str | None = None) -> dict[str, str]:
-        """What a learner of this run is started with."""
+        """Return the environment variables for a learner of this run."""
         return {
             "HF_DILOCO_SYNCER": wait_until(lambda: self.status().get("address"), "the syncer's address"),
             "HF_DILOCO_LEARNER_ID": str(learner_id),
@@ -85,18 +85,18 @@ class Run:
         return json.loads((self.path / f"learner-{learner_id}.json").read_text())
 
     def wait_for_rounds(self, count: int, where: Callable[[dict[str, Any]], bool], what: str, since: int = 0) -> None:
-        """Until ``where`` holds for ``count`` rounds on the tape, from number ``since`` on."""
+        """Wait until ``where`` holds for ``count`` rounds on the tape, starting at round ``since``."""
         wait_until(lambda: self.alive() and sum(map(where, self.rounds()[since:])) >= count, what)
 
     def alive(self) -> bool:
-        """Whether nobody has failed; fails with the output of who has."""
+        """Return True, or fail with the output of a process that has failed."""
         for process in (self.syncer, *self.learners.values()):
             if not process.running() and process.wait() not in (0, -signal.SIGKILL):
                 raise AssertionError(f"{process.log.name} failed:\n{process.tail()}")
         return True
 
     def end(self) -> None:
-        """Kill what still runs of syncers and learners; what they have started must follow."""
+        """Kill the remaining syncers and learners. Their children must exit on their own."""
         for process in self._all:
             process.kill()
 
@@ -110,7 +110,7 @@ def start_script(
     launcher: Sequence[object] = (),
     **options: Any,
 ) -> Process:
-    """``script`` in a process of its own, or by a launcher; what it takes as ``--result`` is ``path/name.json``."""
+    """Start ``script``, optionally through a launcher, with ``path/name.json`` as its ``--result``."""
     path.mkdir(parents=True, exist_ok=True)
     flags = [text for key, value in options.items() for text in (f"--{key}", str(value))]
     command = [*(launcher or [sys.executable]), str(script), "--output_dir", str(path / "out")]

@@ -13,7 +13,7 @@ import sys
 
 
 def run_rank(rank: int, num_ranks: int, port: int) -> None:
-    """Returns when the script has ended."""
+    """Run the script as one rank."""
     place = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": num_ranks, "LOCAL_WORLD_SIZE": num_ranks}
     place |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "TORCHELASTIC_USE_AGENT_STORE": True}
     os.environ.update({name: str(value) for name, value in place.items()})
@@ -32,7 +32,7 @@ def main() -> None:
             port = int(os.read(read_end, 16))
             return run_rank(rank, num_ranks, port)
         pipes.append(write_end)
-    from torch.distributed import TCPStore  # starts a thread: not before the forks
+    from torch.distributed import TCPStore  # starts a thread, so it must follow the forks
 
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     for pipe in pipes:

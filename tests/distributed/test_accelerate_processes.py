@@ -1,4 +1,4 @@
-"""Accelerate loops in processes of their own."""
+"""Accelerate loops in separate processes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SCRIPT = Path(__file__).parent / "train_loop.py"
 STEPS = 60
 
 
-def test_told_to_stop_it_saves_and_goes_on_from_there(start_run: Any) -> None:
+def test_preempted_loop_saves_and_resumes(start_run: Any) -> None:
     run = start_run(script=SCRIPT, num_fragments=4, sync_every=4, total_steps=120)
     options = {"max_steps": 120, "step_seconds": 0.02}
     first = run.start_learner(0, **options)
@@ -46,8 +46,8 @@ def flat(values: dict[str, torch.Tensor]) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("kind", ["fsdp2", "zero2"])
-def test_one_learner_of_two_ranks_is_the_plain_loop(start_run: Any, tmp_path: Path, kind: str) -> None:
-    """The same of Trainers, DDP and ZeRO-3 in test_ranks.py."""
+def test_two_rank_learner_equals_plain_loop(start_run: Any, tmp_path: Path, kind: str) -> None:
+    """test_ranks.py covers Trainer, DDP and ZeRO-3."""
     if kind == "zero2":
         pytest.importorskip("deepspeed", reason="DeepSpeed is not installed: pip install -e '.[dev-long]'")
     options = {"launcher": TWO_RANKS, "max_steps": STEPS, "kind": kind}

@@ -1,4 +1,4 @@
-"""A learner behind a real network (veth, nftables, tbf): it can only call out, is cut off, has a thin line."""
+"""A learner on a real network (veth, nftables, tbf) with a firewall, a partition and low bandwidth."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ table inet cut {
 
 
 class Network:
-    """A namespace with one line to the outside; ``host`` is this side's address."""
+    """A network namespace with one link to the host, whose address is ``host``."""
 
     def __init__(self) -> None:
         name = uuid.uuid4().hex[:6]
@@ -60,7 +60,7 @@ class Network:
         self.run("nft", "-f", "-", given=rules)
 
     def end(self) -> None:
-        run("ip", "netns", "del", self.namespace)  # the line goes with it
+        run("ip", "netns", "del", self.namespace)  # also removes the link
 
 
 def run(*command: str, given: str | None = None) -> None:
@@ -86,7 +86,7 @@ def until_merged(run: Run, learner_id: int, count: int = 3) -> None:
     wait_until(lambda: merges(run, start, learner_id) >= count, f"merges of learner {learner_id}")
 
 
-def test_a_real_network_fails(start_run: Any, network: Network) -> None:
+def test_partition_and_low_bandwidth(start_run: Any, network: Network) -> None:
     network.firewall(FIREWALL)
     run = start_run(
         expected_learners=2, num_fragments=6, sync_every=24, link_timeout_seconds=4, listen=f"{network.host}:0"
@@ -105,7 +105,7 @@ def test_a_real_network_fails(start_run: Any, network: Network) -> None:
     network.run("nft", "delete", "table", "inet", "cut")
     until_merged(run, 1)
 
-    for command in ("add", "del"):  # a line of 50 kB/s with up to 400 ms of queue, then a good one again
+    for command in ("add", "del"):  # limit the link to 50 kB/s with up to 400 ms of queue, then restore it
         limit = ("tbf", "rate", "400kbit", "burst", "4kb", "latency", "400ms") if command == "add" else ()
         network.run("tc", "qdisc", command, "dev", network.inside, "root", *limit)
         until_merged(run, 1)
@@ -117,8 +117,8 @@ def test_a_real_network_fails(start_run: Any, network: Network) -> None:
         process.signal(signal.SIGKILL)
 
 
-def test_one_who_is_only_called_is_no_learner(network: Network) -> None:
-    """What the firewall of the test above keeps out: nobody calls in (its own control)."""
+def test_firewall_blocks_inbound_connections(network: Network) -> None:
+    """The control for the test above."""
     listener = subprocess.Popen(
         ["ip", "netns", "exec", network.namespace, sys.executable, "-c",
          "import socket; s = socket.create_server(('0.0.0.0', 4711)); print('here', flush=True); s.accept()"],

@@ -31,14 +31,14 @@ def finish(run, *learners):
 
 
 @pytest.mark.parametrize("kind", ["table", "stream"])
-def test_learners_with_different_ranks_workers_and_accumulation_share_the_epochs(start_run, kind):
+def test_mixed_learners_share_epochs(start_run, kind):
     run = start_run(**SETTINGS | {"sync_every": 16, "link_timeout_seconds": 60})  # no step is discarded
     first = run.start_learner(0, launcher=TWO_RANKS, kind=kind, accumulation=7, step_seconds=0.02)
     second = run.start_learner(1, kind=kind, num_workers=2, accumulation=2, step_seconds=0.02)
     assert finish(run, first, second) == (0, 0)
 
 
-def test_a_lost_learners_data_goes_to_the_other_and_the_run_replays_bitwise(start_run):
+def test_lost_data_is_reassigned_and_replays_bitwise(start_run):
     run = start_run(**SETTINGS)
     survivor = run.start_learner(0, step_seconds=0.04)
     assert run.start_learner(1, step_seconds=0.04, die_at=10).wait() == -signal.SIGKILL
@@ -52,7 +52,7 @@ def test_a_lost_learners_data_goes_to_the_other_and_the_run_replays_bitwise(star
     assert original.read_bytes() == again.read_bytes()
 
 
-def test_a_stream_resumes_with_fewer_learners_after_all_processes_died(start_run):
+def test_stream_resumes_with_fewer_learners(start_run):
     run = start_run(**SETTINGS)
     for learner in [run.start_learner(who, kind="stream", step_seconds=0.05, die_at=14) for who in range(2)]:
         assert learner.wait() == -signal.SIGKILL

@@ -1,4 +1,4 @@
-"""Learners are stopped, hang, and die by SIGKILL; the others go on, and who comes back is merged again."""
+"""Training continues while learners are suspended, hang or are killed, and returning learners are merged again."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ SLACK_SECONDS = 5.0  # several processes on few cores
 
 
 def lives(line: dict[str, Any]) -> dict[int, str]:
-    """Of each learner in a round, which of its lives that was."""
+    """Return the incarnation of each participant of a round."""
     return {who["learner_id"]: who["update_id"].partition("/")[0] for who in line["participants"]}
 
 
 def joins(run: Run, learner_id: int) -> list[str]:
-    """The lives of a learner."""
+    """Return the incarnations of a learner."""
     lines = [line for line in run.tape() if line["kind"] == "join" and line["learner_id"] == learner_id]
     return list(dict.fromkeys(line["incarnation"] for line in lines))
 
 
 def until_merged(run: Run, learner_id: int, num_lives: int = 1, count: int = 3) -> str:
-    """Until this life of a learner is in some more rounds."""
+    """Wait until this incarnation of a learner has taken part in more rounds."""
     life = wait_until(lambda: run.alive() and joins(run, learner_id)[num_lives - 1 :], f"learner {learner_id} to join")
     start = len(run.rounds())
     run.wait_for_rounds(
@@ -46,7 +46,7 @@ def until_merged(run: Run, learner_id: int, num_lives: int = 1, count: int = 3) 
 
 
 def gaps(run: Run, first: float, last: float) -> list[float]:
-    """Between merges, from one time on the tape to another."""
+    """Return the intervals between merges within a time range of the tape."""
     times = [line["seconds"] for line in run.rounds() if first <= line["seconds"] <= last]
     return [later - earlier for earlier, later in itertools.pairwise([first, *times])]
 
@@ -56,7 +56,7 @@ def now(run: Run) -> float:
 
 
 def kill(run: Run, victim: int) -> None:
-    """SIGKILL. It is seen at once: the others' merges do not wait for the link's time-out."""
+    """Kill a learner, and check that merges continue without waiting for the link timeout."""
     killed_at, count = now(run), len(run.rounds())
     run.learners.pop(victim).kill()
     wait_until(lambda: len(run.rounds()) >= count + 10, f"merges without learner {victim}")
@@ -64,7 +64,7 @@ def kill(run: Run, victim: int) -> None:
 
 
 def stop_all(run: Run) -> None:
-    """SIGTERM to all, learners first."""
+    """Send SIGTERM to the learners, then to the syncer."""
     for learner in run.learners.values():
         learner.signal(signal.SIGTERM)
     for learner in run.learners.values():
@@ -73,10 +73,10 @@ def stop_all(run: Run) -> None:
     run.syncer.wait()
 
 
-def test_a_learner_that_is_stopped_and_then_killed(start_run: Any) -> None:
-    """It misses versions, and comes back with its own checkpoint. What it holds is at each version what was published.
+def test_suspended_then_killed_learner(start_run: Any) -> None:
+    """A learner misses versions and resumes from its checkpoint. Every version that it holds equals the published one.
 
-    With int4, which rounds most; the other wire formats are in tests/whole.
+    This uses int4, which rounds most. tests/whole covers the other wire formats.
     """
     run = start_run(expected_learners=2, wire_format="int4", link_timeout_seconds=LINK_TIMEOUT_SECONDS, **SETTINGS)
     for learner_id in (0, 1):
@@ -104,7 +104,7 @@ def test_a_learner_that_is_stopped_and_then_killed(start_run: Any) -> None:
 
 
 def has_missed_a_version(tape: Sequence[dict[str, Any]]) -> bool:
-    """Learner 1, of which this is the first life, went on from a version after having missed one."""
+    """Check that the first incarnation of learner 1 continued after missing a version."""
     made: dict[int, list[list[int]]] = {}
     applied: dict[int, list[list[int]]] = {}
     for line in tape:
@@ -120,7 +120,7 @@ def has_missed_a_version(tape: Sequence[dict[str, Any]]) -> bool:
 
 
 def check_healed(tape: Sequence[dict[str, Any]], life: str) -> None:
-    """Before the first merge of this life of learner 1 it held all global parameters."""
+    """Check that this incarnation of learner 1 held all global parameters before its first merge."""
     joined_at = next(number for number, line in enumerate(tape) if line.get("incarnation") == life)
     merged_at = next(
         number for number, line in enumerate(tape) if line["kind"] == "round" and life in lives(line).values()
@@ -130,7 +130,7 @@ def check_healed(tape: Sequence[dict[str, Any]], life: str) -> None:
 
 
 def check_digests(tape: Sequence[dict[str, Any]]) -> None:
-    """Each learner hashed what it held when it had applied a version."""
+    """Check the digests that the learners reported after applying each version."""
     (initial,) = (line["digests"] for line in tape if line["kind"] == "values")
     published = {(index, (1, 0)): digest for index, digest in enumerate(initial)}
     for line in tape:
@@ -145,7 +145,7 @@ def check_digests(tape: Sequence[dict[str, Any]]) -> None:
 
 
 @pytest.mark.long
-def test_a_second_learner_dies_while_the_first_one_joins(start_run: Any) -> None:
+def test_learner_dies_while_another_joins(start_run: Any) -> None:
     run = start_run(expected_learners=3, link_timeout_seconds=LINK_TIMEOUT_SECONDS, **SETTINGS)
     for learner_id in (0, 1, 2):
         run.start_learner(learner_id, **PACE)
@@ -161,10 +161,10 @@ def test_a_second_learner_dies_while_the_first_one_joins(start_run: Any) -> None
 
 
 @pytest.mark.long
-def test_learners_that_stop_or_hang_hold_nobody_up(start_run: Any) -> None:
-    """Until such a learner is out, a merge may take the grace time longer; afterwards nobody notices. Nothing is lost.
+def test_stalled_learners_do_not_block_others(start_run: Any) -> None:
+    """A stalled learner delays merges by at most the grace window until it is dropped, and no tokens are lost.
 
-    One is stopped. Of the other only the training hangs, as in a stuck collective or a long evaluation: its link is up.
+    One learner is suspended. The other hangs with its connection up, as in a stuck collective or a long evaluation.
     """
     grace = 4.0
     run = start_run(expected_learners=3, max_grace_seconds=grace, **SETTINGS)

@@ -1,4 +1,4 @@
-"""What the script of a learner gets that cannot join."""
+"""The errors of a learner that cannot join."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from hf_diloco.errors import SyncerUnreachableError
 pytestmark = pytest.mark.distributed
 
 
-def test_nobody_answers(tmp_path: Path) -> None:
-    with socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))  # and does not listen
-        address = f"127.0.0.1:{nobody.getsockname()[1]}"
+def test_unreachable_syncer(tmp_path: Path) -> None:
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))  # and does not listen
+        address = f"127.0.0.1:{reserved.getsockname()[1]}"
         plugin = DiLoCoPlugin(syncer=address, learner_id=0, token="secret", join_timeout_seconds=1.0)
         arguments = TrainingArguments(str(tmp_path), max_steps=2, use_cpu=True, report_to="none", disable_tqdm=True)
         trainer = Trainer(model(0, 16), arguments, train_dataset=dataset(0), callbacks=[DiLoCoCallback(plugin)])
@@ -33,7 +33,7 @@ def test_nobody_answers(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_the_token_of_another_run(start_run: Any, tmp_path: Path) -> None:
+def test_wrong_token(start_run: Any, tmp_path: Path) -> None:
     run = start_run()
     token = tmp_path / "token"
     token.touch(mode=0o600)

@@ -1,6 +1,6 @@
-"""Two learners train a model, and what is exported loads with its public class, bit for bit the syncer's.
+"""Two learners train a model. The export loads with its public class and is bitwise equal to the syncer's state.
 
-One whole model and one adapter; the other kinds are in test_kinds_of_models.py, without processes.
+This covers one full model and one adapter. test_kinds_of_models.py covers other architectures in process.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ pytestmark = [
 
 @pytest.fixture
 def train(start_run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Trains a kind of model with two learners, and checks what holds for all of them."""
+    """Train a model with two learners and run the checks that apply to every architecture."""
 
     def run_to_the_end(kind: str, num_processes: int = 1, **options: Any) -> tuple[Run, SavedRun]:
         monkeypatch.setenv("HF_DILOCO_NUM_SHARDS", "2")
-        # Each merge waits for both: on busy cores one may be late for a fragment until it gives those steps up.
+        # Each merge waits for both learners: on busy cores, a late one could otherwise lose steps.
         settings = {"expected_learners": 2, "min_quorum": 2, "num_fragments": 4, "sync_every": 4}
         run = start_run(script=Path(train_models.__file__), **settings)
         for learner_id, launcher in enumerate(((), TWO_RANKS if num_processes == 2 else ())):
@@ -50,7 +50,7 @@ def train(start_run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> An
 
 
 def check_learners(run: Run, saved: SavedRun, kind: str, num_processes: dict[int, int]) -> None:
-    """Both were merged, both hold the global values, and their tokens were counted as this kind counts them."""
+    """Check that both learners were merged, hold the global parameters and counted their tokens correctly."""
     values = saved.tensors()
     for learner_id in (0, 1):
         merged = [line for line in run.rounds() if learner_id in (who["learner_id"] for who in line["participants"])]
@@ -64,7 +64,7 @@ def check_learners(run: Run, saved: SavedRun, kind: str, num_processes: dict[int
 
 
 def check_export(run: Run, saved: SavedRun, out: Path) -> None:
-    """`hf-diloco export` writes the same as the syncer did at the end."""
+    """Check that `hf-diloco export` matches the syncer's own export."""
     export(run.directory, out)
     model = run.directory / "model"
     assert {path.name for path in out.iterdir()} == {path.name for path in model.iterdir()}
@@ -77,7 +77,7 @@ def check_export(run: Run, saved: SavedRun, out: Path) -> None:
         assert line in card, (line, card)
 
 
-def test_a_whole_model(train: Any) -> None:
+def test_full_model(train: Any) -> None:
     run, saved = train("llama")
     model, info = hf.AutoModelForCausalLM.from_pretrained(run.directory / "model", output_loading_info=True)
     assert not any(info.values()), info
@@ -86,8 +86,8 @@ def test_a_whole_model(train: Any) -> None:
     assert {"config.json", "generation_config.json", "model.safetensors", "tokenizer.json", "README.md"} <= files
 
 
-def test_an_adapter(train: Any, tmp_path: Path) -> None:
-    """It is what the run has, as PEFT loads it; and nothing else was sent. The second learner has two processes."""
+def test_adapter(train: Any, tmp_path: Path) -> None:
+    """The exported adapter loads with PEFT, and nothing else was sent. The second learner has two ranks."""
     model_kinds.save_base(tmp_path / "base")
     run, saved = train("lora-sft", num_processes=2, base=tmp_path / "base")
     model = peft.AutoPeftModelForCausalLM.from_pretrained(run.directory / "model")
@@ -104,7 +104,7 @@ def test_an_adapter(train: Any, tmp_path: Path) -> None:
 
 
 def check_bytes(run: Run, saved: SavedRun) -> None:
-    """To the byte what the merges and publications of these fragments take."""
+    """Check the exact number of bytes in the updates and publications."""
     sizes = [fragment.num_parameters for fragment in saved.terms.layout.fragments]
     assert sum(sizes) == sum(value.numel() for value in saved.tensors().values())
     tape, status = run.tape(), run.status()
@@ -123,7 +123,7 @@ def check_bytes(run: Run, saved: SavedRun) -> None:
             version = line["version"]
             number = made[index].index(version)
             fits = number > 0 and held.get((who, index)) == made[index][number - 1]
-            sent += bf16[index] if fits else full[index] if number else 0  # all began with the same values
+            sent += bf16[index] if fits else full[index] if number else 0  # equal initial values are not sent
             held[who, index] = version
     assert list(held.values()) == [made[index][-1] for _, index in held], "the run has ended with all at the end"
     assert status["bytes_sent"] == sent

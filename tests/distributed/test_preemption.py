@@ -1,4 +1,4 @@
-"""SIGTERM to whatever pid a user has: the learner drains, takes leave, saves, ends with 0; nothing is left behind."""
+"""On SIGTERM to any of its processes, a learner drains, leaves, saves and exits with 0, leaking nothing."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ needs_namespaces = pytest.mark.skipif(
 
 
 class Preempted:
-    """The script as a learner, in a process group of its own, and what is to be seen of its end."""
+    """A learner script in its own process group."""
 
     def __init__(self, run: Run, prefix: list[str] = PYTHON, learner_id: int = 0, **options: Any) -> None:
         self.run, self.learner_id = run, learner_id
@@ -52,14 +52,14 @@ class Preempted:
         wait_until(merged, f"merges of learner {self.learner_id}")
 
     def trainer(self) -> psutil.Process:
-        """The process that trains (of a container as it is seen from outside)."""
+        """Return the training process, as seen from outside its container."""
         for process in (psutil.Process(self.process.pid), *psutil.Process(self.process.pid).children(recursive=True)):
             if process.cmdline()[1:2] in ([str(SCRIPT)], ["-u"]) and "launch" not in process.cmdline():
                 return process
         raise AssertionError(f"nobody trains:\n{self.process.tail()}")
 
     def check_end(self, since: float) -> None:
-        """It took leave and saved the step that it was at, did not go on with the script, and left nothing."""
+        """Check that the learner left, saved its current step, skipped the rest of the script and leaked nothing."""
         self.check_nothing_left()
         assert time.monotonic() - since < LIMIT_SECONDS
         text = self.process.tail(20000)
@@ -79,7 +79,7 @@ class Preempted:
         return wait_until(found, "the leave on the tape", 10)
 
     def account(self) -> dict[str, Any]:
-        """What the syncer says of it once it is away."""
+        """Return the learner's status after it has disconnected."""
 
         def away() -> dict[str, Any] | None:
             rows = {row["learner_id"]: row for row in self.run.status().get("learners", [])}
@@ -112,10 +112,10 @@ def session_of(process: psutil.Process) -> int | None:
 
 
 @pytest.mark.long
-def test_one_after_the_other(start_run: Any) -> None:
-    """SIGTERM to the trainer; to `accelerate launch`, which dies of it; to a process group with data workers.
+def test_sigterm_to_each_kind_of_process(start_run: Any) -> None:
+    """Signal the trainer, then `accelerate launch`, then a process group with DataLoader workers.
 
-    The third waits for its workers all the time, so it needs them to the last. The others go on meanwhile.
+    The third learner always waits for its workers, so it needs them until the end. The others keep training.
     """
     run = start_run(expected_learners=3, **SETTINGS)
     alone, launched = Preempted(run), Preempted(run, ACCELERATE, learner_id=1)
@@ -142,7 +142,7 @@ def test_one_after_the_other(start_run: Any) -> None:
 
 
 @pytest.mark.long
-def test_when_the_launcher_is_killed(start_run: Any) -> None:
+def test_killed_launcher(start_run: Any) -> None:
     learner = Preempted(start_run(**SETTINGS), ACCELERATE)
     learner.until_merged()
     since = time.monotonic()
@@ -151,7 +151,7 @@ def test_when_the_launcher_is_killed(start_run: Any) -> None:
 
 
 @pytest.mark.long
-def test_during_an_evaluation_with_data_workers(start_run: Any) -> None:
+def test_sigterm_during_evaluation(start_run: Any) -> None:
     learner = Preempted(start_run(**SETTINGS), eval_every=20, eval_seconds=0.2, num_workers=1)
     wait_until(lambda: "evaluating" in learner.process.tail(), "the evaluation")  # which takes 100 s
     since = time.monotonic()
@@ -161,7 +161,7 @@ def test_during_an_evaluation_with_data_workers(start_run: Any) -> None:
 
 
 @pytest.mark.long
-def test_at_the_start_gate(start_run: Any) -> None:
+def test_sigterm_before_start(start_run: Any) -> None:
     run = start_run(expected_learners=2, **SETTINGS)
     learner = Preempted(run)
     wait_until(lambda: any(line["kind"] == "values" for line in run.tape()), "the learner's values")
@@ -175,8 +175,8 @@ def test_at_the_start_gate(start_run: Any) -> None:
 
 
 @pytest.mark.long
-def test_while_it_waits_for_the_end_of_the_run(start_run: Any) -> None:
-    """It has done all its steps, the other one is far behind."""
+def test_sigterm_while_waiting_for_final_merge(start_run: Any) -> None:
+    """The learner has finished its steps, and the other one is far behind."""
     run = start_run(expected_learners=2, total_steps=200, **SETTINGS)
     learner = Preempted(run, max_steps=200, step_seconds=0.01)
     other = Preempted(run, learner_id=1, max_steps=200, step_seconds=1.5)
@@ -194,20 +194,20 @@ def test_while_it_waits_for_the_end_of_the_run(start_run: Any) -> None:
 
 
 @pytest.mark.long
-def test_a_second_sigterm_ends_it_at_once(start_run: Any) -> None:
-    """The first is noticed at the end of a step, which takes a minute."""
+def test_second_sigterm_exits_immediately(start_run: Any) -> None:
+    """The first signal would take effect at the end of a step, which takes a minute."""
     learner = Preempted(start_run(**SETTINGS), step_seconds=60)
     wait_until(lambda: "first step" in learner.process.tail(), "the first step")
     learner.process.signal(signal.SIGTERM)
     with pytest.raises(AssertionError, match="did not end"):
-        learner.process.wait(4)  # longer than the time for which a second one is taken for the same
+        learner.process.wait(4)  # longer than the interval in which repeated signals count as one
     learner.process.signal(signal.SIGTERM)
     assert learner.process.wait(3) == -signal.SIGTERM
     learner.check_nothing_left()
 
 
 @pytest.mark.long
-def test_ctrl_c_is_a_keyboard_interrupt(start_run: Any) -> None:
+def test_ctrl_c_raises_keyboard_interrupt(start_run: Any) -> None:
     learner = Preempted(start_run(**SETTINGS), num_workers=1)
     learner.until_merged()
     os.killpg(learner.process.pid, signal.SIGINT)
@@ -218,7 +218,7 @@ def test_ctrl_c_is_a_keyboard_interrupt(start_run: Any) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("whom", ["guard", "launcher", "group"])
-def test_under_a_guard(start_run: Any, whom: str) -> None:
+def test_sigterm_under_guard(start_run: Any, whom: str) -> None:
     learner = Preempted(start_run(**SETTINGS), [*GUARD, *ACCELERATE])
     learner.until_merged()
     guard = psutil.Process(learner.process.pid)
@@ -236,7 +236,7 @@ def test_under_a_guard(start_run: Any, whom: str) -> None:
 @pytest.mark.long
 @needs_namespaces
 @pytest.mark.parametrize("prefix", [PYTHON, [*GUARD, *ACCELERATE]], ids=["python", "guard"])
-def test_as_the_first_process_of_a_container(start_run: Any, prefix: list[str]) -> None:
+def test_sigterm_as_container_init(start_run: Any, prefix: list[str]) -> None:
     learner = Preempted(start_run(**SETTINGS), [*CONTAINER, *prefix])
     learner.until_merged()
     (first,) = psutil.Process(learner.process.pid).children()

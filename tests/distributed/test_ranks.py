@@ -1,4 +1,4 @@
-"""Trainers of several processes: what they hold, and what happens when one of the processes is told to stop or dies."""
+"""Trainers with several ranks: their parameters, and the preemption or death of one rank."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def diary(run: Run, name: str, rank: int) -> list[dict[str, Any]]:
 
 
 def check_ranks_agree(run: Run, name: str, *, to_the_end: bool = True) -> None:
-    """The same parameters and the same learning rate at every step (of those that both have written down)."""
+    """Check that both ranks had the same parameters and learning rate at every recorded step."""
     first, second = (diary(run, name, rank) for rank in (0, 1))
     num_steps = max(len(first), len(second)) if to_the_end else min(len(first), len(second))
     assert num_steps > 1
@@ -44,7 +44,7 @@ def check_ranks_agree(run: Run, name: str, *, to_the_end: bool = True) -> None:
 
 
 def check_saved(run: Run, name: str) -> None:
-    """What ``trainer.save_model()`` wrote after training is the run's model, as the syncer wrote it."""
+    """Check that ``trainer.save_model()`` wrote the same model as the syncer."""
     (file,) = (run.directory / "model").glob("*.safetensors")
     theirs, ours = load_file(file), load_file(run.path / f"{name}.saved" / file.name)
     assert ours.keys() == theirs.keys()
@@ -52,7 +52,7 @@ def check_saved(run: Run, name: str) -> None:
 
 
 def check_best(run: Run) -> None:
-    """The best of the global models is kept as ``from_pretrained`` loads it, and is as good as was said."""
+    """Check that the best global model loads with ``from_pretrained`` and has the reported loss."""
     losses = [line["loss"] for line in run.tape() if line["kind"] == "evaluation"]
     assert losses
     model = LlamaForCausalLM.from_pretrained(run.path / "out" / "best").eval()
@@ -61,7 +61,7 @@ def check_best(run: Run) -> None:
         assert float(model(input_ids=batch, labels=batch).loss) == pytest.approx(min(losses), rel=1e-4)
 
 
-def test_three_kinds_of_learners_in_one_run(start_run: Any) -> None:
+def test_mixed_layouts_in_one_run(start_run: Any) -> None:
     run = start_run(
         script=SCRIPT, expected_learners=3, num_fragments=4, sync_every=8, finish_wait_seconds=120, eval_every=20
     )
@@ -84,8 +84,8 @@ def test_three_kinds_of_learners_in_one_run(start_run: Any) -> None:
 
 @pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # PEFT's
 @pytest.mark.parametrize("kind", ["compile", "lora", "zero3"])
-def test_alone_it_is_plain_training(start_run: Any, tmp_path: Path, kind: str) -> None:
-    """The same of FSDP2 and ZeRO-2 in test_accelerate_processes.py."""
+def test_one_learner_equals_plain_training(start_run: Any, tmp_path: Path, kind: str) -> None:
+    """test_accelerate_processes.py covers FSDP2 and ZeRO-2."""
     skip_without_deepspeed(kind)
     options = {"kind": kind, "max_steps": 60, "hidden_size": 32, "batch_size": 2}
     launcher = LAUNCHERS.get(kind, TWO_RANKS)
@@ -116,7 +116,7 @@ def flat(values: dict[str, torch.Tensor]) -> torch.Tensor:
     return torch.cat([values[name].flatten().double() for name in sorted(values)])
 
 
-# Of a checkpoint that the processes of a learner save together.
+# Files in the checkpoint of a learner with several ranks.
 CHECKPOINT = {
     "ddp": {"model.safetensors", "optimizer.pt"},
     "fsdp2": {"pytorch_model_fsdp.bin", "optimizer.bin"},
@@ -125,8 +125,8 @@ CHECKPOINT = {
 
 
 @pytest.mark.parametrize(("kind", "victim"), [("ddp", 0), ("fsdp2", 0), ("zero3", 1)])
-def test_a_rank_dies_and_then_one_is_told_to_stop(start_run: Any, kind: str, victim: int) -> None:
-    """The dead one takes its learner down, not the run; all come back with their own checkpoint, and leave together."""
+def test_rank_death_and_preemption(start_run: Any, kind: str, victim: int) -> None:
+    """A dead rank stops only its learner. After a restart, all ranks resume from the checkpoint and leave together."""
     skip_without_deepspeed(kind)
     run = start_run(script=SCRIPT, expected_learners=2, num_fragments=4, sync_every=4, link_timeout_seconds=5)
     run.start_learner(0, kind="plain", max_steps=100_000, step_seconds=0.3)
@@ -144,7 +144,7 @@ def test_a_rank_dies_and_then_one_is_told_to_stop(start_run: Any, kind: str, vic
     until_merged(run, 2)
     if kind != "ddp":
         check_resumed(run, learner)
-    ranks_of(learner)[1].terminate()  # rank 0, which has the link, knows of it by the others only
+    ranks_of(learner)[1].terminate()  # rank 0 learns of the signal only from this rank
     assert learner.wait() == 0, learner.tail()
     check_ranks_agree(run, "second")
     checkpoint = Path(last_checkpoint(directory))
@@ -158,7 +158,7 @@ def test_a_rank_dies_and_then_one_is_told_to_stop(start_run: Any, kind: str, vic
 
 
 def until_merged(run: Run, num_lives: int) -> None:
-    """Until this life of learner 1 is in a round."""
+    """Wait until this incarnation of learner 1 takes part in a round."""
 
     def life() -> list[str]:
         joins = [line for line in run.tape() if line["kind"] == "join" and line["learner_id"] == 1]
@@ -171,7 +171,7 @@ def until_merged(run: Run, num_lives: int) -> None:
 
 
 def ranks_of(learner: Process) -> dict[int, psutil.Process]:
-    """The processes that train, by rank."""
+    """Return the training processes by rank."""
     found = {}
     for process in psutil.Process(learner.pid).children(recursive=True):
         if str(SCRIPT) in process.cmdline()[:3]:
@@ -184,7 +184,7 @@ def moments(run: Run, name: str, rank: int) -> list[dict[str, Any]]:
 
 
 def check_resumed(run: Run, learner: Process) -> None:
-    """It began with what its first life had in its last whole checkpoint, on both ranks, and needed no warm-up."""
+    """Check that both ranks resumed the optimizer state of the last complete checkpoint, without a warm-up."""
     log = learner.tail(1 << 20)
     assert "resuming with the restored optimizer state" in log
     assert "is warmed up" not in log

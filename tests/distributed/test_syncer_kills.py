@@ -1,4 +1,4 @@
-"""The syncer dies by SIGKILL at random instants; learners train on, and the next one goes on from its run directory."""
+"""Learners keep training while the syncer is killed at random times and resumed from its run directory."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ Tape = list[dict[str, Any]]
 
 @dataclass
 class Log:
-    """What a learner has applied, in order, by its own log."""
+    """The merges that a learner applied, in order, according to its log."""
 
-    steps: list[int]  # its own, each time
-    versions: list[tuple[int, Version]]  # each with its fragment
+    steps: list[int]  # the learner's step at each merge
+    versions: list[tuple[int, Version]]  # fragment index and version
 
 
 def log_of(run: Run, learner_id: int) -> Log:
@@ -42,7 +42,7 @@ def log_of(run: Run, learner_id: int) -> Log:
 
 
 def kill_and_restart(run: Run) -> None:
-    """SIGKILL to the syncer; a new one, which soon merges."""
+    """Kill the syncer, start a new one and wait for its first merge."""
     run.syncer.kill()
     count = len(run.rounds())
     run.start_syncer()
@@ -53,7 +53,7 @@ def kill_and_restart(run: Run) -> None:
 
 
 def check_kills(run: Run, num_kills: int) -> None:
-    """Nothing that a learner or the tape says goes back or is void; and these checks can fail."""
+    """Check that no counter decreases and no merge is voided, and that these checks can fail."""
     tape, logs = run.tape(), [log_of(run, learner_id) for learner_id in (0, 1)]
     recovered = [number for number, line in enumerate(tape) if line["kind"] == "recovered"]
     assert len(recovered) >= max(1, num_kills - 1)  # one may have been killed before it had recovered
@@ -87,7 +87,7 @@ def check_logs(tape: Tape, logs: list[Log]) -> None:
 
 
 def check_chain(tape: Tape, applied: set[tuple[int, Version]]) -> None:
-    """What learners applied is never void afterwards, and no update is in the run's values twice."""
+    """Check that applied merges are never voided, and that no update is merged twice."""
     chains: dict[int, dict[Version, list[str]]] = {}
     void: set[tuple[int, Version]] = set()
     for line in tape:
@@ -109,7 +109,7 @@ def check_chain(tape: Tape, applied: set[tuple[int, Version]]) -> None:
 
 
 def test_five_kills(start_run: Any) -> None:
-    """Many more, of syncers in this process, are in tests/whole."""
+    """tests/whole covers many more kills with in-process syncers."""
     run = start_run(expected_learners=2, **SETTINGS)
     for learner_id in (0, 1):
         run.start_learner(learner_id, step_seconds=0.1, max_steps=100_000)
@@ -117,14 +117,14 @@ def test_five_kills(start_run: Any) -> None:
     random_ = random.Random(1)
     for _ in range(5):
         run.wait_for_rounds(random_.randrange(1, 20), lambda line: True, "more merges", since=len(run.rounds()))
-        time.sleep(random_.uniform(0, 0.1))  # not always just after a merge: this is the instant of the kill
+        time.sleep(random_.uniform(0, 0.1))  # randomizes the time of the kill relative to the merge
         kill_and_restart(run)
     run.syncer.signal(signal.SIGTERM)
     run.syncer.wait()
     check_kills(run, 5)
 
 
-def test_the_run_ends_normally_without_a_dead_learner_and_with_a_new_syncer(start_run: Any) -> None:
+def test_run_finishes_after_learner_and_syncer_die(start_run: Any) -> None:
     run = start_run(expected_learners=3, **SETTINGS)
     for learner_id in (0, 1, 2):
         run.start_learner(learner_id, step_seconds=0.1, max_steps=150)

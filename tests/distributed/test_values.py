@@ -1,4 +1,4 @@
-"""One learner alone, over real links, is plain training; and everybody has the values that the syncer has saved."""
+"""Over real links, one learner equals plain training and ends with the parameters that the syncer saved."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def flat(values: dict[str, torch.Tensor]) -> torch.Tensor:
     return torch.cat([values[name].flatten().double() for name in sorted(values)])
 
 
-def test_one_learner_alone_is_plain_training(start_run: Any, tmp_path: Path) -> None:
+def test_one_learner_equals_plain_training(start_run: Any, tmp_path: Path) -> None:
     options = {"max_steps": 120, "hidden_size": 32, "learning_rate": 1e-3}
     plain = start_script(tmp_path, "plain", {}, data_seed=0, **options)
     run = start_run(num_fragments=6, sync_every=24, outer_lr=1.0, outer_momentum=0.0, wire_format="fp32")

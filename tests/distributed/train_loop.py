@@ -1,4 +1,4 @@
-"""A user's Accelerate loop, as small as it gets; run by the tests, in one process or several."""
+"""A minimal Accelerate loop for one or several processes."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from hf_diloco import DiLoCo
 
 
 def accelerator_of(kind: str) -> Accelerator:
-    """An Accelerator for a learner of this kind, on CPUs."""
+    """Create a CPU Accelerator for the given kind of learner."""
     if kind == "fsdp2":
-        # accelerate leaves FSDP out on a CPU, without a word
+        # Accelerate silently ignores FSDP on CPUs
         PartialState(cpu=True)._shared_state["distributed_type"] = DistributedType.MULTI_GPU
         plugin = FullyShardedDataParallelPlugin(fsdp_version=2, auto_wrap_policy="transformer_based_wrap")
         return Accelerator(cpu=True, gradient_accumulation_steps=2, fsdp_plugin=plugin)
     if kind == "zero2":
         config = {**use_deepspeed(2), "gradient_accumulation_steps": 2}
         show_processes(PartialState())
-        # Optimizer and schedule from DeepSpeed's configuration, as many have them.
+        # Many users define the optimizer and scheduler in the DeepSpeed config.
         names = ("warmup_min_lr", "warmup_max_lr", "warmup_num_steps", "total_num_steps")
         config["scheduler"] = {"type": "WarmupDecayLR", "params": dict.fromkeys(names, "auto")}
         params = {"lr": "auto", "weight_decay": "auto", "torch_adam": True}
@@ -54,7 +54,7 @@ def main() -> None:
     size = accelerator.num_processes
     scheduler: Any = get_scheduler("cosine", optimizer, 4 * size, options.max_steps * size)
     if options.kind == "zero2":
-        from accelerate.utils import DummyOptim, DummyScheduler  # which are there with DeepSpeed only
+        from accelerate.utils import DummyOptim, DummyScheduler  # available only with DeepSpeed
 
         optimizer = DummyOptim(network.parameters(), lr=1e-3)
         scheduler = DummyScheduler(optimizer, options.max_steps * size, 4)
@@ -88,7 +88,7 @@ def main() -> None:
             if not goes_on or num_updates == options.max_steps:
                 break
     values = full_values(accelerator.unwrap_model(wrapped))
-    state = accelerator.get_state_dict(wrapped)  # what scripts save; of some kinds rank 0 alone gets it
+    state = accelerator.get_state_dict(wrapped)  # what scripts save; sharded models return it only on rank 0
     result = {
         "values": values, "state": state, "start": start, "rates": rates, "updates": num_updates, "tokens": num_tokens,
     }  # fmt: skip

@@ -1,4 +1,4 @@
-"""A user's script that trains one of the kinds of models. Run by test_models.py."""
+"""A script that trains one of several architectures, for test_models.py."""
 
 from __future__ import annotations
 

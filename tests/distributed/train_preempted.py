@@ -1,4 +1,4 @@
-"""A user's script for the tests of preemption: evaluates, loads with workers, and goes on after training."""
+"""A script for the preemption tests, with evaluation, DataLoader workers and code after training."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hf_diloco import DiLoCoCallback
 
 
 class Slow(TrainerCallback):
-    """Slow steps, a slow evaluation, and a word in the log when things begin and end."""
+    """Slows down steps and evaluation, and logs when they begin and end."""
 
     def __init__(self, step_seconds: float, eval_seconds: float) -> None:
         self._step_seconds, self._eval_seconds = step_seconds, eval_seconds
@@ -35,7 +35,7 @@ class Slow(TrainerCallback):
 
 
 class SlowData(torch.utils.data.Dataset):
-    """The training waits for its data all the time."""
+    """A dataset slow enough that training always waits for it."""
 
     def __init__(self, seconds: float) -> None:
         self._rows, self._seconds = dataset(0), seconds

@@ -1,4 +1,4 @@
-"""A Trainer script for learners of one or several processes; each rank writes down what it sees at each step."""
+"""A Trainer script for one or several ranks, each of which records its state at every step."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from transformers.trainer_utils import SaveStrategy
 from hf_diloco import DiLoCoCallback, last_checkpoint
 from hf_diloco.core.codec import digest
 
-KINDS = ["plain", "compile", "ddp", "lora", "fsdp2", "zero3"]  # "lora": of two processes
-EVALUATED = 99  # seed of what is
+KINDS = ["plain", "compile", "ddp", "lora", "fsdp2", "zero3"]  # "lora" uses two ranks
+EVALUATED = 99  # seed of the evaluation set
 
 
 def network_of(kind: str, hidden_size: int) -> torch.nn.Module:
-    """What a learner of this kind begins with."""
+    """Create the initial model for a kind of learner."""
     network = model(0, hidden_size)
     if kind != "lora":
         return network
@@ -35,7 +35,7 @@ def network_of(kind: str, hidden_size: int) -> torch.nn.Module:
 
 
 class Diary(TrainerCallback):
-    """A line for each step, after what was applied in it."""
+    """Records the parameters and learning rate after each step and its merges."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("w")
@@ -52,7 +52,7 @@ class Diary(TrainerCallback):
 
 
 class Moments(TrainerCallback):
-    """What this rank's part of the inner optimizer holds before the first step, and in each checkpoint."""
+    """Records this rank's optimizer state before the first step and at each checkpoint."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("w")
@@ -61,7 +61,7 @@ class Moments(TrainerCallback):
         self._write(optimizer, step=state.global_step, begins=True)
 
     def on_step_end(self, args, state, control, optimizer=None, **kwargs) -> None:
-        if control.should_save:  # not on_save: a rank may be killed when the checkpoint is whole, and before that
+        if control.should_save:  # not on_save: a rank may be killed between the checkpoint and that event
             self._write(optimizer, step=state.global_step, begins=False)
 
     def _write(self, optimizer, **facts) -> None:
@@ -73,7 +73,7 @@ class Moments(TrainerCallback):
 
 
 def values(model: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """All parameters in full (collective, if they are sharded)."""
+    """Return all parameters unsharded. A collective for sharded models."""
     if any(hasattr(parameter, "ds_id") for parameter in model.parameters()):
         from deepspeed.runtime.zero import GatheredParameters
 
@@ -85,7 +85,7 @@ def values(model: torch.nn.Module) -> dict[str, torch.Tensor]:
 
 
 def use_deepspeed(stage: int) -> dict[str, object]:
-    """Have accelerate take DeepSpeed to a CPU; returns DeepSpeed's configuration."""
+    """Enable DeepSpeed on CPUs and return its config."""
     os.environ |= {"ACCELERATE_USE_DEEPSPEED": "true", "DS_ACCELERATOR": "cpu"}
     return {
         "train_micro_batch_size_per_gpu": "auto",
@@ -99,7 +99,7 @@ def use_deepspeed(stage: int) -> dict[str, object]:
 
 
 def show_processes(state: PartialState) -> None:
-    """Tell accelerate how many processes there are, which with DeepSpeed it does not see on CPUs."""
+    """Set the process count, which Accelerate does not detect with DeepSpeed on CPUs."""
     rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     state._shared_state.update(num_processes=world_size, process_index=rank, local_process_index=rank)
 
@@ -138,7 +138,7 @@ def main() -> None:
     )  # fmt: skip
     if options.evaluate:
         arguments.save_strategy, arguments.metric_for_best_model = SaveStrategy.BEST, "loss"
-    if options.kind == "fsdp2":  # accelerate leaves FSDP out on a CPU, without a word
+    if options.kind == "fsdp2":  # Accelerate silently ignores FSDP on CPUs
         arguments.distributed_state._shared_state["distributed_type"] = DistributedType.MULTI_GPU
     elif options.kind.startswith("zero"):
         show_processes(arguments.distributed_state)
@@ -155,10 +155,10 @@ def main() -> None:
         trainer.add_callback(Moments(options.result.with_suffix(f".rank-{rank}.moments")))
     try:
         trainer.train(resume_from_checkpoint=last_checkpoint(trainer.args.output_dir) if options.resume else None)
-    except SystemExit as told_to_stop:
+    except SystemExit as preempted:
         print(f"rank {rank} exits", flush=True)
         if options.kind == "fsdp2":
-            end_of_ranks(int(told_to_stop.code or 0))
+            end_of_ranks(int(preempted.code or 0))
         raise
     trainer.save_model(str(options.result.with_suffix(".saved")))
     held = values(trainer.model)
@@ -170,7 +170,7 @@ def main() -> None:
 
 
 def end_of_ranks(code: int = 0) -> None:
-    """End at once, all together: a process of FSDP2 and gloo may abort at its regular end."""
+    """Exit on all ranks without cleanup, during which FSDP2 on gloo may abort."""
     dist.barrier()
     sys.stdout.flush()
     sys.stderr.flush()

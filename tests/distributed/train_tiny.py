@@ -1,4 +1,4 @@
-"""A user's Trainer script, as small as it gets: a tiny Llama on bytes of Python sources. Run by the tests."""
+"""A minimal Trainer script: a tiny Llama on the bytes of Python sources."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hf_diloco.core.codec import digest
 
 
 class Pace(TrainerCallback):
-    """No inner step takes less than this: several learners on two cores then do not fight for them."""
+    """Sets a minimum step time, so that several learners do not compete for two cores."""
 
     def __init__(self, seconds: float, hang_while: Path | None = None) -> None:
         self._seconds, self._hang_while = seconds, hang_while
@@ -31,7 +31,7 @@ class Pace(TrainerCallback):
 
 
 class Beginning(TrainerCallback):
-    """Writes down what the inner optimizer holds before the first step."""
+    """Records the optimizer state before the first step."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -74,7 +74,7 @@ def main() -> None:
     parser.add_argument("--save_steps", type=int, default=0, help="0: no checkpoints")
     options = parser.parse_args()
     log = logging.FileHandler(options.result.with_suffix(".debug"))
-    for name in ("rank", "exchange"):  # what was applied, at which step, and of which version it was
+    for name in ("rank", "exchange"):  # these log the step and version of each applied merge
         logging.getLogger(f"hf_diloco.learner.{name}").addHandler(log)
         logging.getLogger(f"hf_diloco.learner.{name}").setLevel(logging.DEBUG)
     logging.basicConfig(level=logging.INFO)
@@ -104,7 +104,7 @@ def main() -> None:
     torch.save(start, options.result.with_suffix(".start.pt"))
     losses = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
     result = {"digests": {name: digest(value) for name, value in values.items()}, "losses": losses}
-    options.result.write_text(json.dumps(result))  # last: who sees it may read the others
+    options.result.write_text(json.dumps(result))  # written last, so that its presence implies the other files
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""One rank of a learner: trains, reads and writes the same as a learner of one process, in each of these kinds.
+"""One rank of a learner, which must train, read and write exactly as a single process does in each given layout.
 
     python learner_of_ranks.py STORE RANK WORLD_SIZE KIND...
 
-Both train the same model on the same batches (each rank on the same one, so that averaging over two ranks is exact);
-after each stage rank 0 compares all fragments with those of the single process, bit for bit.
+All ranks train on the same batch, so that averaging gradients is exact. After each stage, rank 0 compares all fragments
+bitwise with those of the single process.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ ZERO_CONFIG = {
 
 
 class ScaledNorm(nn.Module):
-    """Has a tensor of one row."""
+    """A norm with a one-row tensor."""
 
     def __init__(self, norm: nn.Module) -> None:
         super().__init__()
@@ -50,7 +50,7 @@ class ScaledNorm(nn.Module):
 
 
 def llama() -> nn.Module:
-    """Sizes that two ranks cannot share evenly; a layer of one row, so that a rank has nothing; something frozen."""
+    """Create a Llama with uneven shards, a one-row tensor that leaves a rank empty, and a frozen layer."""
     torch.manual_seed(0)
     config = LlamaConfig(
         vocab_size=37, hidden_size=9, intermediate_size=15, num_hidden_layers=2, num_attention_heads=3,
@@ -64,9 +64,7 @@ def llama() -> nn.Module:
 
 
 class Chain(nn.Module):
-    """One layer after the other. ZeRO-3 adds nodes to the graph of autograd, and where a tensor is used three times
-    (Llama's attention), its gradients are then summed in another order, which rounds differently.
-    """
+    """A sequential model. With Llama's attention, ZeRO-3 sums gradients in a different order and rounds differently."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -128,7 +126,7 @@ class Trained:
             self.optimizer.zero_grad()
 
     def values(self, rank: int) -> list[torch.Tensor]:
-        """All fragments, as a background thread of rank 0 gets them; the model changes before that."""
+        """Read all fragments in a background thread, as rank 0 does."""
         snapshots = [self.parameters.read(fragment) for fragment in self.layout.fragments]
         found: list[torch.Tensor] = []
         thread = threading.Thread(target=lambda: found.extend(snapshot.result() for snapshot in snapshots))
@@ -191,7 +189,7 @@ def sharded(model: nn.Module, mesh_shape: tuple[int, ...], **settings) -> nn.Mod
 
 
 def accelerated(model: nn.Module) -> nn.Module:
-    """FSDP2 as accelerate sets it up: embedding and head in units of their own, activation checkpointing."""
+    """Apply FSDP2 through Accelerate, with separate embedding and head units and activation checkpointing."""
     from accelerate import Accelerator, PartialState
     from accelerate.utils import DistributedType, FullyShardedDataParallelPlugin
 
@@ -269,7 +267,7 @@ def compare(kind: str, group: dist.ProcessGroup) -> None:
 
 
 def compare_with_masters(stage: int, group: dist.ProcessGroup) -> None:
-    """bf16 weights of DeepSpeed: what is written is in the fp32 masters whole, and in the weights rounded once."""
+    """Check that writes reach DeepSpeed's fp32 master weights exactly, and its bf16 weights rounded once."""
     from deepspeed.runtime.zero import GatheredParameters
 
     trained = Trained(zero(Chain(), stage, bf16=True), group, "zero")
@@ -278,7 +276,7 @@ def compare_with_masters(stage: int, group: dist.ProcessGroup) -> None:
     before = trained.values(rank)
     for fragment in fragments:
         trained.parameters.add_(fragment, torch.full((fragment.num_parameters,), 1e-5))
-    after = trained.values(rank)  # nothing on other ranks than 0
+    after = trained.values(rank)  # empty except on rank 0
     assert all(torch.equal(new, old + 1e-5) for old, new in zip(before, after, strict=True))
     pieces = [
         (piece, values[piece.offset : piece.offset + piece.num_parameters].view(piece.shape))
@@ -296,7 +294,7 @@ def compare_with_masters(stage: int, group: dist.ProcessGroup) -> None:
 def main() -> None:
     store, rank, world_size, *kinds = sys.argv[1:]
     os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=world_size, LOCAL_WORLD_SIZE=world_size)
-    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")  # accelerate asks for them, and does not use them
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")  # required by Accelerate, but unused
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=int(rank), world_size=int(world_size))
     group = dist.new_group(backend="gloo")
     for kind in kinds:

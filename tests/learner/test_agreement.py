@@ -1,4 +1,4 @@
-"""How the ranks of one learner agree: real gloo groups, each rank a thread of this process."""
+"""Agreement between the ranks of a learner, which are threads with real gloo groups."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SIZES = [5, 7, 300_000]
 
 
 def on_all_ranks(run: Callable[[SeveralRanks], Any], num_ranks: int = 3, held: Any = None) -> list[Any]:
-    """What ``run`` returns on each rank; raises what it raised."""
+    """Call ``run`` on each rank and return the results, or raise the first error."""
     store = dist.HashStore()
     results: list[Any] = [None] * num_ranks
     failures: list[BaseException] = []
@@ -50,7 +50,7 @@ def on_all_ranks(run: Callable[[SeveralRanks], Any], num_ranks: int = 3, held: A
 
 
 def boundaries(ranks: SeveralRanks, plans: Iterator[list[Operation]], count: int) -> list[list[tuple[Any, ...]]]:
-    """What was executed at each of so many boundaries; rank 0 plans."""
+    """Run ``count`` boundaries with rank 0's plans, and return the operations executed at each."""
     executed = []
     for _ in range(count):
         operations = next(plans, [])[: ranks.room] if ranks.rank == 0 else []
@@ -74,7 +74,7 @@ def payload(index: int, value: float) -> torch.Tensor:
     return torch.full((SIZES[index],), value)
 
 
-def test_all_ranks_execute_the_same_at_the_same_boundary() -> None:
+def test_ranks_execute_operations_in_lockstep() -> None:
     def run(ranks: SeveralRanks) -> Any:
         plans = [
             [Operation(Kind.ADD, 2, 4, payload(2, 1.0)), Operation(Kind.CUT, 2), Operation(Kind.CUT, 0)],
@@ -101,7 +101,7 @@ def test_all_ranks_execute_the_same_at_the_same_boundary() -> None:
     assert order[6] == (Kind.CUT, 1)
 
 
-def test_no_more_is_planned_than_fits() -> None:
+def test_plans_fit_the_window() -> None:
     def run(ranks: SeveralRanks) -> Any:
         rooms, done = [], []
         waiting = [Operation(Kind.ADD, 0, step, payload(0, 1.0)) for step in range(1, 31)]
@@ -115,7 +115,7 @@ def test_no_more_is_planned_than_fits() -> None:
     assert on_all_ranks(run) == [list(range(1, 31))] * 3
 
 
-def test_what_each_rank_tells_is_summed_and_what_rank_0_says_is_known() -> None:
+def test_header_sums_tokens_and_shares_decision() -> None:
     def run(ranks: SeveralRanks) -> Any:
         first = ranks.agree(Plan(tokens=10 + ranks.rank, interrupted=ranks.rank == 2))
         assert (first.tokens, first.interrupted, first.word) == (0, False, Word.GO_ON)
@@ -129,17 +129,17 @@ def test_what_each_rank_tells_is_summed_and_what_rank_0_says_is_known() -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"something", bytes(range(256)) * 1000])
-def test_content_of_rank_0_is_shared(content: bytes) -> None:
+def test_share_broadcasts_from_rank_0(content: bytes) -> None:
     assert on_all_ranks(lambda ranks: ranks.share(None if ranks.rank else content)) == [content] * 3
     assert OneRank().share(content) == content
 
 
-def test_a_rank_that_is_gone_is_an_error_of_ours() -> None:
+def test_exited_rank_raises_diloco_error() -> None:
     def run(ranks: SeveralRanks) -> Any:
         ranks.agree(Plan())
         ranks.agree(Plan())
         if ranks.rank == 1:
-            return "gone"  # its groups end with it
+            return "gone"  # destroys its groups
         with pytest.raises(DiLoCoError, match=r"exited.*rank 0 of 2.*Restart this learner"):
             boundaries(ranks, iter([]), 3)
         return "told"
@@ -147,18 +147,18 @@ def test_a_rank_that_is_gone_is_an_error_of_ours() -> None:
     assert on_all_ranks(run, num_ranks=2) == ["told", "gone"]
 
 
-def test_one_rank_agrees_at_once() -> None:
+def test_single_rank_agrees_immediately() -> None:
     plan = Plan(word=Word.STOP, operations=[Operation(Kind.CUT, 1)], steps=1, tokens=5)
     assert OneRank().agree(plan) is plan
 
 
 @pytest.mark.parametrize("who", [set(), {0}, {2}, {0, 1, 2}])
-def test_what_is_true_on_any_rank(who: set[int]) -> None:
+def test_any(who: set[int]) -> None:
     assert on_all_ranks(lambda ranks: ranks.any(ranks.rank in who)) == [bool(who)] * 3
     assert OneRank().any(bool(who)) == bool(who)
 
 
-def test_each_rank_receives_only_the_rows_that_it_holds() -> None:
+def test_ranks_receive_only_their_rows() -> None:
     spans = [[(0, 2)], [(2, 4), (6, 7)], []]
 
     def run(ranks: SeveralRanks) -> Any:

@@ -31,7 +31,7 @@ def exchange():
     ("saw_the_end", "was_admitted", "limit", "message"),
     [(True, False, 10, "has ended"), (False, False, 60, "may have finished"), (True, True, 600, "within 600 s")],
 )
-def test_the_syncer_exits_while_a_learner_joins(clock, exchange, saw_the_end, was_admitted, limit, message):
+def test_syncer_exits_during_join(clock, exchange, saw_the_end, was_admitted, limit, message):
     if saw_the_end:
         joining.has_ended("localhost:1")
     if was_admitted:
@@ -47,7 +47,7 @@ def test_the_syncer_exits_while_a_learner_joins(clock, exchange, saw_the_end, wa
         patience.check()
 
 
-def test_an_upload_waits_for_the_network(clock, exchange):
+def test_upload_waits_for_network(clock, exchange):
     exchange.queued_bytes.side_effect = [1 << 30, 1 << 30, 0]
     clock.sleep.side_effect = lambda _: exchange.send.assert_not_called()
     joining.Upload(0, exchange, lambda: False).send(ms.Supplied(), torch.empty(0))
@@ -55,7 +55,7 @@ def test_an_upload_waits_for_the_network(clock, exchange):
 
 
 @pytest.mark.parametrize("change", [{"linked": False}, {"num_connections": 2}, {"interrupted": True}])
-def test_a_broken_upload_is_never_reported_complete(clock, exchange, change):
+def test_broken_upload_is_not_completed(clock, exchange, change):
     exchange.queued_bytes.return_value = 1 << 30
     clock.sleep.side_effect = lambda _: vars(exchange.progress).update(change)
     upload = joining.Upload(0, exchange, lambda: hasattr(exchange.progress, "interrupted"))
@@ -65,7 +65,7 @@ def test_a_broken_upload_is_never_reported_complete(clock, exchange, change):
     exchange.send.assert_not_called()
 
 
-def test_a_long_wait_is_logged_once_per_interval(clock, caplog):
+def test_wait_is_logged_once_per_interval(clock, caplog):
     log = joining.WaitLog(2, 60)
     for clock.monotonic.return_value in range(500, 630):
         log.waiting_for("merges")

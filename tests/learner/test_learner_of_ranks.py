@@ -1,4 +1,4 @@
-"""Learners of two processes read and write the same as a learner of one, however they hold their model."""
+"""Learners with several ranks read and write the same values as a single process, in every layout."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What is merged stays merged, also with optimizers that keep copies of the weights."""
+"""Merges persist with optimizers that keep copies of the weights."""
 
 import pytest
 import torch
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.fast
 
 
 class AdamWithMasters(torch.optim.Optimizer):
-    """For bf16 weights: trains fp32 copies of them, and writes those back at each step."""
+    """Trains fp32 copies of bf16 weights and writes them back at each step."""
 
     def __init__(self, parameters, lr):
         super().__init__(parameters, {"lr": lr})
@@ -51,13 +51,13 @@ OPTIMIZERS = {
 
 
 class Trained:
-    """A model that an optimizer trains with gradients which do not depend on where it is."""
+    """A model trained with gradients that do not depend on its weights."""
 
     def __init__(self, kind):
         torch.manual_seed(0)
         dtype = torch.bfloat16 if kind == "masters" else torch.float32
         self.model = nn.Sequential(nn.Linear(8, 64), nn.Linear(64, 4)).to(dtype)
-        nn.init.zeros_(self.model[1].weight)  # as an adapter begins
+        nn.init.zeros_(self.model[1].weight)  # like a new adapter
         self.optimizer = OPTIMIZERS[kind](self.model.parameters(), lr=1e-2)
         self.parameters = ModelParameters(self.model, optimizer=self.optimizer)
         self.fragments = FragmentLayout.build(self.parameters.shapes, 3).fragments
@@ -77,15 +77,15 @@ class Trained:
         return torch.cat([parameter.detach().float().flatten() for parameter in self.model.parameters()])
 
     def shown(self):
-        """What the user has when training is over."""
+        """Return the weights that the user gets after training."""
         getattr(self.optimizer, "eval", lambda: None)()
         return self.live()
 
 
 @pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_what_is_added_is_there_for_good(kind):
-    """All points of an optimizer move alike: from then on it goes the way it would have gone."""
+def test_added_correction_persists(kind):
+    """All copies shift equally, so the trajectory is the original one plus the correction."""
     trained, alone = Trained(kind).train(), Trained(kind).train()
     for fragment in trained.fragments:
         trained.parameters.add_(fragment, torch.full((fragment.num_parameters,), 0.5))
@@ -95,18 +95,18 @@ def test_what_is_added_is_there_for_good(kind):
 
 
 @pytest.mark.parametrize("kind", ["AdamWScheduleFree", "RAdamScheduleFree", "SGDScheduleFree"])
-def test_the_average_is_what_a_schedule_free_learner_ships(kind):
+def test_schedule_free_sends_average(kind):
     trained = Trained(kind).train(10)
     shipped, live = trained.values(), trained.live()
     shown = trained.shown()
     assert torch.allclose(shipped, trained.values(), atol=1e-6)
-    assert torch.equal(trained.values().sort().values, shown.sort().values)  # fragments have an order of their own
+    assert torch.equal(trained.values().sort().values, shown.sort().values)  # fragments reorder the values
     assert not torch.allclose(live, shown, atol=1e-4)
 
 
 @pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_the_final_values_stay_whatever_the_optimizer_does_without_a_step(kind):
+def test_reset_survives_mode_changes(kind):
     trained = Trained(kind).train(10)
     for fragment in trained.fragments:
         value = torch.randn(fragment.num_parameters, generator=trained.generator).bfloat16().float()
@@ -119,8 +119,8 @@ def test_the_final_values_stay_whatever_the_optimizer_does_without_a_step(kind):
         assert all(torch.equal(*pair) for pair in zip(final, trained.model.parameters(), strict=True))
 
 
-def test_a_counter_is_no_copy_of_a_parameter_that_is_1():
-    """As the scale of a layer is, until the learning rate has risen from 0."""
+def test_step_counter_is_not_a_weight_copy():
+    """A layer scale stays 1 while the learning rate is 0, and so equals the counter."""
     model = nn.Linear(8, 64)
     model.scale = nn.Parameter(torch.tensor(1.0))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)
