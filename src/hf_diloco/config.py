@@ -34,6 +34,8 @@ __all__ = [
     "split_address",
 ]
 
+TRANSPORTS = ("auto", "rpc", "direct")
+TRANSPORT_VARIABLE = "HF_DILOCO_TRANSPORT"
 _BYTE_ORDER_MARK = "\ufeff"
 
 
@@ -75,6 +77,9 @@ class DiLoCoPlugin:
     drain_seconds: float = _fillable(
         10.0, "How long a learner that leaves early (SIGTERM, early stopping) waits for its updates to be merged."
     )
+    transport: str = _fillable(
+        "auto", "How messages travel: rpc, direct, or auto, which uses RPC if both ends have it."
+    )
     epochs: float | None = _fillable(None, "Length of the run in epochs. Overrides the length that the script sets.")
 
     def __post_init__(self) -> None:
@@ -89,6 +94,7 @@ class DiLoCoPlugin:
         for name in ("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds"):
             require(self, name, getattr(self, name) >= 0, "at least 0")
         require(self, "epochs", self.epochs is None or 0 < self.epochs < float("inf"), "a finite number above 0")
+        self.transport = choose_transport(self.transport)
         if not self.syncer:
             return
         self.syncer = self.syncer.strip()
@@ -128,6 +134,20 @@ class DiLoCoPlugin:
         """Host and port of the syncer."""
         assert self.syncer
         return split_address(self.syncer)
+
+
+def choose_transport(given: str | None = None) -> str:
+    """Return the given transport, or else that of `HF_DILOCO_TRANSPORT`, or else "auto".
+
+    Raises:
+        ConfigError: The transport is unknown.
+    """
+    transport = given or os.environ.get(TRANSPORT_VARIABLE) or "auto"
+    if transport not in TRANSPORTS:
+        raise ConfigError(
+            f"transport={transport!r} is unknown. Set --transport or {TRANSPORT_VARIABLE} to auto, rpc or direct."
+        )
+    return transport
 
 
 def split_address(address: str, *, name: str = "syncer", any_port: bool = False) -> tuple[str, int]:
