@@ -1,12 +1,12 @@
-"""How much is merged while everything fails: storms of 10 minutes over several seeds, against runs without faults.
+"""Measure goodput and loss in 10-minute chaos tests, compared with runs of the same length without faults.
 
-    python benchmarks/chaos_goodput.py [--seeds 1 2 3] [--minutes 10] [--out runs/storms]
+    python benchmarks/chaos_goodput.py [--seeds 1 2 3] [--minutes 10] [--out runs/chaos-goodput]
 
-Three learners (a small Llama, each inner step at least half a second), one fault every 20 s on average, all kinds
-equally often, the syncer included; stops and cuts last 10 to 30 s. A killed process is started again at once. The run
-without faults has as many steps. Takes about 25 minutes a seed. Each seed leaves `seed-N/report.json` and is not run
-again, so that it can be interrupted.
-Prints a line a seed, and means with 95 % confidence intervals. Exit code 1 if a token is not accounted for.
+Three learners train a small Llama with steps of at least half a second. On average, a fault occurs every 20 s. All
+kinds are equally likely, including syncer faults. Pauses and disconnects last 10 to 30 s, and killed processes restart
+immediately. A seed takes about 25 minutes. Seeds that already have a `seed-N/report.json` are not run again.
+
+Prints one line per seed, and means with 95 % confidence intervals. Exits with 1 if a token is unaccounted for.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from typing import Any
 
 from hf_diloco.cli.chaos import DEFAULT_SCRIPT
 
-STEP_SECONDS, TAIL_SECONDS = 0.5, 60  # it trains on after the storm, so that all may come back
+STEP_SECONDS, TAIL_SECONDS = 0.5, 60  # training continues after the last fault, so that all processes can recover
 T_95 = {1: 12.71, 2: 4.30, 3: 3.18, 4: 2.78, 5: 2.57, 6: 2.45, 7: 2.36, 8: 2.31, 9: 2.26}
 
 
 def report_of(seed: int, minutes: float, out: Path) -> dict[str, Any]:
-    """From an earlier call, or by running it."""
+    """Return a seed's report, running the test unless an earlier call has."""
     path = out / f"seed-{seed}"
     if not (path / "report.json").exists():
-        shutil.rmtree(path, ignore_errors=True)  # of a run that was interrupted
+        shutil.rmtree(path, ignore_errors=True)  # left by an interrupted run
         steps = math.ceil((60 * minutes + TAIL_SECONDS) / STEP_SECONDS)
         command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--seed", seed, "--minutes", minutes]
         command += ["--run-dir", path, DEFAULT_SCRIPT, "--max_steps", steps, "--step_seconds", STEP_SECONDS]
@@ -42,7 +42,7 @@ def report_of(seed: int, minutes: float, out: Path) -> dict[str, Any]:
 
 
 def confidence(values: list[float]) -> str:
-    """Mean and half-width of its 95 % confidence interval (Student's t)."""
+    """Return the mean and the half-width of its 95 % confidence interval (Student's t)."""
     half = math.nan
     if len(values) > 1:
         half = T_95.get(len(values) - 1, 1.96) * statistics.stdev(values) / math.sqrt(len(values))
@@ -53,7 +53,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--minutes", type=float, default=10.0)
-    parser.add_argument("--out", type=Path, default=Path("runs/storms"))
+    parser.add_argument("--out", type=Path, default=Path("runs/chaos-goodput"))
     options = parser.parse_args()
     reports = [report_of(seed, options.minutes, options.out.absolute()) for seed in options.seeds]
     print("seed  faults  goodput  longest between merges  eval loss ratio  tokens lost  problems")

@@ -1,15 +1,13 @@
-"""Two learners, at first in peace, then one is killed every 30 s: what of their work counts, and how soon is it back?
+"""Measure merged throughput and recovery time of two learners when one is killed every 30 s.
 
     python benchmarks/kills.py [--kills 4] [--peer-python VENV/bin/python]
 
-With ``--peer-python`` (a Python with torchft beside torch and transformers) the same is done to two replicas of
-torchft. Both systems restart at once, from a standby process that has already imported its libraries.
+With ``--peer-python`` (a Python with torchft, torch and Transformers), two torchft replicas get the same treatment.
+Both systems restart immediately, from a standby process that has already imported its libraries. The run has 8
+fragments and H = 24, and steps sleep for as long as an accelerator would work. Each system takes about 3 minutes.
 
-8 fragments, H = 24, all on this machine; a learner's step rests as long as an accelerator would work.
-What counts are steps that a merge (hf-diloco) or a committed sync (torchft) took in at that time; some were
-trained before it. Bytes are those that learners send: updates by the tape, or all that passes the loopback interface
-(torchft). About 3 minutes each.
-
+A step counts when a merge (hf-diloco) or a committed sync (torchft) includes it, even if it was trained before the
+measurement. Bytes are the learners' updates on the tape, or all loopback traffic for torchft.
 torchft-nightly 2026.10.26 requires opentelemetry-sdk==1.39.1.
 """
 
@@ -40,7 +38,7 @@ DEADLINE_SECONDS = 300.0
 
 
 class Processes:
-    """What is measured; ended with all that it started."""
+    """The processes of the system under test."""
 
     def __init__(self, directory: Path) -> None:
         self.directory, self._started = directory, []
@@ -55,7 +53,7 @@ class Processes:
         return self._started[-1]
 
     def log(self, learner_id: int) -> list[dict[str, Any]]:
-        """What a learner has said: whole lines."""
+        """Return the complete lines of a learner's log."""
         path = self.directory / f"{learner_id}.jsonl"
         text = path.read_text() if path.exists() else ""
         return [json.loads(line) for line in text.splitlines(keepends=True) if line.endswith("\n")]
@@ -71,7 +69,7 @@ class Processes:
 
 
 def start_hf_diloco(processes: Processes) -> Callable[[], None]:
-    """It starts again by itself what dies."""
+    """Start `hf-diloco launch`, which restarts dead learners itself."""
     settings = ["--num-fragments", NUM_FRAGMENTS, "--sync-every", SYNC_EVERY]
     launch = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--num-learners", 2, "--restart", *settings]
     words = [SCRIPT, "hf-diloco", "--log", processes.directory / "%d.jsonl"]
@@ -80,7 +78,7 @@ def start_hf_diloco(processes: Processes) -> Callable[[], None]:
 
 
 def start_torchft(processes: Processes, python: Path) -> Callable[[], None]:
-    """Returns what starts the second replica again."""
+    """Start torchft and return a function that restarts its second replica."""
     lighthouse = [python.with_name("torchft_lighthouse"), "--min_replicas", 1, "--quorum_tick_ms", 100]
     processes.start("lighthouse", [*lighthouse, "--join_timeout_ms", 10000, "--bind", "127.0.0.1:29510"])
 
@@ -105,7 +103,7 @@ def start_torchft(processes: Processes, python: Path) -> Callable[[], None]:
 
 
 def counted_by_tape(processes: Processes) -> Iterator[tuple[float, float, int]]:
-    """When, how many steps (mean over the fragments), and the bytes they took."""
+    """Return the time, steps (averaged over fragments) and bytes of each merge."""
     began_at = 0.0
     for line in read_tape(processes.directory / "run" / "tape.jsonl"):
         if line["kind"] == "start":

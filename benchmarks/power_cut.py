@@ -1,13 +1,13 @@
-"""Every process of a run is killed at once, and the run started again: what does that cost the model?
-
-`examples/pretrain_clm.py` as two learners with default settings, once without a cut. Then it is cut at random steps,
-and from there each run goes on twice: by `hf-diloco launch --resume`, and by hand (a syncer and two learners, each
-started by itself).
+"""Measure the effect on the final loss of killing all processes of a run at once and resuming it.
 
     python benchmarks/power_cut.py [--cuts 3] [--seed 0] [--max_steps 300] [--out runs/power-cut]
 
-Prints the eval loss of each, how it differs from that of the run without a cut, and what the screen said was lost. Exit
-code 1 if one is worse by more than 2 %.
+Two learners run `examples/pretrain_clm.py` with default settings, first without interruption. The run is then killed at
+random steps, and resumed twice from each: with `hf-diloco launch --resume`, and by starting the syncer and the learners
+separately.
+
+Prints each evaluation loss, its difference from the uninterrupted run, and the reported loss of progress. Exits with 1
+if a loss is more than 2 % higher.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ def launch(path: Path, training: list[str], *options: str) -> psutil.Popen:
     return start([*COMMAND, "launch", *options, *script], path / "log")
 
 
-def by_hand(path: Path, training: list[str]) -> None:
-    """What a user types on three machines."""
+def resume_manually(path: Path, training: list[str]) -> None:
+    """Start the syncer and two learners separately, as on three machines."""
     run = path / "run"
     (run / "address").unlink(missing_ok=True)
     syncer = start([*COMMAND, "syncer", "--listen", "127.0.0.1:0", "--run-dir", str(run)], path / "log")
@@ -68,7 +68,7 @@ def by_hand(path: Path, training: list[str]) -> None:
 
 
 def cut(process: psutil.Popen) -> None:
-    """SIGKILL to all; first they are stopped, so that nobody sees another die."""
+    """Kill all processes, suspending them first so that none notices another's exit."""
     everybody = [process, *process.children(recursive=True)]
     for one in everybody:
         one.suspend()
@@ -110,7 +110,7 @@ def main() -> None:
         cut(process)
         shutil.copytree(path, copy := out / f"cut-{number}-by-hand")
         end(launch(path, training, "--resume"), path / "log")
-        by_hand(copy, training)
+        resume_manually(copy, training)
         for there, how in ((path, "launch --resume"), (copy, "by hand")):
             worst = max(worst, report(there, f"cut at {at}, {how}", without_cut) / without_cut - 1)
             said = [

@@ -1,12 +1,10 @@
-"""What agreement costs the ranks of one learner at a step boundary with nothing to do, as a share of a DDP step.
-
-Each rank trains a Llama of about 5 M parameters with DistributedDataParallel (gloo, CPU, one thread) and agrees after
-each step, as a learner does whose syncer has nothing for it. Timed on rank 0: the whole step, and the agreement in it
-(waiting for the last header, reading it, sending the next one).
+"""Measure the cost of rank agreement at an idle step boundary, as a fraction of a DDP step.
 
     torchrun --standalone --nproc_per_node 2 benchmarks/ranks_overhead.py [--steps 100]
 
-Prints mean and 95th percentile of both, and their ratio.
+Each rank trains a Llama with about 5 M parameters (gloo, CPU, one thread) and runs the agreement after each step. Rank
+0 times the whole step and the agreement: waiting for the previous header, reading it and sending the next. Prints the
+mean and 95th percentile of both, and their ratio.
 """
 
 from __future__ import annotations

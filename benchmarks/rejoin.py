@@ -1,16 +1,14 @@
-"""What is the optimizer state worth to a learner that comes back?
-
-Two learners train a small Llama on bytes of Python sources; after some steps the second one is killed and comes back
-at once, with nothing lost but its optimizer: with the state of its own checkpoint (20 steps old), with none and a
-warm-up of its learning rate, or with none at all. Syncer, learners and messages are those of a real run, joined inside
-this process; the two take their steps in turn, so that the load of the machine does not matter. Constant learning
-rate, AdamW with Trainer's betas.
+"""Measure how much the optimizer state matters to a restarted learner.
 
     PYTHONPATH=tests python benchmarks/rejoin.py [--seeds 0 1 2] [--warm-ups 20 50]
 
-Prints for each way the held-out loss of the learner that came back, some steps later (of its own model, which merges
-reach all the time), and that of the global model at the end: mean over the seeds, and the difference to a learner
-that was never killed (standard error over the seeds).
+Two learners train a small byte-level Llama on Python sources, with a constant learning rate and AdamW. The second is
+killed and restarts immediately in one of three ways: with the optimizer state of its checkpoint (20 steps old), with no
+state and a warmup, or with neither. The syncer and learners are real and run in this process. The learners take turns,
+so machine load does not affect the result.
+
+Prints the held-out loss of the restarted learner's model some steps later, and that of the final global model. Each is
+a mean over the seeds, with its difference from an uninterrupted learner and the standard error.
 """
 
 from __future__ import annotations
@@ -52,7 +50,7 @@ def batch(data: torch.Tensor, generator: torch.Generator, size: int = BATCH) -> 
 
 
 class Trainee:
-    """One learner with its model, optimizer and data."""
+    """A learner with its model, optimizer and data."""
 
     def __init__(self, hub: InProcessHub, learner_id: int, data: torch.Tensor, seed: int) -> None:
         torch.manual_seed(seed)
@@ -81,7 +79,7 @@ class Trainee:
         self.optimizer.step()
         self.optimizer.zero_grad()
         self.learner.step(tokens=inputs.numel())
-        time.sleep(0.002)  # for the threads that ship and merge
+        time.sleep(0.002)  # lets the background threads send and merge
 
     def loss(self, held_out: torch.Tensor) -> float:
         with torch.no_grad():
@@ -89,7 +87,7 @@ class Trainee:
 
 
 def one_run(data: torch.Tensor, seed: int, way: str, directory: Path) -> list[float]:
-    """Held-out losses of the learner that came back, later and later; then that of the global model."""
+    """Return the restarted learner's held-out losses over time, followed by the final global model's."""
     split = len(data) * 9 // 10
     held_out = batch(data[split:], torch.Generator().manual_seed(7), 64)
     hub, run_directory = InProcessHub(), RunDirectory(directory / f"{seed}-{way}")
@@ -107,7 +105,7 @@ def one_run(data: torch.Tensor, seed: int, way: str, directory: Path) -> list[fl
         first.step()
         second.step()
     if way != "never killed":
-        second = come_back(hub, first, second, seed, way, state)
+        second = restart(hub, first, second, seed, way, state)
     losses = []
     for step in range(1, LATER[-1] + 1):
         first.step()
@@ -122,15 +120,13 @@ def one_run(data: torch.Tensor, seed: int, way: str, directory: Path) -> list[fl
     return [*losses, second.loss(held_out)]
 
 
-def come_back(
-    hub: InProcessHub, first: Trainee, killed: Trainee, seed: int, way: str, state: dict[str, Any]
-) -> Trainee:
+def restart(hub: InProcessHub, first: Trainee, killed: Trainee, seed: int, way: str, state: dict[str, Any]) -> Trainee:
     killed.learner.close()
     again = Trainee(hub, 1, killed.data, seed)
     again.generator = killed.generator
     if way == "own":
         again.optimizer.load_state_dict(state)
-    # A warm-up over one step is none.
+    # A one-step warmup is the same as none.
     warm_up.MOST_STEPS = int(way.split()[-1]) if way.startswith("warm-up") else 1
     joining = again.join()
     while joining.is_alive():

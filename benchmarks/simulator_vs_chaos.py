@@ -1,13 +1,12 @@
-"""Does the simulator foretell what a storm does to a run on this machine?
+"""Compare the simulator's prediction with a real chaos test on this machine.
 
-    python benchmarks/simulator_vs_chaos.py [--seeds 1 2 3] [--minutes 3] [--out runs/foretold]
+    python benchmarks/simulator_vs_chaos.py [--seeds 1 2 3] [--minutes 3] [--out runs/simulator-vs-chaos]
 
-`hf-diloco chaos` trains three learners while all kinds of faults happen to them and to their syncer. Then the simulator
-is given the list of these faults: whom each hit, when, and after how many seconds process or line were back. All else
-it knows of this machine is how long a step takes where nothing is wrong. Both say how many merges there were during the
-storm, and the goodput: tokens merged, of those that learners without faults would have trained in that time.
+`hf-diloco chaos` trains three learners under all kinds of faults. The simulator is then given the target, time and
+recovery time of each fault, and the duration of a healthy step. Both report the number of merges and the goodput:
+merged tokens as a fraction of those that the learners would have trained without faults.
 
-Takes some minutes a seed, and leaves the run in `seed-N`, which is not done again.
+A seed takes several minutes. Its run is kept in `seed-N` and reused.
 """
 
 from __future__ import annotations
@@ -36,8 +35,8 @@ STEP_SECONDS = 1.0
 TAIL_SECONDS = 60
 
 
-def storm(seed: int, minutes: float, path: Path) -> None:
-    """Let it happen, if it has not before."""
+def run_chaos_test(seed: int, minutes: float, path: Path) -> None:
+    """Run the chaos test, unless an earlier call has."""
     if (path / "report.json").exists():
         return
     steps = math.ceil((60 * minutes + TAIL_SECONDS) / STEP_SECONDS)
@@ -47,9 +46,9 @@ def storm(seed: int, minutes: float, path: Path) -> None:
 
 
 def healthy_step_seconds(tape: list[Line], seconds: float) -> float:
-    """Mean over all learners, from the first merge on for so long, without the steps in which something happened."""
+    """Return the mean step time of all learners after the first merge, excluding steps affected by faults."""
     until = seconds + next(line["seconds"] for line in tape if line["kind"] == "round")
-    applied: dict[str, dict[int, float]] = defaultdict(dict)  # of each process: when it had made so many steps
+    applied: dict[str, dict[int, float]] = defaultdict(dict)  # by process, the time at each step count
     process: dict[int, str] = {}
     for line in tape:
         if line["kind"] == "join":
@@ -67,8 +66,8 @@ def healthy_step_seconds(tape: list[Line], seconds: float) -> float:
     return sum(pace * steps for pace, steps in healthy) / sum(steps for _, steps in healthy)
 
 
-def back_after(tape: list[Line], at: float, learner_id: int | None) -> float:
-    """Seconds until the next process of this learner has joined; of syncer or door (None), until anybody has joined."""
+def recovery_seconds(tape: list[Line], at: float, learner_id: int | None) -> float:
+    """Return the seconds until this learner rejoins or, for a syncer or listener fault (None), until any does."""
     joins = [line for line in tape if line["kind"] == "join"]
     if learner_id is None:
         return next((line["seconds"] for line in joins if line["seconds"] > at), math.inf) - at
@@ -77,16 +76,16 @@ def back_after(tape: list[Line], at: float, learner_id: int | None) -> float:
     return next((line["seconds"] for line in own if line["incarnation"] not in dead), math.inf) - at
 
 
-def strike(run: VirtualRun, fault: dict[str, Any], tape: list[Line], at: float) -> None:
-    """Do to the simulated run what was done to the real one. What is over at once for a link is left out."""
+def inject(run: VirtualRun, fault: dict[str, Any], tape: list[Line], at: float) -> None:
+    """Apply a real run's fault to the simulated run. Faults that only cause an immediate reconnect are skipped."""
     (kind, victim), lasted, drawn = fault["fault"].split()[0].split(":"), fault["lasted_seconds"], fault["drawn"]
     everybody = range(NUM_LEARNERS)
     if kind == "late" or victim == "door" or (kind == "kill" and victim in ("syncer", "syncer+learner", "everything")):
         for learner_id in everybody:
-            run.cut(learner_id, back_after(tape, at, None))
+            run.cut(learner_id, recovery_seconds(tape, at, None))
     if kind == "kill" and victim in ("learner", "rank", "syncer+learner", "everything"):
         for learner_id in everybody if victim == "everything" else [drawn]:
-            run.crash(learner_id, back_after(tape, at, learner_id))
+            run.crash(learner_id, recovery_seconds(tape, at, learner_id))
     elif kind == "stop" and victim == "syncer":
         for learner_id in everybody:
             run.cut(learner_id, lasted)
@@ -96,30 +95,30 @@ def strike(run: VirtualRun, fault: dict[str, Any], tape: list[Line], at: float) 
             run.pause(drawn, lasted)
 
 
-def foretell(tape: list[Line], faults: list[dict[str, Any]], step_seconds: float) -> list[Line]:
-    """The tape of the simulated run."""
+def simulate(tape: list[Line], faults: list[dict[str, Any]], step_seconds: float) -> list[Line]:
+    """Return the tape of the simulated run."""
     config = config_from_dict(next(line["config"] for line in tape if line["kind"] == "start"))
     began_at = tape[0]["time"] - tape[0]["seconds"]
     first_merge = next(line["seconds"] for line in tape if line["kind"] == "round")
-    foretold: list[Line] = []
+    predicted: list[Line] = []
 
     def record(kind: str, **fields: Any) -> None:
-        if kind == "round" and not any(line["kind"] == "round" for line in foretold):
+        if kind == "round" and not any(line["kind"] == "round" for line in predicted):
             for fault in faults:
                 at = fault["time"] - began_at
-                run.at(run.now + at - first_merge, lambda fault=fault, at=at: strike(run, fault, tape, at))
-        foretold.append({"kind": kind, "seconds": run.now, **fields})
+                run.at(run.now + at - first_merge, lambda fault=fault, at=at: inject(run, fault, tape, at))
+        predicted.append({"kind": kind, "seconds": run.now, **fields})
 
     layout = next(line for line in tape if line["kind"] == "layout")
     config = config_from_dict({**vars(config), "total_steps": layout["total_steps"]})
     models = [Counted(config.num_fragments) for _ in range(NUM_LEARNERS)]
     run = VirtualRun(config, models, [Speed(step_seconds=step_seconds)] * NUM_LEARNERS, record)
     run.run()
-    return [{"kind": "layout", "seconds": 0.0, "num_fragments": config.num_fragments}, *foretold]
+    return [{"kind": "layout", "seconds": 0.0, "num_fragments": config.num_fragments}, *predicted]
 
 
 def outcome(tape: list[Line], seconds: float, step_seconds: float) -> tuple[float, int]:
-    """Goodput in percent and number of merges, from the first merge on for so long."""
+    """Return the goodput in percent and the number of merges in the period after the first merge."""
     rounds = [line for line in tape if line["kind"] == "round"]
     within = sum(line["seconds"] <= rounds[0]["seconds"] + seconds for line in rounds)
     one = rounds[0]["participants"][0]
@@ -131,19 +130,19 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--minutes", type=float, default=3.0)
-    parser.add_argument("--out", type=Path, default=Path("runs/foretold"))
+    parser.add_argument("--out", type=Path, default=Path("runs/simulator-vs-chaos"))
     options = parser.parse_args()
-    print("seed  faults  s a step   goodput, %: foretold  measured   merges: foretold  measured")
+    print("seed  faults  s a step   goodput, %: simulated measured   merges: simulated measured")
     for seed in options.seeds:
         path = options.out.absolute() / f"seed-{seed}"
-        storm(seed, options.minutes, path)
+        run_chaos_test(seed, options.minutes, path)
         tape = read_tape(path / "storm" / "tape.jsonl")
         faults = [json.loads(line) for line in (path / "storm" / "faults.jsonl").read_text().splitlines()]
         pace = healthy_step_seconds(tape, 60 * options.minutes)
-        foretold, measured = (outcome(one, 60 * options.minutes, pace) for one in (foretell(tape, faults, pace), tape))
+        predicted, measured = (outcome(one, 60 * options.minutes, pace) for one in (simulate(tape, faults, pace), tape))
         print(
-            f"{seed:4d}  {len(faults):6d}  {pace:8.3f}  {foretold[0]:21.1f}  {measured[0]:8.1f}  "
-            f"{foretold[1]:17d}  {measured[1]:8d}",
+            f"{seed:4d}  {len(faults):6d}  {pace:8.3f}  {predicted[0]:21.1f}  {measured[0]:8.1f}  "
+            f"{predicted[1]:17d}  {measured[1]:8d}",
             flush=True,
         )
 

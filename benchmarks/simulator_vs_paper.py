@@ -1,9 +1,9 @@
-"""Does the simulator foretell what the Decoupled DiLoCo paper (arXiv 2604.21428) reports?
+"""Compare the simulator with the results in the Decoupled DiLoCo paper (arXiv 2604.21428).
 
     python benchmarks/simulator_vs_paper.py
 
-Each cell is ours / the paper's. The paper does not publish how long failures last; one set of numbers, `FAILURES`, was
-fitted to all of its Table 1, and one, `SCAVENGED_LINE_GBITS`, to its data-parallel scavenging.
+Each cell shows the simulated value and the paper's. The paper does not publish failure durations, so `FAILURES` was
+fitted to its Table 1, and `SCAVENGED_LINE_GBITS` to its data-parallel scavenging results.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ UPTIME = {
 SCAVENGING = {ELASTIC: (1.07, 1.09, 1.02, 0.80), DECOUPLED: (0.90, 0.83, 0.75, 0.62)}  # with 1, 2, 4, 12 more learners
 UTILISATION = (50, 75, 90, 95, 99)
 GRADIENTS = "gradients"
-BANDWIDTH = {  # Table 13: Gbit/s, by seconds a step, sites, and what is sent
+BANDWIDTH = {  # Table 13: Gbit/s by step time, number of sites and payload
     (1, 2, GRADIENTS): (49, 81, 104, 113, 195),
     (1, 2, "bf16"): (0.58, 1.2, 1.7, 1.9, 2.2),
     (1, 2, "int4"): (0.15, 0.29, 0.43, 0.49, 0.53),
@@ -72,7 +72,7 @@ def show(title: str, head: Iterable[object], rows: Iterable[Sequence[object]]) -
 
 
 def failures() -> None:
-    """Table 1; as many failures in each cell."""
+    """Reproduce Table 1, with the same number of failures in each cell."""
     errors = []
     results: dict[tuple[str, int], list[dict[str, float]]] = {}
     for method, num_learners in GOODPUT:
@@ -93,7 +93,7 @@ def failures() -> None:
 
 
 def scavenging() -> None:
-    """Table 4: half of the work is done while more learners are here."""
+    """Reproduce Table 4, in which half of the work is done with additional learners."""
     network = {"num_parameters": 2e9, "line_gbits": SCAVENGED_LINE_GBITS}
 
     def rate(method: str, **cluster: float) -> float:
@@ -117,8 +117,8 @@ def scavenging() -> None:
     )
 
 
-def unlike_hardware() -> None:
-    """Table 5: four learners 18 % slower than the other four, and each up to 10 % faster or slower than that."""
+def heterogeneous_hardware() -> None:
+    """Reproduce Table 5: four learners are 18 % slower than the other four, and each varies by up to 10 %."""
     draw, goodputs = random.Random(0), {STREAMING: [], DECOUPLED: []}
     for _ in range(200):
         seconds = tuple(1 / (speed * draw.uniform(0.9, 1.1)) for speed in (1, 0.82) * 4)
@@ -134,7 +134,7 @@ def unlike_hardware() -> None:
 
 
 def bandwidth_for(percent: float, of: Callable[[float], float]) -> float:
-    """Gbit/s at which ``of`` comes to so much; it grows with them."""
+    """Return the bandwidth in Gbit/s at which the increasing function ``of`` reaches the target."""
     least, most = 1e-3, 1e4
     while most / least > 1.001:
         middle = math.sqrt(least * most)
@@ -143,7 +143,7 @@ def bandwidth_for(percent: float, of: Callable[[float], float]) -> float:
 
 
 def bandwidth() -> None:
-    """Table 13, whose numbers are those of one synchronization in 100 steps, a block of 36 at a time, tau 1."""
+    """Reproduce Table 13, which assumes H = 100, 36 fragments and tau = 1."""
     rows, errors = [], []
     for (seconds, sites, what), paper in BANDWIDTH.items():
         method, wire_format = (ELASTIC, "bf16") if what == GRADIENTS else (STREAMING, what)
@@ -163,7 +163,7 @@ def bandwidth() -> None:
 
 
 def cost() -> None:
-    """2.4 million chips for 30 days, and what the time goes by."""
+    """Measure how the simulation's run time scales, up to 2.4 million chips for 30 days."""
     rows = []
     for chips, step_seconds, days in (
         (2_400_000, 4.0, 30),
@@ -186,6 +186,6 @@ def cost() -> None:
 if __name__ == "__main__":
     argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     started = time.perf_counter()
-    for part in (failures, scavenging, unlike_hardware, bandwidth, cost):
+    for part in (failures, scavenging, heterogeneous_hardware, bandwidth, cost):
         part()
     print(f"\nAll in {time.perf_counter() - started:.0f} s, {time.process_time():.0f} s of one core")

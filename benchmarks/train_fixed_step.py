@@ -1,7 +1,7 @@
-"""A learner for benchmarks/kills.py: a Llama of 25 M parameters whose steps are as long as they are on an accelerator.
+"""The learner of benchmarks/kills.py: a Llama with 25 M parameters and a fixed step time.
 
-A step is 64 random tokens and half a second of sleep, a third of it in the forward and two thirds in the backward pass,
-where an accelerator would work and the processor be free. So two learners do not fight for two cores.
+A step is 64 random tokens plus half a second of sleep, a third in the forward and two thirds in the backward pass. The
+sleep stands in for an accelerator, so that two learners do not compete for the CPU.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SYNC_EVERY = 24
 
 
 class Log:
-    """A line for each thing that happens, with its time."""
+    """Writes one timestamped line per event."""
 
     def __init__(self, path: str) -> None:
         self._file = open(path, "a", buffering=1)  # noqa: SIM115

@@ -41,13 +41,13 @@ def eval_loss(directory: Path) -> float:
 
 
 def alone(path: Path, training: list[str]) -> float:
-    """Eval loss without a syncer."""
+    """Return the evaluation loss of plain training."""
     run([sys.executable, str(SCRIPT), *training, "--output_dir", str(path)], path.with_suffix(".log"))
     return eval_loss(path)
 
 
 def together(path: Path, training: list[str], settings: list[str]) -> tuple[float, str]:
-    """Eval loss of the global model of two learners, and how often they were merged."""
+    """Return the evaluation loss of two learners' global model, and the number of merges."""
     launch = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--num-learners", "2", *settings]
     launch += ["--run-dir", str(path / "run"), str(SCRIPT), *training, "--output_dir", str(path / "out")]
     run(launch, path.with_suffix(".log"))
@@ -63,7 +63,7 @@ def unpack_smollm2(path: Path) -> None:
 
 
 def questions() -> Iterator[str]:
-    """About the functions and classes of Python's standard library, answered by their docstrings."""
+    """Return questions about Python's standard library, with docstrings as answers."""
     folder = Path(sysconfig.get_path("stdlib"))
     for file in sorted(folder.rglob("*.py")):
         name = ".".join(file.relative_to(folder).with_suffix("").parts)

@@ -39,15 +39,8 @@ _STEP_SECONDS = 0.5
 _RECOVERY_SECONDS = 60.0  # the default script trains this much longer than faults are injected
 
 
-class StormyRun(LocalRun):
-    """A local run with faults injected after its first merge.
-
-    Args:
-        directory: the run directory.
-        launchers: how each learner is started.
-        script: path of the training script, and its arguments.
-        faults: in the order of their times.
-    """
+class ChaosRun(LocalRun):
+    """A local run with faults injected after its first merge."""
 
     def __init__(
         self, directory: RunDirectory, launchers: Sequence[Launcher], script: list[str], faults: Sequence[Fault]
@@ -65,17 +58,17 @@ class StormyRun(LocalRun):
         )
 
     def around(self, learner_id: int) -> list[str]:
-        """Its network is one that can fail."""
+        """Return the arguments that put a learner behind a network that can fail."""
         return ["-m", "hf_diloco.chaos.network", str(self._networks / f"learner-{learner_id}")] * self._has_networks
 
     def check(self) -> None:
-        """Do what is due."""
+        """Inject the faults that are due."""
         super().check()
         if self.notices.merged:
             self.storm.look()
 
     def stop_all(self) -> None:
-        """Without faults."""
+        """Undo all faults and stop the run."""
         self.storm.end()
         super().stop_all()
 
@@ -125,7 +118,7 @@ def chaos(
     from hf_diloco.chaos.report import merged_tokens, render
 
     settings = {"expected_learners": num_learners, "num_shards": num_learners, **settings}
-    SyncerConfig(**settings)  # refuses what is out of range before anything is started
+    SyncerConfig(**settings)  # validates the settings before anything starts
     kinds_of_faults = choose(kinds.split(",") if kinds else [], settings.get("syncer_shards", 1))
     path = run_dir or new_run_dir()
     seconds = 60 * minutes
@@ -150,12 +143,12 @@ def chaos(
         remedy = "Raise --minutes or lower --every-seconds."
         typer.echo(f"Warning: the random schedule does not include {', '.join(absent)}. {remedy}", err=True)
     console = Console(highlight=False)
-    tape, report = _train(StormyRun(RunDirectory(path / "storm"), launchers, words, faults), settings, console)
+    tape, report = _train(ChaosRun(RunDirectory(path / "storm"), launchers, words, faults), settings, console)
     report |= {"seed": seed, "seconds": seconds, "every_seconds": every_seconds, "num_learners": num_learners}
     report["merged_in_window"] = merged_tokens(tape, seconds)
     if compare:
         console.print("\nRepeating the run without faults.")
-        calm, without = _train(StormyRun(RunDirectory(path / "calm"), launchers, words, []), settings, console)
+        calm, without = _train(ChaosRun(RunDirectory(path / "calm"), launchers, words, []), settings, console)
         baseline = merged_tokens(calm, seconds)
         report["calm"] = {
             "merged_in_window": baseline,
@@ -171,8 +164,8 @@ def chaos(
         raise typer.Exit(1)
 
 
-def _train(run: StormyRun, settings: dict[str, Any], console: Console) -> tuple[list[events.Event], dict[str, Any]]:
-    """Its tape, and the report on it."""
+def _train(run: ChaosRun, settings: dict[str, Any], console: Console) -> tuple[list[events.Event], dict[str, Any]]:
+    """Run the test and return its tape and report."""
     from hf_diloco.chaos.report import judge
     from hf_diloco.syncer.accounting import Account
     from hf_diloco.syncer.disk.saved_run import latest_run
