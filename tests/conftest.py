@@ -21,6 +21,7 @@ import hypothesis
 import psutil
 import pytest
 from children import running_children
+from skips import pytest_make_collect_report, pytest_runtest_makereport  # noqa: F401
 from small_disk import SmallDisk
 
 # A suite that runs in the background ignores SIGINT, and its children would inherit that.

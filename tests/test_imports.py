@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import graphlib
 import subprocess
 import sys
 from pathlib import Path
@@ -61,6 +62,21 @@ def test_imports_point_down(path):
     # Only the version may be imported from the top-level package.
     ours = {name.split(".")[1] for name in imported_names(path) if name.startswith("hf_diloco.")} - {"__version__"}
     assert ours <= MAY_IMPORT[part] | {part}
+
+
+def module_name(path: Path) -> str:
+    return ".".join(path.relative_to(SOURCE.parent).with_suffix("").parts).removesuffix(".__init__")
+
+
+def test_no_import_cycles():
+    """Imports inside functions count too. The top-level package is exempt, because it only lists the public names."""
+    paths = {module_name(path): path for path in MODULES if path != SOURCE / "__init__.py"}
+    graph = {
+        module: {name if name in paths else name.rpartition(".")[0] for name in imported_names(path)} & paths.keys()
+        for module, path in paths.items()
+    }
+    assert "hf_diloco.core.messages" in graph["hf_diloco.core.rounds"]
+    graphlib.TopologicalSorter(graph).prepare()  # raises CycleError with the modules of a cycle
 
 
 @pytest.mark.parametrize(
