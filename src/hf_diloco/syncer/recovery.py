@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hf_diloco.core.rounds import Recovered
+from hf_diloco.core.shards import STOPPED_WAITING
+from hf_diloco.errors import DiLoCoError
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.saved_run import History, SavedRun
 from hf_diloco.syncer.disk.tape import Tape
-from hf_diloco.syncer.shards.remote import RemoteShards
+from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.state import GlobalState
 
 logger = logging.getLogger(__name__)
@@ -32,14 +34,7 @@ class Recovery(NamedTuple):
 
 
 def recover(
-    saved: SavedRun,
-    history: History,
-    journal: Path,
-    *,
-    state: GlobalState,
-    shards: RemoteShards,
-    tape: Tape,
-    incarnation: int,
+    saved: SavedRun, history: History, journal: Path, state: GlobalState, pump: EventPump, tape: Tape, incarnation: int
 ) -> Recovery:
     """Restore the last published parameters and give them versions of the new incarnation. Waits for all shards.
 
@@ -47,8 +42,13 @@ def recover(
         DiLoCoError: The checkpoint cannot be read, or the syncer was stopped while it waited for a shard.
     """
     merges, lost = saved.restore(state, history, journal)
+    shards = pump.shards
     shards.checkpoint = saved.checkpoint.path
-    checkpointed, lost_by_shards = shards.resume(saved.terms, state)
+    shards.begin(saved.terms, state, is_resuming=True)
+    pump.wait(lambda: tape.stopping.is_set() or not shards.unrestored)
+    if shards.unrestored:
+        raise DiLoCoError(f"{STOPPED_WAITING}: {', '.join(map(str, shards.unrestored))}. The run can be resumed.")
+    checkpointed, lost_by_shards = shards.adopt_restored(state)
     merges = [merge for merge in merges if merge.version <= state.versions[merge.fragment_index]]
     lost += lost_by_shards
     protocol = Recovered(

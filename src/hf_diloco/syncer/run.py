@@ -37,9 +37,10 @@ from hf_diloco.syncer.disk.tape import Tape, read_events
 from hf_diloco.syncer.distribution import Distribution
 from hf_diloco.syncer.evaluation import EvaluationSchedule
 from hf_diloco.syncer.initialization import Supply
+from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.recovery import recover
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
-from hf_diloco.syncer.shards.remote import Reachable, RemoteShards, ShardLost
+from hf_diloco.syncer.shards.remote import Reachable, ShardLost
 from hf_diloco.syncer.state import GlobalState
 from hf_diloco.syncer.updates import Updates
 
@@ -59,13 +60,13 @@ class Run:
         links: SyncerLinks,
         tape: Tape,
         run_directory: RunDirectory,
-        *,
-        incarnation: int = 1,
+        pump: EventPump,
+        incarnation: int,
         saved: tuple[SavedRun, History] | None = None,
-        shards: RemoteShards | None = None,
     ) -> None:
         self.terms = terms
-        self._shards = shards or RemoteShards(terms.config, links, run_directory, tape)
+        self._pump = pump
+        self._shards = pump.shards
         self.state = GlobalState(
             terms.layout,
             terms.config,
@@ -103,15 +104,7 @@ class Run:
         self._evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
 
     def _resume(self, saved: SavedRun, history: History, directory: RunDirectory, incarnation: int) -> Recovered:
-        recovery = recover(
-            saved,
-            history,
-            directory.journal,
-            state=self.state,
-            shards=self._shards,
-            tape=self._tape,
-            incarnation=incarnation,
-        )
+        recovery = recover(saved, history, directory.journal, self.state, self._pump, self._tape, incarnation)
         since = () if history.is_forgotten else read_events(directory.tape, saved.facts.tape_bytes)
         self.data.restore(saved.facts.data, since, recovery.merges)
         self.supply.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
@@ -406,7 +399,7 @@ class Run:
             self._take_reports()
             return is_done()
 
-        self._shards.wait(check)
+        self._pump.wait(check)
 
     def close(self) -> None:
         """Stop background work and free the buffers of merges. Idempotent."""

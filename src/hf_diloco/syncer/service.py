@@ -29,6 +29,7 @@ from hf_diloco.syncer.disk.saved_run import History, SavedRun, latest_run, put_n
 from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
+from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import Run
 from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
 from hf_diloco.syncer.shards.remote import RemoteShards
@@ -91,6 +92,7 @@ class Syncer:
                 check_capacity(self._saved.terms.layout, config, COORDINATOR, None)
         self._incarnation = before + 1
         self._tape: Tape  # set by `run`
+        self._pump: EventPump  # set by `run`
         self._shards: RemoteShards | None = None  # set by `run`
         self._status_at = 0.0
         self._run: Run | None = None  # set when the first learner connects
@@ -108,7 +110,8 @@ class Syncer:
         backup = self._directory.upgrade()
         least_bytes = self._saved.facts.tape_bytes if self._saved is not None else 0
         self._tape = Tape(self._directory.tape, self._stopping, least_bytes=least_bytes)
-        self._shards = RemoteShards(self.config, self._links, self._directory, self._tape, self._refresh_status)
+        self._shards = RemoteShards(self.config, self._links, self._directory, self._tape)
+        self._pump = EventPump(self._links, self._shards, self._refresh_status)
         try:
             self._links.open()
             self._directory.write_address(self._links.address)
@@ -128,7 +131,7 @@ class Syncer:
                 self._tape.warn(self._missing_files_warning)
             if self._saved is not None and self._history is not None:
                 self._run = self._resume(self._saved, self._history)
-            self._serve(self._shards)
+            self._serve()
             has_ended = self._is_over()
             if self._run is not None:
                 self._run.save()
@@ -139,7 +142,7 @@ class Syncer:
                 leave_model()
             if has_ended and self.config.linger_seconds:
                 logger.info("[syncer] Waiting %g s for late learners (linger_seconds).", self.config.linger_seconds)
-                self._serve(self._shards, at_least_until=time.monotonic() + self.config.linger_seconds)
+                self._serve(at_least_until=time.monotonic() + self.config.linger_seconds)
                 self._write_status()
             num_merges = self._run.ledger.num_merges if self._run is not None else 0
             coverage = self._run.data.coverage() if self._run is not None else ()
@@ -193,15 +196,15 @@ class Syncer:
             self._write_status()
             self._status_at = now + _STATUS_EVERY_SECONDS
 
-    def _serve(self, shards: RemoteShards, at_least_until: float = 0.0) -> None:
+    def _serve(self, at_least_until: float = 0.0) -> None:
         while not self._stopping.is_set() and (not self._is_over() or time.monotonic() < at_least_until):
             self._refresh_status()
             now = time.monotonic()
             wake_at = self._run.wake_at(now) if self._run is not None else math.inf
-            event = shards.receive(max(min(self._status_at, wake_at) - now, 0.0))
+            event = self._pump.receive(max(min(self._status_at, wake_at) - now, 0.0))
             if event is not None:
                 self._on_link_event(event)
-            elif self._run is not None and not shards.reports:
+            elif self._run is not None and not self._pump.shards.reports:
                 self._run.tick()
             if self._run is not None:
                 self._run.poll()
@@ -287,7 +290,7 @@ class Syncer:
                 shapes=dict(terms.layout.shapes),
             )
         )
-        return Run(terms, self._links, self._tape, self._directory, incarnation=self._incarnation, shards=self._shards)
+        return Run(terms, self._links, self._tape, self._directory, self._pump, self._incarnation)
 
     def _resume(self, saved: SavedRun, history: History) -> Run:
         if history.is_forgotten:
@@ -302,13 +305,7 @@ class Syncer:
         changed = {name: getattr(self.config, name) for name in MAY_CHANGE}
         saved.terms.config = dataclasses.replace(saved.terms.config, **changed)
         run = Run(
-            saved.terms,
-            self._links,
-            self._tape,
-            self._directory,
-            incarnation=self._incarnation,
-            saved=(saved, history),
-            shards=self._shards,
+            saved.terms, self._links, self._tape, self._directory, self._pump, self._incarnation, (saved, history)
         )
         if history.is_forgotten:
             self._directory.pending_rollback.unlink()

@@ -7,7 +7,7 @@ import logging
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -20,7 +20,7 @@ import hf_diloco
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.core.shards import FIRST_SHARD_LINK_ID, SHARD_DISCONNECTED, STOPPED_WAITING, fragments_of, owner_of
+from hf_diloco.core.shards import FIRST_SHARD_LINK_ID, SHARD_DISCONNECTED, fragments_of, owner_of
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.syncer.admission import Terms
@@ -32,7 +32,6 @@ from hf_diloco.syncer.disk.rollback import fallback_step
 from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
 from hf_diloco.syncer.disk.saved_run import Facts, traces
 from hf_diloco.syncer.disk.tape import Tape
-from hf_diloco.syncer.shards.owner import POLL_SECONDS
 from hf_diloco.syncer.shards.transfer import IN_ORDER, Download, read_chunk
 from hf_diloco.syncer.state import GlobalState
 
@@ -78,24 +77,9 @@ class _Saving:
 
 
 class RemoteShards:
-    """Admits, restores and commands shards 1 to N-1. With one shard it only passes on the learners' events.
+    """Admits, restores and commands shards 1 to N-1."""
 
-    Args:
-        config: The run's settings.
-        links: The coordinator's links, which shards share with learners.
-        directory: The run directory.
-        tape: The event tape.
-        keep_alive: Called often during :meth:`wait`.
-    """
-
-    def __init__(
-        self,
-        config: SyncerConfig,
-        links: SyncerLinks,
-        directory: RunDirectory,
-        tape: Tape,
-        keep_alive: Callable[[], object] = lambda: None,
-    ) -> None:
+    def __init__(self, config: SyncerConfig, links: SyncerLinks, directory: RunDirectory, tape: Tape) -> None:
         self.reports: deque[Report] = deque()  # to be drained after each event
         self.checkpoint: Path | None = None  # the coordinator's latest, from which a shard can be seeded
         self.incoming = directory.path / INCOMING
@@ -103,13 +87,11 @@ class RemoteShards:
         self._links = links
         self._directory = directory
         self._tape = tape
-        self._keep_alive = keep_alive
         self._peers = {index: _Peer(index) for index in range(1, config.syncer_shards)}
         self._terms: Terms | None = None
         self._state: GlobalState  # set with `_terms`; has the committed metadata of all fragments
         self._is_resuming = False
         self._sessions: dict[int, str] = {}
-        self._deferred: deque[LinkEvent] = deque()
         self._saving: _Saving | None = None
         self._warn_at = time.monotonic() + _WARN_EVERY_SECONDS
 
@@ -129,37 +111,17 @@ class RemoteShards:
         return all(peer.phase == "serving" for peer in self._peers.values())
 
     @property
+    def unrestored(self) -> list[int]:
+        """The shards that a resuming coordinator is waiting for."""
+        return [index for index, phase in self.phases.items() if phase != "restored"]
+
+    @property
     def is_saving(self) -> bool:
         """Whether a shard is still working on the last :meth:`save`."""
         return self._saving is not None
 
-    def receive(self, timeout_seconds: float) -> LinkEvent | None:
-        """Return the next event of a learner. Return ``None`` after the timeout or after handling a shard's event."""
-        return self._deferred.popleft() if self._deferred else self._receive(timeout_seconds)
-
-    def wait(self, is_done: Callable[[], bool]) -> None:
-        """Handle only the shards' events until ``is_done``. Learners' events are kept for :meth:`receive`."""
-        while not is_done():
-            self._keep_alive()
-            if (event := self._receive(5 * POLL_SECONDS)) is not None:
-                self._defer(event)
-
-    def _defer(self, event: LinkEvent) -> None:
-        # Learners keep training during a wait of any length. Their progress is cumulative, so the latest is enough.
-        last = next((one for one in reversed(self._deferred) if one.learner_id == event.learner_id), None)
-        if _carries(last, ms.Progress) and _carries(event, ms.Progress):
-            self._deferred = deque(one for one in self._deferred if one is not last)
-        if isinstance(event, LinkDown):  # the answer to an old Hello would be sent on the next connection
-            self._deferred = deque(
-                one for one in self._deferred if one.learner_id != event.learner_id or not _carries(one, ms.Hello)
-            )
-        self._deferred.append(event)
-
-    def _receive(self, timeout_seconds: float) -> LinkEvent | None:
-        self._warn_if_missing()
-        event = self._links.receive(timeout_seconds)
-        if event is None or event.learner_id < FIRST_SHARD_LINK_ID:
-            return event
+    def handle(self, event: LinkEvent) -> None:
+        """Handle an event on a shard's connection."""
         index = event.learner_id - FIRST_SHARD_LINK_ID
         if isinstance(event, Received):
             try:
@@ -172,9 +134,9 @@ class RemoteShards:
                 event.release()
         elif isinstance(event, LinkDown) and index in self._peers:
             self._on_lost(self._peers[index], event.reason.replace("learner", "shard"))  # links know only learners
-        return None
 
-    def _warn_if_missing(self) -> None:
+    def warn_if_missing(self) -> None:
+        """Warn about disconnected shards, at most once a minute."""
         if time.monotonic() < self._warn_at:
             return
         self._warn_at = time.monotonic() + _WARN_EVERY_SECONDS
@@ -266,31 +228,18 @@ class RemoteShards:
         self._tape.warn(text)
         self._send(index, sm.Reject(text))
 
-    def begin(self, terms: Terms, state: GlobalState) -> None:
-        """Hand out the fragments. :attr:`checkpoint` must be set."""
+    def begin(self, terms: Terms, state: GlobalState, *, is_resuming: bool = False) -> None:
+        """Assign the fragments. :attr:`checkpoint` must be set. Resuming shards wait for :meth:`serve_resumed`."""
+        self._is_resuming = is_resuming
         self._terms = terms
         self._state = state
         for peer in self._peers.values():
             peer.fragments = fragments_of(peer.index, self._config.syncer_shards, terms.layout.num_fragments)
             self._assign(peer)
 
-    def resume(self, terms: Terms, state: GlobalState) -> tuple[dict[int, ms.Version], list[events.Round]]:
-        """Wait until every shard has restored its fragments, and update ``state`` to what they recovered.
-
-        Call :meth:`serve_resumed` once the recovery is on the tape.
-
-        Returns:
-            The version of each remote fragment in its shard's checkpoint, and the merges that were not recovered.
-
-        Raises:
-            DiLoCoError: The syncer was stopped first.
-        """
+    def adopt_restored(self, state: GlobalState) -> tuple[dict[int, ms.Version], list[events.Round]]:
+        """Update ``state`` to what the shards restored. Return their checkpoints' versions and the lost merges."""
         peers = self._peers.values()
-        self._is_resuming = True
-        self.begin(terms, state)
-        self.wait(lambda: self._tape.stopping.is_set() or all(peer.phase == "restored" for peer in peers))
-        if missing := [str(peer.index) for peer in peers if peer.phase != "restored"]:
-            raise DiLoCoError(f"{STOPPED_WAITING}: {', '.join(missing)}. The run can be resumed.")
         versions: dict[int, ms.Version] = {}
         for peer in peers:
             assert peer.restored is not None
@@ -302,7 +251,7 @@ class RemoteShards:
         return versions, [merge for merge in merges if merge.version > state.versions[merge.fragment_index]]
 
     def serve_resumed(self) -> None:
-        """Let the shards serve the versions of the new incarnation."""
+        """Let the shards serve the new incarnation's versions. The recovery must be on the tape."""
         for peer in self._peers.values():
             self._serve(peer)
         self._is_resuming = False
@@ -447,7 +396,3 @@ class RemoteShards:
             if not saving.pending:
                 self._saving = None
                 saving.result.set_result(saving.fragments)
-
-
-def _carries(event: LinkEvent | None, kind: type) -> bool:
-    return isinstance(event, Received) and isinstance(event.message, kind)

@@ -1,0 +1,57 @@
+"""The coordinator's source of events. Learners and shards share its links."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from hf_diloco.core import messages as ms
+from hf_diloco.core.shards import FIRST_SHARD_LINK_ID
+from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
+from hf_diloco.syncer.shards.remote import RemoteShards
+
+_WAIT_POLL_SECONDS = 0.02
+
+
+class EventPump:
+    """Returns the learners' events and passes the rest to ``shards``. It calls ``keep_alive`` while it waits."""
+
+    def __init__(self, links: SyncerLinks, shards: RemoteShards, keep_alive: Callable[[], object]) -> None:
+        self.shards = shards
+        self._links = links
+        self._keep_alive = keep_alive
+        self._deferred: deque[LinkEvent] = deque()
+
+    def receive(self, timeout_seconds: float) -> LinkEvent | None:
+        """Return the next event of a learner. Return ``None`` after the timeout or after handling a shard's event."""
+        return self._deferred.popleft() if self._deferred else self._receive(timeout_seconds)
+
+    def wait(self, is_done: Callable[[], bool]) -> None:
+        """Handle only the shards' events until ``is_done``. Learners' events are kept for :meth:`receive`."""
+        while not is_done():
+            self._keep_alive()
+            if (event := self._receive(_WAIT_POLL_SECONDS)) is not None:
+                self._defer(event)
+
+    def _receive(self, timeout_seconds: float) -> LinkEvent | None:
+        self.shards.warn_if_missing()
+        event = self._links.receive(timeout_seconds)
+        if event is None or event.learner_id < FIRST_SHARD_LINK_ID:
+            return event
+        self.shards.handle(event)
+        return None
+
+    def _defer(self, event: LinkEvent) -> None:
+        # Learners keep training during a wait of any length. Their progress is cumulative, so the latest is enough.
+        last = next((one for one in reversed(self._deferred) if one.learner_id == event.learner_id), None)
+        if _carries(last, ms.Progress) and _carries(event, ms.Progress):
+            self._deferred = deque(one for one in self._deferred if one is not last)
+        if isinstance(event, LinkDown):  # the answer to an old Hello would be sent on the next connection
+            self._deferred = deque(
+                one for one in self._deferred if one.learner_id != event.learner_id or not _carries(one, ms.Hello)
+            )
+        self._deferred.append(event)
+
+
+def _carries(event: LinkEvent | None, kind: type) -> bool:
+    return isinstance(event, Received) and isinstance(event.message, kind)
