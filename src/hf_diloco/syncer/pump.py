@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.shards import FIRST_SHARD_LINK_ID
@@ -42,16 +43,48 @@ class EventPump:
         return None
 
     def _defer(self, event: LinkEvent) -> None:
-        # Learners keep training during a wait of any length. Their progress is cumulative, so the latest is enough.
-        last = next((one for one in reversed(self._deferred) if one.learner_id == event.learner_id), None)
-        if _carries(last, ms.Progress) and _carries(event, ms.Progress):
-            self._deferred = deque(one for one in self._deferred if one is not last)
         if isinstance(event, LinkDown):  # the answer to an old Hello would be sent on the next connection
             self._deferred = deque(
                 one for one in self._deferred if one.learner_id != event.learner_id or not _carries(one, ms.Hello)
             )
+        elif isinstance(event, Received):
+            event = self._coalesce(event)
         self._deferred.append(event)
 
+    def _coalesce(self, event: Received) -> Received:
+        """Absorb the learner's previous report of the same type, unless another kind of event followed it.
 
-def _carries(event: LinkEvent | None, kind: type) -> bool:
+        Learners keep training during a wait of any length, and send a progress and a data report at each step.
+        """
+        for index in reversed(range(len(self._deferred))):
+            earlier = self._deferred[index]
+            if earlier.learner_id != event.learner_id:
+                continue
+            if not isinstance(earlier, Received) or type(earlier.message) not in (ms.Progress, ms.DataReport):
+                break
+            if type(earlier.message) is type(event.message):
+                if (message := _combined(earlier.message, event.message)) is None:
+                    break
+                del self._deferred[index]
+                earlier.release()
+                event.release()
+                return Received(event.learner_id, message)
+        return event
+
+
+def _combined(earlier: ms.Message, later: ms.Message) -> ms.Message | None:
+    """Return one report with the effect of both, or ``None`` if there is no such report."""
+    if not isinstance(earlier, ms.DataReport) or not isinstance(later, ms.DataReport):
+        return later  # progress is cumulative
+    if (
+        earlier.held is not None
+        or earlier.is_settled
+        or later.first_record != earlier.first_record + len(earlier.steps)
+    ):
+        return None
+    epoch_ends = max(earlier.epoch_ends, later.epoch_ends, key=len)
+    return replace(later, first_record=earlier.first_record, steps=earlier.steps + later.steps, epoch_ends=epoch_ends)
+
+
+def _carries(event: LinkEvent, kind: type) -> bool:
     return isinstance(event, Received) and isinstance(event.message, kind)

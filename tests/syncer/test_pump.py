@@ -1,0 +1,62 @@
+"""Learner events that arrive while the coordinator waits for a shard."""
+
+from collections import deque
+from unittest.mock import Mock
+
+import pytest
+
+from hf_diloco.core import messages as ms
+from hf_diloco.core.data_records import StepData
+from hf_diloco.links.base import LinkDown, Received
+from hf_diloco.syncer.pump import EventPump
+
+pytestmark = pytest.mark.fast
+
+
+def after_wait(events):
+    """Return what the pump delivers of events that arrived during a wait."""
+    pending = deque(events)
+    links = Mock(receive=lambda _timeout: pending.popleft() if pending else None)
+    pump = EventPump(links, Mock(), lambda: None)
+    pump.wait(lambda: not pending)
+    return list(iter(lambda: pump.receive(0.0), None))
+
+
+def progress(step, learner_id=0):
+    return Received(learner_id, ms.Progress(global_step=step, steps=step, tokens=8 * step, step_seconds=1.0))
+
+
+def data(steps, learner_id=0, kind=ms.DataReport, **fields):
+    records = tuple(StepData(step, ((step, step + 1),)) for step in steps)
+    return Received(learner_id, kind(first_record=steps[0], steps=records, **fields))
+
+
+def test_reports_are_coalesced():
+    events = [
+        event
+        for step in range(1000)
+        for learner_id in (0, 1)
+        for event in (data([step], learner_id, epoch_ends=(7,) * (step == 7)), progress(step, learner_id))
+    ]
+    assert after_wait(events) == [
+        data(range(1000), 0, epoch_ends=(7,)),
+        progress(999, 0),
+        data(range(1000), 1, epoch_ends=(7,)),
+        progress(999, 1),
+    ]
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        [data([0]), data([2])],
+        [data([0], held=()), data([1])],
+        [data([0], is_settled=True), data([1])],
+        [data([0]), data([1], kind=ms.DataRequest, number=1, num_wanted=8), data([2])],
+        [data([0]), Received(0, ms.Leaving(reason="preempted")), data([1])],
+        [progress(1), LinkDown(0, "timeout"), progress(2)],
+    ],
+    ids=["gap", "returned-lease", "settled", "request", "other-message", "reconnect"],
+)
+def test_other_sequences_are_kept(events):
+    assert after_wait(events) == events
