@@ -62,12 +62,12 @@ def test_only_lost_shard_is_announced_as_back(tmp_path):
     notices, tape = Notices(path), Tape(path)
     lost = "Syncer shard 12 disconnected, and its fragments wait until it is back: timeout"
     tape.write("shard", shard_index=12, checkpoint=[])
-    tape.warn(lost)
+    tape.warn(lost, lost_shard=12)
     tape.write("shard", shard_index=1, checkpoint=[])
     assert notices.new() == [f"Warning: {lost}"]
     tape.write("shard", shard_index=12, checkpoint=[])
     assert notices.new() == ["Syncer shard 12 is back."]
-    tape.warn(lost)
+    tape.warn(lost, lost_shard=12)
     tape.write("recovered", incarnation=2, outer_step=5, fragments=[])
     assert notices.new() == [f"Warning: {lost}", "Syncer shard 12 is back.", "Resumed the run at step 5."]
     tape.close()

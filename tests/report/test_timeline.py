@@ -62,6 +62,11 @@ def test_missing_finish_event_means_syncer_crash():
 def test_graceful_stop_is_not_an_incident():
     *run, finish = lines(2, 50)
     leave = {"kind": "leave", "seconds": finish["seconds"], "learner_id": 1, "for_good": False}
-    for reason, incidents in (("told to stop (SIGTERM)", []), ("its process ended", ["died"])):
-        story = Story().read([*run, {**leave, "reason": reason}, {**finish, "stopped": True}])
+    for fields, incidents in (
+        ({"reason": "any wording", "preempted": True}, []),
+        ({"reason": "told to stop (SIGTERM)"}, []),  # as earlier releases wrote it
+        ({"reason": "told to stop (SIGTERM)", "preempted": False}, ["died"]),
+        ({"reason": "its process ended"}, ["died"]),
+    ):
+        story = Story().read([*run, {**leave, **fields}, {**finish, "stopped": True}])
         assert [one.what for one in story.incidents] == incidents

@@ -36,7 +36,7 @@ _COLORS = {"training": "green", "finished": "cyan", "disconnected": "red", "left
 _WIDTH = 100  # columns, at most
 _MAX_ROWS = 14  # fits a terminal of 24 lines
 _MAX_DATASETS = 4
-_NO_SYNCER_HINT = "Learners keep training and are merged when the syncer restarts. Last status:"
+_NO_SYNCER_HINT = "Learners that are still running are merged when the syncer restarts. Last status:"
 _NO_LEARNERS_HINT = "A learner connects after it has loaded its model and data."
 
 

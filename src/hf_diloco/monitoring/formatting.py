@@ -150,7 +150,7 @@ def cells(learner: LearnerStatus, status: Status) -> dict[str, str]:
     """Return a learner's table row by column name."""
     loss = number(learner.loss)
     computing = number(learner.computing)
-    trains = learner.is_connected and learner.state != "joining"
+    trains = learner.is_connected and learner.state not in ("joining", "unknown")
     return {
         "learner": str(learner.learner_id),
         "state": learner_state(learner, status),

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from pathlib import Path
 
-from hf_diloco.core.shards import SHARD_DISCONNECTED
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.tape import follow_events, whole_bytes
-
-_SHARD_LOST = re.compile(SHARD_DISCONNECTED.format(index=r"(\d+)"))  # the tape records this only as a warning
 
 
 class Notices:
@@ -46,8 +42,8 @@ class Notices:
     def _returned_shards(self, event: events.Event) -> list[int]:
         returned = set()
         match event:
-            case events.Warned() if lost := _SHARD_LOST.match(event.text):
-                self._lost_shards.add(int(lost[1]))
+            case events.Warned(lost_shard=int(index)):
+                self._lost_shards.add(index)
             case events.ShardRestored():
                 returned = self._lost_shards & {event.shard_index}
             case events.Recovered():  # a resuming syncer waits for all shards, and records no event for each

@@ -15,7 +15,7 @@ from plotly.offline import get_plotlyjs
 
 from hf_diloco.core.coverage import Coverage
 from hf_diloco.report import charts
-from hf_diloco.report.timeline import Incident, Story
+from hf_diloco.report.timeline import Incident, IncidentKind, Story
 
 
 def page(story: Story, title: str) -> str:
@@ -24,7 +24,7 @@ def page(story: Story, title: str) -> str:
     trained = sum(tokens)
     learner_ids = {spell.learner_id for spell in story.spells}
     gaps = np.diff([merge.at for merge in story.merges])
-    injected = [one for one in story.incidents if one.what == "injected fault"]  # some go undetected
+    injected = [one for one in story.incidents if one.what is IncidentKind.INJECTED]  # some go undetected
     faults = len(injected) or sum(one.times for one in story.incidents if one.is_fault)
     numbers = {
         "merges": f"{len(story.merges):,}",

@@ -8,12 +8,27 @@ from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import Any, NamedTuple
 
 from hf_diloco.core.coverage import Coverage
 from hf_diloco.syncer.disk import events
 
-_OBEYS = "told to stop"  # the reason of a learner that got a signal
+
+class IncidentKind(str, Enum):
+    """What happened. The value is the report's wording."""
+
+    DIED = "died"
+    DISCONNECTED = "disconnected"
+    PREEMPTED = "was preempted"
+    LEFT = "left"
+    STOPPED = "was stopped"
+    REJECTED = "was rejected"
+    INVALID_UPDATE = "sent an invalid update"
+    INJECTED = "injected fault"
+    WARNED = "warned"
+
+    __str__ = str.__str__
 
 
 @dataclass
@@ -22,7 +37,7 @@ class Incident:
 
     at: float
     learner_id: int | None  # None: the syncer
-    what: str
+    what: IncidentKind
     reason: str
     noticed_seconds: float | None = None  # since the learner's last activity; an upper bound on the detection time
     back_seconds: float | None = None  # until it reconnected
@@ -32,7 +47,7 @@ class Incident:
     @property
     def is_fault(self) -> bool:
         """Whether this is a failure or rejection, as opposed to a warning or a planned stop."""
-        return self.what not in ("warned", "was stopped")
+        return self.what not in (IncidentKind.WARNED, IncidentKind.STOPPED)
 
 
 class Spell(NamedTuple):
@@ -154,10 +169,10 @@ class Story:
         elif self._stopped_at is not None:
             pause = datetime.timedelta(seconds=round(event.seconds - self._stopped_at))
             self.incidents.append(
-                Incident(now, None, "was stopped", f"resumed {pause} later; the charts omit the pause")
+                Incident(now, None, IncidentKind.STOPPED, f"resumed {pause} later; the charts omit the pause")
             )
         else:
-            self._outage = Incident(self.end, None, "died", "", back_seconds=now - self.end)
+            self._outage = Incident(self.end, None, IncidentKind.DIED, "", back_seconds=now - self.end)
             self.incidents.append(self._outage)
             self.outages.append((self.end, now))
             for learner in self._learners.values():
@@ -178,9 +193,9 @@ class Story:
                 self.incidents[-1].noticed_seconds = None  # there was no syncer to detect it
         if incident := learner.incident:
             incident.back_seconds = now - incident.at
-            if incident.what == "died" and is_same:
-                incident.what = "disconnected"
-            if incident.what == "left":
+            if incident.what is IncidentKind.DIED and is_same:
+                incident.what = IncidentKind.DISCONNECTED
+            if incident.what is IncidentKind.LEFT:
                 self.incidents.append(incident)
         if learner.state == "lost":
             learner.state = "away" if is_same else "dead"
@@ -192,15 +207,17 @@ class Story:
     def _on_leave(self, event: events.Leave, now: float) -> None:
         learner = self._learner(event.learner_id)
         if not event.for_good:
-            self._on_lost(learner, now, event.reason)
+            self._on_lost(learner, now, event.reason, preempted=bool(event.preempted))
             return
         self._set_state(learner, "gone", now)
         self._processes[learner.process].has_ended = True
-        learner.incident = Incident(now, learner.learner_id, "left", event.reason)  # listed only if it rejoins
+        learner.incident = Incident(
+            now, learner.learner_id, IncidentKind.LEFT, event.reason
+        )  # listed only if it rejoins
 
-    def _on_lost(self, learner: _Learner, at: float, reason: str) -> None:
+    def _on_lost(self, learner: _Learner, at: float, reason: str, *, preempted: bool = False) -> None:
         noticed = max(at - learner.last_seen, 0.0)
-        what = "was preempted" if reason.startswith(_OBEYS) else "died"
+        what = IncidentKind.PREEMPTED if preempted else IncidentKind.DIED
         learner.incident = Incident(at, learner.learner_id, what, reason, noticed_seconds=noticed)
         self.incidents.append(learner.incident)
         self._set_state(learner, "lost", at)
@@ -219,7 +236,7 @@ class Story:
         last_merge = self.merges[-1].at if self.merges else 0.0
         for learner in self._learners.values():
             self._processes[learner.process].has_ended = True
-            was_preempted = learner.incident is not None and learner.incident.what == "was preempted"
+            was_preempted = learner.incident is not None and learner.incident.what is IncidentKind.PREEMPTED
             if learner.state == "lost" and (was_preempted if event.stopped else learner.since >= last_merge):
                 learner.state = "gone"  # it disconnected because the run ended or was stopped
                 self.incidents = [one for one in self.incidents if one is not learner.incident]
@@ -274,14 +291,14 @@ class Story:
 
     def _on_refusal(self, event: events.Refusal, now: float) -> None:
         if event.rejects_learner or event.rejects_update:  # a rejected fragment is only sent again
-            what = "sent an invalid update" if event.rejects_update else "was rejected"
+            what = IncidentKind.INVALID_UPDATE if event.rejects_update else IncidentKind.REJECTED
             self._add_incident(Incident(now, event.learner_id, what, event.reason))
 
     def _on_fault(self, event: events.Fault, now: float) -> None:
-        self.incidents.append(Incident(now, event.learner_id, "injected fault", event.fault))
+        self.incidents.append(Incident(now, event.learner_id, IncidentKind.INJECTED, event.fault))
 
     def _on_warning(self, event: events.Warned, now: float) -> None:
-        self._add_incident(Incident(now, None, "warned", event.text))
+        self._add_incident(Incident(now, None, IncidentKind.WARNED, event.text))
 
     def _add_incident(self, incident: Incident) -> None:
         for last in self.incidents[-1:]:

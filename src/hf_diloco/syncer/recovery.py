@@ -47,6 +47,7 @@ def recover(
     shards.begin(saved.terms, state, is_resuming=True)
     pump.wait(lambda: tape.stopping.is_set() or not shards.unrestored)
     if shards.unrestored:
+        tape.record(events.Finish(merges=saved.facts.num_merges + len(merges), stopped=True), durable=True)
         raise DiLoCoError(f"{STOPPED_WAITING}: {', '.join(map(str, shards.unrestored))}. The run can be resumed.")
     checkpointed, lost_by_shards = shards.adopt_restored(state)
     merges = [merge for merge in merges if merge.version <= state.versions[merge.fragment_index]]

@@ -159,7 +159,7 @@ class Run:
         self._shards.open_session(learner_id)
         self._handle(learner_id, hello)
 
-    def leave(self, learner_id: int, goodbye: ms.Goodbye) -> None:
+    def leave(self, learner_id: int, goodbye: ms.Goodbye, *, preempted: bool = False) -> None:
         """Record that a learner left or disconnected."""
         if not self._is_connected(learner_id):
             return
@@ -167,7 +167,9 @@ class Run:
             self._unsharded.discard(learner_id)
         how = "left" if goodbye.for_good else "disconnected"
         logger.info("[syncer · step %d] Learner %d %s: %s", self.outer_step, learner_id, how, goodbye.reason)
-        self._tape.record(events.Leave(learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good))
+        self._tape.record(
+            events.Leave(learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good, preempted=preempted)
+        )
         self._evaluations.forget(learner_id)
         self._shards.close_session(learner_id)
         self._handle(learner_id, goodbye)
@@ -211,7 +213,7 @@ class Run:
             case ms.Goodbye():
                 self.supply.take_leave(learner_id)
                 self.ledger.account(learner_id).has_ended = True
-                self.leave(learner_id, message)
+                self.leave(learner_id, message, preempted=not message.for_good)
             case _:
                 self._on_supply(learner_id, message, payload)
 

@@ -141,6 +141,11 @@ class Leave(Event, kw_only=True, tag="leave"):
     learner_id: int
     reason: str = ""
     for_good: bool = False  # it is not expected to rejoin
+    preempted: bool | UnsetType = UNSET  # it shut down gracefully after a signal
+
+    def __post_init__(self) -> None:
+        if self.preempted is UNSET:  # tapes of earlier releases record this only in the reason
+            self.preempted = self.reason.startswith("told to stop")
 
 
 class Evaluation(Event, kw_only=True, tag="evaluation"):
@@ -184,6 +189,7 @@ class Warned(Event, kw_only=True, tag="warning"):
 
     learner_ids: list[int] = field(default_factory=list)
     text: str
+    lost_shard: int | UnsetType = UNSET  # set if this syncer shard disconnected
 
 
 class Checkpoint(Event, kw_only=True, tag="checkpoint"):

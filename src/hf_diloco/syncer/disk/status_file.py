@@ -21,6 +21,7 @@ NAME = "status.json"
 NO_SYNCER, SILENT = "no syncer", "silent"  # set by the reader: the syncer has died, or has not written recently
 OVER = ("finished", "stopped")  # states after which the status no longer changes
 _SILENT_SECONDS = 10.0
+_LIVE_VALUES = ("ends_in_seconds", "bytes_received_per_second", "bytes_sent_per_second", "tokens_per_second")
 _OMITTED_IF_NONE = ("learners_needed", "learners_here", "host", "pid", "time", "written_at")
 
 
@@ -32,7 +33,7 @@ class LearnerStatus(Struct, kw_only=True):
     """Status of one learner ID. Token counts include its earlier processes."""
 
     learner_id: int = 0
-    state: str = ""  # joining, training, idle, finished, absent (disconnected) or left (exited gracefully)
+    state: str = ""  # joining, training, idle, finished, absent (disconnected), left (exited gracefully) or unknown
     finished: Annotated[bool | None, _help("Whether the learner completed its training.")] = None
     note: str = ""  # why it is not being merged
     host: str = ""
@@ -126,7 +127,8 @@ def write_status(path: Path, status: Mapping[str, Any]) -> None:
 def load_status(path: Path) -> dict[str, Any]:
     """Return the validated JSON values that the syncer last wrote.
 
-    If the syncer has died or has not written recently, ``state`` is replaced and ``written_at`` is added.
+    If the syncer has died or has not written recently, ``state`` is replaced and ``written_at`` is added. Without a
+    running syncer, no learner is reported as training and no rate as current.
 
     Raises:
         OSError: The file cannot be read.
@@ -144,6 +146,12 @@ def load_status(path: Path) -> dict[str, Any]:
             values |= {"state": NO_SYNCER, "written_at": written_at}
         elif time.time() - written_at > _SILENT_SECONDS:
             values |= {"state": SILENT, "written_at": written_at}
+    if values.get("state") in ("stopped", NO_SYNCER, SILENT):
+        values |= {name: None for name in _LIVE_VALUES if name in values}
+        for learner in values.get("learners", ()):
+            learner |= {name: None for name in _LIVE_VALUES if name in learner}
+            if learner.get("state") in ("joining", "training", "idle"):
+                learner |= {"state": "unknown" if values["state"] == SILENT else "absent", "note": ""}
     return values
 
 

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from msgspec import UNSET, UnsetType
+
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.syncer.disk.events import TAPE_FORMAT, Event, Line, Round, Start, Warned, from_line, to_line
 
@@ -76,10 +78,10 @@ class Tape:
                     )
                 self.stopping.wait(_RETRY_SECONDS)
 
-    def warn(self, text: str, learner_ids: Sequence[int] = ()) -> None:
+    def warn(self, text: str, learner_ids: Sequence[int] = (), *, lost_shard: int | UnsetType = UNSET) -> None:
         """Log a warning and record it on the tape, so that `hf-diloco launch` shows it."""
         logger.warning("[syncer] %s", text)
-        self.record(Warned(learner_ids=list(learner_ids), text=text))
+        self.record(Warned(learner_ids=list(learner_ids), text=text, lost_shard=lost_shard))
 
     def _append(self, line: bytes, *, durable: bool) -> None:
         try:

@@ -193,7 +193,7 @@ class RemoteShards:
         peer.phase = "disconnected"
         self._end_save(peer)
         what = SHARD_DISCONNECTED.format(index=peer.index)
-        self._tape.warn(f"{what}, and its fragments wait until it is back: {reason}")
+        self._tape.warn(f"{what}, and its fragments wait until it is back: {reason}", lost_shard=peer.index)
 
     @cached_property
     def _run_id(self) -> str:
