@@ -1,0 +1,47 @@
+"""Compiles ``device.cpp`` once for each version of the source and of PyTorch."""
+
+import hashlib
+import importlib.metadata
+import importlib.util
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+SOURCE = Path(__file__).with_name("device.cpp")
+LIBRARY_NAME = "libcuda_emulator.so"
+
+
+def build_directory():
+    key = hashlib.sha256(SOURCE.read_bytes() + importlib.metadata.version("torch").encode()).hexdigest()
+    return SOURCE.parent / "__pycache__" / key[:16]
+
+
+def build():
+    """Return a directory with the library. With it on ``PYTHONPATH``, importing torch installs the emulator."""
+    target = build_directory()
+    if target.is_dir():
+        return target
+    torch = Path(importlib.util.find_spec("torch").origin).parent
+    if any((torch / "lib").glob("libtorch_cuda*")):
+        sys.exit("The CUDA emulator needs a CPU build of PyTorch. On a machine with a GPU, run `make test-gpu`.")
+    target.parent.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
+        built = Path(scratch, "built")
+        metadata = built / "cuda_emulator-0.dist-info"
+        metadata.mkdir(parents=True)
+        (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: cuda-emulator\nVersion: 0\n")
+        (metadata / "entry_points.txt").write_text("[torch.backends]\ncuda_emulator = cuda_emulator:install\n")
+        command = [os.environ.get("CXX", "g++"), "-std=c++20", "-shared", "-fPIC", "-w", f"-I{torch}/include", SOURCE]
+        command += [f"-L{torch}/lib", "-lc10", "-ltorch_cpu", "-o", built / LIBRARY_NAME]
+        try:
+            subprocess.run(command, check=True)
+        except (OSError, subprocess.CalledProcessError) as error:
+            sys.exit(f"Could not build the CUDA emulator, which needs a C++20 compiler (g++, or set CXX): {error}")
+        try:
+            built.rename(target)
+        except OSError:
+            if not target.is_dir():  # otherwise a concurrent build finished first
+                raise
+    return target

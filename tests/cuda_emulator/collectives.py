@@ -1,0 +1,44 @@
+"""Replaces NCCL with gloo on the same bytes. A collective has finished when it returns."""
+
+import functools
+import warnings
+
+import torch
+import torch.distributed as dist
+
+from cuda_emulator.native import on_host
+from cuda_emulator.operators import map_tensors, tensors_in
+from cuda_emulator.streams import current_stream, launch
+
+_OPERATORS = (
+    "allreduce_", "allreduce_coalesced_", "broadcast_", "reduce_", "scatter_", "gather_", "barrier", "allgather_",
+    "_allgather_base_", "allgather_into_tensor_coalesced_", "reduce_scatter_", "_reduce_scatter_base_",
+    "reduce_scatter_tensor_coalesced_", "alltoall_", "alltoall_base_",
+)  # fmt: skip
+_c10d = torch.library.Library("c10d", "IMPL")
+_init_process_group = dist.init_process_group
+
+
+def install():
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # about overriding a kernel
+        for name in _OPERATORS:
+            _c10d.impl(name, functools.partial(_run, name), "CUDA", allow_override=True)
+    dist.init_process_group = _init_gloo
+    dist.Logger.set_runtime_stats_and_log = lambda self: None  # DDP times its steps with CUDA events in C++
+
+
+def _init_gloo(backend=None, *args, device_id=None, **kwargs):
+    return _init_process_group("gloo", *args, **kwargs)
+
+
+def _run(name, *args):
+    tensors = tensors_in(args)
+    if not all(tensor.is_cuda for tensor in tensors):
+        raise RuntimeError(f"{name}: tensors must be CUDA tensors")
+    hosts = {id(tensor): on_host(tensor) for tensor in tensors}
+    originals = {id(hosts[id(tensor)]): tensor for tensor in tensors}
+    result = getattr(torch.ops.c10d, name).default(*map_tensors(lambda tensor: hosts[id(tensor)], args))
+    dist.Work.unbox(result[-1] if isinstance(result, tuple) else result).wait()
+    launch(current_stream(tensors[0].device), tensors, [])
+    return map_tensors(lambda host: originals.get(id(host), host), result)

@@ -1,0 +1,25 @@
+"""Tests that need a CUDA device: `make test-gpu` runs them on GPUs, and `make test-emulated` on the emulator."""
+
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+sys.path.append(str(Path(__file__).parents[1] / "integrations"))  # for its small models and its in-process run
+
+
+def pytest_report_header():
+    return f"device: {torch.cuda.get_device_name()}"
+
+
+@pytest.fixture(autouse=True)
+def device_faults(tmp_path, monkeypatch):
+    """Fail the test if the emulator sees a race in hf-diloco, in any process. Yields the file that lists all faults."""
+    assert torch.cuda.is_available(), "these tests need a CUDA device; without one, run `make test-emulated`"
+    path = tmp_path / "device-faults.txt"
+    path.touch()
+    monkeypatch.setenv("EMULATED_CUDA_FAULTS", str(path))
+    yield path
+    torch.cuda.synchronize()
+    assert not {line for line in path.read_text().splitlines() if " hf_diloco." in line}

@@ -1,0 +1,36 @@
+"""A run of one learner equals plain training, in every layout and however it ends."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+import train_layouts
+from children import Process
+from train_layouts import LAST_STEPS, LAYOUTS
+
+pytestmark = pytest.mark.distributed
+
+RANKS = Path(__file__).parents[1] / "distributed" / "ranks.py"
+
+
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_learner_equals_plain_training(tmp_path, name):
+    layout = LAYOUTS[name]
+    assert torch.cuda.device_count() >= layout.num_ranks, f"this layout needs {layout.num_ranks} devices"
+    launcher = [RANKS, layout.num_ranks] if layout.num_ranks > 1 else []
+    environment = {} if launcher else {"CUDA_VISIBLE_DEVICES": "0"}
+    command = [sys.executable, *launcher, train_layouts.__file__, name, tmp_path]
+    process = Process(command, tmp_path / "log.txt", environment)
+    assert process.wait(800) == 0, process.tail()
+    for rank in range(layout.num_ranks):
+        results = json.loads((tmp_path / f"results-{rank}.json").read_text())
+        assert len(results) == len(layout.endings) * len(LAST_STEPS)
+        for result in results:
+            assert result["last_change"] > 1e-3, result
+            assert result["learner_error"] < 1e-6, result
+            assert not result["waits"] or name == "zero3", result
+            if rank == 0:
+                assert result["run_error"] < 1e-6, result
+                assert result["tokens"] == [result["tokens_read"], result["tokens_read"], 0], result
