@@ -119,26 +119,11 @@ def test_a_compiled_model_is_counted_and_stays_one_graph(llama):
     assert len(graphs) == 1
 
 
-def test_on_an_accelerator_the_newest_count_is_not_waited_for(monkeypatch):
-    waited_for = []
-
-    def bring_home(tokens):
-        number = 10 * (1 + len(started))
-        started.append(number)
-        return lambda: waited_for.append(number) or number
-
-    started = []
-    monkeypatch.setattr("hf_diloco.data.tokens._bring_home", bring_home)
-    model, mask = nn.Flatten(), torch.ones(2, 3, device="meta")
-    model.forward = lambda attention_mask: None
-    counter = TokenCounter(model)
+def test_skipped_step_is_not_counted(llama):
+    counter = TokenCounter(llama)
     counter.attach()
-    taken = []
-    for _ in range(3):
-        model(attention_mask=mask)
-        model(attention_mask=mask)
-        taken.append(counter.take())
-        assert waited_for == started[:-2]
-    assert taken == [0, 10 + 20, 30 + 40]
-    assert counter.take(wait=True) == 50 + 60
-    assert counter.take(wait=True) == 0
+    llama(input_ids=IDS)
+    assert counter.skip_step()
+    llama(input_ids=IDS, attention_mask=MASK)
+    assert counter.end_step() == (1, 7)
+    assert counter.flush() == (0, 0)

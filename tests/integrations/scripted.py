@@ -53,7 +53,7 @@ class ScriptedLearner:
         self.total_steps = self.run_steps or self.total_steps
         return not interrupted()
 
-    def step(self, tokens, *, loss=None):
+    def step(self, tokens, *, loss=None, steps=1):
         self.tokens.append(tokens)
         self.losses.append(loss)
         self.global_step = max(self.global_step + 1, self.jumps.get(len(self.tokens), 0))

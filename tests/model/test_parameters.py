@@ -354,7 +354,7 @@ def test_the_digest_notices_another_base_model_but_not_training():
     assert trained[1].num_batches_tracked == 1
     assert ModelParameters(trained).constants_digest() == digest
     assert ModelParameters(make(fill=2.0)).constants_digest() != digest
-    assert len(digest) == 32
+    assert len(digest.removeprefix("xxh3:")) == 32
     # A bf16 checkpoint may be held in fp32, as FSDP2 does; but what bf16 rounds is another model.
     assert ModelParameters(make(dtype=torch.bfloat16)).constants_digest() == digest
     tenth = ModelParameters(make(fill=0.1)).constants_digest()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import mmap
+import sys
 
 import numpy as np
 import torch
@@ -15,16 +16,25 @@ SHARD_CHUNK_BYTES = 32 << 20  # of a file that is copied between the coordinator
 MERGE_CACHE_BYTES = 64 << 20  # for published differences, and again for spare accumulators
 _MAP_FROM_BYTES = 256 << 10
 _ALIGNMENT_BYTES = 64  # as in PyTorch
+_MADV_WIPEONFORK = 18  # Linux 4.14; the mmap module has no name for it
 _CPU = torch.device("cpu")
 
 
 def new_buffer(
-    size: int, dtype: torch.dtype = torch.float32, *, device: torch.device = _CPU, pin_memory: bool = False
+    size: int,
+    dtype: torch.dtype = torch.float32,
+    *,
+    device: torch.device = _CPU,
+    pin_memory: bool = False,
+    is_inherited: bool = True,
 ) -> Tensor:
     """Return an uninitialized tensor of shape ``(size,)`` whose memory returns to the system when it is freed.
 
     glibc serves blocks of up to 32 MB from its heap and reuses PyTorch's aligned blocks poorly. With ``torch.empty``,
     a stream of fragments would leave several times the model's size in freed but resident blocks.
+
+    Unless ``is_inherited``, a forked process may see zeros. A DataLoader worker would otherwise keep the buffer's
+    memory for as long as it lives. ``MADV_DONTFORK`` is unsafe here: the worker could later unmap something else.
     """
     num_bytes = size * dtype.itemsize
     if num_bytes < _MAP_FROM_BYTES or pin_memory or device.type != "cpu":
@@ -32,6 +42,9 @@ def new_buffer(
     region = mmap.mmap(-1, num_bytes, access=mmap.ACCESS_COPY)
     with contextlib.suppress(AttributeError, OSError):  # not every system has huge pages
         region.madvise(mmap.MADV_HUGEPAGE)
+    if not is_inherited and sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            region.madvise(_MADV_WIPEONFORK)
     return torch.frombuffer(region, dtype=dtype)
 
 

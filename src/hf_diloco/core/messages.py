@@ -13,6 +13,8 @@ from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.data_records import DataPlan, DataSpec, StepData
 from hf_diloco.core.spans import Spans
 
+DIGEST_PREFIX = "xxh3:"  # of Hello.constants_digest; earlier releases sent a bare BLAKE2b digest
+
 
 class Version(NamedTuple):
     """A version of one fragment: the syncer incarnation and the outer step that produced it."""
@@ -206,6 +208,7 @@ class Welcome:
     save_every: int | None = None
     data: DataPlan | None = None  # None: the learner samples its data itself
     syncer_shards: int = 1
+    legacy_digest: str = ""  # of a run that an earlier release started; the learner checks its frozen tensors itself
 
 
 @dataclass(frozen=True, kw_only=True)

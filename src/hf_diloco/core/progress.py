@@ -245,6 +245,8 @@ class Progress:
                 f"The syncer now serves a different run, with {message.num_fragments} fragments instead of "
                 f"{self.welcome.num_fragments}. Restart this learner to join it."
             )
+        elif message.legacy_digest not in ("", self.welcome.legacy_digest):
+            raise LearnerRefusedError("The syncer now serves a different run. Restart this learner to join it.")
         if self.welcome is None or self.welcome.total_steps != message.total_steps:
             self._priority_operations[Kind.WELCOME] = Operation(Kind.WELCOME)  # all ranks need the run's length
         self.welcome = message
@@ -355,6 +357,8 @@ class Progress:
         keeps = carries and self.has_trained and not fragment.carries_too_much(self.steps, self.welcome.sync_every)
         settled = fragment.take(gives_up=not keeps)
         kind, payload = (Kind.ADD, arrival.correction) if keeps else (Kind.WRITE, arrival.value)
+        if not carries and arrival.correction is not None:
+            payload = arrival.correction  # a pinned copy of the value
         if self.welcome.local_mix and self.has_trained:
             kind = Kind.MIX
         return Operation(kind, fragment.index, settled.version.outer_step, payload, [settled])

@@ -2,22 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from hf_diloco.core.device_copies import Download
+
 _IGNORED_LABEL = -100
 
 
-class TokenCounter:
-    """Counts what goes through a model's forwards with gradients enabled, whether in training or evaluation mode.
+class Count(NamedTuple):
+    """Optimizer steps and their tokens."""
 
-    Tokens of a call: the sum of a two-dimensional ``attention_mask``; else the size of ``input_ids``; else that of
-    ``inputs_embeds`` without its last dimension; else the number of samples (vision). Encoder-decoder models: plus the
-    labels that are not ignored (or ``decoder_input_ids``).
+    steps: int = 0
+    tokens: int = 0
+
+
+@dataclass
+class _Step:
+    tokens: int = 0  # counted on the host
+    downloads: list[Download] = field(default_factory=list)  # counted on an accelerator
+
+
+class TokenCounter:
+    """Counts the tokens of a model's forward passes with gradients enabled, in training or evaluation mode.
+
+    A pass counts the sum of a two-dimensional ``attention_mask``, or else the positions of ``input_ids`` or
+    ``inputs_embeds``, or else its samples. Encoder-decoder models add their labels or ``decoder_input_ids``.
+
+    A count that is computed on an accelerator is returned by a later call, once it has arrived, and its step is held
+    back with it. The syncer ignores an update without steps or without tokens, so the two must never be separated.
 
     Args:
         model: The module whose ``forward`` is called with a batch; :meth:`attach` puts a hook on it.
@@ -28,44 +46,54 @@ class TokenCounter:
         self._is_encoder_decoder = bool(getattr(getattr(model, "config", None), "is_encoder_decoder", False))
         self._main_input = getattr(model, "main_input_name", None) or "input_ids"
         self._handle: RemovableHandle | None = None
-        self._known = 0
-        self._coming: list[Callable[[], int]] = []  # counts on their way from an accelerator: of this step
-        self._awaited: list[Callable[[], int]] = []  # ... of the step before
+        self._step = _Step()
+        self._ended: list[_Step] = []  # not returned yet
 
     def attach(self) -> None:
-        """Start to count. Idempotent."""
+        """Start counting. Idempotent."""
         if self._handle is None:
             # Dynamo must not trace the hook: it would compile the counter into the graph, or break the graph at it.
             hook = torch.compiler.disable(self._before_forward)  # type: ignore[no-untyped-call]
             self._handle = self._model.register_forward_pre_hook(hook, with_kwargs=True)
 
     def detach(self) -> None:
-        """Stop to count and take the hook away. Idempotent."""
+        """Stop counting. Idempotent."""
         if self._handle is not None:
             self._handle.remove()
             self._handle = None
 
+    def end_step(self, *, wait: bool = False) -> Count:
+        """End an optimizer step, and return the steps whose counts have arrived. With ``wait``, return all."""
+        self._ended.append(self._step)
+        self._step = _Step()
+        if wait or not self._ended[-1].downloads:
+            return self.flush()
+        # The newest step always stays, so that a flush has a step on rank 0 whenever another rank has tokens.
+        num_arrived = 0
+        while num_arrived < len(self._ended) - 1 and all(one.is_ready() for one in self._ended[num_arrived].downloads):
+            num_arrived += 1
+        return self._pop(num_arrived)
+
     def take(self, *, wait: bool = False) -> int:
-        """Tokens since the last call, each once; call it once a step boundary.
+        """Return only the tokens of :meth:`end_step`."""
+        return self.end_step(wait=wait).tokens
 
-        What an accelerator has to sum up is returned one call later, so that the host does not wait for the step that
-        it has just queued.
+    def skip_step(self) -> bool:
+        """Drop the tokens of a step that the optimizer skipped, and return whether there were any."""
+        step, self._step = self._step, _Step()
+        return bool(step.tokens or step.downloads)
 
-        Args:
-            wait: Wait for everything counted so far, as before the end of training.
-        """
-        tokens = self._known
-        self._known = 0
-        arrived = self._awaited
-        self._awaited = self._coming
-        self._coming = []
-        if wait:
-            arrived = arrived + self._awaited
-            self._awaited = []
-        return tokens + sum(count() for count in arrived)
+    def flush(self) -> Count:
+        """Wait for the steps that were held back, and return them."""
+        return self._pop(len(self._ended))
+
+    def _pop(self, num_steps: int) -> Count:
+        steps = self._ended[:num_steps]
+        del self._ended[:num_steps]
+        return Count(num_steps, sum(step.tokens + sum(int(one.result()) for one in step.downloads) for step in steps))
 
     def _before_forward(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if not torch.is_grad_enabled():  # evaluation; the mode does not tell: a base model may be tuned in eval mode
+        if not torch.is_grad_enabled():  # module.training cannot tell: a model may be trained in evaluation mode
             return
         inputs: Mapping[str, Any] = kwargs
         if args and isinstance(args[0], Tensor) and self._main_input not in kwargs:
@@ -78,18 +106,18 @@ class TokenCounter:
         if isinstance(mask, Tensor) and mask.dim() == 2:
             self._add(mask.sum(dtype=torch.int64))
         elif isinstance(ids, Tensor):
-            self._known += ids.numel()
+            self._step.tokens += ids.numel()
         elif isinstance(embeddings, Tensor):
-            self._known += embeddings[..., 0].numel()
+            self._step.tokens += embeddings[..., 0].numel()
         else:
-            self._known += self._num_samples(inputs)
+            self._step.tokens += self._num_samples(inputs)
         if self._is_encoder_decoder:
             labels = inputs.get("labels")
             decoder_ids = inputs.get("decoder_input_ids")
             if isinstance(labels, Tensor):
                 self._add(labels.ne(_IGNORED_LABEL).sum())
             elif isinstance(decoder_ids, Tensor):
-                self._known += decoder_ids.numel()
+                self._step.tokens += decoder_ids.numel()
 
     def _num_samples(self, inputs: Mapping[str, Any]) -> int:
         values = (inputs.get(self._main_input), *inputs.values())
@@ -97,22 +125,6 @@ class TokenCounter:
 
     def _add(self, tokens: Tensor) -> None:
         if tokens.device.type == "cpu":
-            self._known += int(tokens)
+            self._step.tokens += int(tokens)
         else:
-            self._coming.append(_bring_home(tokens))
-
-
-def _bring_home(tokens: Tensor) -> Callable[[], int]:
-    """Begin to copy a number to the host. What is returned waits for it, and gives it."""
-    if not tokens.is_cuda:
-        return lambda: int(tokens)
-    home = torch.empty((), dtype=torch.int64, pin_memory=True)
-    home.copy_(tokens, non_blocking=True)
-    copied = torch.cuda.Event()  # type: ignore[no-untyped-call]
-    copied.record(torch.cuda.current_stream(tokens.device))
-
-    def arrived() -> int:
-        copied.synchronize()
-        return int(home)
-
-    return arrived
+            self._step.downloads.append(Download(tokens))

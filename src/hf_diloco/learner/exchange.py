@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import decode, decoded_slabs, digest, encode, slabs
+from hf_diloco.core.codec import decoded_slabs, digest, encode, slabs
 from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.local_fragment import Arrival, Cut, Settled, Shipped
@@ -37,32 +37,40 @@ _RECEIVE_SECONDS = 0.5
 _PAUSE_SECONDS = 0.2  # between boundaries while nothing happens
 _SHORT_PAUSE_SECONDS = 0.005  # ... while the other ranks have something to do
 _EMPTY = torch.empty(0, dtype=torch.uint8)
+_new_values = partial(new_buffer, is_inherited=False)
 
 
 def decoded(
-    arrival: Arrival, payload: Tensor, num_values: int, *, carries: bool
+    arrival: Arrival, payload: Tensor, num_values: int, *, carries: bool, pins: bool = False
 ) -> tuple[Tensor | None, Tensor | None]:
-    """The published value, None if it is not that; and what to add to the live one for it, if the run carries."""
+    """Decode a global update.
+
+    Returns:
+        The next anchor, or None if its digest is wrong. Also the tensor to apply, unless it is the anchor itself: the
+        correction if the run ``carries``, or else a pinned copy with ``pins``.
+    """
     message = arrival.publication
     anchor = arrival.anchor
+    value = _new_values(num_values)
     if message.base is None:
-        value = decode(payload, message.wire_format, (num_values,))
+        for _ in decoded_slabs(payload, message.wire_format, num_values, out=value):
+            pass
     elif payload.numel():
-        value = new_buffer(num_values)
         steps = decoded_slabs(payload, message.wire_format, num_values)
         for new, old, step in zip(slabs(value), slabs(anchor), steps, strict=True):
             torch.add(old, step, out=new)
     else:
-        value = new_buffer(num_values).copy_(anchor)  # the same value under a new version
+        value.copy_(anchor)  # the same value under a new version
     if digest(value) != message.digest:
         return None, None
-    if anchor is None or not carries:
+    if anchor is None or not (carries or pins):
         return value, None
+    correction = _new_values(num_values, pin_memory=pins)
+    if not carries:
+        return value, correction.copy_(value)
     if arrival.merged is None:
-        return value, torch.sub(value, anchor, out=new_buffer(num_values))
-    correction = new_buffer(num_values)
-    update = arrival.merged
-    shipped = decoded_slabs(update.payload, update.update.wire_format, num_values)
+        return value, torch.sub(value, anchor, out=correction)
+    shipped = decoded_slabs(arrival.merged.payload, arrival.merged.update.wire_format, num_values)
     for part, new, old, own in zip(slabs(correction), slabs(value), slabs(anchor), shipped, strict=True):
         torch.sub(new, old, out=part).add_(own)
     return value, correction
@@ -71,7 +79,9 @@ def decoded(
 class Exchange:
     """Owns the link, the background threads and the learner's progress."""
 
-    def __init__(self, learner_id: int, link: LearnerLink, hello: ms.Hello, clock: Clock) -> None:
+    def __init__(
+        self, learner_id: int, link: LearnerLink, hello: ms.Hello, clock: Clock, *, pins: bool = False
+    ) -> None:
         self.progress = Progress(learner_id, hello, clock)  # to be asked, not to be changed
         self.fragments: Sequence[Fragment] = ()  # known when the syncer has let this learner in
         self.final_buffers = b""
@@ -79,6 +89,7 @@ class Exchange:
         self.fatal: Exception | None = None
         self._learner_id = learner_id
         self._link = link
+        self._pins = pins  # whether updates go to an accelerator
         self._shapes = dict(hello.shapes)
         self._notices: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._bytes_sent = self._bytes_received = 0  # payloads
@@ -329,7 +340,7 @@ class Exchange:
     def _decode(self, arrival: Arrival, payload: Tensor) -> tuple[Tensor | None, Tensor | None]:
         message = arrival.publication
         size = self.fragments[message.fragment_index].num_parameters
-        value, correction = decoded(arrival, payload, size, carries=self._carries)
+        value, correction = decoded(arrival, payload, size, carries=self._carries, pins=self._pins)
         if value is None:
             logger.error(
                 "[learner %d] fragment %d of outer step %d has the wrong digest; requesting the full fragment",
@@ -337,15 +348,15 @@ class Exchange:
                 message.fragment_index,
                 message.version.outer_step,
             )
-        on_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-        if correction is not None and on_gpu:
-            correction = correction.pin_memory()  # or the thread that trains would have to, before a GPU can fetch it
         return value, correction
 
     def _compare(self, offer: Arrival) -> None:
         """Whether the model holds already what is offered."""
         value = offer.live.result()
-        self._arrive(offer, value if digest(value) == offer.publication.digest else None)
+        offer.live = None
+        is_equal = digest(value) == offer.publication.digest
+        # The anchor is a copy, because PyTorch never returns pinned memory to the system.
+        self._arrive(offer, _new_values(len(value)).copy_(value) if is_equal else None)
 
     def _encode(self, cut: Cut) -> None:
         assert cut.update is not None

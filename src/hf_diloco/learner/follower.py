@@ -33,8 +33,8 @@ class Follower(Rank):
             self._begin_midway()
         return not self.interrupted
 
-    def step(self, tokens: int, *, loss: float | None = None) -> bool:
-        """Count one inner step and execute rank 0's plan. Only rank 0 reports ``loss``."""
+    def step(self, tokens: int, *, loss: float | None = None, steps: int = 1) -> bool:
+        """Count one inner step and execute rank 0's plan. Only rank 0 reports ``loss`` and ``steps``."""
         self.clock.step()
         word = self._boundary(Plan(tokens=tokens)).word
         self._check(word)
@@ -74,7 +74,7 @@ class Follower(Rank):
         """Process boundaries until rank 0 ends its loop."""
         word = Word.GO_ON
         while word not in (Word.DONE, Word.GIVE_UP):
-            word = self._boundary(Plan()).word
+            word = self._boundary(self._flush_plan()).word
             self._check(word)
         return word
 

@@ -21,6 +21,7 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.data_records import DataSpec
+from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.message_json import to_wire
 from hf_diloco.core.progress import Operation
@@ -102,7 +103,7 @@ class Leader(Rank):
             data=data,
         )
         link = link or rpc_link(plugin, self._incarnation)
-        self._exchange = Exchange(self.learner_id, link, hello, self.clock)
+        self._exchange = Exchange(self.learner_id, link, hello, self.clock, pins=parameters.is_on_accelerator)
         self._undone = Undone(parameters.trainable)
         self._patience: Patience
         self._final_wait = WaitLog(self.learner_id)
@@ -175,14 +176,15 @@ class Leader(Rank):
 
     # ----------------------------------------------------------------------------------------------------- training
 
-    def step(self, tokens: int, *, loss: float | None = None) -> bool:
+    def step(self, tokens: int, *, loss: float | None = None, steps: int = 1) -> bool:
         """Count one inner step, apply what has arrived, ship what was asked for.
 
         Call it after the optimizer step, when no gradients are alive.
 
         Args:
-            tokens: trained in this step.
-            loss: the last training loss, for people who watch.
+            tokens: Tokens in the counted steps.
+            loss: The latest training loss, for the status display.
+            steps: Steps to count now. With an accelerator, these are earlier steps whose token counts have arrived.
 
         Returns:
             False when training should end: ``global_step`` has reached ``total_steps``, or the syncer says so. Then
@@ -199,7 +201,7 @@ class Leader(Rank):
             exchange.do_later(partial(self._judge, seen))
         exchange.step(loss)
         word = Word.FAILED if exchange.fatal is not None else Word.STOP if self._is_over else Word.GO_ON
-        word = self._boundary(Plan(word, exchange.plan(self._ranks.room), steps=1, tokens=tokens)).word
+        word = self._boundary(Plan(word, exchange.plan(self._ranks.room), steps=steps, tokens=tokens)).word
         if progress.halts:
             self._until(self._halting)
             word = Word.STOP if progress.stopped else word
@@ -229,6 +231,7 @@ class Leader(Rank):
             False if training ends instead: the run has trained its epochs, this learner was interrupted, or the syncer
             was unreachable for ``lost_timeout_seconds``.
         """
+        self._flush()
         if self._exchange.progress.has_trained:
             self._exchange.send(self._exchange.progress.report())
         has_data = self._until(partial(self._waits_for_data, WaitLog(self.learner_id))) is Word.DONE
@@ -284,7 +287,7 @@ class Leader(Rank):
             self._undone.before_merge(self._fragments[operation.fragment_index])
         return super()._apply(operation)
 
-    def _judge(self, seen: Snapshot) -> None:
+    def _judge(self, seen: Download) -> None:
         """Whether the last step has kept what was merged before it; in the background."""
         if self._undone.judge(seen):
             name = type(self._optimizer).__name__ if self._optimizer is not None else "the optimizer"
@@ -315,6 +318,13 @@ class Leader(Rank):
                 return agreed
             self._exchange.pause(is_idle=self._ranks.is_idle)
 
+    def _flush(self) -> None:
+        """Count all steps, before the syncer is told that no more will follow."""
+        if self._boundary(self._flush_plan()).word is Word.FAILED:
+            self._exchange.check()
+        if self._ranks.size > 1:
+            self._boundary(Plan())  # several ranks count one boundary later
+
     def _show_notices(self) -> None:
         for text in self._exchange.notices():
             warnings.warn(text, DiLoCoWarning, stacklevel=3)
@@ -336,6 +346,7 @@ class Leader(Rank):
         """
         self._interrupted = interrupted
         logger.info("[learner %d · step %d] done; waiting for the final parameters", self.learner_id, self.global_step)
+        self._flush()
         if self._until(self._waits_for_release) is Word.GIVE_UP:
             return False
         self.restore()
@@ -378,7 +389,7 @@ class Leader(Rank):
             for_good: False if it is to be started again: a run that all have left for good is over.
             drain_seconds: how long to wait until all is merged; what is not merged by then is lost to the run.
         """
-        self._boundary(Plan())  # with several ranks, the last step is counted only now
+        self._flush()
         if drain_seconds > 0 or self._ranks.size > 1:
             self._drain(reason, time.monotonic() + drain_seconds)
         if self._exchange.progress.has_trained:

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
-from hf_diloco.model.snapshots import Snapshot, Snapshots
 from hf_diloco.model.zero import is_zero
 
 LEAST_SYNC_EVERY = 4  # H from which on it can be told
@@ -28,7 +28,6 @@ class Undone:
 
     def __init__(self, trainable: Mapping[str, Tensor]) -> None:
         self._trainable = trainable
-        self._snapshots = Snapshots()
         self._values: Tensor | None = None  # those that are looked at; None while no merge is
         self._before = self._after = torch.empty(0)
         self._num_undone = 0  # in a row
@@ -46,18 +45,16 @@ class Undone:
         if self._values is not None:
             self._after = self._values.to(torch.float32, copy=True)
 
-    def after_step(self) -> Snapshot | None:
+    def after_step(self) -> Download | None:
         """The optimizer has made a step since: what it has done, for :meth:`judge`; None if nothing had been merged."""
         if self._values is None:
             return None
         merged = self._after - self._before
         left = (self._values.float() - self._before) * (merged != 0)
         self._values = None
-        lengths = torch.stack([merged.norm(), left.norm()])
-        target = torch.empty(2, pin_memory=lengths.is_cuda)
-        return self._snapshots.take(target, [(target, lengths)])
+        return Download(torch.stack([merged.norm(), left.norm()]))
 
-    def judge(self, seen: Snapshot) -> bool:
+    def judge(self, seen: Download) -> bool:
         """Whether this optimizer undoes what is merged; waits for what was seen, and may be called by any thread."""
         merged, left = seen.result().tolist()
         self._num_undone = self._num_undone + 1 if left < merged / 2 else 0

@@ -17,6 +17,8 @@ from hf_diloco.core.data_records import DataPlan
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Kind, Operation
+from hf_diloco.data.tokens import Count
+from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.learner.agreement import Plan, Ranks
 from hf_diloco.learner.warm_up import has_learned, warm_up
 from hf_diloco.model.parameters import ModelParameters
@@ -42,6 +44,7 @@ class Rank(ABC):
         assert plugin.learner_id is not None
         self.learner_id = plugin.learner_id
         self.clock = Clock()
+        self.flush_count: Callable[[], Count] = Count  # returns the steps that `step` has not been told of yet
         self._parameters = parameters
         self._plugin = plugin
         self._ranks = ranks
@@ -159,6 +162,11 @@ class Rank(ABC):
         self._settle(agreed, [(operation, self._execute(operation)) for operation in agreed.operations])
         return agreed
 
+    def _flush_plan(self) -> Plan:
+        """Return a plan that counts the remaining steps. Every wait and every way of ending starts with it."""
+        count = self.flush_count()
+        return Plan(steps=0 if self._ranks.rank else count.steps, tokens=count.tokens)
+
     def take_save_wanted(self) -> bool:
         """Return True once after each multiple of the run's ``save_every``, at the same step on all ranks."""
         every = self._welcome.save_every if self._welcome else None
@@ -169,7 +177,10 @@ class Rank(ABC):
     def _execute(self, operation: Operation) -> Snapshot | None:
         """Execute an operation on the model. A returned snapshot is complete only on rank 0."""
         if operation.kind is Kind.WELCOME:
+            is_first = self._welcome is None
             self._welcome, self._fragments = self._on_welcome()
+            if is_first and self._welcome.legacy_digest:
+                self._check_legacy_digest(self._welcome.legacy_digest)
             self.clock.total_steps = self._welcome.total_steps
             self._ranks.expect(
                 [fragment.num_parameters for fragment in self._fragments],
@@ -190,6 +201,14 @@ class Rank(ABC):
         else:
             return self._apply(operation)
         return None
+
+    def _check_legacy_digest(self, expected: str) -> None:
+        digest = self._parameters.constants_digest(is_legacy=True)
+        if self._ranks.any(self._ranks.rank == 0 and digest != expected):
+            raise LearnerRefusedError(
+                f"The frozen parameters or persistent buffers of learner {self.learner_id} differ from those that the "
+                f"run was started with (digest {expected[:12]}). Load the same base model and revision."
+            )
 
     def _apply(self, operation: Operation) -> Snapshot | None:
         """Apply a published fragment, and read it back if it can be verified bitwise."""

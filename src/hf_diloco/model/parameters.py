@@ -16,18 +16,20 @@ from torch.distributed.tensor import DTensor
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
+from hf_diloco.core.device_copies import has_streams, upload
 from hf_diloco.core.fragments import Fragment, FragmentSlice
 from hf_diloco.core.memory import new_buffer
+from hf_diloco.core.messages import DIGEST_PREFIX
 from hf_diloco.errors import DiLoCoWarning, NoTrainableParametersError, UnsupportedError
 from hf_diloco.model.adapters import adapter_file_names
 from hf_diloco.model.copies import CopiedTensor, Copies
+from hf_diloco.model.digests import hash_tensor
 from hf_diloco.model.gathering import Gathering
 from hf_diloco.model.snapshots import Snapshot, Snapshots
 from hf_diloco.model.stored import LOW_PRECISION, Rows, ShardedTensor, Stored, WholeTensor
 from hf_diloco.model.zero import ZeroTensor, check_engine, is_zero
 
 _WRAPPER_PREFIXES = ("_orig_mod.", "_checkpoint_wrapped_module.")  # torch.compile, activation checkpointing
-_HASH_CHUNK_SIZE = 1 << 24  # values
 
 
 class ModelParameters:
@@ -98,9 +100,9 @@ class ModelParameters:
         rank = self._gathering.rank
         mine = self._shipped(fragment, rank)
         sizes = [last - first for first, last in mine]
-        on_cuda = any(self._trainable[name].tensor.is_cuda for name in fragment.names)
+        pins = any(has_streams(self._trainable[name].tensor.device) for name in fragment.names)
         size = sum(sizes) if rank else fragment.num_parameters
-        values = new_buffer(size, pin_memory=on_cuda)
+        values = new_buffer(size, pin_memory=pins)
         targets = torch.split(values, sizes) if rank else [values[first:last] for first, last in mine]
         snapshot = self._snapshots.take(values, self._sources(fragment, targets))
         if rank:
@@ -152,7 +154,7 @@ class ModelParameters:
         with torch.no_grad():
             self._reshard()
             for stored, rows, part in self._held(fragment, value):
-                stored.reset(rows, _to_device_of(stored.tensor, part))
+                stored.reset(rows, upload(part, stored.tensor.device))
 
     def copies(self) -> list[Tensor]:
         """Return this rank's part of every copy of the weights that the optimizer keeps."""
@@ -182,6 +184,11 @@ class ModelParameters:
         return self._model
 
     @property
+    def is_on_accelerator(self) -> bool:
+        """Whether updates should be in pinned memory, so that applying them does not wait for a device."""
+        return any(has_streams(stored.tensor.device) for stored in self._trainable.values())
+
+    @property
     def trainable(self) -> Mapping[str, Tensor]:
         return {name: stored.tensor for name, stored in self._trainable.items()}
 
@@ -201,7 +208,7 @@ class ModelParameters:
         self._reshard()
         for stored, rows, part in self._held(fragment, flat):
             with stored.changing(rows) as live:
-                yield live, _to_device_of(live, part)
+                yield live, upload(part, live.device)
 
     # --------------------------------------------------------------------------------------------------- constants
 
@@ -238,7 +245,7 @@ class ModelParameters:
             if whole is None:
                 continue
             shape, hashed = self._buffers_at_start.get(name, (None, b""))
-            if not is_running and hashed == _hash(stored, whole):
+            if not is_running and hashed == hash_tensor(whole, stored.shape):
                 continue
             if bool(torch.isfinite(whole).all()) and (is_running or shape == stored.shape):
                 yield name, whole
@@ -256,22 +263,33 @@ class ModelParameters:
         wanted = None if self.adapter_names is None else set(self.adapter_names.values())
         return (found for found in self._constants() if wanted is None or found[0] in wanted)
 
-    def constants_digest(self) -> str:
-        """Hash the names, shapes and values of the constants. Returns 32 hex digits on rank 0, and "" on other ranks.
+    def constants_digest(self, *, is_legacy: bool = False) -> str:
+        """Hash the names, shapes and values of the constants, on rank 0. Other ranks return "".
 
         Floating-point dtypes are ignored, because FSDP2 and DeepSpeed may hold a bf16 checkpoint in fp32. Running
         statistics are skipped, because they differ in a learner that resumes from its own checkpoint.
+
+        Args:
+            is_legacy: Use the slow hash of runs that earlier releases started.
         """
         digest = hashlib.blake2b(digest_size=16)
         for name, stored, is_running in self._constants():
-            whole = None if is_running else stored.whole()
+            whole = None if is_running else self._to_hash(stored)
             if whole is None:
                 continue
-            hashed = _hash(stored, whole)
+            hashed = hash_tensor(whole, stored.shape, is_legacy=is_legacy)
             digest.update(name.encode() + b"\0" + hashed)
-            if name not in self._frozen:
+            if name not in self._frozen and not is_legacy:
                 self._buffers_at_start[name] = stored.shape, hashed
-        return "" if self._gathering.rank else digest.hexdigest()
+        if self._gathering.rank:
+            return ""
+        return digest.hexdigest() if is_legacy else DIGEST_PREFIX + digest.hexdigest()
+
+    def _to_hash(self, stored: Stored) -> Tensor | None:
+        """Return the whole tensor on rank 0, without a copy if it is an ordinary one."""
+        if isinstance(stored, WholeTensor) and type(stored.tensor) in (Tensor, nn.Parameter):
+            return None if self._gathering.rank else stored.tensor
+        return stored.whole()
 
     def _constants(self) -> list[tuple[str, Stored, bool]]:
         """Return each constant's name, tensor and whether it is a running statistic, sorted by name."""
@@ -319,26 +337,11 @@ class ModelParameters:
             )
 
 
-def _hash(stored: Stored, whole: Tensor) -> bytes:
-    dtype = torch.float32 if whole.dtype in LOW_PRECISION else whole.dtype
-    digest = hashlib.blake2b(f"{dtype}\0{stored.shape}\0".encode(), digest_size=16)
-    for values in torch.split(whole.reshape(-1), _HASH_CHUNK_SIZE):
-        digest.update(values.to(dtype).view(torch.uint8).numpy().data)
-    return digest.digest()
-
-
 def _offsets(piece: FragmentSlice, rows: Rows) -> tuple[int, int]:
     """Return the start and end offsets of a slice's rows in the fragment's flat vector."""
     row_size = math.prod(piece.shape[1:])
     first = piece.offset + (rows.first - piece.first_row) * row_size
     return first, first + rows.num_rows * row_size
-
-
-def _to_device_of(live: Tensor, part: Tensor) -> Tensor:
-    """Copy ``part`` to the device of ``live``."""
-    if live.is_cuda and not part.is_cuda and not part.is_pinned():
-        part = part.pin_memory()  # from pageable memory the copy would wait for the whole stream
-    return part.to(live.device, non_blocking=live.is_cuda)
 
 
 def _not_on_this_rank() -> Tensor:

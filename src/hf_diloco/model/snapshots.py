@@ -1,22 +1,25 @@
-"""Copies of values as they were at one moment, taken without waiting for them."""
+"""Copies of parameters at one moment, taken without waiting for the device."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import cached_property
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from hf_diloco.core.device_copies import Marker, has_streams
+
 
 class Snapshot:
-    """Values as they were at one moment, flat on the CPU, perhaps still on their way: ``finish`` waits for them."""
+    """A flat CPU tensor that may still be in transit. ``finish`` waits for it and returns it."""
 
     def __init__(self, finish: Callable[[], Tensor]) -> None:
         self._finish = finish
 
     def result(self) -> Tensor:
-        """The values; waits for whatever is under way. One thread at a time, and it may be any."""
+        """Wait for the values and return them. Any thread may call this, but only one at a time."""
         return self._values
 
     @cached_property
@@ -25,42 +28,46 @@ class Snapshot:
 
 
 class Snapshots:
-    """Takes snapshots without waiting on the host: tensors are cloned on their device and travel on a side stream."""
+    """Clones tensors on their device and downloads the clones on a side stream, while training continues."""
 
     def __init__(self) -> None:
-        self._streams: dict[torch.device, torch.cuda.Stream] = {}
+        self._streams: dict[torch.device, Any] = {}
 
     def take(self, values: Tensor, pairs: Iterable[tuple[Tensor, Tensor]]) -> Snapshot:
-        """Copy each (target, source); the targets are views that make up ``values``, pinned if a source is on CUDA.
+        """Copy each (target, source) pair. The sources may change as soon as this returns.
 
-        The sources may change right away. Device memory: a clone in the targets' dtype, until it has arrived.
+        The targets are views of ``values``, which must be pinned if a source is on a device with streams. A clone in
+        the target's dtype occupies the device until it has arrived. If there is no room for it, the download runs on
+        the current stream instead, which delays the next step.
         """
         cloned: dict[torch.device, list[tuple[Tensor, Tensor]]] = {}
         with torch.no_grad():
             for target, source in pairs:
-                if source.is_cuda:
-                    clone = source.to(target.dtype, copy=True, memory_format=torch.contiguous_format)
-                    cloned.setdefault(source.device, []).append((target, clone))
-                else:
+                if not has_streams(source.device):
                     target.copy_(source)
-        copied = [self._send_home(device, pairs) for device, pairs in cloned.items()]
+                    continue
+                clones = cloned.setdefault(source.device, [])
+                try:
+                    clones.append((target, source.to(target.dtype, copy=True, memory_format=torch.contiguous_format)))
+                except torch.OutOfMemoryError:
+                    target.copy_(source, non_blocking=True)
+        markers = [self._download(device, clones) for device, clones in cloned.items()]
 
-        def arrived() -> Tensor:
-            for event in copied:
-                event.synchronize()
+        def finish() -> Tensor:
+            for marker in markers:
+                marker.wait()
             return values
 
-        return Snapshot(arrived)
+        return Snapshot(finish)
 
-    def _send_home(self, device: torch.device, pairs: list[tuple[Tensor, Tensor]]) -> torch.cuda.Event:
+    def _download(self, device: torch.device, pairs: list[tuple[Tensor, Tensor]]) -> Marker:
+        module = torch.get_device_module(device)
         if device not in self._streams:
-            self._streams[device] = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+            self._streams[device] = module.Stream(device)
         side = self._streams[device]
-        side.wait_stream(torch.cuda.current_stream(device))
-        with torch.cuda.stream(side):
+        side.wait_stream(module.current_stream(device))
+        with module.stream(side):
             for target, clone in pairs:
                 target.copy_(clone, non_blocking=True)
-                clone.record_stream(side)  # else its memory could be handed out while it is still being read
-            event = torch.cuda.Event()  # type: ignore[no-untyped-call]
-            event.record(side)
-        return event
+                clone.record_stream(side)  # otherwise its memory could be reused while it is being read
+            return Marker(device)

@@ -12,7 +12,7 @@ from hf_diloco.core.data_records import UNLIMITED, DataPlan
 from hf_diloco.core.flow import min_num_fragments
 from hf_diloco.core.fragments import FragmentLayout, first_difference, most_fragments
 from hf_diloco.core.message_json import from_wire, to_wire
-from hf_diloco.core.messages import Hello, Welcome
+from hf_diloco.core.messages import DIGEST_PREFIX, Hello, Welcome
 from hf_diloco.core.settings import DefaultNumber, SyncerConfig, config_from_dict, config_to_dict
 from hf_diloco.errors import ConfigError
 
@@ -74,6 +74,10 @@ class Terms:
         """The length of a run that ends with its distributed data. ``total_steps`` is then only an estimate."""
         return self.hello.data.num_epochs if self.hello.data and self.hello.steps_from_epochs else None
 
+    @property
+    def _legacy_digest(self) -> str:
+        return "" if self.hello.constants_digest.startswith(DIGEST_PREFIX) else self.hello.constants_digest
+
     def welcome(self, incarnation: int, outer_step: int, plan: DataPlan | None = None) -> Welcome:
         """What a learner is told that is let in, by this incarnation of the syncer at this outer step."""
         config = self.config
@@ -92,6 +96,7 @@ class Terms:
             save_every=config.save_every,
             data=plan,
             syncer_shards=config.syncer_shards,
+            legacy_digest=self._legacy_digest,
         )
 
     def lengthen(self, learner_id: int, hello: Hello) -> bool:
@@ -119,10 +124,11 @@ class Terms:
         difference = first_difference(dict(ours.shapes), dict(hello.shapes))
         if difference:
             return f"its model has a different layout from that of {who}: {difference}. Load the same model everywhere."
-        if hello.constants_digest != ours.constants_digest:
+        checks_itself = self._legacy_digest and hello.constants_digest.startswith(DIGEST_PREFIX)
+        if hello.constants_digest != ours.constants_digest and not checks_itself:
             return (
                 f"this learner's frozen parameters or persistent buffers differ from those of {who} (digest "
-                f"{hello.constants_digest[:12]} instead of {ours.constants_digest[:12]}). Load the same base model "
+                f"{hello.constants_digest[-12:]} instead of {ours.constants_digest[-12:]}). Load the same base model "
                 "and revision."
             )
         is_by_steps = not hello.steps_from_epochs and self.num_epochs is None

@@ -20,7 +20,7 @@ from torch import nn
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.readers import Batch, Source
 from hf_diloco.data.sharding import num_shards_of
-from hf_diloco.data.tokens import TokenCounter
+from hf_diloco.data.tokens import Count, TokenCounter
 from hf_diloco.errors import ConfigError, DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.autoattach.hooks import mark_joined
 from hf_diloco.integrations.shared.arguments import check_optimizer
@@ -41,7 +41,7 @@ from hf_diloco.model.parameters import ModelParameters
 logger = logging.getLogger(__name__)
 
 _RANK_NAMES = ("RANK", "PMI_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")  # those that Accelerate goes by
-_STEPS_WITHOUT_TOKENS = 10  # in a row: something is wrong; counts on their way from a GPU come within a step or two
+_STEPS_WITHOUT_TOKENS = 10  # in a row
 
 
 def check_token(plugin: DiLoCoPlugin) -> None:
@@ -135,6 +135,7 @@ class Membership:
             )
         else:
             self.learner = Follower(parameters, plugin, ranks=self._ranks, optimizer=self._optimizer)
+        self.learner.flush_count = self._counter.flush
         self._close = weakref.finalize(self, self.learner.close)
 
     def join(self) -> None:
@@ -202,17 +203,17 @@ class Membership:
             UnsupportedError: updates without tokens, or of parameters that are not synced; they would be lost.
         """
         feed = self.feed
-        tokens = self._counter.take(wait=is_last or (feed is not None and feed.is_at_break))
+        count = Count(1, self._counter.skip_step()) if was_skipped else self._counter.end_step(wait=is_last)
         goes_on = True
         self._parameters.check_frozen()
-        self._check_tokens(tokens, is_last)
+        self._check_tokens(count, is_last)
         if not self._has_stepped:
             self._has_stepped = True
             self._update_files()
         if feed is not None:
             feed.commit(is_step=not was_skipped)
         if not was_skipped:
-            goes_on = self.learner.step(tokens, loss=loss)
+            goes_on = self.learner.step(count.tokens, loss=loss, steps=count.steps)
         if feed is not None and goes_on and not is_last:
             goes_on = feed.refill()
         if not was_skipped and (goes_on or not self.is_by_epochs):
@@ -249,11 +250,11 @@ class Membership:
             self._files.update(changed)
             self.learner.update_files(changed)
 
-    def _check_tokens(self, tokens: int, is_last: bool) -> None:
+    def _check_tokens(self, count: Count, is_last: bool) -> None:
         """Updates without tokens have no weight, and would never be merged."""
-        self._num_tokens += tokens
-        self._num_tokenless = 0 if tokens else self._num_tokenless + 1
-        if self._num_tokenless == _STEPS_WITHOUT_TOKENS or (is_last and not self._num_tokens):
+        self._num_tokens += count.tokens
+        self._num_tokenless = 0 if count.tokens else self._num_tokenless + count.steps
+        if self._num_tokenless >= _STEPS_WITHOUT_TOKENS or (is_last and not self._num_tokens):
             raise UnsupportedError(
                 f"Nothing can be merged, because no tokens were counted in {self._num_tokenless} updates. Call the "
                 "model itself (model(**batch)) with gradients enabled, not one of its submodules or methods. To "

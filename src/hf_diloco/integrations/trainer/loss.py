@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import Any
 
@@ -10,16 +9,17 @@ from torch import Tensor
 from transformers import Trainer
 from transformers.trainer_utils import IntervalStrategy
 
+from hf_diloco.integrations.shared.late_loss import LateLoss
 from hf_diloco.integrations.trainer.hooks import MethodHook
 
-_WINDOW_STEPS = 10  # reading a loss waits for the device, so it is not done at every step
+_WINDOW_STEPS = 10
 
 
 class RecentLoss:
     """The latest logged loss or, if Trainer logs less often, the mean loss of this rank's last few steps."""
 
     def __init__(self, trainer: Trainer | None = None) -> None:
-        self.value: float | None = None
+        self._late = LateLoss()
         self._sum: Tensor | float = 0.0
         self._num_steps = 0
         self._hook: MethodHook | None = None
@@ -28,16 +28,20 @@ class RecentLoss:
         ):
             self._hook = MethodHook(trainer, "training_step", self._training_step)
 
+    @property
+    def value(self) -> float | None:
+        """The loss to display."""
+        return self._late.get()
+
     def update(self, loss: object) -> None:
         """Use ``loss`` if it is a finite number."""
-        if isinstance(loss, int | float) and math.isfinite(loss):
-            self.value = float(loss)
+        self._late.put(loss)
 
     def step(self) -> float | None:
         """Count an optimizer step and return the loss to display."""
         self._num_steps += 1
         if isinstance(self._sum, Tensor) and (self.value is None or self._num_steps >= _WINDOW_STEPS):
-            self.update(self._sum.item() / self._num_steps)
+            self._late.put(self._sum / self._num_steps)
             self._sum = 0.0
             self._num_steps = 0
         return self.value

@@ -1,0 +1,65 @@
+"""Copies between an accelerator and the host that do not make the host wait."""
+
+from __future__ import annotations
+
+import functools
+
+import torch
+from torch import Tensor
+
+
+@functools.cache
+def has_streams(device: torch.device) -> bool:
+    """Return whether a device copies to and from pinned memory asynchronously, as CUDA, ROCm and XPU devices do."""
+    if device.type == "cpu" or not torch.accelerator.is_available():
+        return False
+    accelerator = torch.accelerator.current_accelerator()
+    is_accelerator = accelerator is not None and accelerator.type == device.type
+    return is_accelerator and hasattr(torch.get_device_module(device), "Stream")
+
+
+def upload(values: Tensor, device: torch.device) -> Tensor:
+    """Copy values to a device. This waits for the device unless they are pinned, and pinned ones must not change."""
+    return values.to(device, non_blocking=has_streams(device))
+
+
+class Marker:
+    """Marks the work that has been queued so far on a device's current stream. Any thread may use it."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._module = torch.get_device_module(device)
+        self._event = self._module.Event()
+        self._event.record(self._module.current_stream(device))
+
+    def is_reached(self) -> bool:
+        """Return whether the work is done, without waiting."""
+        with self._module.device(self._device):
+            return bool(self._event.query())
+
+    def wait(self) -> None:
+        """Wait until the work is done."""
+        with self._module.device(self._device):  # a new thread starts on device 0, and would create a context there
+            self._event.synchronize()
+
+
+class Download:
+    """A few values on their way to the host. On a device without streams, they are copied only by :meth:`result`."""
+
+    def __init__(self, values: Tensor) -> None:
+        self._values = values.detach()
+        self._marker: Marker | None = None
+        if has_streams(values.device):
+            pinned = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)
+            self._values = pinned.copy_(self._values, non_blocking=True)
+            self._marker = Marker(values.device)
+
+    def is_ready(self) -> bool:
+        """Return whether the copy has arrived, without waiting."""
+        return self._marker is None or self._marker.is_reached()
+
+    def result(self) -> Tensor:
+        """Return the values on the CPU, and wait for them if necessary."""
+        if self._marker is not None and not self._marker.is_reached():
+            self._marker.wait()
+        return self._values.cpu()

@@ -1,0 +1,35 @@
+"""Reads a training loss without waiting for the device."""
+
+from __future__ import annotations
+
+import math
+
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from hf_diloco.core.device_copies import Download
+
+
+class LateLoss:
+    """The newest finite loss that has reached the host, which on an accelerator is a step or two old."""
+
+    def __init__(self) -> None:
+        self._value: float | None = None
+        self._downloads: list[Download] = []
+
+    def put(self, loss: object) -> None:
+        """Start reading a number or a tensor. Of several values the mean is taken; other objects are ignored."""
+        if isinstance(loss, Tensor):
+            local = loss.detach().to_local() if isinstance(loss, DTensor) else loss.detach()
+            self.get()
+            self._downloads.append(Download(local.float().mean()))
+        elif isinstance(loss, int | float) and math.isfinite(loss):
+            self._downloads.clear()
+            self._value = float(loss)
+
+    def get(self) -> float | None:
+        """Return the loss, or None if none has arrived yet."""
+        while self._downloads and self._downloads[0].is_ready():
+            loss = float(self._downloads.pop(0).result())
+            self._value = loss if math.isfinite(loss) else self._value
+        return self._value

@@ -1,0 +1,34 @@
+"""Hashes of frozen tensors, by which learners check that they loaded the same base model."""
+
+from __future__ import annotations
+
+import hashlib
+
+import torch
+import xxhash
+from torch import Tensor
+
+from hf_diloco.model.stored import LOW_PRECISION
+
+_DOWNLOAD_SIZE = 1 << 22  # values
+_CONVERSION_SIZE = 1 << 16  # values; small enough for the processor's cache
+
+
+def hash_tensor(tensor: Tensor, shape: tuple[int, ...], *, is_legacy: bool = False) -> bytes:
+    """Hash a shape and the values of a tensor on any device. Half-precision values count as their fp32 equivalents.
+
+    Args:
+        tensor: The values.
+        shape: Their logical shape.
+        is_legacy: Use BLAKE2b, as runs of earlier releases do, instead of the much faster XXH3.
+    """
+    dtype = torch.float32 if tensor.dtype in LOW_PRECISION else tensor.dtype
+    digest = hashlib.blake2b(digest_size=16) if is_legacy else xxhash.xxh3_128()
+    digest.update(f"{dtype}\0{shape}\0".encode())
+    scratch = torch.empty(min(tensor.numel(), _CONVERSION_SIZE), dtype=dtype, device="cpu")
+    content = scratch.view(torch.uint8).numpy().data
+    for chunk in tensor.detach().reshape(-1).split(_DOWNLOAD_SIZE):
+        for values in chunk.cpu().split(_CONVERSION_SIZE):
+            target = scratch if values.shape == scratch.shape else scratch[: len(values)]
+            digest.update(content[: target.copy_(values).nbytes])
+    return digest.digest()
