@@ -13,11 +13,11 @@ pytestmark = pytest.mark.fast
 
 @pytest.mark.parametrize("size", [0, 7, 300_001])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.uint8])
-def test_a_buffer_is_an_ordinary_tensor(size, dtype):
+def test_buffer_is_ordinary_tensor(size, dtype):
     torch.testing.assert_close(new_buffer(size, dtype).fill_(3), torch.full((size,), 3, dtype=dtype))
 
 
-def test_a_large_buffer_is_unmapped_with_its_last_view(monkeypatch):
+def test_large_buffer_is_unmapped_when_freed(monkeypatch):
     regions = weakref.WeakSet()
 
     class Region(mmap.mmap):

@@ -1,4 +1,4 @@
-"""Token counts of real models, compared with counts by hand."""
+"""Token counts of real models."""
 
 import pytest
 import torch
@@ -36,12 +36,12 @@ def count(model, *args, **inputs):
     return counter.take()
 
 
-def test_the_attention_mask_tells_padding_from_tokens(llama):
+def test_mask_excludes_padding(llama):
     assert count(llama, input_ids=IDS, attention_mask=MASK) == 7
     assert count(llama, input_ids=IDS, attention_mask=MASK.bool()) == 7
 
 
-def test_without_a_mask_every_position_counts(llama):
+def test_all_positions_count_without_mask(llama):
     assert count(llama, input_ids=IDS) == 12
     assert count(llama, IDS) == 12
     causal = torch.zeros(3, 1, 4, 4)
@@ -49,7 +49,7 @@ def test_without_a_mask_every_position_counts(llama):
     assert count(llama, inputs_embeds=torch.randn(3, 4, 16)) == 12
 
 
-def test_an_encoder_decoder_reads_its_labels_too():
+def test_encoder_decoder_counts_labels():
     config = T5Config(vocab_size=64, d_model=16, d_kv=8, d_ff=32, num_layers=1, num_heads=2, decoder_start_token_id=0)
     model = T5ForConditionalGeneration(config).train()
     labels = torch.tensor([[1, 2, -100], [3, -100, -100], [4, 5, 6]])
@@ -57,7 +57,7 @@ def test_an_encoder_decoder_reads_its_labels_too():
     assert count(model, input_ids=IDS, attention_mask=MASK, decoder_input_ids=IDS[:, :2]) == 7 + 6
 
 
-def test_a_classifier_counts_what_it_reads_and_not_its_labels():
+def test_classifier_ignores_labels():
     model = BertForSequenceClassification(BertConfig(vocab_size=64, max_position_embeddings=32, **SMALL)).train()
     assert count(model, input_ids=IDS, attention_mask=MASK, labels=torch.tensor([0, 1, 1])) == 7
 
@@ -75,18 +75,18 @@ def test_scalars_are_not_samples():
     assert count(Model(), num_items_in_batch=torch.tensor(9), x=torch.randn(3, 2)) == 3
 
 
-def test_evaluation_is_not_training(llama):
+def test_evaluation_is_not_counted(llama):
     with torch.no_grad():
         assert count(llama, input_ids=IDS) == 0
         llama.eval()
         assert count(llama, input_ids=IDS) == 0
 
 
-def test_a_model_left_in_evaluation_mode_is_trained_all_the_same(llama):
+def test_training_in_eval_mode_is_counted(llama):
     assert count(llama.eval(), input_ids=IDS) == 12
 
 
-def test_tokens_add_up_until_they_are_taken(llama):
+def test_tokens_accumulate_until_taken(llama):
     counter = TokenCounter(llama)
     counter.attach()
     counter.attach()
@@ -103,7 +103,7 @@ def test_tokens_add_up_until_they_are_taken(llama):
     assert not llama._forward_pre_hooks
 
 
-def test_a_compiled_model_is_counted_and_stays_one_graph(llama):
+def test_compiled_model_stays_one_graph(llama):
     graphs = []
 
     def backend(graph, inputs):

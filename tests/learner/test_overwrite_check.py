@@ -1,4 +1,4 @@
-"""A merge that the next step undoes is noticed, and no other is taken for one."""
+"""An optimizer that undoes merges is detected, without false alarms."""
 
 import pytest
 import torch
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.fast
 
 
 class WritesBack(torch.optim.AdamW):
-    """Trains copies in fp32 that only it knows, and writes them back, as optimizers for bf16 weights do."""
+    """Trains private fp32 copies and writes them back, as optimizers for bf16 weights do."""
 
     def __init__(self, parameters):
         self.live = list(parameters)
@@ -68,7 +68,7 @@ class Learner:
 
 
 def merges_are_undone(make_optimizer, *, every, dtype=torch.float32, steps=100):
-    """Two learners; each fragment in turn is set to their mean."""
+    """Train two learners, and set each fragment in turn to their mean."""
     learners = [Learner(make_optimizer, number, dtype) for number in range(2)]
     fragments = FragmentLayout.build(learners[0].parameters.shapes, 3).fragments
     for step in range(steps):
@@ -88,25 +88,25 @@ def merges_are_undone(make_optimizer, *, every, dtype=torch.float32, steps=100):
 
 
 @pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_no_optimizer_that_keeps_merges_is_blamed(kind):
-    """Also with a merge at each step, which is as large as a step: with fewer, merges are larger."""
+def test_ordinary_optimizer_passes(kind):
+    """A merge at every step is the hardest case, because it is no larger than a step."""
     assert not merges_are_undone(OPTIMIZERS[kind], every=1)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["AdamW8bit", "Lion8bit"])
-def test_nor_are_those_with_state_of_8_bits(kind):
+def test_8bit_optimizer_passes(kind):
     bitsandbytes = pytest.importorskip("bitsandbytes", reason="not installed: pip install -e '.[dev-long]'")
     make = getattr(bitsandbytes.optim, kind)
     assert not merges_are_undone(lambda parameters: make(parameters, lr=3e-3, min_8bit_size=1), every=1)
 
 
 @pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
-def test_weights_in_bf16_are_no_reason():
+def test_bf16_weights_pass():
     assert not merges_are_undone(OPTIMIZERS["AdamW"], every=1, dtype=torch.bfloat16)
 
 
 @pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("every", [1, 8])
-def test_an_optimizer_that_writes_its_copies_back_is_found(every):
+def test_overwriting_optimizer_is_detected(every):
     assert merges_are_undone(WritesBack, every=every, dtype=torch.bfloat16)

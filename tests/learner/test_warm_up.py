@@ -1,4 +1,4 @@
-"""Optimizers that begin in mid-run: which of them have state, and the warm-up of those that have none."""
+"""Detection of optimizer state, and the warm-up of optimizers without it."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ class Trained:
 
 
 @pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
-def test_whether_an_optimizer_has_learned_something(make: Callable[..., torch.optim.Optimizer]) -> None:
+def test_state_is_detected(make: Callable[..., torch.optim.Optimizer]) -> None:
     trained = Trained(make)
     assert not has_learned(trained.optimizer), "Adagrad begins with sums of zero"
     trained.step()
     assert has_learned(trained.optimizer)
 
 
-def test_an_optimizer_that_is_not_of_torch_has_learned_something_too() -> None:
+def test_state_of_custom_optimizer_is_detected() -> None:
     model = nn.Linear(4, 2)
     optimizer = Adafactor(model.parameters(), lr=0.01, relative_step=False, scale_parameter=False)
     assert not has_learned(optimizer)
@@ -59,13 +59,14 @@ def test_an_optimizer_that_is_not_of_torch_has_learned_something_too() -> None:
     assert not has_learned(None)
 
 
-def test_a_warm_up_rises_to_the_rate_of_the_schedule() -> None:
+def test_warm_up_reaches_scheduled_rate() -> None:
     trained = Trained(lambda params: torch.optim.Adam(params, lr=1.0, betas=(0.5, 0.75)))
-    scheduler = torch.optim.lr_scheduler.ExponentialLR(trained.optimizer, 0.5)  # each rate is made from the last one
+    # each rate derives from the previous one
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(trained.optimizer, 0.5)
     seen: list[float] = []
     assert warm_up(trained.optimizer) == 4
     trained.optimizer.register_step_pre_hook(lambda optimizer, *_: seen.append(optimizer.param_groups[0]["lr"]))
-    trained.optimizer.register_step_post_hook(lambda *_: None)  # others may come after that of the warm-up
+    trained.optimizer.register_step_post_hook(lambda *_: None)  # other hooks may follow the warm-up's
     for number in range(6):
         trained.step()
         assert trained.optimizer.param_groups[0]["lr"] == 0.5**number
@@ -73,7 +74,7 @@ def test_a_warm_up_rises_to_the_rate_of_the_schedule() -> None:
     assert seen == [0.25, 0.5 * 0.5, 0.25 * 0.75, 0.125, 0.0625, 0.03125]
 
 
-def test_a_second_warm_up_replaces_the_first() -> None:
+def test_second_warm_up_replaces_first() -> None:
     trained = Trained(lambda params: torch.optim.Adam(params, lr=1.0, betas=(0.5, 0.75)))
     seen: list[float] = []
     for num_steps in (1, 0, 6):
@@ -88,7 +89,7 @@ def test_a_second_warm_up_replaces_the_first() -> None:
 
 
 @pytest.mark.parametrize(("beta2", "steps"), [(0.9, 10), (0.95, 20), (0.999, MOST_STEPS), (1.0, MOST_STEPS), (0.0, 1)])
-def test_a_warm_up_is_as_long_as_the_second_moments_need(beta2: float, steps: int) -> None:
+def test_warm_up_length_follows_beta2(beta2: float, steps: int) -> None:
     parameter = nn.Parameter(torch.zeros(1))
     if beta2 < 1:
         assert warm_up_steps(torch.optim.AdamW([parameter], betas=(0.9, beta2))) == steps

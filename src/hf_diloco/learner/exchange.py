@@ -1,8 +1,7 @@
-"""Drives :class:`~hf_diloco.core.progress.Progress`: between the syncer, the background and the thread that trains.
+"""Drives :class:`~hf_diloco.core.progress.Progress` from the training thread and two daemon threads.
 
-Two daemon threads. One takes what the link brings and puts it on a queue; the other works the queue off in order:
-link events, and what a step boundary left to do (encode what was cut, hash what was applied), so that training does not
-wait. Whatever changes ``progress`` does it under one lock, and is brief: values are decoded and encoded outside.
+One thread queues link events. The other handles them in order, together with the encoding and hashing that step
+boundaries leave behind. ``progress`` changes only under one lock, which is never held while decoding or encoding.
 """
 
 from __future__ import annotations
@@ -34,8 +33,8 @@ from hf_diloco.model.snapshots import Snapshot
 logger = logging.getLogger(__name__)
 
 _RECEIVE_SECONDS = 0.5
-_PAUSE_SECONDS = 0.2  # between boundaries while nothing happens
-_SHORT_PAUSE_SECONDS = 0.005  # ... while the other ranks have something to do
+_PAUSE_SECONDS = 0.2  # between boundaries while idle
+_SHORT_PAUSE_SECONDS = 0.005  # while operations are pending on other ranks
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 _new_values = partial(new_buffer, is_inherited=False)
 
@@ -82,8 +81,8 @@ class Exchange:
     def __init__(
         self, learner_id: int, link: LearnerLink, hello: ms.Hello, clock: Clock, *, pins: bool = False
     ) -> None:
-        self.progress = Progress(learner_id, hello, clock)  # to be asked, not to be changed
-        self.fragments: Sequence[Fragment] = ()  # known when the syncer has let this learner in
+        self.progress = Progress(learner_id, hello, clock)  # read-only for callers
+        self.fragments: Sequence[Fragment] = ()  # set on admission
         self.final_buffers = b""
         self.data: DataClient | None = None  # set when training begins, if the run distributes data
         self.fatal: Exception | None = None
@@ -121,7 +120,7 @@ class Exchange:
         self._link.close(drain_seconds=drain_seconds)
 
     def check(self) -> None:
-        """Raise what ended the exchange, if something did."""
+        """Raise the error that ended the exchange, if any."""
         if self.fatal is not None:
             if isinstance(self.fatal, DiLoCoError):
                 raise self.fatal
@@ -134,7 +133,7 @@ class Exchange:
         return self._link.last_error()
 
     def notices(self) -> list[str]:
-        """What the syncer wants the user to read; each is given once."""
+        """Return the syncer's new notices for the user."""
         return [self._notices.get() for _ in range(self._notices.qsize())]
 
     def distribute(self, cursor: DataCursor) -> None:
@@ -154,10 +153,10 @@ class Exchange:
             return self.progress.plan(room, time.monotonic())
 
     def settle(self, steps: int, tokens: int, done: Sequence[tuple[Operation, Snapshot | None]]) -> None:
-        """A boundary is over: steps and tokens that count from now on, and what was executed, with what was read."""
+        """Record a boundary: the newly counted steps and tokens, and the executed operations with their reads."""
         for _, live in done:
             if live is not None:
-                self._work.put(live.result)  # also if nothing comes of it: other ranks may be sending it
+                self._work.put(live.result)  # even if unused: other ranks may be sending it
         with self._changed:
             actions = self.progress.settle(steps, tokens, done)
         settled = [action for action in actions if isinstance(action, Settled)]
@@ -169,7 +168,7 @@ class Exchange:
                 one.fragment_index,
             )
         overwritten = [one.overwritten_steps for one in settled if one.overwritten_steps]
-        if overwritten and self._carries:  # else it is what always happens
+        if overwritten and self._carries:  # expected with `overwrite`
             logger.warning(
                 "[learner %d] the global parameters replaced local progress in %d of %d fragments (up to %d unmerged "
                 "steps)",
@@ -182,11 +181,7 @@ class Exchange:
             self._perform(action)
 
     def pause(self, *, is_idle: bool) -> None:
-        """Until something happens, but not for long.
-
-        Args:
-            is_idle: all that was planned has been executed.
-        """
+        """Wait briefly for an event. ``is_idle`` means that all planned operations have been executed."""
         with self._changed:
             has_news = self._has_news
             self._has_news = False
@@ -198,7 +193,7 @@ class Exchange:
             return self.progress.last_words(reason)
 
     def metrics(self) -> dict[str, float]:
-        """Those of :meth:`Progress.metrics`, and ``diloco/bytes_sent`` and ``diloco/bytes_received``: payloads."""
+        """Return :meth:`Progress.metrics` and the payload bytes sent and received."""
         with self._changed:
             metrics = self.progress.metrics()
         return {**metrics, "diloco/bytes_sent": self._bytes_sent, "diloco/bytes_received": self._bytes_received}
@@ -212,11 +207,11 @@ class Exchange:
         self._link.send(message, payload)
 
     def do_later(self, work: Callable[[], object]) -> None:
-        """Do it in the background; if it fails, so does the learner, at its next step."""
+        """Run ``work`` in the background. If it raises, the learner fails at its next step."""
         self._work.put(work)
 
     def send_last(self, message: ms.Message) -> None:
-        """Queue a message behind all that is still done in the background, and behind its payloads."""
+        """Queue a message behind all background work and its payloads."""
         self._work.put(partial(self.send, message, _EMPTY))
 
     # ------------------------------------------------------------------------------------------- background threads
@@ -258,8 +253,8 @@ class Exchange:
                 if self.data is not None:
                     self.data.cursor.link_up()
                 hello = self.progress.link_up()
-                from_wire(to_wire(hello))  # a malformed one would be refused on every new link, for ever: raises
-                self.send(hello)  # under the lock: nothing else may be the first on this link
+                from_wire(to_wire(hello))  # raises if malformed; the syncer would reject it forever
+                self.send(hello)  # under the lock, so that it is the first message
             elif event.fatal is not None:
                 self._fail(event.fatal)
             else:
@@ -331,8 +326,6 @@ class Exchange:
         )
         self.send(applied)
 
-    # ------------------------------------------------------------------------------------------------------- values
-
     @property
     def _carries(self) -> bool:
         return self.progress.welcome is not None and self.progress.welcome.on_arrival == "carry"
@@ -351,7 +344,7 @@ class Exchange:
         return value, correction
 
     def _compare(self, offer: Arrival) -> None:
-        """Whether the model holds already what is offered."""
+        """Accept an offer if the model already holds the offered values."""
         value = offer.live.result()
         offer.live = None
         is_equal = digest(value) == offer.publication.digest

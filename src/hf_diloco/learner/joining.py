@@ -25,17 +25,17 @@ from hf_diloco.model.parameters import ModelParameters
 logger = logging.getLogger(__name__)
 
 _SAY_EVERY_SECONDS = 10.0
-_AFTER_THE_END_SECONDS = 10.0  # for another run, where this process has seen one end
+_AFTER_THE_END_SECONDS = 10.0  # to wait for a new run at the address of one that has ended
 _SAY_FINISHING_EVERY_SECONDS = 60.0
 _POLL_SECONDS = 0.01
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 
 
-_ended_at: set[str | None] = set()  # addresses of syncers whose runs have ended here
+_ended_at: set[str | None] = set()  # addresses of syncers whose runs this process saw end
 
 
 def has_ended(address: str | None) -> None:
-    """Remember that this process has seen the run at this address come to its end."""
+    """Record that the run at this address has ended."""
     _ended_at.add(address)
 
 
@@ -198,7 +198,7 @@ def send_files(exchange: Exchange | Upload, files: Mapping[str, bytes]) -> None:
 
 
 def send_statistics(exchange: Exchange, parameters: ModelParameters) -> None:
-    """Send what training changes besides the trained tensors, for the final model."""
+    """Send the buffers that training changed, for the final model."""
     for name, tensor in parameters.statistics():
         _send_tensor(exchange, ms.Statistic, name, tensor)
 
@@ -209,11 +209,7 @@ def _send_tensor(exchange: Exchange | Upload, kind: Callable[..., ms.Message], n
 
 
 def check_healed(exchange: Exchange, parameters: ModelParameters) -> None:
-    """The model holds what was written to it.
-
-    Raises:
-        DiLoCoError: it does not.
-    """
+    """Raise ``DiLoCoError`` unless the model holds the global parameters that were written to it."""
     for index, fragment in enumerate(exchange.fragments):
         if not parameters.holds(fragment, exchange.progress.fragments[index].anchor):
             raise DiLoCoError(
@@ -224,7 +220,7 @@ def check_healed(exchange: Exchange, parameters: ModelParameters) -> None:
 
 
 def rpc_link(plugin: DiLoCoPlugin, incarnation: str) -> LearnerLink:
-    """A link to the syncer over the network, not yet opened."""
+    """Return an unopened network connection to the syncer."""
     from hf_diloco.links.learner_end import RpcLearnerLink
 
     assert plugin.learner_id is not None

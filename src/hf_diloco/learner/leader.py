@@ -1,4 +1,4 @@
-"""The learner: what the training thread calls, at its step boundaries."""
+"""Rank 0 of a learner, as the training thread calls it at step boundaries."""
 
 from __future__ import annotations
 
@@ -43,26 +43,23 @@ _EMPTY = torch.empty(0, dtype=torch.uint8)
 
 
 class Leader(Rank):
-    """One learner of a run, or its rank 0: ships and applies fragments while the model trains.
+    """Sends and applies fragments while the model trains.
 
-    All methods are for the thread that trains. None of them waits for the network but ``join``, ``finish`` and
-    ``leave``; what takes time runs in the background (:class:`~hf_diloco.learner.exchange.Exchange`). While the link
-    is down, training goes on and unmerged progress is kept.
+    All methods run in the training thread. Only ``join``, ``finish`` and ``leave`` wait for the network; slow work runs
+    in :class:`~hf_diloco.learner.exchange.Exchange`. While disconnected, training continues and keeps unmerged steps.
 
     Args:
-        parameters: the live model.
-        plugin: where the syncer is, and which learner this is.
-        total_steps: how long the training script means to train; None to take the run's.
-        steps_from_epochs: ``total_steps`` was worked out from epochs and this learner's own shard, so that it may
-            differ between learners; the run takes the first learner's.
-        num_shards: over how many shards ``shard_dataset`` has divided the training set; None if it was not called.
-        resumed_at: step of the checkpoint that the model comes from: a new run begins there.
-        files: config and tokenizer files by name, for the exported model; sent if this learner supplies the initial
-            values.
-        optimizer: the inner optimizer. If it begins in mid-run without state, its learning rate is warmed up.
-        link: for tests; default is a link over ``torch.distributed.rpc`` to ``plugin.syncer``.
-        ranks: the processes of this learner, if there are several.
-        data: The training set, if the syncer is to distribute it.
+        parameters: The live model.
+        plugin: The syncer's address and this learner's id.
+        total_steps: The script's training length, or None to use the run's.
+        steps_from_epochs: ``total_steps`` derives from epochs and may differ between learners. The first one's counts.
+        num_shards: The number of shards that ``shard_dataset`` made, or None if it was not called.
+        resumed_at: The step of the model's checkpoint, where a new run starts.
+        files: Config and tokenizer files by name. They are sent with the initial parameters, for the export.
+        optimizer: The inner optimizer. Its learning rate is warmed up if it joins mid-run without state.
+        link: A connection for tests. Defaults to a network connection to ``plugin.syncer``.
+        ranks: This learner's processes, if there are several.
+        data: The training set, if the syncer distributes it.
     """
 
     def __init__(
@@ -104,25 +101,23 @@ class Leader(Rank):
         )
         link = link or rpc_link(plugin, self._incarnation)
         self._exchange = Exchange(self.learner_id, link, hello, self.clock, pins=parameters.is_on_accelerator)
-        self._undone = Undone(parameters.trainable)
+        self._overwrite_check = Undone(parameters.trainable)
         self._patience: Patience
         self._final_wait = WaitLog(self.learner_id)
 
-    # ------------------------------------------------------------------------------------------------------ joining
-
     def join(self, *, interrupted: Callable[[], bool] = never) -> bool:
-        """Become part of the run: get the global parameters (or supply the initial ones) and wait for the start.
+        """Receive the global parameters, or upload the initial ones, and wait for the run to start.
 
         Args:
-            interrupted: whether this process was told to stop; looked at while waiting, and at each step boundary.
+            interrupted: Returns whether this process must stop. It is polled while waiting and at each step boundary.
 
         Returns:
-            False if it was interrupted.
+            False if interrupted.
 
         Raises:
-            SyncerUnreachableError: nobody answered for ``join_timeout_seconds``.
-            AuthenticationError: the token is wrong.
-            LearnerRefusedError: the syncer refused this learner.
+            SyncerUnreachableError: No syncer answered within ``join_timeout_seconds``.
+            AuthenticationError: The auth token is wrong.
+            LearnerRefusedError: The syncer rejected this learner.
         """
         logger.info("[learner %d] connecting to the syncer at %s", self.learner_id, self._plugin.syncer)
         self._interrupted = interrupted
@@ -174,12 +169,8 @@ class Leader(Rank):
             self.learner_id, self._exchange, self._parameters, self._files, first_step, self._ranks, self._interrupted
         )
 
-    # ----------------------------------------------------------------------------------------------------- training
-
     def step(self, tokens: int, *, loss: float | None = None, steps: int = 1) -> bool:
-        """Count one inner step, apply what has arrived, ship what was asked for.
-
-        Call it after the optimizer step, when no gradients are alive.
+        """Count an inner step, then apply and send the fragments that are due. Call this after clearing gradients.
 
         Args:
             tokens: Tokens in the counted steps.
@@ -187,25 +178,24 @@ class Leader(Rank):
             steps: Steps to count now. With an accelerator, these are earlier steps whose token counts have arrived.
 
         Returns:
-            False when training should end: ``global_step`` has reached ``total_steps``, or the syncer says so. Then
-            call ``finish``.
+            False if ``global_step`` has reached ``total_steps`` or the syncer has ended training. Then call ``finish``.
 
         Raises:
-            LearnerRefusedError: another process has taken this learner's place.
-            UnsupportedError: the optimizer undoes what is merged.
+            LearnerRefusedError: Another process has replaced this learner.
+            UnsupportedError: The optimizer undoes merged updates.
         """
         began_at = time.monotonic()
         exchange = self._exchange
         progress = self._exchange.progress
-        if seen := self._undone.after_step():
-            exchange.do_later(partial(self._judge, seen))
+        if seen := self._overwrite_check.after_step():
+            exchange.do_later(partial(self._check_overwrite, seen))
         exchange.step(loss)
         word = Word.FAILED if exchange.fatal is not None else Word.STOP if self._is_over else Word.GO_ON
         word = self._boundary(Plan(word, exchange.plan(self._ranks.room), steps=steps, tokens=tokens)).word
         if progress.halts:
-            self._until(self._halting)
+            self._until(self._replay_paused)
             word = Word.STOP if progress.stopped else word
-        self._undone.after_merges()
+        self._overwrite_check.after_merges()
         if word is Word.FAILED:
             exchange.check()
         self._show_notices()
@@ -235,7 +225,7 @@ class Leader(Rank):
         if self._exchange.progress.has_trained:
             self._exchange.send(self._exchange.progress.report())
         has_data = self._until(partial(self._waits_for_data, WaitLog(self.learner_id))) is Word.DONE
-        self._undone.after_merges()
+        self._overwrite_check.after_merges()
         self._exchange.begin()  # the wait is not part of the next step's time
         return has_data
 
@@ -265,31 +255,30 @@ class Leader(Rank):
     def tell_evaluation(self, loss: float | None, score: float | None) -> None:
         self._exchange.send(ms.Evaluated(outer_step=self.global_step, loss=loss, score=score))
 
-    def _halting(self) -> Word:
-        """In a replay: all that happened at this step happens before the next one."""
+    def _replay_paused(self) -> Word:
+        """Pause a replay until all events of this step have happened."""
         self._exchange.check()
         if self.interrupted:
             return Word.GIVE_UP
         return Word.GO_ON if self._exchange.progress.halts else Word.DONE
 
     def metrics(self) -> dict[str, float]:
-        """How this learner is doing in the run (:meth:`hf_diloco.learner.exchange.Exchange.metrics`)."""
+        """Return the metrics of :meth:`hf_diloco.learner.exchange.Exchange.metrics`."""
         return self._exchange.metrics()
 
     def _settle(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
         self._exchange.settle(agreed.steps, agreed.tokens, done)
 
     def _apply(self, operation: Operation) -> Snapshot | None:
-        # Any optimizer that goes on undoes a merge that took back a step or two, as `overwrite` does all the time.
+        # Ordinary training also reverses a merge that only discarded a step or two, as `overwrite` always does.
         welcome = self._welcome
-        can_tell = welcome is not None and welcome.on_arrival == "carry" and welcome.sync_every >= LEAST_SYNC_EVERY
-        if self._exchange.progress.has_trained and can_tell:
-            self._undone.before_merge(self._fragments[operation.fragment_index])
+        is_detectable = welcome is not None and welcome.on_arrival == "carry" and welcome.sync_every >= LEAST_SYNC_EVERY
+        if self._exchange.progress.has_trained and is_detectable:
+            self._overwrite_check.before_merge(self._fragments[operation.fragment_index])
         return super()._apply(operation)
 
-    def _judge(self, seen: Download) -> None:
-        """Whether the last step has kept what was merged before it; in the background."""
-        if self._undone.judge(seen):
+    def _check_overwrite(self, seen: Download) -> None:
+        if self._overwrite_check.judge(seen):
             name = type(self._optimizer).__name__ if self._optimizer is not None else "the optimizer"
             raise UnsupportedError(
                 f"{name} undoes merged updates: each step restores the weights from a copy that hf-diloco cannot "
@@ -298,7 +287,7 @@ class Leader(Rank):
             )
 
     def _until(self, ended: Callable[[], Word]) -> Word:
-        """Boundary after boundary until ``ended`` says how the wait is over; all ranks then stand at the same one."""
+        """Process boundaries until ``ended`` ends the wait. All ranks return at the same boundary."""
         failure: Exception | None = None
         while True:
             try:
@@ -309,7 +298,7 @@ class Leader(Rank):
             room = self._ranks.room if word is Word.GO_ON else 0
             agreed = self._boundary(Plan(word, self._exchange.plan(room))).word
             if word is not Word.GO_ON and self._ranks.size > 1:
-                agreed = self._boundary(Plan()).word  # that at which all know it
+                agreed = self._boundary(Plan()).word  # the boundary at which all ranks know it
             if agreed is Word.FAILED:
                 self._exchange.check()
                 assert failure is not None
@@ -329,20 +318,14 @@ class Leader(Rank):
         for text in self._exchange.notices():
             warnings.warn(text, DiLoCoWarning, stacklevel=3)
 
-    # ----------------------------------------------------------------------------------------------------- the end
-
     def finish(self, *, interrupted: Callable[[], bool] = never) -> bool:
-        """Wait for the final global values; then the model holds them.
+        """Keep merging until the run ends, then load the final global parameters into the model.
 
-        Goes on answering until the last fragment is merged. Blocks while other learners still train, at most the
-        run's ``finish_wait_seconds``, and while the syncer is away.
-
-        Args:
-            interrupted: looked at while waiting.
+        This waits up to the run's ``finish_wait_seconds`` for other learners, and for a disconnected syncer.
 
         Returns:
-            False if it was interrupted, or the syncer was away for ``lost_timeout_seconds`` (and a warning was given);
-            the model then keeps its local values.
+            False if ``interrupted`` returned True, or the syncer was unreachable for ``lost_timeout_seconds`` (with a
+            warning). The model then keeps its local parameters.
         """
         self._interrupted = interrupted
         logger.info("[learner %d · step %d] done; waiting for the final parameters", self.learner_id, self.global_step)
@@ -382,12 +365,12 @@ class Leader(Rank):
         return Word.GO_ON
 
     def leave(self, reason: str, *, drain_seconds: float = 0.0, for_good: bool = True) -> None:
-        """Take leave before the run is over; the others go on. The model keeps its local values.
+        """Flush unmerged steps and disconnect before the run ends. The model keeps its local parameters.
 
         Args:
-            reason: for the syncer's log.
-            for_good: False if it is to be started again: a run that all have left for good is over.
-            drain_seconds: how long to wait until all is merged; what is not merged by then is lost to the run.
+            reason: Shown in the syncer's log.
+            drain_seconds: How long to wait for the merges. Steps that are not merged by then are lost.
+            for_good: False if this learner will restart. A run ends once all learners have left permanently.
         """
         self._flush()
         if drain_seconds > 0 or self._ranks.size > 1:
@@ -398,7 +381,6 @@ class Leader(Rank):
         self._say_goodbye(ms.Goodbye(reason=reason, for_good=for_good))
 
     def _drain(self, reason: str, deadline: float) -> None:
-        """Have everything merged that is not, and apply the result."""
 
         exchange = self._exchange
         progress = self._exchange.progress
@@ -417,12 +399,12 @@ class Leader(Rank):
             logger.info("[learner %d] all steps are merged", self.learner_id)
 
     def _say_goodbye(self, goodbye: ms.Goodbye) -> None:
-        self._exchange.send(self._exchange.progress.report())  # what became of the last tokens
+        self._exchange.send(self._exchange.progress.report())  # the final token counts
         self._exchange.send_last(goodbye)
         self._exchange.close(drain_seconds=_GOODBYE_SECONDS)
-        self._ranks.share(b"")  # the others stay until nothing is on its way from them any more
+        self._ranks.share(b"")  # the other ranks wait here until their transfers are complete
 
     def close(self) -> None:
-        """As a rank does; and the link."""
+        """Close the connection and the process groups."""
         self._exchange.close()
         super().close()

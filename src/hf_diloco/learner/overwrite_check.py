@@ -1,4 +1,4 @@
-"""Does the next step keep what was merged? An optimizer that writes copies of the weights back undoes it."""
+"""Detects an optimizer that undoes merges by writing its own copy of the weights back."""
 
 from __future__ import annotations
 
@@ -12,41 +12,38 @@ from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.model.zero import is_zero
 
-LEAST_SYNC_EVERY = 4  # H from which on it can be told
-_MOST_VALUES, _FEWEST_VALUES = 512, 64  # of a tensor that are looked at; with too few, chance would have a say
+LEAST_SYNC_EVERY = 4  # the smallest H at which this is detectable
+_MAX_SAMPLE, _MIN_SAMPLE = 512, 64  # values sampled from a tensor; with fewer, chance would matter
 _IN_A_ROW = 5
 
 
 class Undone:
-    """Compares some values before a merge, after it, and after the next step.
+    """Compares sampled values before a merge, after it and after the next step, without waiting for the device.
 
-    A merge counts as undone if the step took the values back to within half the way from where they had been. A step
-    that starts from the merged values would have to be the very opposite of the merge to do that.
-
-    Nothing waits for a GPU: what was seen is judged when it has arrived.
+    A merge counts as undone if the step reverses more than half of it, which an ordinary step is unlikely to do.
     """
 
     def __init__(self, trainable: Mapping[str, Tensor]) -> None:
         self._trainable = trainable
-        self._values: Tensor | None = None  # those that are looked at; None while no merge is
+        self._values: Tensor | None = None  # the sample; None while no merge is being checked
         self._before = self._after = torch.empty(0)
         self._num_undone = 0  # in a row
 
     def before_merge(self, fragment: Fragment) -> None:
-        """Part of the model is about to change; of several parts at one boundary the first is looked at."""
+        """Sample a fragment that is about to change. Only the first one of each boundary is checked."""
         if self._values is None:
             largest = max(fragment.slices, key=lambda piece: piece.num_parameters)
-            self._values = _some_of(self._trainable[largest.name])
+            self._values = _sample(self._trainable[largest.name])
             if self._values is not None:
                 self._before = self._values.to(torch.float32, copy=True)
 
     def after_merges(self) -> None:
-        """All that was due at this boundary is in the model."""
+        """Sample again, after all merges of this boundary."""
         if self._values is not None:
             self._after = self._values.to(torch.float32, copy=True)
 
     def after_step(self) -> Download | None:
-        """The optimizer has made a step since: what it has done, for :meth:`judge`; None if nothing had been merged."""
+        """Start downloading the step's effect for :meth:`judge`. Returns None if no merge preceded it."""
         if self._values is None:
             return None
         merged = self._after - self._before
@@ -55,17 +52,17 @@ class Undone:
         return Download(torch.stack([merged.norm(), left.norm()]))
 
     def judge(self, seen: Download) -> bool:
-        """Whether this optimizer undoes what is merged; waits for what was seen, and may be called by any thread."""
+        """Return whether the optimizer undoes merges. This waits for the download, and may run in any thread."""
         merged, left = seen.result().tolist()
         self._num_undone = self._num_undone + 1 if left < merged / 2 else 0
         return self._num_undone >= _IN_A_ROW
 
 
-def _some_of(tensor: Tensor) -> Tensor | None:
-    """A view of some of the values that this process holds; None if they are too few, or out of reach."""
-    if is_zero(tensor):  # DeepSpeed has copies, and they are written
+def _sample(tensor: Tensor) -> Tensor | None:
+    """Return a strided view of this rank's values, or None if they are too few or inaccessible."""
+    if is_zero(tensor):  # DeepSpeed's copies are known and updated
         return None
     held = (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach()
-    if not held.is_contiguous() or held.numel() < _FEWEST_VALUES:
+    if not held.is_contiguous() or held.numel() < _MIN_SAMPLE:
         return None
-    return held.view(-1)[:: -(-held.numel() // _MOST_VALUES)]
+    return held.view(-1)[:: -(-held.numel() // _MAX_SAMPLE)]

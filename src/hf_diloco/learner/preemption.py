@@ -1,4 +1,4 @@
-"""Notices that this process is to end soon, so that the learner can ship what it has, take leave and save."""
+"""Detects preemption, so that the learner can flush its steps, disconnect and save."""
 
 from __future__ import annotations
 
@@ -20,23 +20,22 @@ from hf_diloco.processes.guard import is_launcher
 
 logger = logging.getLogger(__name__)
 
-_SAME_REQUEST_SECONDS = 3.0  # SIGTERM to all processes of a job, and passed on by a launcher, comes twice
+_SAME_REQUEST_SECONDS = 3.0  # a SIGTERM sent to a whole job arrives twice if a launcher forwards it
 
 
 class Preemption:
-    """Watches for SIGTERM, and for the end of the launcher that started this process.
+    """Watches for SIGTERM and for the exit of this process's launcher.
 
-    ``accelerate launch`` does not pass SIGTERM on: it dies, and the script lives on without it. So a script whose
-    launcher is gone is taken to be preempted, too. A parent that is no launcher may end as it likes (the shell of
-    ``nohup python train.py &`` does).
+    ``accelerate launch`` dies on SIGTERM without forwarding it, so its exit counts as preemption. The exit of any other
+    parent does not, which allows ``nohup python train.py &``.
 
-    The handler only takes note. A handler that was there before is called as well; what it raises waits for
-    :meth:`exit`. A second SIGTERM ends the process at once. SIGTERM stays as it was in a thread other than the main
-    one, where Python allows no handlers, and where it is ignored or handled by something that is not Python.
+    The handler only records the signal and calls the previous handler, whose exception is deferred to :meth:`exit`. A
+    second SIGTERM kills the process. No handler is installed outside the main thread, or if SIGTERM is ignored or
+    handled by native code.
 
     Args:
-        is_training: whether, with this frame being executed, somebody will still look at ``reason``. Training may
-            have ended by an exception without any word to us: then SIGTERM does what it did before.
+        is_training: Returns whether the given frame belongs to a loop that will check ``reason``. If not, training has
+            ended with an exception, and SIGTERM has its previous effect.
     """
 
     def __init__(self, is_training: Callable[[FrameType | None], bool]) -> None:
@@ -44,10 +43,10 @@ class Preemption:
         self._signalled_at: float | None = None
         self._raised: BaseException | None = None
         self._launcher: int | None = None
-        self._watches = False
+        self._is_watching = False
 
     def watch(self) -> None:
-        """Begin; :meth:`end` undoes it."""
+        """Start watching, until :meth:`end`."""
         if threading.current_thread() is not threading.main_thread():
             return
         parent = os.getppid()
@@ -56,20 +55,20 @@ class Preemption:
         if self._previous == signal.SIG_DFL or callable(self._previous):
             signal.signal(signal.SIGTERM, self._on_signal)
             spare()
-            self._watches = True
+            self._is_watching = True
 
     def end(self) -> None:
         """Stop watching. Idempotent."""
         self._launcher = None
-        if self._watches and threading.current_thread() is threading.main_thread():
-            self._watches = False
+        if self._is_watching and threading.current_thread() is threading.main_thread():
+            self._is_watching = False
             spare_no_more()
-            if signal.getsignal(signal.SIGTERM) == self._on_signal:  # and not somebody else's by now
+            if signal.getsignal(signal.SIGTERM) == self._on_signal:  # unless it was replaced since
                 signal.signal(signal.SIGTERM, self._previous)
 
     @property
     def reason(self) -> str | None:
-        """Why this process is to end; None if it is not."""
+        """The cause of the preemption, or None."""
         if self._signalled_at is not None:
             return "SIGTERM"
         if self._launcher is not None and os.getppid() != self._launcher:
@@ -80,27 +79,23 @@ class Preemption:
         return self.reason is not None
 
     def exit(self) -> NoReturn:
-        """End the process with exit code 0, or as the handler that was there before wanted it.
-
-        Raises:
-            SystemExit: or what that handler raised.
-        """
+        """Raise the previous handler's exception, or else ``SystemExit(0)``."""
         raise self._raised or SystemExit(0)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         now = time.monotonic()
-        if not self._watches or not self._is_training(frame):
+        if not self._is_watching or not self._is_training(frame):
             if signal.getsignal(number) == self._on_signal:
                 self.end()
                 signal.signal(number, self._previous)
                 os.kill(os.getpid(), number)
-            elif callable(self._previous):  # a later handler calls this one: a signal would only come back to that
+            elif callable(self._previous):  # a later handler called this one, so a new signal would loop
                 self._previous(number, frame)
             return
         if self._signalled_at is not None and now - self._signalled_at > _SAME_REQUEST_SECONDS:
             signal.signal(number, signal.SIG_DFL)
             os.kill(os.getpid(), number)
-            os._exit(128 + number)  # PID 1 of a container survives what it has no handler for
+            os._exit(128 + number)  # PID 1 of a container ignores signals without a handler
         self._signalled_at = self._signalled_at or now
         if callable(self._previous):
             try:
@@ -117,31 +112,30 @@ def _is_launcher(pid: int) -> bool:
 
 
 _NAME = "_set_worker_signal_handlers"
-_torch_sets: Any = None
+_original: Any = None
 _exiting: mmap.mmap | None = None
 
 
 def spare() -> None:
-    """From now on, workers that are forked ignore SIGTERM. Idempotent."""
-    global _torch_sets, _exiting
+    """Make DataLoader workers forked from now on ignore SIGTERM until this process exits. Idempotent."""
+    global _original, _exiting
     if not hasattr(signal_handling, _NAME) or getattr(signal_handling, _NAME) is _set_worker_signal_handlers:
         return
     if _exiting is None:
         _exiting = mmap.mmap(-1, 1)
-        atexit.register(_say_that_we_exit, os.getpid())  # runs before multiprocessing's, which sends SIGTERM and joins
-    _torch_sets = getattr(signal_handling, _NAME)
+        atexit.register(_announce_exit, os.getpid())  # runs before multiprocessing's, which sends SIGTERM and joins
+    _original = getattr(signal_handling, _NAME)
     setattr(signal_handling, _NAME, _set_worker_signal_handlers)
 
 
 def spare_no_more() -> None:
-    """Undo :func:`spare` for workers to come. Idempotent."""
+    """Undo :func:`spare` for future workers. Idempotent."""
     if getattr(signal_handling, _NAME, None) is _set_worker_signal_handlers:
-        setattr(signal_handling, _NAME, _torch_sets)
+        setattr(signal_handling, _NAME, _original)
 
 
 def _set_worker_signal_handlers() -> None:
-    """In the worker, in the place of torch's."""
-    _torch_sets()
+    _original()
     signal.signal(signal.SIGTERM, _on_sigterm)
 
 
@@ -151,6 +145,6 @@ def _on_sigterm(*_: object) -> None:
         os._exit(0)
 
 
-def _say_that_we_exit(pid: int) -> None:
+def _announce_exit(pid: int) -> None:
     if _exiting is not None and os.getpid() == pid:
         _exiting[0] = 1

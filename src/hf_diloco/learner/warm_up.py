@@ -1,4 +1,4 @@
-"""A short warm-up of the inner learning rate, for an optimizer that begins in the middle of a run without state."""
+"""A short learning-rate warm-up for an inner optimizer that joins mid-run without state."""
 
 from __future__ import annotations
 
@@ -10,40 +10,34 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-MOST_STEPS = 20  # what no warm-up costs is over after about ten (benchmarks/rejoin.py)
+MOST_STEPS = 20  # the loss spike without a warm-up lasts about ten steps (benchmarks/rejoin.py)
 
-_END = "_hf_diloco_end_warm_up"  # attribute of an optimizer, so that who comes next finds it
+_END = "_hf_diloco_end_warm_up"  # attribute of the optimizer, so that a later warm-up can end this one
 
 
 def has_learned(optimizer: Any) -> bool:
-    """Whether this rank's part of the optimizer has state of its own, of whatever kind the optimizer is.
-
-    State of zeros is none, nor are counters alone: some optimizers have them before their first step.
-    """
+    """Return whether this rank's optimizer has state. Zeros and counters, which may precede any step, do not count."""
     for entry in getattr(optimizer, "state", {}).values():
         for value in entry.values():
             part = value.to_local() if isinstance(value, DTensor) else value
             if not torch.is_tensor(part) or part.dim() == 0:
                 continue
-            if type(part) is not Tensor or bool(part.any()):  # what is quantized cannot be looked at
+            if type(part) is not Tensor or bool(part.any()):  # quantized state cannot be inspected
                 return True
     return False
 
 
 def warm_up_steps(optimizer: Optimizer) -> int:
-    """How many steps: as many as the second moments average over, 1 / (1 - beta2), but not more than 20.
-
-    Until then the estimate of the gradients' size is a guess from few samples, and steps come out too large.
-    """
+    """Return 1 / (1 - beta2), at most 20. Until then the second moments are noisy, and steps come out too large."""
     betas = [group["betas"][1] for group in optimizer.param_groups if "betas" in group]
     return min([MOST_STEPS, *(round(1 / (1 - min(float(beta), 0.9999))) for beta in betas)])
 
 
 def warm_up(optimizer: Optimizer) -> int:
-    """Multiply the learning rate of the next n steps by 1/n, 2/n, ..., whatever the schedule sets it to; returns n.
+    """Multiply the learning rate of the next n steps by 1/n, 2/n, ..., and return n.
 
-    Only while the step is made: what schedulers and loggers see is the schedule's own rate. It goes on if the learner
-    that began it ends and another one takes the optimizer. A second one replaces it.
+    The factor applies only inside ``optimizer.step``, so schedulers and loggers see the scheduled rate. The warm-up
+    outlives the learner that started it. A second one replaces it.
     """
     num_steps = warm_up_steps(optimizer)
     num_done = 0
@@ -71,11 +65,9 @@ def warm_up(optimizer: Optimizer) -> int:
 def around_steps(
     optimizer: Any, *, before: Callable[[], None] = lambda: None, after: Callable[[], None]
 ) -> Callable[[], None]:
-    """Call ``before`` and ``after`` around each step, until what is returned is called, in a step or between two.
+    """Call ``before`` and ``after`` around each step, including skipped ones, until the returned function is called.
 
-    They are also called for a step that is then skipped inside, because gradients overflowed. DeepSpeed's ZeRO
-    optimizers are none of torch's and have no hooks, and one step of theirs may be several of the optimizer within:
-    there the method is wrapped.
+    DeepSpeed's ZeRO optimizers have no hooks and may step their inner optimizer repeatedly, so ``step`` is wrapped.
     """
     calls: list[Callable[[], None]] = [before, after]
 
@@ -96,5 +88,5 @@ def around_steps(
             return result
 
         optimizer.step = watched
-    # Hooks and wrapper stay: torch may be on its way through its hooks, and another wrapper may be around this one.
+    # The hooks and the wrapper stay, because torch may be iterating over them or another wrapper may surround ours.
     return calls.clear

@@ -1,4 +1,4 @@
-"""Copies of the weights that an optimizer keeps: a merge that does not reach them is undone by the next step."""
+"""An optimizer's copies of the weights. The next step would undo a merge that did not update them."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from torch.distributed.tensor import DTensor
 
 from hf_diloco.model.stored import Rows, Stored
 
-_LOOKED_AT = 1024  # values of a tensor, to tell whether it is a copy of the weights
+_SAMPLE_SIZE = 1024  # values compared to tell whether a tensor is a copy of the weights
 
 
 class Copies:
-    """Finds them in an optimizer's state, if it is one of torch's kind."""
+    """Finds the copies in the state of a ``torch.optim.Optimizer``."""
 
     def __init__(self, optimizer: object) -> None:
         self._optimizer = optimizer if isinstance(optimizer, torch.optim.Optimizer) else None
@@ -25,7 +25,7 @@ class Copies:
         self._masters: set[str] | None = None  # keys of the state; known after the first step
 
     def of(self, tensor: Tensor) -> list[Tensor]:
-        """Those of this parameter, whole or sharded as it is."""
+        """Return a parameter's copies, which are sharded like the parameter."""
         state = self._optimizer.state.get(tensor) if self._optimizer is not None else None
         if not state:
             return []
@@ -36,7 +36,7 @@ class Copies:
         return [state[key] for key in self._masters if key in state]
 
     def toward_average(self, tensor: Tensor) -> tuple[Tensor, float] | None:
-        """Of a schedule-free optimizer that trains: z, and how far toward it x is from y, which is the parameter."""
+        """For a schedule-free optimizer in training mode, return z and the weight w with x = y + w (z - y)."""
         copies = self.of(tensor)
         if not copies or not self._is_schedule_free(tensor) or not self._group(tensor)["train_mode"]:
             return None
@@ -46,32 +46,32 @@ class Copies:
 
     def _group(self, tensor: Tensor) -> dict[str, Any]:
         assert self._optimizer is not None
-        return self._optimizer.param_groups[self._groups[id(tensor)]]  # by its place: loading a state replaces groups
+        return self._optimizer.param_groups[self._groups[id(tensor)]]  # by index: loading a state replaces the groups
 
     def _is_schedule_free(self, tensor: Tensor) -> bool:
         return id(tensor) in self._groups and "train_mode" in self._group(tensor)
 
     def _find_masters(self) -> set[str]:
-        """State that is equal to the weights after a step, up to their precision. Gradients and moments never are."""
+        """Return the keys of state that equals the weights up to their precision, as gradients and moments never do."""
         assert self._optimizer is not None
         found: dict[str, bool] = {}
         for tensor in (tensor for group in self._optimizer.param_groups for tensor in group["params"]):
             for key, value in self._optimizer.state.get(tensor, {}).items():
                 is_alike = torch.is_tensor(value) and value.shape == tensor.shape and value.dim() > 0  # `step` has none
                 if is_alike and found.get(key, True):
-                    live = _first(tensor)
-                    copy = _first(value)
-                    if bool(live.any()):  # weights of zero are equal to moments of zero
+                    live = _sample(tensor)
+                    copy = _sample(value)
+                    if bool(live.any()):  # zero weights would match zero moments
                         precision = torch.finfo(tensor.dtype).eps
                         found[key] = torch.allclose(live, copy.to(live.device), rtol=precision, atol=0.0)
         return {key for key, is_copy in found.items() if is_copy}
 
 
 class CopiedTensor(Stored):
-    """A tensor of the model of which an optimizer may keep copies: what is added to it is added to them as well.
+    """A parameter whose changes are also applied to the optimizer's copies.
 
-    Schedule-free optimizers (arXiv 2405.15682) train the model at y = beta x + (1 - beta) z, keep z, and show x, the
-    average over the run, after their ``eval()``. It is x that is read and written here.
+    Schedule-free optimizers (arXiv 2405.15682) train at y = beta x + (1 - beta) z, store z, and expose the average x
+    after ``eval()``. This class reads and writes x.
     """
 
     def __init__(self, stored: Stored, copies: Copies) -> None:
@@ -84,18 +84,17 @@ class CopiedTensor(Stored):
 
     @property
     def copies(self) -> list[Tensor]:
-        """Those that an optimizer keeps in its state."""
         return self._copies.of(self.tensor)
 
     def rows(self, rows: Rows) -> Tensor:
-        """A view; of a schedule-free optimizer that trains, x, which is computed."""
+        """Return a view, or the computed x of a schedule-free optimizer in training mode."""
         live = self._stored.rows(rows)
         toward = self._copies.toward_average(self.tensor)
         return live if toward is None else live.lerp(self._rows_of(toward[0], rows), toward[1])
 
     @contextmanager
     def changing(self, rows: Rows) -> Iterator[Tensor]:
-        """The rows; what has changed when the context ends is carried over to the copies."""
+        """Yield the rows, then add their change to the copies."""
         live = self._stored.rows(rows)
         copies = self._copies.of(self.tensor)
         if not copies:
@@ -113,12 +112,12 @@ class CopiedTensor(Stored):
             live.add_(change)
 
     def reset(self, rows: Rows, values: Tensor) -> None:
-        """Copies and all: y = x = z."""
+        """Set the rows and their copies, so that y = x = z."""
         for tensor in (self.tensor, *self._copies.of(self.tensor)):
             self._rows_of(tensor, rows).copy_(values)
 
     def equals(self, rows: Rows, values: Tensor) -> bool:
-        """Up to the rounding of what is computed."""
+        """Compare the rows, allowing for rounding if x is computed."""
         if self._copies.toward_average(self.tensor) is None:
             return self._stored.equals(rows, values)
         live = self.rows(rows)
@@ -132,6 +131,6 @@ class CopiedTensor(Stored):
         return self._stored.beside(tensor).rows(rows)
 
 
-def _first(tensor: Tensor) -> Tensor:
+def _sample(tensor: Tensor) -> Tensor:
     local = tensor.to_local() if isinstance(tensor, DTensor) else tensor
-    return local.detach().reshape(-1)[:_LOOKED_AT].float()
+    return local.detach().reshape(-1)[:_SAMPLE_SIZE].float()
