@@ -231,3 +231,11 @@ def test_the_computed_permutation_is_complete_and_mixes_sorted_data(size):
     assert sorted(first) == sorted(second) == list(range(size))
     assert first != second
     assert sum(index < size / 2 for index in first[:200]) == pytest.approx(100, abs=25)
+
+
+def test_dataset_is_recognized_by_its_earlier_fingerprint():
+    world = make_world(size=9)
+    world.run()
+    renamed = hello("again", world.spec._replace(dataset="new", alias=world.spec.dataset))
+    assert world.data.objection(0, renamed) is None
+    assert world.data.join(0, renamed, has_started=True).spec.dataset == world.spec.dataset

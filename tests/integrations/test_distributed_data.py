@@ -10,7 +10,7 @@ import pytest
 import torch
 from accelerate import Accelerator
 from tokenizers import Tokenizer, models
-from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
+from torch.utils.data import DataLoader, IterableDataset
 from trainers import Recorder, make_model, make_trainer
 from transformers import PreTrainedTokenizerFast
 
@@ -166,15 +166,6 @@ def test_distribution_off_and_loss_without_logging(run, monkeypatch):
     run.train(trainer)
     assert coverage(run) == run.lines("data") == []
     assert run.syncer.status()["learners"][0]["loss"] == trainer.state.log_history[-1]["train_loss"]
-
-
-def test_a_custom_sampler_is_kept_with_a_warning(run, caplog):
-    run = run()
-    trainer = learner(run, 0, table(3))
-    trainer._get_train_sampler = lambda dataset: WeightedRandomSampler([0, 1, 0], 8)
-    run.train(trainer)
-    assert reads(trainer) == {1: 16}
-    assert "not distributed, because the dataloader uses the sampler WeightedRandomSampler" in caplog.text
 
 
 def test_an_empty_stream_is_an_error_before_joining(run):

@@ -15,7 +15,7 @@ from hf_diloco.core.spans import Span, Spans
 
 UNLIMITED = 1 << 52  # more positions or steps than any run has
 
-Order = Literal["random", "sequential", "by_length", "stream"]
+Order = Literal["random", "sequential", "by_length", "sampler", "stream"]
 
 
 class DataSpec(NamedTuple):
@@ -30,6 +30,7 @@ class DataSpec(NamedTuple):
     start: int = 0  # positions that the checkpoint this learner resumes from was trained on
     num_workers: int = 0  # DataLoader workers of a stream
     worker_batch_size: int = 1  # examples that each worker yields in its turn
+    alias: str = ""  # the fingerprint that earlier builds gave this dataset, if it differs
 
     def position_after(self, num_steps: int) -> int:
         """Return the position that a single learner reaches in ``num_steps`` steps."""

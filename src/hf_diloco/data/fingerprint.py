@@ -8,8 +8,9 @@ import random
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import fields, is_dataclass
+from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import datasets
 import numpy as np
@@ -20,14 +21,26 @@ from hf_diloco.errors import ConfigError
 _NUM_SAMPLES = 32
 
 
+class Fingerprints(NamedTuple):
+    """The names of a dataset."""
+
+    current: str
+    alias: str  # with unrounded Python floats, as earlier builds stored it; empty if that is the same
+
+
 def table_fingerprint(dataset: Any) -> str:
     """Fingerprint a map-style dataset. Values that change between two reads, such as augmented images, are ignored."""
+    return table_fingerprints(dataset).current
+
+
+def table_fingerprints(dataset: Any) -> Fingerprints:
+    """Return :func:`table_fingerprint` with its alias."""
     if isinstance(dataset, datasets.Dataset):
         dataset = dataset.with_format(None)
     size = len(dataset)
     indices = sorted({(size - 1) * sample // (_NUM_SAMPLES - 1) for sample in range(_NUM_SAMPLES)})
     first, second = (_digests((dataset[index] for index in indices), seed=0) for _ in range(2))
-    return _combine(size, {name: digest for name, digest in first.items() if second.get(name) == digest})
+    return _combine(size, {key: digest for key, digest in first.items() if second.get(key) == digest})
 
 
 def stream_fingerprint(dataset: Any) -> str | None:
@@ -36,6 +49,12 @@ def stream_fingerprint(dataset: Any) -> str | None:
     Raises:
         ConfigError: The stream is empty.
     """
+    fingerprints = stream_fingerprints(dataset)
+    return fingerprints.current if fingerprints else None
+
+
+def stream_fingerprints(dataset: Any) -> Fingerprints | None:
+    """Return :func:`stream_fingerprint` with its alias."""
     if any(isinstance(value, Iterator) for value in (dataset, *vars(dataset).values())):
         return None  # reading it would use examples up
     # `datasets` seeds its own shuffling. Any other stream may draw its order from the global generators.
@@ -52,18 +71,22 @@ def _head(dataset: Any) -> Iterator[Any]:
     yield from islice(copy.copy(dataset), _NUM_SAMPLES)  # the original may count its epochs in __iter__
 
 
-def _digests(examples: Iterator[Any], seed: int) -> dict[str, bytes]:
-    """Return one digest for each column."""
-    digests: dict[str, bytes] = {}
-    with _seeded(seed):
+def _digests(examples: Iterator[Any], seed: int) -> dict[tuple[str, bool], bytes]:
+    """Return two digests for each column, by name and by whether Python floats are exact."""
+    digests: dict[tuple[str, bool], bytes] = {}
+    with seeded(seed):
         for example in examples:
             columns = dict(enumerate(example)) if isinstance(example, tuple) else example
             for name, value in columns.items() if isinstance(columns, Mapping) else [("", columns)]:
-                digests[str(name)] = hashlib.blake2b(digests.get(str(name), b"") + _content(value)).digest()
+                for key in ((str(name), False), (str(name), True)):
+                    digests[key] = hashlib.blake2b(digests.get(key, b"") + _content(value, key[1])).digest()
     return digests
 
 
-def _content(value: Any) -> bytes:
+def _content(value: Any, exact: bool) -> bytes:
+    content = partial(_content, exact=exact)
+    if not exact and (floats := _floats(value)):
+        value = np.array(floats, dtype=float)
     if value is None or isinstance(value, str | bytes | int | float):
         return repr(value).encode()
     if isinstance(value, torch.Tensor):
@@ -71,18 +94,30 @@ def _content(value: Any) -> bytes:
         value = (value.float() if value.is_floating_point() else value).numpy()
     if isinstance(value, np.ndarray):
         if value.dtype.kind == "f":  # the last bits of computed features differ between processors
-            return _content([f"{number:.3g}" for number in value.ravel()[:: max(value.size // 16, 1)]])
-        return _content(value.tolist()) if value.dtype.hasobject else value.tobytes()
+            return content([f"{number:.3g}" for number in value.ravel()[:: max(value.size // 16, 1)]])
+        return content(value.tolist()) if value.dtype.hasobject else value.tobytes()
     if isinstance(value, Mapping):
-        return _content([value[key] for key in sorted(value, key=str) if key != "path"])
+        return content([value[key] for key in sorted(value, key=str) if key != "path"])
     if isinstance(value, list | tuple):
-        return b"[" + b",".join(map(_content, value)) + b"]"
+        return b"[" + b",".join(map(content, value)) + b"]"
     if is_dataclass(value):
-        return _content([getattr(value, field.name) for field in fields(value)])
+        return content([getattr(value, field.name) for field in fields(value)])
     if hasattr(value, "tobytes"):  # images and NumPy scalars
         return bytes(value.tobytes())
     attributes = getattr(value, "__dict__", {}).items()
-    return _content({name: item for name, item in attributes if _is_plain(item)})
+    return content({name: item for name, item in attributes if _is_plain(item)})
+
+
+def _floats(value: Any) -> list[Any]:
+    """Flatten a float or nested lists of floats. Any other value gives an empty list."""
+    if not isinstance(value, list | tuple):
+        return [value] if isinstance(value, float | np.floating) else []
+    floats = []
+    for item in value:
+        if not (found := _floats(item)):
+            return []
+        floats += found
+    return floats
 
 
 def _is_plain(value: Any) -> bool:
@@ -92,16 +127,20 @@ def _is_plain(value: Any) -> bool:
     return isinstance(value, str | int | float | torch.Tensor | np.ndarray)
 
 
-def _combine(size: int, digests: Mapping[str, bytes]) -> str:
-    return hashlib.blake2b(repr((size, sorted(digests.items()))).encode(), digest_size=6).hexdigest()
+def _combine(size: int, digests: Mapping[tuple[str, bool], bytes]) -> Fingerprints:
+    def name(exact: bool) -> str:
+        columns = sorted((column, digest) for (column, is_exact), digest in digests.items() if is_exact == exact)
+        return hashlib.blake2b(repr((size, columns)).encode(), digest_size=6).hexdigest()
+
+    return Fingerprints(name(False), "" if name(True) == name(False) else name(True))
 
 
 @contextmanager
-def _seeded(seed: int) -> Iterator[None]:
+def seeded(seed: int) -> Iterator[None]:
     """Seed the global generators, and restore them afterwards."""
     states = random.getstate(), np.random.get_state(), torch.get_rng_state()
     random.seed(seed)
-    np.random.seed(seed)
+    np.random.seed(seed % 2**32)
     torch.default_generator.manual_seed(seed)
     try:
         yield

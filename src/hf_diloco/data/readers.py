@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import chain, cycle, islice
@@ -14,6 +15,7 @@ from torch.utils.data import DataLoader
 from hf_diloco.core.data_records import DataPlan, DataSpec
 from hf_diloco.core.spans import Span, SpanQueue, Spans, size_of
 from hf_diloco.data.orders import epoch_order
+from hf_diloco.data.sampler_order import SamplerOrder
 from hf_diloco.errors import ConfigError
 
 _T = TypeVar("_T")
@@ -32,6 +34,8 @@ class Source:
     rank: int = 0
     num_ranks: int = 1
     lengths: Sequence[int] = ()  # of the examples, for length grouping
+    order: SamplerOrder | None = None  # of a sampler that ``spec`` cannot describe
+    first_items: tuple[str, ...] = ()  # identify this rank's order or batches, if the fingerprint does not
     device: Any = None
     non_blocking: bool = False
     warmup_steps: int = 0  # of the learning-rate schedule, if given as a number of steps
@@ -45,6 +49,13 @@ class Source:
     def worker_options(self) -> dict[str, Any]:
         """Return the DataLoader arguments that configure its workers."""
         return {name: getattr(self.loader, name) for name in _WORKER_OPTIONS}
+
+
+def with_batches(loader: DataLoader[Any], batches: Iterable[Any]) -> DataLoader[Any]:
+    """Return a copy of a dataloader, of the same class, that takes its indices from ``batches``."""
+    loader = copy.copy(loader)
+    vars(loader).update({"sampler" if loader.batch_sampler is None else "batch_sampler": batches, "_iterator": None})
+    return loader
 
 
 class Batch(NamedTuple):
@@ -66,7 +77,11 @@ class TableReader:
         self.num_prefetched = source.loader.num_workers * (source.loader.prefetch_factor or 0)  # batches
         self._source = source
         self._sampler = _QueueSampler(source, plan.spec, self.queue)
-        self._loader: Iterable[Any] = DataLoader(
+        self._loader: Iterable[Any]
+        if source.order is not None:
+            self._loader = with_batches(source.loader, self._sampler)
+            return
+        self._loader = DataLoader(
             source.dataset,
             batch_sampler=self._sampler,
             collate_fn=source.loader.collate_fn,
@@ -97,20 +112,33 @@ class _QueueSampler:
         self._source = source
         self._spec = spec
         self._queue = queue
-        self._order = lru_cache(2)(partial(epoch_order, spec, size=len(source.dataset), lengths=source.lengths))
+        self._lookup = lru_cache(2)(partial(_lookup, source, spec))
         self._epoch, self._span = spec.epoch_at(0)
 
     def start_epoch(self) -> int:
         self._epoch, self._span = self._spec.epoch_at(self._queue.head)
         return self._epoch
 
-    def __iter__(self) -> Iterator[list[int]]:
-        order, (first, last) = self._order(self._epoch), self._span
-        while spans := self._queue.take(self._source.batch_size, self._span):
+    def __iter__(self) -> Iterator[Any]:
+        source, lookup, (first, last) = self._source, self._lookup(self._epoch), self._span
+        while spans := self._queue.take(source.batch_size, self._span):
             offsets = [position - first for span in spans for position in range(*span)]
-            own, num_padded = self._source.own_part(offsets, cycle(range(last - first)))
+            if source.order is not None and source.order.is_per_rank:
+                own = [offset // source.num_ranks for offset in offsets if offset % source.num_ranks == source.rank]
+                own = own or [offsets[0] // source.num_ranks]
+                num_padded = max(source.num_ranks - len(offsets), 0)
+            else:
+                own, num_padded = source.own_part(offsets, cycle(range(last - first)))
             self.in_flight.append((spans, num_padded))
-            yield list(map(order, own))
+            yield lookup(own)
+
+
+def _lookup(source: Source, spec: DataSpec, epoch: int) -> Callable[[Sequence[int]], Any]:
+    """Return the function from offsets in an epoch to the indices of a batch."""
+    if source.order is not None:
+        return source.order.lookup(spec.seed, epoch)
+    order = epoch_order(spec, epoch, len(source.dataset), source.lengths)
+    return lambda offsets: list(map(order, offsets))
 
 
 class StreamReader:

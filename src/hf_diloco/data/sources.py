@@ -1,8 +1,9 @@
-"""Find out what a prepared dataloader reads, and whether its data can be distributed."""
+"""Find out what a dataloader reads, and whether its data can be distributed."""
 
 from __future__ import annotations
 
 from collections.abc import Sized
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -13,25 +14,37 @@ from accelerate.data_loader import (
     DataLoaderShard,
     IterableDatasetShard,
     SeedableRandomSampler,
+    SkipBatchSampler,
 )
-from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler, SubsetRandomSampler
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    SubsetRandomSampler,
+)
 
 from hf_diloco.core.data_records import DataSpec, Order
-from hf_diloco.data.fingerprint import stream_fingerprint, table_fingerprint
+from hf_diloco.data.custom_loaders import (
+    NotDistributableError,
+    batch_stream_source,
+    follows_its_sampler,
+    sampler_source,
+)
+from hf_diloco.data.fingerprint import stream_fingerprints, table_fingerprints
 from hf_diloco.data.readers import Source
 from hf_diloco.errors import ConfigError
 
-
-class NotDistributableError(Exception):
-    """The dataloader must keep its own sampling. The message says why."""
+__all__ = ["NotDistributableError", "source_of"]
 
 
 def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stream: Any = None) -> Source:
     """Describe a training dataloader.
 
     Args:
-        loader: The dataloader, as returned by ``accelerator.prepare``.
-        accelerator: The accelerator that prepared it.
+        loader: The dataloader, which need not be prepared by Accelerate.
+        accelerator: The learner's accelerator.
         batches_per_step: The number of gradient accumulation steps.
         stream: The iterable dataset before Accelerate split it over ranks, if known.
 
@@ -39,24 +52,42 @@ def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stre
         NotDistributableError: Distribution would change what the dataloader samples.
         ConfigError: The dataset has no batch.
     """
-    if type(loader) not in (DataLoaderShard, DataLoaderDispatcher):
+    # Ranks that hold parts of one model read the same batches.
+    group_size = getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1)
+    rank = accelerator.process_index // group_size
+    num_ranks = accelerator.num_processes // group_size
+    if issubclass(type(loader), DataLoaderShard | DataLoaderDispatcher):
+        source = _prepared_source(loader, batches_per_step, rank, num_ranks, stream)
+        device = getattr(loader, "device", accelerator.device)
+        return replace(source, device=device, non_blocking=accelerator.non_blocking)
+    if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
+        sampler = _sampler_of(loader)
+        if follows_its_sampler(loader, sampler):
+            return sampler_source(loader, sampler, batches_per_step, rank=rank, num_ranks=num_ranks, is_per_rank=True)
+    return batch_stream_source(loader, batches_per_step)
+
+
+def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: int, stream: Any) -> Source:
+    if type(loader).__iter__ not in (DataLoaderShard.__iter__, DataLoaderDispatcher.__iter__):
         raise NotDistributableError(f"the dataloader is a {type(loader).__name__}")
-    batches = loader.batch_sampler
-    rank = accelerator.process_index
-    num_ranks = accelerator.num_processes
+    base, dataset = loader.base_dataloader, loader.dataset
+    batches = _sampler_of(base)
     is_split = getattr(loader, "split_batches", False)
     if isinstance(batches, BatchSamplerShard):
         rank = batches.process_index
         num_ranks = batches.num_processes
         is_split = batches.split_batches
         batches = batches.batch_sampler
-    elif getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1) > 1:
-        raise NotDistributableError("several ranks of this learner read the same batches")
-    if batches is None:
-        raise NotDistributableError("the dataset makes its own batches")
-    if type(batches).__iter__ is not BatchSampler.__iter__:
-        raise NotDistributableError(f"the dataloader uses the batch sampler {type(batches).__name__}")
-    dataset = loader.dataset
+    is_standard = base.batch_sampler is not None and type(batches).__iter__ is BatchSampler.__iter__
+    if isinstance(dataset, IterableDataset):
+        if not is_standard and num_ranks > 1:
+            raise NotDistributableError("the stream makes its own batches for several ranks")
+        if not is_standard:
+            return batch_stream_source(base, batches_per_step)
+    elif not is_standard or _order_of(batches.sampler) is None or len(batches.sampler) != len(dataset):
+        return sampler_source(
+            base, batches, batches_per_step, rank=rank, num_ranks=num_ranks, is_per_rank=False, is_split=is_split
+        )
     batch_size = batches.batch_size * (1 if is_split else num_ranks)
     if isinstance(dataset, IterableDataset):
         dataset = dataset.dataset if isinstance(dataset, IterableDatasetShard) else dataset
@@ -66,31 +97,34 @@ def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stre
         spec = _table_spec(dataset, batches, batch_size, batches_per_step)
     return Source(
         dataset=dataset,
-        loader=loader.base_dataloader,
+        loader=base,
         spec=spec,
         batch_size=batch_size,
         drop_last=batches.drop_last,
         rank=rank,
         num_ranks=num_ranks,
         lengths=batches.sampler.lengths if spec.order == "by_length" else (),
-        device=getattr(loader, "device", accelerator.device),
-        non_blocking=accelerator.non_blocking,
     )
 
 
+def _sampler_of(loader: DataLoader[Any]) -> Any:
+    """Return what yields the indices of each batch. The run resumes in place, so a script's own skipping is dropped."""
+    sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    return sampler.batch_sampler if isinstance(sampler, SkipBatchSampler) else sampler
+
+
 def _stream_spec(dataset: Any, step_size: int, num_workers: int, batch_size: int) -> DataSpec:
-    fingerprint = stream_fingerprint(dataset)
-    if fingerprint is None:
+    if (fingerprints := stream_fingerprints(dataset)) is None:
         raise NotDistributableError("the stream does not yield the same examples each time it is read")
+    name, alias = fingerprints
     size = len(dataset) if isinstance(dataset, Sized) else None
-    return DataSpec(fingerprint, "stream", size, step_size, num_workers=num_workers, worker_batch_size=batch_size)
+    return DataSpec(name, "stream", size, step_size, num_workers=num_workers, worker_batch_size=batch_size, alias=alias)
 
 
 def _table_spec(dataset: Any, batches: BatchSampler, batch_size: int, batches_per_step: int) -> DataSpec:
     sampler: Any = batches.sampler
     order = _order_of(sampler)
-    if order is None or len(sampler) != len(dataset):
-        raise NotDistributableError(f"the dataloader uses the sampler {type(sampler).__name__}")
+    assert order is not None
     size = len(dataset) - (len(dataset) % batch_size if batches.drop_last else 0)
     if not size:
         raise ConfigError(
@@ -99,7 +133,8 @@ def _table_spec(dataset: Any, batches: BatchSampler, batch_size: int, batches_pe
         )
     generator = getattr(sampler, "generator", None) or torch.default_generator
     seed = getattr(sampler, "initial_seed", generator.initial_seed()) % 2**48
-    return DataSpec(table_fingerprint(dataset), order, size, batch_size * batches_per_step, seed)
+    name, alias = table_fingerprints(dataset)
+    return DataSpec(name, order, size, batch_size * batches_per_step, seed, alias=alias)
 
 
 def _order_of(sampler: Any) -> Order | None:

@@ -70,10 +70,12 @@ class Distribution:
         if num_epochs is not None and (spec is None or spec.num_epochs is None):
             return (
                 f"This run trains {num_epochs:g} epochs of distributed data, but this learner sets a number of steps "
-                "or does not distribute its data. Give every learner the same length and distribute_data setting."
+                "or does not distribute its data. Give every learner the same length (--epochs) and distribute_data "
+                "setting."
             )
         if spec is None:
             return None
+        spec = self._as_stored(spec)
         if known := state.datasets.get(spec.dataset):
             if spec.order != known.spec.order:
                 return (
@@ -96,16 +98,19 @@ class Distribution:
         """Register an admitted learner. Return ``None`` if it samples its own data."""
         if hello.data is None or self._terms.hello.data is None:
             return None
-        spec = hello.data._replace(
+        spec = self._as_stored(hello.data)._replace(
             num_epochs=self._terms.num_epochs and hello.data.num_epochs, start=0 if has_started else hello.data.start
         )
         if spec.step_size < 1 or (spec.order != "stream" and (spec.epoch_size or 0) < 1):
             raise MessageError(f"Invalid description of the training data: {spec}")
         if spec.dataset not in self._ledger.state.datasets:
             self._warn_of_new_dataset(learner_id, spec, is_shard=hello.num_shards is not None)
+        is_new = learner_id not in self._ledger.state.readers
         plan = self._ledger.join(learner_id, hello.incarnation, spec)
         self._tape.record(events.DataJoin(learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan))
         others = [who for who in self._ledger.state.datasets[spec.dataset].learner_ids if who != learner_id]
+        if is_new and len(others) == 1 and (warning := self._epochs_given_as_steps(spec)):
+            self._tape.warn(warning, sorted([*others, learner_id]))
         case = f"shares its dataset with learners {others}" if others else "is so far the only reader of its dataset"
         logger.info("[syncer] Learner %d %s (%s).", learner_id, case, _describe(spec))
         return plan
@@ -171,6 +176,28 @@ class Distribution:
                 "keep at least one learner running to the end.",
                 learner_ids,
             )
+
+    def _as_stored(self, spec: DataSpec) -> DataSpec:
+        """Use the fingerprint of an earlier build if the run knows the dataset by it."""
+        return spec._replace(dataset=spec.alias) if spec.alias in self._ledger.state.datasets else spec
+
+    def _epochs_given_as_steps(self, spec: DataSpec) -> str | None:
+        """Return a warning if the script seems to have converted epochs to steps for one machine, as Axolotl does."""
+        steps = self._terms.hello.total_steps
+        if self._terms.hello.steps_from_epochs or steps != self._terms.config.total_steps:
+            return None
+        if not steps or not spec.epoch_size:
+            return None
+        per_epoch = spec.epoch_size / spec.step_size
+        epochs = round(steps / per_epoch)
+        # With more epochs than steps per epoch, a match is likely to be a coincidence.
+        if not 1 <= epochs < per_epoch or not epochs * math.floor(per_epoch) <= steps <= epochs * math.ceil(per_epoch):
+            return None
+        return (
+            f"max_steps={steps} equals {epochs} epoch{'s' * (epochs > 1)} of one learner, but every learner takes up "
+            f"to that many steps, so N learners train up to N times as many epochs. To train {epochs} in total, start "
+            f"a new run with --epochs {epochs}."
+        )
 
     def _merged(self, merge: events.Round) -> None:
         for one in merge.participants:

@@ -6,12 +6,13 @@ import logging
 import os
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.readers import Source
+from hf_diloco.data.sampler_order import order_digest
 from hf_diloco.data.sharding import num_shards_of
 from hf_diloco.data.sources import NotDistributableError
 from hf_diloco.errors import ConfigError
@@ -48,10 +49,7 @@ def agree_on_source(
         source = describe()
     except NotDistributableError as error:
         reason = str(error)
-    if group is not None:
-        fingerprints: list[Any] = [None] * group.size()
-        dist.all_gather_object(fingerprints, source and source.spec.dataset, group=group)
-        source = source if len(set(fingerprints)) == 1 else None
+    source = _agree(source, group)
     num_shards = num_shards_of(plugin)
     if source is None:
         logger.log(
@@ -63,6 +61,44 @@ def agree_on_source(
         )
     elif num_shards:  # shards are distinct even if their sampled examples are equal
         assert plugin.learner_id is not None
-        name = f"{source.spec.dataset}-{plugin.learner_id % num_shards}"
-        return replace(source, spec=source.spec._replace(dataset=name))
+        return _with_suffix(source, str(plugin.learner_id % num_shards))
     return source
+
+
+class _RankData(NamedTuple):
+    """What the ranks of a learner compare."""
+
+    dataset: str
+    batch_size: int
+    rank: int
+    seed: int
+    first_items: tuple[str, ...]
+
+
+def _agree(source: Source | None, group: dist.ProcessGroup | None) -> Source | None:
+    """Return None unless all ranks have the same dataset. A custom order becomes part of the fingerprint."""
+    own = source and _RankData(
+        source.spec.dataset, source.batch_size, source.rank, source.spec.seed, source.first_items
+    )
+    ranks: list[Any] = [own] * (1 if group is None else group.size())
+    if group is not None:
+        dist.all_gather_object(ranks, own, group=group)
+    if source is None or len({one and (one.dataset, one.batch_size) for one in ranks}) > 1:
+        return None
+    if not source.first_items:
+        return source
+    starts = [one.first_items for one in ranks]  # of a stream of batches
+    if source.order is not None and source.order.is_per_rank:
+        starts = list({one.rank: one.first_items for one in ranks}.values())
+        source = replace(source, order=replace(source.order, seed_offset=source.spec.seed - ranks[0].seed))
+    elif source.order is not None:
+        if len(set(starts)) > 1:
+            return None
+        starts = starts[:1]
+    return _with_suffix(source, order_digest(starts))
+
+
+def _with_suffix(source: Source, suffix: str) -> Source:
+    spec = source.spec
+    alias = spec.alias and f"{spec.alias}-{suffix}"
+    return replace(source, spec=spec._replace(dataset=f"{spec.dataset}-{suffix}", alias=alias))

@@ -1,0 +1,172 @@
+"""Describes dataloaders that have their own sampler, or that only expose their batches."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from collections.abc import Iterator, Sized
+from dataclasses import replace
+from operator import itemgetter
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from hf_diloco.core.data_records import DataSpec
+from hf_diloco.data.fingerprint import seeded, stream_fingerprint, table_fingerprint
+from hf_diloco.data.readers import Source, with_batches
+from hf_diloco.data.sampler_order import NUM_COMPARED, SamplerOrder, first_items, read_batches, uniform_size
+from hf_diloco.data.samplers import copy_for_epoch, seed_of
+from hf_diloco.errors import ConfigError
+
+
+class NotDistributableError(Exception):
+    """The dataloader must keep its own sampling. The message says why."""
+
+
+def sampler_source(
+    loader: DataLoader[Any],
+    sampler: Any,
+    batches_per_step: int,
+    *,
+    rank: int,
+    num_ranks: int,
+    is_per_rank: bool,
+    is_split: bool = False,
+) -> Source:
+    """Describe a map-style dataset in the order of its batch sampler.
+
+    Args:
+        loader: A dataloader that Accelerate has not wrapped.
+        sampler: Its batch sampler or, if the dataset makes the batches, its sampler.
+        batches_per_step: The number of gradient accumulation steps.
+        rank: This process's data-parallel rank.
+        num_ranks: The number of data-parallel ranks.
+        is_per_rank: Whether each rank has its own sampler. Otherwise the ranks take turns by batch.
+        is_split: Whether the ranks divide each batch instead.
+
+    Raises:
+        NotDistributableError: The order cannot be reproduced or divided.
+        ConfigError: The sampler has no batch.
+    """
+    name = type(getattr(sampler, "sampler", sampler)).__name__
+    try:
+        order = SamplerOrder(sampler=sampler, num_batches=len(sampler), is_per_rank=is_per_rank)
+    except TypeError:
+        raise NotDistributableError(f"the sampler {name} has no length") from None
+    seed = seed_of(sampler)
+    if not (batches := order.batches(seed, 0)):
+        raise ConfigError(f"The sampler {name} yields no batch. Use more data or turn drop_last off.")
+    start = order.batches(0, 0, NUM_COMPARED)
+    if not _is_reproducible(order, start):
+        raise NotDistributableError(f"the order of the sampler {name} does not follow from a seed and the epoch")
+    if batches_per_step % _num_repeats(batches[:: 1 if is_per_rank or is_split else num_ranks]):
+        raise NotDistributableError(f"the sampler {name} repeats each batch over several optimizer steps")
+    size = None if loader.batch_sampler is None else uniform_size(batches)
+    if is_split and size is None:
+        raise NotDistributableError(f"split_batches cannot divide the batches of the sampler {name}")
+    batch_size = (size or 1) * (1 if is_split else num_ranks)
+    epoch_size = (sum(map(len, batches)) if size else len(batches)) * (num_ranks if is_per_rank else 1)
+    if getattr(sampler, "drop_last", False) and size and epoch_size > batch_size:
+        epoch_size -= epoch_size % batch_size
+    return Source(
+        dataset=loader.dataset,
+        loader=loader,
+        spec=DataSpec(table_fingerprint(loader.dataset), "sampler", epoch_size, batch_size * batches_per_step, seed),
+        batch_size=batch_size,
+        rank=rank,
+        num_ranks=num_ranks,
+        order=replace(order, batch_size=size),
+        first_items=first_items(start),
+    )
+
+
+def follows_its_sampler(loader: DataLoader[Any], sampler: Any) -> bool:
+    """Return whether a DataLoader subclass yields one batch for each batch of its sampler."""
+    if type(loader).__iter__ is DataLoader.__iter__:
+        return True
+    with seeded(0):
+        batches = read_batches(copy_for_epoch(sampler, 0, 0), 1)
+        pending = _Probe(batches)
+        probe = with_batches(loader, pending)
+        vars(probe).update(num_workers=0, persistent_workers=False, timeout=0, pin_memory=False)
+        return len(list(itertools.islice(probe, 2))) == len(batches) and pending.was_read
+
+
+def batch_stream_source(loader: Any, batches_per_step: int) -> Source:
+    """Describe any iterable of batches as a stream, of which each rank reads its own.
+
+    Raises:
+        NotDistributableError: The batches differ from one pass to the next.
+        ConfigError: There is no batch.
+    """
+    holders = (loader, getattr(loader, "dataset", None))
+    values = (value for holder in holders for value in (holder, *getattr(holder, "__dict__", {}).values()))
+    dataset = (_SizedBatches if _has_length(loader) else _Batches)(loader)
+    if any(isinstance(value, Iterator) for value in values) or not (fingerprint := stream_fingerprint(dataset)):
+        raise NotDistributableError(f"the {type(loader).__name__} does not yield the same batches each time it is read")
+    return Source(
+        dataset=dataset,
+        loader=DataLoader(dataset, collate_fn=itemgetter(0)),
+        spec=DataSpec("batches", "stream", len(dataset) if isinstance(dataset, Sized) else None, batches_per_step),
+        batch_size=1,
+        first_items=(fingerprint,),
+    )
+
+
+def _is_reproducible(order: SamplerOrder, start: list[Any]) -> bool:
+    if order.batches(0, 0, NUM_COMPARED) != start:
+        return False
+    if order.batches(0, 1, NUM_COMPARED) != start:
+        return True
+    # Either it never shuffles, or it counts its passes in a way that a copy would lose.
+    sampler = copy_for_epoch(order.sampler, 0, 0)
+    with seeded(0):
+        read_batches(sampler, order.num_batches + 1)
+    with seeded(0):
+        return read_batches(copy_for_epoch(sampler, 0, 0), len(start)) == start
+
+
+def _num_repeats(batches: list[Any]) -> int:
+    """Return how often every batch is repeated in a row, as by GRPO, which generates once for all repeats."""
+    count = len(list(next(itertools.groupby(batches))[1]))
+    is_regular = all(batch == batches[index - index % count] for index, batch in enumerate(batches))
+    return count if is_regular else 1
+
+
+def _has_length(loader: Any) -> bool:
+    try:
+        return len(loader) >= 0
+    except TypeError:
+        return False
+
+
+class _Probe(list[Any]):
+    """A batch sampler that records whether it was read."""
+
+    was_read = False
+
+    def __iter__(self) -> Iterator[Any]:
+        self.was_read = True
+        return super().__iter__()
+
+
+class _Batches(IterableDataset[Any]):
+    """A dataloader as a dataset whose examples are its batches."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+
+    def __copy__(self) -> _Batches:
+        return type(self)(copy.copy(self.loader))
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.loader)
+
+    def set_epoch(self, epoch: int) -> None:
+        if hasattr(self.loader, "set_epoch"):
+            self.loader.set_epoch(epoch)
+
+
+class _SizedBatches(_Batches):
+    def __len__(self) -> int:
+        return len(self.loader)

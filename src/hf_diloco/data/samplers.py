@@ -1,0 +1,115 @@
+"""Seeds and copies the samplers of any dataloader. Samplers keep their randomness in a few well-known attributes."""
+
+from __future__ import annotations
+
+import copy
+import random
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch.utils.data import Sampler
+
+_INNER_SAMPLERS = ("batch_sampler", "sampler", "batch_samplers", "samplers")
+_SEEDS = ("seed", "base_seed", "data_seed")
+_NUM_PARTS = ("num_replicas", "world_size", "num_shards")
+_SCRIPT_SEEDS = "_hf_diloco_script_seeds"
+
+
+def reseed(dataloader: Any, seed: int) -> None:
+    """Give a learner whose data is not distributed its own order, before the first batch is drawn. Idempotent.
+
+    An iterable dataset keeps its order, because its seed may define a split.
+    """
+    batches = getattr(dataloader, "batch_sampler", None)
+    for sampler in _walk(getattr(dataloader, "sampler", None) if batches is None else batches):
+        _seed_generators(sampler, seed)
+        if hasattr(sampler, "initial_seed"):  # Accelerate's, Trainer's default: it seeds a generator for each epoch
+            sampler.initial_seed = seed
+        elif getattr(sampler, "generator", True) is None:  # the global generator
+            sampler.generator = torch.Generator().manual_seed(seed)
+        if (seeds := _seeds(sampler)) and not _splits_across_learners(sampler):
+            for name, original in vars(sampler).setdefault(_SCRIPT_SEEDS, seeds).items():
+                setattr(sampler, name, (original + seed) % 2**31)  # ranks with different seeds stay different
+
+
+def seed_of(sampler: Any) -> int:
+    """Return the seed that the script gave a sampler, or else that of the global generator."""
+    for one in _walk(sampler):
+        generators = (value for value in vars(one).values() if isinstance(value, torch.Generator))
+        for seed in (*_seeds(one, "initial_seed").values(), *(generator.initial_seed() for generator in generators)):
+            return seed % 2**48
+    return torch.initial_seed() % 2**48
+
+
+def copy_for_epoch(sampler: Any, seed: int, epoch: int) -> Any:
+    """Return a copy whose order depends on ``seed`` and ``epoch``, and not on how often the original was read."""
+    sampler = _copy(sampler)
+    for one in _walk(sampler):
+        for name in _seeds(one, "initial_seed"):
+            setattr(one, name, seed)
+        _seed_generators(one, seed + epoch)
+        if hasattr(one, "set_epoch"):
+            one.set_epoch(epoch)
+        elif type(vars(one).get("epoch")) is int:
+            one.epoch = epoch
+    return sampler
+
+
+def _walk(sampler: Any) -> Iterator[Any]:
+    """Yield a sampler and the samplers that it wraps, innermost first."""
+    if not hasattr(sampler, "__dict__"):
+        return
+    for name, value in list(vars(sampler).items()):
+        if _is_inner(name, value):
+            for inner in _as_list(value):
+                yield from _walk(inner)
+    yield sampler
+
+
+def _copy(sampler: Any) -> Any:
+    """Copy what iteration may change. A deep copy could include the dataset or the Trainer."""
+    sampler = copy.copy(sampler)
+    for name, value in list(getattr(sampler, "__dict__", {}).items()):
+        if _is_inner(name, value):
+            vars(sampler)[name] = [_copy(one) for one in value] if _holds_samplers(value) else _copy(value)
+        elif type(value) in (list, np.ndarray):  # may be shuffled in place
+            vars(sampler)[name] = value.copy()
+    return sampler
+
+
+def _is_inner(name: str, value: Any) -> bool:
+    return name in _INNER_SAMPLERS or isinstance(value, Sampler)
+
+
+def _holds_samplers(value: Any) -> bool:
+    return isinstance(value, list | tuple) and all(hasattr(one, "__dict__") for one in value)
+
+
+def _as_list(value: Any) -> list[Any]:
+    return list(value) if _holds_samplers(value) else [value]
+
+
+def _seeds(sampler: Any, *other_names: str) -> dict[str, int]:
+    return {name: value for name in (*other_names, *_SEEDS) if type(value := vars(sampler).get(name)) is int}
+
+
+def _seed_generators(sampler: Any, seed: int) -> None:
+    for name, value in list(vars(sampler).items()):
+        if isinstance(value, torch.Generator):
+            setattr(sampler, name, torch.Generator(value.device).manual_seed(seed))
+        elif isinstance(value, np.random.Generator):
+            setattr(sampler, name, np.random.default_rng(seed))
+        elif isinstance(value, np.random.RandomState):
+            setattr(sampler, name, np.random.RandomState(seed % 2**32))
+        elif type(value) is random.Random:
+            setattr(sampler, name, random.Random(seed))
+
+
+def _splits_across_learners(sampler: Any) -> bool:
+    """Return whether the script divides the data among learners itself, which only works with equal seeds."""
+    num_ranks = dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
+    counts = (vars(sampler).get(name) for name in _NUM_PARTS)
+    return "learner_id" in vars(sampler) or any(isinstance(count, int) and count > num_ranks for count in counts)

@@ -1,0 +1,226 @@
+"""Distribution of dataloaders with their own samplers, and the fallback for those that cannot be distributed."""
+
+import itertools
+import random
+from collections import Counter
+from types import SimpleNamespace
+
+import datasets
+import numpy as np
+import pytest
+import torch
+from accelerate.data_loader import SkipBatchSampler
+from test_distributed_data import batches, coverage, learner, reads, table
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, WeightedRandomSampler
+
+from hf_diloco.core.data_records import DataPlan
+from hf_diloco.data.fingerprint import table_fingerprints
+from hf_diloco.data.readers import TableReader
+from hf_diloco.data.sampler_order import order_digest
+from hf_diloco.data.samplers import reseed
+from hf_diloco.data.sources import NotDistributableError, source_of
+
+pytestmark = pytest.mark.fast
+
+SIZE = 42
+ROWS = [{"input_ids": torch.tensor([number])} for number in range(SIZE)]
+
+
+class SeededBatches:
+    """Shuffles from a seed and the epoch, and deals to ranks, as ms-swift does."""
+
+    def __init__(self, rank=0, num_ranks=1, batch_size=4):
+        self.base_seed, self.epoch = 42, 0
+        self.part, self.batch_size = slice(rank, None, num_ranks), batch_size
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __len__(self):
+        return -(-len(range(SIZE)[self.part]) // self.batch_size)
+
+    def __iter__(self):
+        order = torch.randperm(SIZE, generator=torch.Generator().manual_seed(self.base_seed + self.epoch))
+        return iter(order[self.part].split(self.batch_size))
+
+
+class UnevenBatches:
+    """Shuffles in place with a NumPy generator. A batch never mixes even and odd examples."""
+
+    def __init__(self):
+        self.rng, self.indices = np.random.default_rng(), list(range(SIZE))
+
+    def __len__(self):
+        return 12
+
+    def __iter__(self):
+        self.rng.shuffle(self.indices)
+        for parity in (0, 1):
+            yield from BatchSampler([index for index in self.indices if index % 2 == parity], 4, drop_last=False)
+
+
+class Bins(BatchSampler):
+    """Packs two examples into each of the two rows of a batch, as Axolotl does."""
+
+    def __iter__(self):
+        return iter(BatchSampler(BatchSampler(self.sampler, 2, drop_last=False), 2, drop_last=False))
+
+
+class Packed:
+    def __len__(self):
+        return SIZE
+
+    def __getitem__(self, indices):
+        return {"input_ids": torch.tensor(indices).flatten()}
+
+
+class Doubling(DataLoader):
+    def __iter__(self):
+        return ({"input_ids": 2 * batch["input_ids"]} for batch in super().__iter__())
+
+
+class Repeating:
+    """Repeats each batch, as GRPO does."""
+
+    def __len__(self):
+        return 20
+
+    def __iter__(self):
+        return iter([[first, first + 1] for first in range(0, 20, 2) for _ in range(2)])
+
+
+class Endless:
+    def __init__(self, seed=0):
+        self.seed = seed
+
+    def __iter__(self):
+        generator = random.Random(self.seed)
+        return (generator.sample(range(SIZE), 4) for _ in itertools.count())
+
+
+LOADERS = {
+    "own batch sampler": lambda prepare: DataLoader(ROWS, batch_sampler=SeededBatches()),
+    "own sampler": lambda prepare: prepare(DataLoader(ROWS, 4, sampler=WeightedRandomSampler([1] * SIZE, SIZE, False))),
+    "uneven": lambda prepare: prepare(DataLoader(ROWS, batch_sampler=UnevenBatches())),
+    "packing": lambda prepare: prepare(DataLoader(Packed(), batch_sampler=Bins(RandomSampler(ROWS), 4, False))),
+    "dataset batches": lambda prepare: DataLoader(Packed(), batch_size=None, sampler=SeededBatches()),
+    "list of batches": lambda prepare: list(DataLoader(ROWS, 4)),
+}
+
+
+def with_loader(run, learner_id, make, **arguments):
+    trainer = learner(run, learner_id, table(SIZE), **arguments)
+    trainer.get_train_dataloader = lambda: make(trainer.accelerator.prepare)
+    return trainer
+
+
+def describe(loader, batches_per_step=1, rank=0, num_ranks=1):
+    return source_of(loader, SimpleNamespace(process_index=rank, num_processes=num_ranks), batches_per_step)
+
+
+def read_epoch(source, epoch=0):
+    reader, size = TableReader(source, DataPlan(source.spec)), source.spec.epoch_size
+    reader.queue.extend([(epoch * size, (epoch + 1) * size)])
+    return [batch.inputs["input_ids"].flatten().tolist() for batch in reader.batches()]
+
+
+@pytest.mark.parametrize("kind", ["own batch sampler", "list of batches"])
+def test_learners_share_a_custom_loader(run, kind):
+    run = run(expected_learners=2, min_quorum=2)
+    trainers = [with_loader(run, who, LOADERS[kind]) for who in range(2)]
+    run.train(*trainers)
+    assert reads(*trainers) == dict.fromkeys(range(SIZE), 2)
+    assert coverage(run) == [(2 * (SIZE if kind == "own batch sampler" else 11), 0, 0)]
+    assert not run.lines("warning")
+
+
+@pytest.mark.parametrize("kind", ["own sampler", "uneven", "packing", "dataset batches"])
+def test_custom_order_is_shared_and_reshuffled(kind):
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True)
+    first, second = (source_of(LOADERS[kind](accelerator.prepare), accelerator, 1) for _ in range(2))
+    assert (first.spec, first.first_items) == (second.spec, second.first_items)
+    epochs = [read_epoch(first, epoch) for epoch in range(2)]
+    assert read_epoch(second, 1) == epochs[1] != epochs[0]
+    assert [sorted(sum(epoch, [])) for epoch in epochs] == [list(range(SIZE))] * 2  # noqa: RUF017
+    assert kind != "uneven" or all(len({number % 2 for number in batch}) == 1 for batch in epochs[1])
+
+
+def test_one_learner_keeps_the_samplers_order(run):
+    run = run()
+    plain, alone = (with_loader(run, who, LOADERS["own batch sampler"], num_train_epochs=1) for who in (None, 0))
+    plain.train()
+    run.train(alone)
+    assert batches(alone) == batches(plain)
+
+
+def test_ranks_with_their_own_samplers_share_the_order_of_one_rank():
+    alone = describe(DataLoader(ROWS, batch_sampler=SeededBatches(batch_size=6)))
+    ranks = [describe(DataLoader(ROWS, batch_sampler=SeededBatches(rank, 2)), 1, rank, 2) for rank in range(2)]
+    assert order_digest([one.first_items for one in ranks]) == order_digest([alone.first_items])
+    assert {one.spec.epoch_size for one in (alone, *ranks)} == {SIZE}
+    for rank, source in enumerate(ranks):
+        assert read_epoch(source) == [batch.tolist() for batch in SeededBatches(rank, 2)]
+
+
+def test_loader_subclass_is_kept_and_its_skipping_is_dropped():
+    source = describe(Doubling(ROWS, batch_sampler=SkipBatchSampler(SeededBatches(), 3)))
+    assert read_epoch(source) == [(2 * batch).tolist() for batch in SeededBatches()]
+
+
+def test_repeated_batches_stay_in_one_step():
+    loader = DataLoader(ROWS, batch_sampler=Repeating())
+    assert describe(loader, batches_per_step=2).spec.step_size == 4
+    with pytest.raises(NotDistributableError, match="repeats each batch"):
+        describe(loader)
+
+
+def test_hidden_pass_counter_is_not_distributed():
+    class Rotating:
+        passes = 0
+
+        def __len__(self):
+            return SIZE
+
+        def __iter__(self):
+            self.passes += 1
+            return iter(np.roll(range(SIZE), self.passes).tolist())
+
+    with pytest.raises(NotDistributableError, match="does not follow from a seed"):
+        describe(DataLoader(ROWS, 4, sampler=Rotating()))
+
+
+@pytest.mark.filterwarnings("ignore:The data of learners")
+def test_fallback_gives_learners_different_batches(run, caplog):
+    run = run(expected_learners=2, min_quorum=2)
+    trainers = [
+        with_loader(run, who, lambda _: DataLoader(ROWS, batch_sampler=Endless()), max_steps=6) for who in (0, 1)
+    ]
+    run.train(*trainers)
+    assert "not distributed, because the sampler Endless has no length" in caplog.text
+    assert set(Counter(tuple(batch) for trainer in trainers for batch in batches(trainer)).values()) == {1}
+
+
+def test_reseeding_is_idempotent_and_keeps_a_manual_split():
+    loaders = [DataLoader(ROWS, sampler=DistributedSampler(ROWS, count, 0, seed=1)) for count in (1, 2)]
+    for loader in loaders * 2:
+        reseed(loader, 10)
+    assert [loader.sampler.seed for loader in loaders] == [11, 1]
+
+
+@pytest.mark.parametrize(("max_steps", "is_warned"), [(10, True), (11, True), (13, False)])
+def test_epochs_given_as_max_steps_are_pointed_out(run, max_steps, is_warned):
+    run = run(expected_learners=2)
+    run.train(*(learner(run, who, table(SIZE), max_steps=max_steps) for who in range(2)))
+    assert sum("with --epochs 1." in line["text"] for line in run.lines("warning")) == is_warned
+
+
+def test_fingerprint_ignores_the_last_bits_of_floats():
+    def make(scale):
+        values = np.random.default_rng(0).normal(size=(40, 3, 5)) * scale
+        return datasets.Dataset.from_dict({"scalar": values[:, 0, 0], "list": values[:, 0], "matrix": values})
+
+    first, nearly, other = (table_fingerprints(make(scale)) for scale in (1, 1 + 1e-15, 1.1))
+    assert first.current == nearly.current != other.current
+    assert table_fingerprints([{"x": [0.1, 0.25]}]).alias == "1e449a57c5c6", "as stored by earlier builds"
