@@ -35,6 +35,9 @@ class Scripted:
     def tail(self):
         return SimpleNamespace(error=None, log=self.log, lines=self._lines)
 
+    def failed_externally(self):
+        return False
+
     def stop(self):
         if self._code is None:
             self._code = self._on_stop()

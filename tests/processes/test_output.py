@@ -19,27 +19,27 @@ LOST_PEER = traceback("RuntimeError: Connection closed by peer", prefix="[rank0]
 
 
 @pytest.mark.parametrize(
-    ("text", "last_line", "is_script_error"),
+    ("text", "last_line"),
     [
-        (BAR + traceback("ValueError: x") + BAR, "ValueError: x", True),
-        (traceback("ValueError: x", depth=200), "ValueError: x", True),
-        (traceback("ValueError: x", prefix="[rank1]: ") + LOST_PEER + LAUNCHER, "ValueError: x", True),
-        ("usage: train.py\nerror: no --lr\n" + LAUNCHER, "error: no --lr", True),
-        (traceback("KeyError: handled") + "step\n" * 50 + "fatal\n", "fatal", True),
-        (LOST_PEER + LAUNCHER, "RuntimeError: Connection closed by peer", False),
-        ("step\n" + LAUNCHER + "  traceback : Signal 9 (SIGKILL) received\n", "step", False),
-        (traceback("SyncerUnreachableError: x"), "SyncerUnreachableError: x", False),
-        ("", "(no output)", True),
+        (BAR + traceback("ValueError: x") + BAR, "ValueError: x"),
+        (traceback("ValueError: x", depth=200), "ValueError: x"),
+        (traceback("ValueError: x", prefix="[rank1]: ") + LOST_PEER + LAUNCHER, "ValueError: x"),
+        ("usage: train.py\nerror: no --lr\n" + LAUNCHER, "error: no --lr"),
+        (traceback("KeyError: handled") + "step\n" * 50 + "fatal\n", "fatal"),
+        (LOST_PEER + LAUNCHER, "RuntimeError: Connection closed by peer"),
+        ("step\n" + LAUNCHER + "  traceback : Signal 9 (SIGKILL) received\n", "step"),
+        (traceback("SyncerUnreachableError: x"), "SyncerUnreachableError: x"),
+        ("", "(no output)"),
     ],
     ids=["bar", "deep", "ranks", "usage", "handled", "lost peer", "killed rank", "outage", "empty"],
 )
-def test_the_tail_ends_with_the_cause(tmp_path, text, last_line, is_script_error):
+def test_the_tail_ends_with_the_cause(tmp_path, text, last_line):
     earlier = traceback("OSError: of an earlier start")
     (tmp_path / "log").write_text(earlier + text)
     tail = LogTail.read(tmp_path / "log", len(earlier))
     assert tail.lines[-1] == last_line
     assert len(tail.lines) < 42
-    assert tail.error == (last_line if is_script_error else None)
+    assert tail.error == last_line
 
 
 def test_a_follower_reads_new_output_once(tmp_path):

@@ -22,6 +22,7 @@ from hf_diloco.launcher.local import LocalBackend
 from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.supervisor import RunResult, Supervisor, new_run_dir
 from hf_diloco.launcher.worker import POLL_SECONDS
+from hf_diloco.processes.target import NUM_RANKS
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.status_file import Status
 
@@ -161,6 +162,8 @@ class Run:
             stored = self._stored_settings(directory)
             epochs = str(self._epochs or "") or (stored_epochs(directory) if self._resume else "")
             environment = self._plan.environment | ({"HF_DILOCO_EPOCHS": epochs} if epochs else {})
+            if self._plan.num_processes:
+                environment[NUM_RANKS] = str(self._plan.num_processes)
             supervisor = self._backend.supervisor(directory, dataclasses.replace(self._plan, environment=environment))
             settings = stored or self._new_settings(supervisor.num_startable_learners)
             store_epochs(directory, epochs)

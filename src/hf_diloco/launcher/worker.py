@@ -35,6 +35,9 @@ class Process(Protocol):
     def tail(self) -> LogTail:
         """Return the end of the output since the last start."""
 
+    def failed_externally(self) -> bool:
+        """Return whether the last failure came from the network or a killed rank, and not from the program."""
+
     def prepare_restart(self) -> None:
         """Do in advance whatever makes `restart` faster."""
 
@@ -181,7 +184,8 @@ class Worker:
         if was_killed or not (self._only_after_signals or code == NOT_ATTACHABLE):
             before = self._merged_before
             self._merged_before = self._last_merged()
-            delay = policy.delay(was_merged=self._merged_before != before, error=None if was_killed else tail.error)
+            error = None if was_killed or self.process.failed_externally() else tail.error
+            delay = policy.delay(was_merged=self._merged_before != before, error=error)
         failed = f"{self.name} failed ({meaning(code)}{', possibly out of memory' if code == KILLED else ''})."
         details = f"See {tail.log}" if code in (KILLED, NODE_LOST) else self._describe(tail, is_final=delay is None)
         if delay == 0:

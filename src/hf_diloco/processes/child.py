@@ -8,12 +8,14 @@ import signal
 import socket
 import subprocess
 import sys
+import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import psutil
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.processes import lifecycle
 from hf_diloco.processes.output import LogTail, size_of
 
 KILLED = 128 + signal.SIGKILL
@@ -74,7 +76,10 @@ class Child:
         self.log = log
         self.grace_seconds = grace_seconds
         self._command = command
-        self._environment = dict(environment)
+        descriptor = os.memfd_create("lifecycle")
+        weakref.finalize(self, os.close, descriptor)
+        self._events = f"/proc/{os.getpid()}/fd/{descriptor}"
+        self._environment = {**environment, lifecycle.VARIABLE: self._events}
         self._working_directory = working_directory
         self._keeps_alive = keeps_alive
         self._standby_command = standby
@@ -121,6 +126,10 @@ class Child:
         """Return the end of the output since the last start."""
         return LogTail.read(self.log, self._log_offset)
 
+    def failed_externally(self) -> bool:
+        """Return whether the last failure came from the network or a killed rank, and not from the program."""
+        return lifecycle.has_external_cause(lifecycle.read(self._events))
+
     def prepare_restart(self) -> None:
         """Start the standby process, if the command has one and it is not running yet."""
         if self._standby_command and not self._standby:
@@ -133,6 +142,7 @@ class Child:
             DiLoCoError: The process cannot be started.
         """
         _kill(self._guard)
+        os.truncate(self._events, 0)
         self._log_offset = size_of(self.log)
         standby = self._standby
         self._standby = None

@@ -21,6 +21,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from hf_diloco.processes import lifecycle
+
 _PR_SET_CHILD_SUBREAPER = 36
 _TICK_SECONDS = 0.1
 _LEFTOVER_SECONDS = 5.0  # grace period for processes that outlive a normal exit
@@ -64,6 +66,9 @@ class Guard:
         self._log: threading.Thread | None = None
         self._input: int | None = None  # closing this pipe activates a standby
         self._orphans: dict[int, int | None] = {}  # exit codes of the children that outlived the command
+        self._events = ""  # path of the lifecycle file
+        self._signalled: set[int] = set()
+        self._nested: set[int] = set()  # trainers that were stopped before the processes above them
 
     def run(self) -> int:
         """Run the command until all its processes have exited. Return its exit code, or 128 + n after signal n."""
@@ -79,6 +84,8 @@ class Guard:
             if (died or self._stop_requested_at is not None) and not terminated:
                 terminated = True
                 self._terminate(main)
+            elif terminated:
+                self._terminate_rest()
             if deadline is None and (terminated or self._exit_code is not None):
                 seconds = self._grace_seconds if terminated else min(self._grace_seconds, _LEFTOVER_SECONDS)
                 deadline = time.monotonic() + seconds
@@ -96,6 +103,7 @@ class Guard:
         no_input: tuple[Any, ...] = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
         # Slurm signals every process of a job. torchrun then kills its ranks after this time, by default 30 s.
         environment = {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(math.ceil(min(self._grace_seconds, 1e6))), **os.environ}
+        environment[lifecycle.VARIABLE] = self._events = _open_lifecycle_file()
         if not self._on_leash:
             return os.posix_spawn(program, self._command, environment, file_actions=[no_input], setpgroup=0)
         if STANDBY in self._command[:_NUM_WORDS]:
@@ -130,6 +138,9 @@ class Guard:
 
         A launcher exits with its ranks' code; on SIGTERM it would die or signal them a second time. Ranks stop their
         own children. If no rank is alive, those are killed immediately, because a restart waits for them.
+
+        If a rank trains in a descendant, as `swift sft` does, only that trainer is signalled, because the processes
+        above it would die without forwarding the signal or close its pipes.
         """
         parents = _parents()
         targets = set()
@@ -137,8 +148,27 @@ class Guard:
             targets = {pid for pid, parent in parents.items() if parent in (main, os.getpid())} - {main}
         elif self._is_managed:
             targets = {main} & parents.keys()
-            self._kill_now = self._kill_now or not targets
-        _send(signal.SIGTERM, targets or _descendants())
+        trainers = self._trainers()
+        if trainers - targets - {main} and (self._stop_requested_at is not None or self._exit_code == _TERMINATED):
+            targets = self._nested = trainers
+        elif self._is_managed and not targets and not is_launcher(self._command):
+            self._kill_now = True
+        self._signal_once(targets or _descendants())
+
+    def _terminate_rest(self) -> None:
+        """Stop trainers that started late, and after the last trainer the processes above and beside it."""
+        if trainers := self._trainers():
+            self._signal_once(trainers)
+        elif self._nested or self._exit_code is not None:
+            self._signal_once(_descendants())
+
+    def _trainers(self) -> set[int]:
+        events = lifecycle.read(self._events)
+        return {event.pid for event in events if event.kind is lifecycle.Kind.TRAINING} & _descendants()
+
+    def _signal_once(self, pids: set[int]) -> None:
+        _send(signal.SIGTERM, pids - self._signalled)
+        self._signalled |= pids
 
     def _reap(self, main: int) -> bool:
         """Collect exit codes, and return whether any process is left."""
@@ -158,15 +188,30 @@ class Guard:
                 self._orphans[pid] = code
 
     def _result(self) -> int:
-        """Return the command's exit code, or that of the ranks if their launcher died of SIGTERM."""
+        """Return the command's exit code, or that of the ranks if a process above them died of SIGTERM."""
         code = self._exit_code or 0
-        if code == _TERMINATED and self._orphans and is_launcher(self._command):
+        if self._nested:  # the processes above the trainers were terminated, so their codes say nothing
+            last = {event.pid: event.kind for event in lifecycle.read(self._events)}
+            if all(last.get(pid) is lifecycle.Kind.EXITED for pid in self._nested):
+                code = 0
+            elif code in (0, _TERMINATED):
+                return 1
+        elif code == _TERMINATED and self._orphans and is_launcher(self._command):
             code = max(code or 0 for code in self._orphans.values())
         # A launcher that receives SIGTERM itself exits with 1 or 143, however its ranks ended.
         is_stopped = code in (0, _TERMINATED) or (code == 1 and is_launcher(self._command))
         if self._stopped_exit_code and self._stop_requested_at is not None and is_stopped:
             return self._stopped_exit_code
         return code
+
+
+def _open_lifecycle_file() -> str:
+    """Return a path to the launcher's lifecycle file, or to a new one, that is valid even if the launcher dies."""
+    try:
+        descriptor = os.open(os.environ.get(lifecycle.VARIABLE, ""), os.O_RDWR)
+    except OSError:
+        descriptor = os.memfd_create("lifecycle")
+    return f"/proc/{os.getpid()}/fd/{descriptor}"
 
 
 def _copy(read_end: int) -> None:

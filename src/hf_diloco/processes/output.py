@@ -15,7 +15,7 @@ _RANK = re.compile(r"^\[rank\d+\]: ?")
 _PROGRESS_BAR = re.compile(r"\d+%\|.*\| *\S+/\S+ \[.*\]\s*$")
 _LAUNCHER_FRAME = re.compile(r"accelerate/commands/launch\.py.*, in \w+_launcher$")
 _LAUNCHER_LOG = re.compile(r"^[EW]\d{4} .*torch/distributed/elastic/")
-_TRANSIENT = re.compile(r"connect|time[d ]*out|unreachable|temporar|NCCL|HTTP|in use", re.IGNORECASE)
+_LOST_PEER = re.compile(r"connect|time[d ]*out|NCCL", re.IGNORECASE)  # only selects the traceback to show
 
 
 @dataclass(frozen=True)
@@ -25,8 +25,7 @@ class LogTail:
     Attributes:
         log: Path of the full log.
         lines: The script's last traceback, or its last lines if there is none. Progress bars are left out.
-        error: The line that names the error. None if the log points to a cause outside the script, such as a lost
-            connection or a killed rank.
+        error: The line that names the error, or None if the log is unreadable.
     """
 
     log: Path
@@ -55,7 +54,7 @@ class LogTail:
         else:
             lines = [before, *tracebacks][-1][-_TAIL_LINES:] or ["(no output)"]
             cause = lines[-1]
-        return cls(log, lines, None if _TRANSIENT.search(cause) or "SIGKILL" in text else cause)
+        return cls(log, lines, cause)
 
     def __str__(self) -> str:
         return "\n".join([f"The last lines of {self.log}:", *(f"  | {line}" for line in self.lines)])
@@ -102,5 +101,5 @@ def _exception(traceback: list[str]) -> str:
 
 def _root_cause(tracebacks: list[list[str]], *, has_ranks: bool) -> list[str]:
     """Return the last traceback, skipping those of ranks that only lost their connection to the failed one."""
-    own = [lines for lines in tracebacks if not _TRANSIENT.search(_exception(lines))]
+    own = [lines for lines in tracebacks if not _LOST_PEER.search(_exception(lines))]
     return own[-1] if own and has_ranks else tracebacks[-1]

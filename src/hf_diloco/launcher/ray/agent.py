@@ -104,8 +104,8 @@ class Agent:
             working_directory=working_directory,
         )
 
-    def poll(self, request: Request) -> tuple[int | None, bytes]:
-        """Apply a request. Return the exit code, or None, and the output since the last call."""
+    def poll(self, request: Request) -> tuple[int | None, bytes, bool]:
+        """Apply a request. Return the exit code or None, the new output, and whether a failure was external."""
         assert self._child is not None
         if request >= Request.STOP:
             self._child.stop()
@@ -114,7 +114,7 @@ class Agent:
         code = self._child.poll()
         if code is not None:
             self._child.kill()
-        return code, self._output.read()
+        return code, self._output.read(), bool(code) and self._child.failed_externally()
 
 
 def _path_of(descriptor: int) -> Path:

@@ -67,6 +67,7 @@ class RayProcess:
     def restart(self) -> None:
         """Start the command as soon as Ray has resources for it."""
         self._exit_code = None
+        self._is_external = False
         self._log_offset = size_of(self.log)
         self._thread = threading.Thread(target=self._run, name=self.name, daemon=True)
         self._thread.start()
@@ -78,6 +79,10 @@ class RayProcess:
     def tail(self) -> LogTail:
         """Return the end of the output since the last start."""
         return LogTail.read(self.log, self._log_offset)
+
+    def failed_externally(self) -> bool:
+        """Return whether the last failure on any node came from the network or a killed rank."""
+        return self._is_external
 
     def stop(self) -> None:
         """Begin a graceful shutdown, and release the resources after it."""
@@ -148,7 +153,8 @@ class RayProcess:
             request = Request.KILL if failure else self._request  # the other ranks would hang in a collective
             for agent, call in [(agent, agent.poll.remote(request)) for agent in running]:
                 try:
-                    code, output = self._get(call, self._abandoned.is_set)
+                    code, output, is_external = self._get(call, self._abandoned.is_set)
+                    self._is_external |= is_external and request != Request.KILL
                 except (ray.exceptions.RayActorError, ray.exceptions.OutOfMemoryError) as error:
                     code = NODE_LOST
                     output = f"\n{error}\n".encode()
