@@ -63,11 +63,11 @@ class MeteredRun(VirtualRun):
     payload_bytes = 0
     message_bytes = 0  # the JSON of protocol messages, which does not grow with the model
 
-    def hear(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
+    def receive(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
         self._count(message, payload, 1)
         if isinstance(message, ms.Supplied):
             self.payload_bytes += 4 * self.terms.layout.num_parameters
-        super().hear(learner, message, payload)
+        super().receive(learner, message, payload)
 
     def _send(self, action: ms.Send) -> None:
         message, payload = action.message, None

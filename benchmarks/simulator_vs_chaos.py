@@ -25,7 +25,7 @@ from typing import Any
 from hf_diloco.chaos.report import merged_tokens
 from hf_diloco.cli.chaos import DEFAULT_SCRIPT
 from hf_diloco.core.settings import config_from_dict
-from hf_diloco.simulate.taped_run import Counted
+from hf_diloco.simulate.taped_run import TokenCounter
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 from hf_diloco.syncer.disk.events import Line
 from hf_diloco.syncer.disk.tape import read_tape
@@ -111,7 +111,7 @@ def simulate(tape: list[Line], faults: list[dict[str, Any]], step_seconds: float
 
     layout = next(line for line in tape if line["kind"] == "layout")
     config = config_from_dict({**vars(config), "total_steps": layout["total_steps"]})
-    models = [Counted(config.num_fragments) for _ in range(NUM_LEARNERS)]
+    models = [TokenCounter(config.num_fragments) for _ in range(NUM_LEARNERS)]
     run = VirtualRun(config, models, [Speed(step_seconds=step_seconds)] * NUM_LEARNERS, record)
     run.run()
     return [{"kind": "layout", "seconds": 0.0, "num_fragments": config.num_fragments}, *predicted]

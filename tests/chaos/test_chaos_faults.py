@@ -7,21 +7,21 @@ from collections import Counter
 
 import pytest
 
-from hf_diloco.chaos.faults import KINDS, Fault, choose, storm
+from hf_diloco.chaos.faults import KINDS, Fault, choose, fault_schedule
 from hf_diloco.errors import ConfigError
 
 pytestmark = pytest.mark.fast
 
 
 def long_schedule(seed: int = 1) -> list[Fault]:
-    return storm(seed, seconds=100_000, every_seconds=20, num_learners=3)
+    return fault_schedule(seed, seconds=100_000, every_seconds=20, num_learners=3)
 
 
 def test_schedule_is_seeded_and_balanced():
     faults = long_schedule()
     assert faults == long_schedule()
     assert faults != long_schedule(2)
-    counts = Counter((fault.kind, fault.victim) for fault in faults)
+    counts = Counter((fault.kind, fault.target) for fault in faults)
     assert set(counts) == set(KINDS)
     assert max(counts.values()) - min(counts.values()) <= 1
     learners = Counter(fault.learner_id for fault in faults)

@@ -14,7 +14,7 @@ from stored_runs import contents, unpack
 
 from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import Fault
-from hf_diloco.chaos.injector import Storm
+from hf_diloco.chaos.injector import FaultInjector
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 pytestmark = pytest.mark.distributed
@@ -66,15 +66,15 @@ def killed(running: dict[int | None, list[psutil.Process]]) -> set[tuple[int | N
         ("late", "learner", {(None, 0)}),
     ],
 )
-def test_kill_targets(running, tmp_path: Path, kind: str, victim: str, hit: set[tuple[int | None, int]]) -> None:
+def test_kill_targets(running, tmp_path: Path, kind: str, target: str, hit: set[tuple[int | None, int]]) -> None:
     logged: list[str] = []
-    storm = Storm([Fault(kind, victim, 1, seconds=20)], lambda: running, tmp_path, logged.append)
-    storm.look()
-    wait_until(lambda: killed(running) == hit, f"{kind}:{victim} to hit {hit}")
-    assert logged[0].startswith(f"Fault: {kind}:{victim}")
+    injector = FaultInjector([Fault(kind, target, 1, seconds=20)], lambda: running, tmp_path, logged.append)
+    injector.poll()
+    wait_until(lambda: killed(running) == hit, f"{kind}:{target} to hit {hit}")
+    assert logged[0].startswith(f"Fault: {kind}:{target}")
     network = tmp_path / "learner-1"
     assert kind != "late" or network.read_text() == "cut"
-    storm.end()
+    injector.end()
     assert network.read_text() == ""
 
 
@@ -82,46 +82,46 @@ def test_shard_is_not_mistaken_for_coordinator(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "print(flush=True); input()", "--shard-dir"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shard:
         shard.stdout.readline()
-        storm = Storm([], lambda: {None: [psutil.Process(shard.pid)]}, tmp_path)
-        assert storm.do(Fault("kill", "syncer", 0)).hit == []
-        assert [one.pid for one in storm.do(Fault("kill", "shard", 0)).hit] == [shard.pid]
+        injector = FaultInjector([], lambda: {None: [psutil.Process(shard.pid)]}, tmp_path)
+        assert injector.inject(Fault("kill", "syncer", 0)).hit == []
+        assert [one.pid for one in injector.inject(Fault("kill", "shard", 0)).hit] == [shard.pid]
 
 
 def test_overlapping_stops_resume_after_the_last(running, tmp_path: Path) -> None:
-    storm = Storm([], lambda: running, tmp_path)
-    learner, _ = (storm.do(Fault("stop", victim, 0, seconds=600)) for victim in ("learner", "courier"))
+    injector = FaultInjector([], lambda: running, tmp_path)
+    learner, _ = (injector.inject(Fault("stop", target, 0, seconds=600)) for target in ("learner", "courier"))
     wait_until(lambda: [one.status() for one in running[0]] == [psutil.STATUS_STOPPED] * 2, "both to be stopped")
-    storm.undo(learner)
+    injector.revert(learner)
     wait_until(lambda: running[0][0].status() != psutil.STATUS_STOPPED, "the learner to resume")
     assert running[0][1].status() == psutil.STATUS_STOPPED
-    storm.end()
+    injector.end()
     wait_until(lambda: running[0][1].status() != psutil.STATUS_STOPPED, "its RPC client to resume")
     assert killed(running) == set()
 
 
 def test_latest_network_fault_applies(running, tmp_path: Path) -> None:
-    storm = Storm([], lambda: running, tmp_path)
-    slow, cut = (storm.do(Fault(kind, "learner", 0, seconds=600)) for kind in ("slow", "cut"))
+    injector = FaultInjector([], lambda: running, tmp_path)
+    slow, cut = (injector.inject(Fault(kind, "learner", 0, seconds=600)) for kind in ("slow", "cut"))
     network = tmp_path / "learner-0"
     assert network.read_text() == "cut"
-    storm.undo(cut)
+    injector.revert(cut)
     assert network.read_text() == "slow"
-    storm.undo(slow)
+    injector.revert(slow)
     assert network.read_text() == ""
 
 
 def test_disk_faults(running, tmp_path: Path) -> None:
     directory, syncer = RunDirectory(unpack("2546aff", "interrupted", tmp_path)), running[None][0]
-    storm = Storm([], lambda: running, tmp_path, disk=DiskFaults(directory))
+    injector = FaultInjector([], lambda: running, tmp_path, disk=DiskFaults(directory))
     limits, original = syncer.rlimit(psutil.RLIMIT_FSIZE), contents(directory.checkpoints)
-    first, second = (storm.do(Fault("disk_full", "syncer", 0)) for _ in range(2))
-    storm.undo(first)
+    first, second = (injector.inject(Fault("disk_full", "syncer", 0)) for _ in range(2))
+    injector.revert(first)
     assert syncer.rlimit(psutil.RLIMIT_FSIZE)[0] == directory.tape.stat().st_size
-    storm.undo(second)
+    injector.revert(second)
     assert syncer.rlimit(psutil.RLIMIT_FSIZE) == limits
 
     for _ in range(2):  # the second fault spares the fallback
-        storm.do(Fault("broken_checkpoint", "syncer", 0))
+        injector.inject(Fault("broken_checkpoint", "syncer", 0))
     wait_until(lambda: killed(running) == {(None, 0)}, "the syncer to be killed")
     changed = [path for path, content in contents(directory.checkpoints).items() if content != original[path]]
     assert [path.parent.name for path in changed] == ["step-00000042"]

@@ -11,8 +11,8 @@ from rich.console import Console
 from tapes import merge_of, update
 
 from hf_diloco.chaos.faults import Fault
-from hf_diloco.chaos.injector import Happening
-from hf_diloco.chaos.report import judge, merged_tokens, render, unaccounted
+from hf_diloco.chaos.injector import InjectedFault
+from hf_diloco.chaos.report import accounting_errors, build_report, merged_tokens, render
 from hf_diloco.syncer.accounting import Account
 from hf_diloco.syncer.disk import events
 
@@ -45,11 +45,11 @@ ACCOUNTS = [
 
 def test_report_values():
     injected = [
-        Happening(Fault("kill", "learner", 1), 1004.0, 1004.0, hit=["process"]),
-        Happening(Fault("slow", "learner", 0), 1004.5, 1004.6),
-        Happening(Fault("kill", "syncer", 0), 1006.0, 1006.0),
+        InjectedFault(Fault("kill", "learner", 1), 1004.0, 1004.0, hit=["process"]),
+        InjectedFault(Fault("slow", "learner", 0), 1004.5, 1004.6),
+        InjectedFault(Fault("kill", "syncer", 0), 1006.0, 1006.0),
     ]
-    report = judge(TAPE, injected, ACCOUNTS, [0, 1])
+    report = build_report(TAPE, injected, ACCOUNTS, [0, 1])
     assert [list(fault.values())[:4] for fault in report["faults"]] == [
         ["kill:learner 1", 4.0, pytest.approx(0.2), pytest.approx(4.0)],
         ["slow:learner 0", 4.5, None, None],
@@ -72,8 +72,8 @@ def test_report_values():
 
 def test_shard_recovery_counts_its_own_fragments():
     restored = events.ShardRestored(seconds=4.5, shard_index=1, checkpoint=[(1, (1, 0))])
-    injected = [Happening(Fault("kill", "shard", 0), 1004.0, 1004.0, hit=["process"])]
-    (fault,) = judge([*TAPE[:5], restored, *TAPE[5:]], injected, ACCOUNTS, [0, 1])["faults"]
+    injected = [InjectedFault(Fault("kill", "shard", 0), 1004.0, 1004.0, hit=["process"])]
+    (fault,) = build_report([*TAPE[:5], restored, *TAPE[5:]], injected, ACCOUNTS, [0, 1])["faults"]
     assert (fault["noticed_after"], fault["merged_again_after"]) == (0.5, 4.0)
 
 
@@ -104,13 +104,13 @@ def tampered(number: int, **changes: Any) -> list[dict[str, Any]]:
     ],
 )
 def test_accounting_errors_are_detected(tape: list[dict[str, Any]], problem: str):
-    assert problem in unaccounted(tape, ACCOUNTS, [0, 1])
+    assert problem in accounting_errors(tape, ACCOUNTS, [0, 1])
 
 
 def test_lost_and_overwritten_tokens_are_not_errors():
     accounts = copy.deepcopy(ACCOUNTS)
     accounts[0].trained["a"] += 6
-    assert len(unaccounted(TAPE, accounts, [0, 1])) == 1
-    assert unaccounted(TAPE, accounts, [1]) == [], "learner 0 did not finish"
+    assert len(accounting_errors(TAPE, accounts, [0, 1])) == 1
+    assert accounting_errors(TAPE, accounts, [1]) == [], "learner 0 did not finish"
     accounts[0].overwritten["a"] = 6
-    assert unaccounted(TAPE, accounts, [0, 1]) == []
+    assert accounting_errors(TAPE, accounts, [0, 1]) == []

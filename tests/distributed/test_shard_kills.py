@@ -10,7 +10,7 @@ from children import Process, wait_until
 from processes import SYNCER
 from safetensors.torch import load_file
 
-from hf_diloco.chaos.report import unaccounted
+from hf_diloco.chaos.report import accounting_errors
 from hf_diloco.core.codec import digest
 from hf_diloco.syncer.accounting import Account
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -66,6 +66,6 @@ def test_every_token_is_accounted_for(start_run, tmp_path, request):
         assert process.wait() == 0, process.tail()
 
     accounts = [Account(**values) for values in latest_run(RunDirectory(run.directory)).facts.accounts]
-    assert unaccounted(run.tape(), accounts, survivors=[0]) == []
+    assert accounting_errors(run.tape(), accounts, survivors=[0]) == []
     exported = load_file(run.directory / "model" / "model.safetensors")
     assert {name: digest(value) for name, value in exported.items()} == run.result(0)["digests"]

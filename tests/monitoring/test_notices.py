@@ -11,7 +11,7 @@ pytestmark = pytest.mark.fast
 
 def test_each_notice_is_shown_once(tmp_path):
     path = tmp_path / "tape.jsonl"
-    assert Notices(path).new() == []
+    assert Notices(path).poll() == []
     tape = Tape(path)
     tape.write("warning", learner_ids=[0], text="from an earlier launch")
     notices = Notices(path)
@@ -22,13 +22,13 @@ def test_each_notice_is_shown_once(tmp_path):
     tape.write("refusal", learner_id=1, reason="another layout")
     tape.write("refusal", learner_id=1, update_id="a", reason="NaN", start_over=False)
     tape.write("refusal", learner_id=1, fragment_index=0, reason="misfit")
-    assert notices.new() == [
+    assert notices.poll() == [
         "Resumed the run at step 1,200.",
         "Learner 1 restarted; 4,096 unmerged tokens were lost.",
         "Warning: they read the same",
         "Learner 1 was rejected: another layout",
     ]
-    assert notices.new() == []
+    assert notices.poll() == []
     tape.close()
 
 
@@ -40,7 +40,7 @@ def test_tracks_last_merged_incarnations(tmp_path):
     for incarnation, updates in ((1, {0: "a/1.1", 1: "b/1.1"}), (2, {0: "c/2.1"})):
         tape.record(merge_of(*(update(*one) for one in updates.items()), version=(incarnation, 7)))
         tape.write("refusal", learner_id=1, update_id="d/2.1", round=[2, 1], reason="NaN", start_over=False)
-    assert notices.new() == []
+    assert notices.poll() == []
     assert notices.merged == {None: 2, 0: "c", 1: "b"}
     tape.close()
 
@@ -52,9 +52,9 @@ def test_incomplete_line_is_read_later(tmp_path):
     with path.open("a") as file:
         file.write('{"kind": "warning", "text": "a')
         file.flush()
-        assert notices.new() == []
+        assert notices.poll() == []
         file.write('ll"}\n')
-    assert notices.new() == ["Warning: all"]
+    assert notices.poll() == ["Warning: all"]
 
 
 def test_only_lost_shard_is_announced_as_back(tmp_path):
@@ -64,10 +64,10 @@ def test_only_lost_shard_is_announced_as_back(tmp_path):
     tape.write("shard", shard_index=12, checkpoint=[])
     tape.warn(lost, lost_shard=12)
     tape.write("shard", shard_index=1, checkpoint=[])
-    assert notices.new() == [f"Warning: {lost}"]
+    assert notices.poll() == [f"Warning: {lost}"]
     tape.write("shard", shard_index=12, checkpoint=[])
-    assert notices.new() == ["Syncer shard 12 is back."]
+    assert notices.poll() == ["Syncer shard 12 is back."]
     tape.warn(lost, lost_shard=12)
     tape.write("recovered", incarnation=2, outer_step=5, fragments=[])
-    assert notices.new() == [f"Warning: {lost}", "Syncer shard 12 is back.", "Resumed the run at step 5."]
+    assert notices.poll() == [f"Warning: {lost}", "Syncer shard 12 is back.", "Resumed the run at step 5."]
     tape.close()

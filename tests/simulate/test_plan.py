@@ -11,7 +11,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.core.messages import Version
 from hf_diloco.simulate.cluster import ELASTIC
 from hf_diloco.simulate.plan import Machines, Needs, Site, goodput, recommended
-from hf_diloco.simulate.taped_run import Counted
+from hf_diloco.simulate.taped_run import TokenCounter
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 from hf_diloco.syncer.disk.checkpoint import save_checkpoint
 from hf_diloco.syncer.state import GlobalState
@@ -50,7 +50,7 @@ def test_memory_and_disk_match_a_real_syncer(tmp_path, num_learners, on_arrival,
 )
 def test_the_number_of_merges_matches_the_protocol(num_steps, settings):
     config = SyncerConfig(total_steps=num_steps, expected_learners=2, **settings)
-    models = [Counted(config.num_fragments) for _ in range(2)]
+    models = [TokenCounter(config.num_fragments) for _ in range(2)]
     run = VirtualRun(config, models, [Speed(step_seconds=1.0)] * 2)
     run.run()
     site = Site(num_learners=2, step_seconds=1, learner_mbit=1000, syncer_mbit=1000)

@@ -57,7 +57,7 @@ class Threads:
         self._deaths[learner_id].set()
         self._threads[learner_id].join(60)
 
-    def epitaph(self, learner_id):
+    def exit_message(self, learner_id):
         return None if self._threads[learner_id].is_alive() else repr(self.failures)
 
     def end(self):
@@ -109,8 +109,8 @@ def replay(tape, model=None):
 
 def test_replay_is_bitwise_identical(run):
     tape, world = run
-    lives = [line["incarnation"] for line in tape if line["kind"] == "join" and line["learner_id"] == 1]
-    assert len(lives) == 2
+    processes = [line["incarnation"] for line in tape if line["kind"] == "join" and line["learner_id"] == 1]
+    assert len(processes) == 2
     again, threads = replay(tape)
     expected, _, _ = world.syncer.model()
     found = again.state.tensors()

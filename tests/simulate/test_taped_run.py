@@ -6,7 +6,7 @@ import pytest
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError
-from hf_diloco.report.timeline import Story
+from hf_diloco.report.timeline import Timeline
 from hf_diloco.simulate.cluster import DECOUPLED, Cluster
 from hf_diloco.simulate.cluster_run import ClusterRun
 from hf_diloco.simulate.taped_run import run_on_tape
@@ -47,10 +47,10 @@ def test_simulated_tape_is_valid(tmp_path):
     rounds = [line for line in tape if line["kind"] == "round"]
     names = {name for line in [*tape, *(one for line in rounds for one in line["participants"])] for name in line}
     assert [name for name in names | {line["kind"] for line in tape} if f"`{name}`" not in PAGE.read_text()] == []
-    story = Story().read(tape)
-    assert story.has_finished
-    assert len(story.incidents) == sum(line["kind"] == "leave" and not line["for_good"] for line in tape) > 3
-    assert story.tokens.merged > 0.8 * sum(story.tokens)
+    timeline = Timeline().read(tape)
+    assert timeline.has_finished
+    assert len(timeline.incidents) == sum(line["kind"] == "leave" and not line["for_good"] for line in tape) > 3
+    assert timeline.tokens.merged > 0.8 * sum(timeline.tokens)
 
 
 def test_existing_tape_is_not_overwritten(tmp_path):

@@ -15,9 +15,9 @@ from in_process_world import RestartWorld, World, make_model, parameters, train,
 from hf_diloco import SyncerConfig
 from hf_diloco.core.messages import Version
 from hf_diloco.errors import LearnerRefusedError
-from hf_diloco.report.timeline import Story
+from hf_diloco.report.timeline import Timeline
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import latest_run, put_newer_aside
+from hf_diloco.syncer.disk.saved_run import archive_newer_checkpoints, latest_run
 from hf_diloco.syncer.disk.tape import read_tape
 from hf_diloco.syncer.service import Syncer
 
@@ -83,10 +83,10 @@ def test_killed_syncer_resumes(tmp_path: Path, on_arrival: str, seed: int) -> No
     if on_arrival == "carry":
         for row in world.accounts().values():
             assert row["tokens_merged"] + row["tokens_overwritten"] == pytest.approx(row["tokens_trained"], abs=1), row
-    story = Story().read(read_tape(world.directory.tape))
-    assert [one.what for one in story.incidents if one.learner_id is None and one.what != "warned"] == ["died"] * 3
+    timeline = Timeline().read(read_tape(world.directory.tape))
+    assert [one.what for one in timeline.incidents if one.learner_id is None and one.what != "warned"] == ["died"] * 3
     merged = sum(row["tokens_merged"] for row in world.accounts().values())
-    assert story.tokens.merged == pytest.approx(merged, abs=2), "the report counts as the syncer does"
+    assert timeline.tokens.merged == pytest.approx(merged, abs=2), "the report counts as the syncer does"
 
 
 @pytest.mark.parametrize("checkpoint_every_seconds", [0.05, 1000.0])
@@ -336,7 +336,7 @@ def test_rollback_sets_newer_checkpoints_aside(tmp_path: Path) -> None:
     for kind in (directory.checkpoints, directory.journal):
         for step in (20, 40, 60):
             (kind / f"step-{step:08d}").mkdir(parents=True)
-    put_newer_aside(directory, 40)
+    archive_newer_checkpoints(directory, 40)
     for kind in (directory.checkpoints, directory.journal):
         assert sorted(path.name for path in kind.iterdir()) == ["step-00000020", "step-00000040"]
         (aside,) = (tmp_path / "gone-back" / kind.name).iterdir()

@@ -15,7 +15,7 @@ from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.shards import fragments_of, owner_of
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.journal import Journal
-from hf_diloco.syncer.disk.saved_run import run_of_step
+from hf_diloco.syncer.disk.saved_run import run_at_step
 from hf_diloco.syncer.disk.tape import read_events, read_tape
 from hf_diloco.syncer.shards.owner import FragmentOwner
 from hf_diloco.syncer.state import GlobalState
@@ -61,7 +61,7 @@ def test_the_merges_of_one_shard_replay_on_four(tmp_path, monkeypatch):
     start_learners(world, steps=40)
     world.join()
 
-    initial, owners = run_of_step(world.directory, 0), []
+    initial, owners = run_at_step(world.directory, 0), []
     for shard_index in range(4):
         state = GlobalState(initial.terms.layout, initial.terms.config, owned=fragments_of(shard_index, 4, 8))
         for index in state.owned:

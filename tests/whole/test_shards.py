@@ -19,7 +19,7 @@ from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
 from hf_diloco.syncer.checkpointing import Checkpointer
 from hf_diloco.syncer.disk import journal
 from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step
-from hf_diloco.syncer.disk.saved_run import latest_run, run_of_step, traces
+from hf_diloco.syncer.disk.saved_run import latest_run, read_history, run_at_step
 from hf_diloco.syncer.disk.saver import Saver
 from hf_diloco.syncer.service import Syncer
 from hf_diloco.syncer.shards import capacity, owner, transfer
@@ -156,7 +156,7 @@ def test_lost_shard_directory_rolls_back_to_last_stop(tmp_path, monkeypatch):
         Syncer(SyncerConfig(syncer_shards=1), world.hub, world.directory)
     with pytest.raises(DiLoCoError, match=f"--checkpoint {step}"):
         latest_run(world.directory).tensors()
-    torch.testing.assert_close(run_of_step(world.directory, step).tensors(), expected, rtol=0, atol=0)
+    torch.testing.assert_close(run_at_step(world.directory, step).tensors(), expected, rtol=0, atol=0)
 
     # The rollback is interrupted before any shard has connected. A plain restart completes it.
     world.syncer = Syncer(SyncerConfig(**world.settings), world.hub, world.directory, go_back_to=step)
@@ -212,7 +212,7 @@ def test_lost_merges_are_removed_from_the_counts(tmp_path, monkeypatch):
         world.restart_learners()
         world.await_merges()
     world.finish()
-    kept = traces(world.directory.tape).merges
+    kept = read_history(world.directory.tape).merges
     assert len(world.tape("round")) - len(kept) == world.tape("recovered")[0]["merges_lost"] > 0
     assert world.syncer.status()["merges"] == len(kept)
     for learner_id, row in world.accounts().items():
@@ -229,7 +229,7 @@ def test_intermediate_checkpoint_supports_export_and_rollback(tmp_path):
     world.await_merges(times=3)
     world.kill_learners(0, 1)
     world.stop_syncer()
-    saved = run_of_step(world.directory, step)
+    saved = run_at_step(world.directory, step)
     with pytest.raises(DiLoCoError, match="Copy it there from the shard's host"):
         saved.tensors()
     for index in (1, 2):

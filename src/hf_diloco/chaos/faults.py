@@ -67,24 +67,24 @@ class Fault:
     """A fault that starts ``at_seconds`` after training does and lasts ``seconds``."""
 
     kind: str
-    victim: str
+    target: str
     learner_id: int  # used only if the target belongs to a learner
     at_seconds: float = 0.0
     seconds: float = 0.0
 
     def __str__(self) -> str:
-        return f"{self.kind}:{self.victim}" + (f" {self.learner_id}" if self.concerns_one else "")
+        return f"{self.kind}:{self.target}" + (f" {self.learner_id}" if self.affects_one_learner else "")
 
     @property
-    def concerns_one(self) -> bool:
+    def affects_one_learner(self) -> bool:
         """Whether the fault affects only one learner."""
-        return self.victim in ("learner", "rank", "courier")
+        return self.target in ("learner", "rank", "courier")
 
     @property
     def kills_syncer(self) -> bool:
         """Whether the syncer must be restarted."""
         return self.kind in ("late", "broken_checkpoint") or (
-            self.kind == "kill" and self.victim in ("syncer", "syncer+learner", "everything")
+            self.kind == "kill" and self.target in ("syncer", "syncer+learner", "everything")
         )
 
 
@@ -110,7 +110,7 @@ def choose(names: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str
     return tuple(pair for pair in known if pair in chosen) or defaults
 
 
-def storm(
+def fault_schedule(
     seed: int, *, seconds: float, every_seconds: float, num_learners: int, kinds: Sequence[tuple[str, str]] = KINDS
 ) -> list[Fault]:
     """Draw a seeded Poisson schedule of faults that start within ``seconds``, one per ``every_seconds`` on average.
@@ -122,9 +122,9 @@ def storm(
     faults: list[Fault] = []
     now = _QUIET_SECONDS + generator.expovariate(1 / every_seconds)
     while now < seconds:
-        kind, victim = next(bag)
+        kind, target = next(bag)
         duration = generator.uniform(*_SECONDS.get(kind, _LONG_SECONDS))
-        faults.append(Fault(kind, victim, generator.randrange(num_learners), now, duration))
+        faults.append(Fault(kind, target, generator.randrange(num_learners), now, duration))
         now += generator.expovariate(1 / every_seconds)
     return faults
 

@@ -23,7 +23,7 @@ _HELPER_PREFIX = "hfd-"  # name prefix of the transport's helper processes
 
 
 @dataclass
-class Happening:
+class InjectedFault:
     """An injected fault. Times are wall-clock times, as on the tape."""
 
     fault: Fault
@@ -33,7 +33,7 @@ class Happening:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fault's line in ``faults.jsonl``."""
-        learner_id = self.fault.learner_id if self.fault.concerns_one else None
+        learner_id = self.fault.learner_id if self.fault.affects_one_learner else None
         lasted_seconds = (self.ended_at or self.began_at) - self.began_at
         return events.to_line(
             events.Fault(
@@ -46,7 +46,7 @@ class Happening:
         )
 
 
-class Storm:
+class FaultInjector:
     """Injects a schedule of faults, which may overlap.
 
     Args:
@@ -65,7 +65,7 @@ class Storm:
         log: Callable[[str], None] = lambda _text: None,
         disk: DiskFaults | None = None,
     ) -> None:
-        self.happened: list[Happening] = []
+        self.injected: list[InjectedFault] = []
         self._began_at = 0.0
         self._disk = disk
         self._faults = deque(faults)
@@ -73,29 +73,29 @@ class Storm:
         self._networks = networks
         self._log = log
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Inject the faults that are due and revert those that have expired. The first call starts the clock."""
         now = time.time()
         self._began_at = self._began_at or now
         for one in self._active():
             if now >= one.began_at + one.fault.seconds:
-                self.undo(one)
+                self.revert(one)
         while self._faults and now >= self._began_at + self._faults[0].at_seconds:
-            self.do(self._faults.popleft())
+            self.inject(self._faults.popleft())
 
     def end(self) -> None:
         """Cancel the remaining faults and revert the active ones."""
         self._faults.clear()
         for one in self._active():
-            self.undo(one)
+            self.revert(one)
 
-    def _active(self) -> list[Happening]:
-        return [one for one in self.happened if one.ended_at is None]
+    def _active(self) -> list[InjectedFault]:
+        return [one for one in self.injected if one.ended_at is None]
 
-    def do(self, fault: Fault) -> Happening:
+    def inject(self, fault: Fault) -> InjectedFault:
         """Inject a fault now."""
-        one = Happening(fault, time.time())
-        self.happened.append(one)
+        one = InjectedFault(fault, time.time())
+        self.injected.append(one)
         self._update_network(fault.learner_id)
         if fault.kind == "late":  # this learner must not see the syncer die
             time.sleep(_NETWORK_DELAY_SECONDS)
@@ -123,7 +123,7 @@ class Storm:
             case _:
                 process.kill()
 
-    def undo(self, one: Happening) -> None:
+    def revert(self, one: InjectedFault) -> None:
         """Revert a fault."""
         one.ended_at = time.time()
         self._update_network(one.fault.learner_id)
@@ -150,7 +150,7 @@ class Storm:
         coordinator = [one for one in syncer[:1] if not _is_shard(one) and not _helper_role(one)]
         if fault.kind in NETWORK_KINDS:
             return coordinator if fault.kind == "late" else []
-        match fault.victim:
+        match fault.target:
             case "everything":
                 return [process for processes in running.values() for process in processes]
             case "syncer":  # its helpers exit on their own

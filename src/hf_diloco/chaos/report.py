@@ -12,16 +12,16 @@ from rich.table import Table
 from rich.text import Text
 
 from hf_diloco.chaos.faults import NETWORK_KINDS
-from hf_diloco.chaos.injector import Happening
+from hf_diloco.chaos.injector import InjectedFault
 from hf_diloco.syncer.accounting import Account
 from hf_diloco.syncer.disk import events
 
 _DETECTION_SECONDS = 5.0  # a disconnect later than this after a fault's end has another cause
 
 
-def judge(
+def build_report(
     tape: Sequence[events.Event | events.Line],
-    happened: Iterable[Happening],
+    injected: Iterable[InjectedFault],
     accounts: Sequence[Account],
     survivors: Collection[int],
 ) -> dict[str, Any]:
@@ -35,7 +35,7 @@ def judge(
     gaps = sorted(later - earlier for earlier, later in pairwise(merges))
     quantiles = {"median": 0.5, "p99": 0.99, "max": 1.0}
     return {
-        "faults": [_describe_fault(recorded, one, began_at) for one in happened],
+        "faults": [_describe_fault(recorded, one, began_at) for one in injected],
         "seconds_between_merges": max(gaps, default=None),
         "gaps": {
             "count": len(gaps),
@@ -45,7 +45,7 @@ def judge(
             name: sum(getattr(account, f"tokens_{name}") for account in accounts)
             for name in ("trained", "merged", "lost")
         },
-        "problems": unaccounted(tape, accounts, survivors),
+        "problems": accounting_errors(tape, accounts, survivors),
     }
 
 
@@ -58,7 +58,7 @@ def merged_tokens(tape: Sequence[events.Event | events.Line], seconds: float) ->
     return float(sum(item.tokens for event in within for item in event.participants)) / num_fragments
 
 
-def unaccounted(
+def accounting_errors(
     tape: Iterable[events.Event | events.Line], accounts: Iterable[Account], survivors: Collection[int]
 ) -> list[str]:
     """Return every discrepancy in the token counts.
@@ -106,16 +106,16 @@ def unaccounted(
     return problems
 
 
-def _describe_fault(tape: Sequence[events.Event], one: Happening, began_at: float) -> dict[str, Any]:
+def _describe_fault(tape: Sequence[events.Event], one: InjectedFault, began_at: float) -> dict[str, Any]:
     """Describe a fault, with the seconds until it was detected and until merging resumed."""
     fault = one.fault
     at = one.began_at - began_at
     until = (one.ended_at or one.began_at) - began_at + _DETECTION_SECONDS
-    who = fault.learner_id if fault.concerns_one else None  # None matches any learner
+    who = fault.learner_id if fault.affects_one_learner else None  # None matches any learner
     later = [event for event in tape if event.seconds >= at]
     if fault.kills_syncer:
         signs = (number for number, event in enumerate(later) if isinstance(event, events.Start))
-    elif fault.victim == "shard":
+    elif fault.target == "shard":
         # A coordinator that restarts meanwhile restores all shards. A short suspension needs no restoring at all.
         signs = (
             number

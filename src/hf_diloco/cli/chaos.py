@@ -12,8 +12,8 @@ import typer
 from rich.console import Console
 
 from hf_diloco.chaos.disk import DiskFaults
-from hf_diloco.chaos.faults import NETWORK_KINDS, Fault, choose, storm
-from hf_diloco.chaos.injector import Storm
+from hf_diloco.chaos.faults import NETWORK_KINDS, Fault, choose, fault_schedule
+from hf_diloco.chaos.injector import FaultInjector
 from hf_diloco.cli.options import (
     AccelerateConfig,
     Module,
@@ -49,7 +49,7 @@ class ChaosRun(LocalRun):
         self._has_networks = any(fault.kind in NETWORK_KINDS for fault in faults)
         self._networks = directory.path / "networks"
         self._networks.mkdir()
-        self.storm = Storm(
+        self.injector = FaultInjector(
             faults,
             self.processes,
             self._networks,
@@ -65,11 +65,11 @@ class ChaosRun(LocalRun):
         """Inject the faults that are due."""
         super().check()
         if self.notices.merged:
-            self.storm.look()
+            self.injector.poll()
 
     def stop_all(self) -> None:
         """Undo all faults and stop the run."""
-        self.storm.end()
+        self.injector.end()
         super().stop_all()
 
 
@@ -137,8 +137,10 @@ def chaos(
     elif step_seconds is not None:
         typer.echo("Warning: --step-seconds applies only to the default script.", err=True)
     words = training_command(script_words(script, script_args, module))
-    faults = storm(seed, seconds=seconds, every_seconds=every_seconds, num_learners=num_learners, kinds=kinds_of_faults)
-    drawn = {(fault.kind, fault.victim) for fault in faults}
+    faults = fault_schedule(
+        seed, seconds=seconds, every_seconds=every_seconds, num_learners=num_learners, kinds=kinds_of_faults
+    )
+    drawn = {(fault.kind, fault.target) for fault in faults}
     if kinds and (absent := [":".join(pair) for pair in kinds_of_faults if pair not in drawn]):
         remedy = "Raise --minutes or lower --every-seconds."
         typer.echo(f"Warning: the random schedule does not include {', '.join(absent)}. {remedy}", err=True)
@@ -166,13 +168,13 @@ def chaos(
 
 def _train(run: ChaosRun, settings: dict[str, Any], console: Console) -> tuple[list[events.Event], dict[str, Any]]:
     """Run the test and return its tape and report."""
-    from hf_diloco.chaos.report import judge
+    from hf_diloco.chaos.report import build_report
     from hf_diloco.syncer.accounting import Account
     from hf_diloco.syncer.disk.saved_run import latest_run
 
     with Display(console) as display, on_stop_signal(run.request_stop):
         good = run.run(display, settings).ok
-    run.directory.faults.write_text("".join(f"{json.dumps(one.to_dict())}\n" for one in run.storm.happened))
+    run.directory.faults.write_text("".join(f"{json.dumps(one.to_dict())}\n" for one in run.injector.injected))
     saved = latest_run(run.directory)
     if not good or saved is None:
         raise typer.Exit(1)
@@ -181,4 +183,4 @@ def _train(run: ChaosRun, settings: dict[str, Any], console: Console) -> tuple[l
     tape = list(read_events(run.directory.tape))
     metrics = run.directory.path / "eval.json"  # written by the default script
     eval_loss = json.loads(metrics.read_text()).get("eval_loss") if metrics.exists() else None
-    return tape, judge(tape, run.storm.happened, accounts, survivors) | {"eval_loss": eval_loss}
+    return tape, build_report(tape, run.injector.injected, accounts, survivors) | {"eval_loss": eval_loss}

@@ -31,10 +31,10 @@ def export(
     _check_replaceable(directory, out, force)
 
     from hf_diloco.syncer.accounting import Account
-    from hf_diloco.syncer.disk.saved_run import latest_run, run_of_step
+    from hf_diloco.syncer.disk.saved_run import latest_run, run_at_step
     from hf_diloco.syncer.export import export_model, run_facts
 
-    found = latest_run(directory) if checkpoint is None else run_of_step(directory, checkpoint)
+    found = latest_run(directory) if checkpoint is None else run_at_step(directory, checkpoint)
     if found is None and not directory.has_run:
         raise ConfigError(f"{directory.path} is not a run directory: it has no event tape ({directory.tape.name}).")
     if found is None:

@@ -54,7 +54,7 @@ def replay(
     from hf_diloco.syncer.export import export_model
 
     recording = Recording(read_tape(source.tape))
-    launchers = plan_launchers(max(recording.lives) + 1, accelerate_config or [], None, names_of_gpus())
+    launchers = plan_launchers(max(recording.processes) + 1, accelerate_config or [], None, names_of_gpus())
     if any(launcher.num_processes > 1 for launcher in launchers):
         raise ConfigError("Replay supports one process per learner. Set num_processes to 1 in --accelerate-config.")
     console = Console(highlight=False, soft_wrap=True)
@@ -121,7 +121,7 @@ class _Learners:
         child.wait(_KILL_SECONDS)
         child.stop()
 
-    def epitaph(self, learner_id: int) -> str | None:
+    def exit_message(self, learner_id: int) -> str | None:
         """Return the exit status and last output of a learner, or ``None`` if it is running."""
         child = self._children[learner_id]
         code = child.poll()

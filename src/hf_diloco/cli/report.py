@@ -31,19 +31,19 @@ def report(
         raise ConfigError("The report requires plotly: pip install 'hf-diloco[report]'")
 
     from hf_diloco.report.page import page
-    from hf_diloco.report.timeline import Story
+    from hf_diloco.report.timeline import Timeline
 
     try:
-        story = Story().read(_events(directory))
+        timeline = Timeline().read(_events(directory))
     except FileNotFoundError:
         raise ConfigError(f"{run_dir} is not a run directory: it has no event tape ({directory.tape.name}).") from None
     except OSError as error:
         raise DiLoCoError(f"The event tape cannot be read: {error}") from error
-    if not story.merges:
+    if not timeline.merges:
         raise DiLoCoError(f"The run in {run_dir} has no merges yet. Try again after training has started.")
     target = out or directory.path / "report.html"
     try:
-        target.write_text(page(story, run_dir.resolve().name), encoding="utf-8")
+        target.write_text(page(timeline, run_dir.resolve().name), encoding="utf-8")
     except OSError as error:
         raise DiLoCoError(f"The report cannot be written: {error}. Choose another path with --out.") from error
     typer.echo(f"The report is in {target}")

@@ -105,7 +105,7 @@ def _check_output(plot: Path | None, is_twofold: bool) -> None:
 
 
 def _write_tape(cluster: Cluster, settings: Row, run_dir: Path) -> None:
-    from hf_diloco.report.timeline import Story
+    from hf_diloco.report.timeline import Timeline
     from hf_diloco.simulate.taped_run import run_on_tape
     from hf_diloco.syncer.disk.run_directory import RunDirectory
     from hf_diloco.syncer.disk.tape import iterate_tape
@@ -116,13 +116,13 @@ def _write_tape(cluster: Cluster, settings: Row, run_dir: Path) -> None:
         task = progress.add_task("Global steps", total=config.total_steps)
         for outer_step in run_on_tape(cluster, config, path):
             progress.update(task, completed=outer_step)
-    story = Story().read(iterate_tape(path))
-    participants = statistics.fmean(merge.num_participants for merge in story.merges)
-    staleness = statistics.fmean(story.arrivals[1::2])
+    timeline = Timeline().read(iterate_tape(path))
+    participants = statistics.fmean(merge.num_participants for merge in timeline.merges)
+    staleness = statistics.fmean(timeline.arrivals[1::2])
     typer.echo(
-        f"Simulated {config.total_steps:,} steps and {len(story.merges):,} merges. On average, a merge has "
+        f"Simulated {config.total_steps:,} steps and {len(timeline.merges):,} merges. On average, a merge has "
         f"{participants:.1f} learners and is applied {staleness:.1f} steps later. "
-        f"{story.tokens.merged / sum(story.tokens):.1%} of the tokens trained are merged.\n"
+        f"{timeline.tokens.merged / sum(timeline.tokens):.1%} of the tokens trained are merged.\n"
         f"To view the run: hf-diloco report {shlex.quote(str(run_dir))}",
         err=True,
     )

@@ -275,7 +275,7 @@ class Supervisor(abc.ABC):
             self._startup_logs.clear()
 
     def _report_notices(self) -> None:
-        for notice in self.notices.new():
+        for notice in self.notices.poll():
             self.reporter.message(notice, "yellow")
 
     def _consequence_of_failure(self, learner_id: int) -> str:

@@ -24,7 +24,7 @@ class Notices:
         self._tape = tape
         self._seen_bytes = whole_bytes(tape) if tape.exists() else 0
 
-    def new(self) -> list[str]:
+    def poll(self) -> list[str]:
         """Return the messages for the events since the last call."""
         texts: list[str | None] = []
         with contextlib.suppress(FileNotFoundError):  # not created yet

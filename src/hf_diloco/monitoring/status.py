@@ -38,7 +38,7 @@ def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None
     if watch:
         from hf_diloco.monitoring.notices import Notices
 
-        new_notices = Notices(run_dir / "tape.jsonl").new
+        new_notices = Notices(run_dir / "tape.jsonl").poll
     with contextlib.ExitStack() as stack, contextlib.suppress(KeyboardInterrupt):
         display = None
         if sys.stdout.isatty() and not as_json:

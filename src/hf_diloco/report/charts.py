@@ -9,7 +9,7 @@ from numpy.typing import ArrayLike, NDArray
 from plotly.graph_objects import Figure
 from plotly.subplots import make_subplots
 
-from hf_diloco.report.timeline import Story
+from hf_diloco.report.timeline import Timeline
 
 Numbers = NDArray[np.float64]
 
@@ -30,11 +30,11 @@ _TOP, _BOTTOM, _GAP = 40, 40, 60  # pixels
 class _TimeAxis:
     """The shared time axis, with a suitable unit and equal bins."""
 
-    def __init__(self, story: Story) -> None:
-        length = max(story.end, 1e-3)
+    def __init__(self, timeline: Timeline) -> None:
+        length = max(timeline.end, 1e-3)
         self._unit_seconds, self.unit = next((size, name) for least, size, name in _UNITS if length >= least)
         self.range = [0.0, length / self._unit_seconds]
-        num_bins = min(max(len(story.merges) // _MERGES_PER_BIN, 1), _MAX_BINS)
+        num_bins = min(max(len(timeline.merges) // _MERGES_PER_BIN, 1), _MAX_BINS)
         self.edges = np.linspace(0, length, num_bins + 1)
         self.centers = self.place((self.edges[1:] + self.edges[:-1]) / 2)
         self.x = {"x0": self.centers[0], "dx": self.range[1] / num_bins}  # the centers in Plotly's compact form
@@ -56,28 +56,28 @@ class _TimeAxis:
         return np.where(counts > 0, self.sum(at[kept], values[kept]) / np.maximum(counts, 1), np.nan)
 
 
-def timeline(story: Story) -> Figure:
+def overview(timeline: Timeline) -> Figure:
     """Plot the loss, learner states and merge participants on a shared time axis."""
-    time = _TimeAxis(story)
-    ids = sorted({spell.learner_id for spell in story.spells})
-    loss_title = "Loss" if np.isfinite(story.participations[2::3]).any() else "Loss (not recorded)"
+    time = _TimeAxis(timeline)
+    ids = sorted({span.learner_id for span in timeline.spans})
+    loss_title = "Loss" if np.isfinite(timeline.participations[2::3]).any() else "Loss (not recorded)"
     heights = [260, min(max(36 * len(ids), 90), 600), 110]
     figure = make_subplots(
         rows=3, shared_xaxes=True, row_heights=heights, vertical_spacing=_GAP / (sum(heights) + 2 * _GAP),
         subplot_titles=(loss_title, "Learners", "Learners in each merge"),
     )  # fmt: skip
     _style(figure, sum(heights) + 2 * _GAP, time, num_rows=3)
-    updates = np.frombuffer(story.participations).reshape(-1, 3)
+    updates = np.frombuffer(timeline.participations).reshape(-1, 3)
     rows = {learner_id: row for row, learner_id in enumerate(ids)}
     row_pixels = heights[1] / len(ids)
     gap = 4 if row_pixels > 10 else 0
-    _draw_learners(figure, story, time, rows, 1 - gap / row_pixels)
+    _draw_learners(figure, timeline, time, rows, 1 - gap / row_pixels)
     _draw_merging(figure, time, updates, rows, gap)
-    loss = _draw_loss(figure, story, time, updates, ids)
-    _draw_faults(figure, story, time, rows, loss, min(row_pixels, 9))
-    participants = time.mean(_merges(story, "at"), _merges(story, "num_participants"))
+    loss = _draw_loss(figure, timeline, time, updates, ids)
+    _draw_faults(figure, timeline, time, rows, loss, min(row_pixels, 9))
+    participants = time.mean(_merges(timeline, "at"), _merges(timeline, "num_participants"))
     _line(figure, time, np.nan_to_num(participants), "learners merged", _TEAL, row=3, fill="tozeroy")
-    for begin, end in time.place(np.reshape(story.outages, (-1, 2))):
+    for begin, end in time.place(np.reshape(timeline.outages, (-1, 2))):
         for row in (1, 2, 3):
             is_first = not figure.layout.shapes
             figure.add_vrect(
@@ -93,16 +93,16 @@ def timeline(story: Story) -> Figure:
     return figure
 
 
-def _draw_learners(figure: Figure, story: Story, time: _TimeAxis, rows: dict[int, int], width: float) -> None:
+def _draw_learners(figure: Figure, timeline: Timeline, time: _TimeAxis, rows: dict[int, int], width: float) -> None:
     """Draw a bar for each interval that a learner spent in one state."""
     for state, (name, color) in _STATES.items():
-        spells = [spell for spell in story.spells if spell.state == state]
-        begin = time.place([spell.begin for spell in spells])
-        end = time.place([spell.end for spell in spells])
+        spans = [span for span in timeline.spans if span.state == state]
+        begin = time.place([span.begin for span in spans])
+        end = time.place([span.end for span in spans])
         figure.add_bar(
-            base=begin, x=end - begin, y=[rows[spell.learner_id] for spell in spells], orientation="h", name=name,
+            base=begin, x=end - begin, y=[rows[span.learner_id] for span in spans], orientation="h", name=name,
             width=width, marker={"color": color, "line": {"color": color, "width": 0.5}},
-            customdata=[[spell.learner_id, spell.end - spell.begin] for spell in spells],
+            customdata=[[span.learner_id, span.end - span.begin] for span in spans],
             hovertemplate="learner %{customdata[0]}: " + name + ", %{customdata[1]:.1f} s<extra></extra>",
             showlegend=True, row=2, col=1,
         )  # fmt: skip
@@ -119,7 +119,7 @@ def _draw_merging(figure: Figure, time: _TimeAxis, updates: Numbers, rows: dict[
     )  # fmt: skip
 
 
-def _draw_loss(figure: Figure, story: Story, time: _TimeAxis, updates: Numbers, ids: list[int]) -> Numbers:
+def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Numbers, ids: list[int]) -> Numbers:
     """Draw each learner's loss and the mean, and return the mean."""
     color = f"rgba(148, 163, 184, {max(0.12, len(ids) ** -0.5):.2f})"  # fainter with more learners
     _add_legend_entry(figure, "each learner", mode="lines", line={"color": _GREY, "width": 1})
@@ -131,8 +131,8 @@ def _draw_loss(figure: Figure, story: Story, time: _TimeAxis, updates: Numbers, 
         figure, time, mean, "mean of the learners", _ORANGE, width=3, connectgaps=True, showlegend=True,
         legend="legend2",
     )  # fmt: skip
-    if story.evaluations:
-        at, losses = np.transpose(story.evaluations)
+    if timeline.evaluations:
+        at, losses = np.transpose(timeline.evaluations)
         figure.add_scatter(
             x=time.place(at),
             y=losses,
@@ -148,10 +148,10 @@ def _draw_loss(figure: Figure, story: Story, time: _TimeAxis, updates: Numbers, 
 
 
 def _draw_faults(
-    figure: Figure, story: Story, time: _TimeAxis, rows: dict[int, int], loss: Numbers, size: float
+    figure: Figure, timeline: Timeline, time: _TimeAxis, rows: dict[int, int], loss: Numbers, size: float
 ) -> None:
     """Mark each fault on its learner's row and on the loss curve."""
-    faults = [one for one in story.incidents if one.is_fault]
+    faults = [one for one in timeline.incidents if one.is_fault]
     at = time.place([one.at for one in faults])
     texts = [f"{'syncer' if one.learner_id is None else f'learner {one.learner_id}'}: {one.what}" for one in faults]
     marks = {"mode": "markers", "hovertemplate": "%{text}<extra></extra>", "showlegend": False}
@@ -171,13 +171,13 @@ def _add_legend_entry(figure: Figure, name: str, **style: Any) -> None:
     figure.add_scatter(x=[None], y=[None], name=name, showlegend=True, legend="legend2", row=1, col=1, **style)
 
 
-def details(story: Story) -> list[Figure]:
+def details(timeline: Timeline) -> list[Figure]:
     """Plot tokens, synchronization interval, staleness and bandwidth."""
-    time = _TimeAxis(story)
-    at = _merges(story, "at")
+    time = _TimeAxis(timeline)
+    at = _merges(timeline, "at")
     tokens = _small_figure("Tokens", time)
     for name, color in (("merged", _TEAL), ("under_way", _STATES["recovering"][1]), ("lost", _STATES["dead"][1])):
-        values = [getattr(merge.tokens, name) for merge in story.merges]
+        values = [getattr(merge.tokens, name) for merge in timeline.merges]
         _line(
             tokens,
             time,
@@ -190,19 +190,19 @@ def details(story: Story) -> list[Figure]:
             showlegend=True,
         )
     interval = _small_figure("Steps between merges of a fragment (effective H)", time)
-    _line(interval, time, time.mean(at, _merges(story, "sync_every")), "H", _TEAL)
+    _line(interval, time, time.mean(at, _merges(timeline, "sync_every")), "H", _TEAL)
     staleness = _small_figure("Staleness: steps until a learner applies a merge", time)
-    arrivals = np.frombuffer(story.arrivals).reshape(-1, 2)
+    arrivals = np.frombuffer(timeline.arrivals).reshape(-1, 2)
     _line(staleness, time, time.mean(arrivals[:, 0], arrivals[:, 1]), "steps", _TEAL)
     network = _small_figure("Syncer bandwidth (bytes/s)", time)
     for name, color in (("received", _TEAL), ("sent", _ORANGE)):
-        rate = time.sum(at, _merges(story, f"bytes_{name}")) / np.diff(time.edges)
+        rate = time.sum(at, _merges(timeline, f"bytes_{name}")) / np.diff(time.edges)
         _line(network, time, rate, name, color, showlegend=True)
     return [tokens, interval, staleness, network]
 
 
-def _merges(story: Story, name: str) -> Numbers:
-    return np.array([getattr(merge, name) for merge in story.merges], dtype=float)
+def _merges(timeline: Timeline, name: str) -> Numbers:
+    return np.array([getattr(merge, name) for merge in timeline.merges], dtype=float)
 
 
 def _small_figure(title: str, time: _TimeAxis) -> Figure:

@@ -15,41 +15,41 @@ from plotly.offline import get_plotlyjs
 
 from hf_diloco.core.coverage import Coverage
 from hf_diloco.report import charts
-from hf_diloco.report.timeline import Incident, IncidentKind, Story
+from hf_diloco.report.timeline import Incident, IncidentKind, Timeline
 
 
-def page(story: Story, title: str) -> str:
+def page(timeline: Timeline, title: str) -> str:
     """Render a run that has at least one merge as HTML."""
-    tokens = story.tokens
+    tokens = timeline.tokens
     trained = sum(tokens)
-    learner_ids = {spell.learner_id for spell in story.spells}
-    gaps = np.diff([merge.at for merge in story.merges])
-    injected = [one for one in story.incidents if one.what is IncidentKind.INJECTED]  # some go undetected
-    faults = len(injected) or sum(one.times for one in story.incidents if one.is_fault)
+    learner_ids = {span.learner_id for span in timeline.spans}
+    gaps = np.diff([merge.at for merge in timeline.merges])
+    injected = [one for one in timeline.incidents if one.what is IncidentKind.INJECTED]  # some go undetected
+    faults = len(injected) or sum(one.times for one in timeline.incidents if one.is_fault)
     numbers = {
-        "merges": f"{len(story.merges):,}",
+        "merges": f"{len(timeline.merges):,}",
         "longest time without a merge": seconds(gaps.max() if gaps.size else None),
         "tokens merged": short(tokens.merged),
         "of trained tokens merged": f"{100 * tokens.merged / trained:.1f} %" if trained else "–",
         "tokens lost": short(tokens.lost),
-        "syncer network traffic": short(sum(one.bytes_received + one.bytes_sent for one in story.merges)) + "B",
+        "syncer network traffic": short(sum(one.bytes_received + one.bytes_sent for one in timeline.merges)) + "B",
     }
-    state = "finished" if story.has_finished else "not finished"
-    began = datetime.datetime.fromtimestamp(story.began_at or 0, datetime.timezone.utc)
-    when = f"· started {began:%Y-%m-%d %H:%M} UTC" if story.began_at else "· simulated"
-    of_total = f" of {story.total_steps:,}" if story.total_steps else ""
-    figures = [f"<section>{_figure(figure)}</section>" for figure in charts.details(story)]
+    state = "finished" if timeline.has_finished else "not finished"
+    began = datetime.datetime.fromtimestamp(timeline.began_at or 0, datetime.timezone.utc)
+    when = f"· started {began:%Y-%m-%d %H:%M} UTC" if timeline.began_at else "· simulated"
+    of_total = f" of {timeline.total_steps:,}" if timeline.total_steps else ""
+    figures = [f"<section>{_figure(figure)}</section>" for figure in charts.details(timeline)]
     return Template(files(__package__).joinpath("page.html").read_text(encoding="utf-8")).substitute(
         title=escape(title),
         headline=f"{_plural(len(learner_ids), 'learner')}, {_plural(faults, 'fault')}, one model",
-        subtitle=f"{escape(title)} · {state} at step {min(story.outer_step, story.total_steps or math.inf):,}"
-        f"{of_total} · {clock(story.end)} {when}",
+        subtitle=f"{escape(title)} · {state} at step {min(timeline.outer_step, timeline.total_steps or math.inf):,}"
+        f"{of_total} · {clock(timeline.end)} {when}",
         numbers="".join(f"<section><b>{value}</b><p>{name}</p></section>" for name, value in numbers.items()),
-        timeline=f"<script>{get_plotlyjs()}</script>{_figure(charts.timeline(story))}",
+        timeline=f"<script>{get_plotlyjs()}</script>{_figure(charts.overview(timeline))}",
         details="".join(figures),
-        coverage=_coverage(story.coverage),
+        coverage=_coverage(timeline.coverage),
         incidents_note="Detection time is an upper bound, measured from the learner's last recorded activity.",
-        incidents=_table(story.incidents),
+        incidents=_table(timeline.incidents),
     )
 
 

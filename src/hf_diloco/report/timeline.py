@@ -50,7 +50,7 @@ class Incident:
         return self.what not in (IncidentKind.WARNED, IncidentKind.STOPPED)
 
 
-class Spell(NamedTuple):
+class StateSpan(NamedTuple):
     """An interval that a learner spent in one state."""
 
     learner_id: int
@@ -99,10 +99,10 @@ class _Process:
 
 
 @dataclass
-class Story:
+class Timeline:
     """Filled by :meth:`read`. Times are seconds since the first learner joined, excluding pauses between launches."""
 
-    spells: list[Spell] = field(default_factory=list)
+    spans: list[StateSpan] = field(default_factory=list)
     incidents: list[Incident] = field(default_factory=list)
     merges: list[Merge] = field(default_factory=list)
     outages: list[tuple[float, float]] = field(default_factory=list)  # of the syncer
@@ -124,7 +124,7 @@ class Story:
     _processes: dict[str, _Process] = field(default_factory=lambda: defaultdict(_Process))
     _outage: Incident | None = None  # not followed by a merge yet
 
-    def read(self, lines: Iterable[events.Event | events.Line]) -> Story:
+    def read(self, lines: Iterable[events.Event | events.Line]) -> Timeline:
         """Read a whole tape, oldest event first."""
         handlers: dict[type[events.Event], Callable[[Any, float], None]] = {
             events.Start: self._on_start,
@@ -225,7 +225,7 @@ class Story:
     def _set_state(self, learner: _Learner, state: str, now: float) -> None:
         if learner.state != "gone" and now > learner.since:
             known = "dead" if learner.state == "lost" else learner.state
-            self.spells.append(Spell(learner.learner_id, known, learner.since, now))
+            self.spans.append(StateSpan(learner.learner_id, known, learner.since, now))
         learner.state = state
         learner.since = now
 

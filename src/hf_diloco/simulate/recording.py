@@ -64,7 +64,7 @@ class Restart:
 
 
 @dataclass(eq=False)
-class Life:
+class LearnerProcess:
     """One process of a learner."""
 
     learner_id: int
@@ -72,8 +72,8 @@ class Life:
     begins_at: int | None = None  # global step at which it started training
     arrivals: list[list[Arrival]] = field(default_factory=list)  # per fragment, like the next two
     cuts: list[list[Cut]] = field(default_factory=list)
-    deeds: list[deque[Cut | Arrival]] = field(default_factory=list)  # arrivals and updates in their original order
-    sees_the_end: bool = False  # it received the final parameters
+    operations: list[deque[Cut | Arrival]] = field(default_factory=list)  # arrivals and updates in their original order
+    has_final_parameters: bool = False  # it received the final parameters
     data_plan: DataPlan | None = None  # None if it sampled its own data
     data: dict[int, StepData] = field(default_factory=dict)  # by record number
 
@@ -90,14 +90,14 @@ class Recording:
         self.config, self.incarnation = SyncerConfig(), 1  # of the syncer
         self.is_simulated = False  # a simulated tape fixes only the schedule, so it can be replayed with any model
         self.layout: FragmentLayout | None = None  # for a simulated tape, set by the first learner of the replay
-        self.supplier: Life  # the process that sent the initial parameters
+        self.initializer: LearnerProcess  # the process that sent the initial parameters
         self.initial: tuple[int, list[str]] = (0, [])  # their line on the tape, and their digests
-        self.lives: dict[int, list[Life]] = {}  # per learner, oldest first
+        self.processes: dict[int, list[LearnerProcess]] = {}  # per learner, oldest first
         self.merges: list[Merge] = []
         self.restarts: list[Restart] = []
         self.ends = "the tape ends"  # why the recording stops
-        self.is_whole = False  # it reaches the end of the run
-        self._by_incarnation: dict[str, Life] = {}
+        self.is_complete = False  # it reaches the end of the run
+        self._by_incarnation: dict[str, LearnerProcess] = {}
         handlers: dict[type[events.Event], Callable[[int, Any], None]] = {
             events.Start: self._on_start,
             events.Recovered: self._on_recovered,
@@ -134,7 +134,7 @@ class Recording:
         if not self.initial[0]:  # otherwise this syncer resumes the run
             self.config = config_from_dict(event.config)
             self.incarnation = event.incarnation
-            self.lives = {}
+            self.processes = {}
             self._by_incarnation = {}
 
     def _is_rollback(self, event: events.Recovered) -> bool:
@@ -163,38 +163,38 @@ class Recording:
             raise DiLoCoError(f"Line {number} of the tape was modified: its shapes do not match its fingerprint.")
 
     def _on_values(self, number: int, event: events.Values) -> None:
-        self.supplier = self.lives[event.learner_id][-1]
+        self.initializer = self.processes[event.learner_id][-1]
         self.initial = (number, event.digests)
 
     def _on_join(self, number: int, event: events.Join) -> None:
         if event.incarnation not in self._by_incarnation:
             fragments = range(self.config.num_fragments)
-            life = Life(event.learner_id, event.incarnation)
-            life.arrivals = [[] for _ in fragments]
-            life.cuts = [[] for _ in fragments]
-            self._by_incarnation[life.incarnation] = life
-            self.lives.setdefault(life.learner_id, []).append(life)
+            process = LearnerProcess(event.learner_id, event.incarnation)
+            process.arrivals = [[] for _ in fragments]
+            process.cuts = [[] for _ in fragments]
+            self._by_incarnation[process.incarnation] = process
+            self.processes.setdefault(process.learner_id, []).append(process)
         # applied just before a disconnect, and never reported
         for index, (incarnation, outer_step, at_step) in enumerate(event.held):
             self._arrive(event.learner_id, index, Version(incarnation, outer_step), at_step)
 
     def _on_data_join(self, number: int, event: events.DataJoin) -> None:
-        life = self._by_incarnation[event.incarnation]
-        life.data_plan = life.data_plan or event.plan
+        process = self._by_incarnation[event.incarnation]
+        process.data_plan = process.data_plan or event.plan
 
     def _on_data(self, number: int, event: events.Data) -> None:
-        self.lives[event.learner_id][-1].data.update(enumerate(event.report.steps, event.report.first_record))
+        self.processes[event.learner_id][-1].data.update(enumerate(event.report.steps, event.report.first_record))
 
     def _on_begin(self, number: int, event: events.Begin) -> None:
         for learner_id in event.learner_ids:
-            life = self.lives[learner_id][-1]
-            life.begins_at = event.outer_step if life.begins_at is None else life.begins_at
+            process = self.processes[learner_id][-1]
+            process.begins_at = event.outer_step if process.begins_at is None else process.begins_at
 
     def _on_applied(self, number: int, event: events.Applied) -> None:
         self._arrive(event.learner_id, event.fragment_index, event.version, event.at_step)
 
     def _arrive(self, learner_id: int, fragment_index: int, version: Version, at_step: int) -> None:
-        arrivals = self.lives[learner_id][-1].arrivals[fragment_index]
+        arrivals = self.processes[learner_id][-1].arrivals[fragment_index]
         # otherwise it is a duplicate from a reconnect
         if version > (arrivals[-1].version if arrivals else Version(0, 0)):
             arrivals.append(Arrival(version, at_step))
@@ -204,30 +204,32 @@ class Recording:
         round_id = event.round
         merge = Merge(number, index, event.version, event.digest, [])
         for one in event.participants:
-            life = self._by_incarnation.get(one.incarnation)
-            if life is None:
+            process = self._by_incarnation.get(one.incarnation)
+            if process is None:
                 raise DiLoCoError(f"In {merge}, an update is from a process that never joined: {one.update_id}.")
-            cut = Cut(life.learner_id, round_id, one.anchor, one.at_step, one.steps, one.tokens)
-            life.cuts[index].append(cut)
+            cut = Cut(process.learner_id, round_id, one.anchor, one.at_step, one.steps, one.tokens)
+            process.cuts[index].append(cut)
             merge.cuts.append(cut)
         self.merges.append(merge)
 
     def _on_finish(self, number: int, event: events.Finish) -> None:
-        self.is_whole = not event.stopped
+        self.is_complete = not event.stopped
 
     def _order_operations(self) -> None:
         """Order each process's operations: an update follows its anchor's arrival and precedes the next arrival."""
         final = {merge.fragment_index: merge.version for merge in self.merges}
-        for life in self._by_incarnation.values():
-            for arrivals, cuts in zip(life.arrivals, life.cuts, strict=True):
-                deeds: deque[Cut | Arrival] = deque()
+        for process in self._by_incarnation.values():
+            for arrivals, cuts in zip(process.arrivals, process.cuts, strict=True):
+                operations: deque[Cut | Arrival] = deque()
                 for arrival in arrivals:
-                    deeds += [arrival, *(cut for cut in cuts if cut.anchor == arrival.version)]
-                if len(deeds) < len(arrivals) + len(cuts):
+                    operations += [arrival, *(cut for cut in cuts if cut.anchor == arrival.version)]
+                if len(operations) < len(arrivals) + len(cuts):
                     raise DiLoCoError(
-                        f"The tape does not record when learner {life.learner_id} received the base of one of its "
+                        f"The tape does not record when learner {process.learner_id} received the base of one of its "
                         "updates. Its connection failed at that moment, or the tape was modified."
                     )
-                life.deeds.append(deeds)
-            held = {index: arrivals[-1].version for index, arrivals in enumerate(life.arrivals) if arrivals}
-            life.sees_the_end = self.is_whole and all(held.get(index) == version for index, version in final.items())
+                process.operations.append(operations)
+            held = {index: arrivals[-1].version for index, arrivals in enumerate(process.arrivals) if arrivals}
+            process.has_final_parameters = self.is_complete and all(
+                held.get(index) == version for index, version in final.items()
+            )

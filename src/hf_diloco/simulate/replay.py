@@ -22,7 +22,7 @@ from hf_diloco.core.merge import token_weight
 from hf_diloco.core.messages import Version
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.base import LinkDown, Received, SyncerLinks
-from hf_diloco.simulate.recording import Arrival, Cut, Life, Merge, Recording, Restart
+from hf_diloco.simulate.recording import Arrival, Cut, LearnerProcess, Merge, Recording, Restart
 from hf_diloco.syncer.admission import Terms, layout_of
 from hf_diloco.syncer.initialization import Supply
 from hf_diloco.syncer.merging import MergeExecutor
@@ -45,7 +45,7 @@ class Processes(Protocol):
     def kill(self, learner_id: int) -> None:
         """Kill a learner and wait until it has exited."""
 
-    def epitaph(self, learner_id: int) -> str | None:
+    def exit_message(self, learner_id: int) -> str | None:
         """Describe a learner's exit, or return ``None`` if it is running."""
 
 
@@ -53,7 +53,8 @@ class Processes(Protocol):
 class _Learner:
     """A learner in the replay, and the recorded process that it repeats."""
 
-    life: Life
+    learner_id: int
+    recorded: LearnerProcess
     is_connected: bool = False
     is_done: bool = False
     incarnation: str = ""  # of its current process
@@ -79,8 +80,8 @@ class Replay:
         self._links = links
         self._processes = processes
         self._on_merge = on_merge
-        self._learners = {learner_id: _Learner(lives[0]) for learner_id, lives in recording.lives.items()}
-        self._lives = {learner_id: deque(lives[1:]) for learner_id, lives in recording.lives.items()}
+        self._learners = {learner_id: _Learner(learner_id, own[0]) for learner_id, own in recording.processes.items()}
+        self._next_processes = {learner_id: deque(own[1:]) for learner_id, own in recording.processes.items()}
         self._merges: list[deque[Merge | Restart]] = [deque() for _ in range(recording.config.num_fragments)]
         events: list[Merge | Restart] = [*recording.merges, *recording.restarts]
         for event in sorted(events, key=lambda event: event.line):
@@ -92,9 +93,9 @@ class Replay:
         # For each published version, the number of learners that have yet to apply it.
         self._num_pending = Counter(
             (index, arrival.version)
-            for lives in recording.lives.values()
-            for life in lives
-            for index, arrivals in enumerate(life.arrivals)
+            for own in recording.processes.values()
+            for process in own
+            for index, arrivals in enumerate(process.arrivals)
             for arrival in arrivals
         )
         self._values: dict[tuple[int, Version], tuple[Tensor, str]] = {}
@@ -146,10 +147,10 @@ class Replay:
         elif isinstance(message, ms.Applied):
             self._on_applied(learner, message)
         elif isinstance(message, ms.Statistic):
-            self.supply.take_statistic(learner.life.learner_id, message, payload)
+            self.supply.take_statistic(learner.learner_id, message, payload)
         elif isinstance(message, ms.Goodbye):
             learner.is_done = True
-        elif self.supply.take(learner.life.learner_id, message, payload, self.state):
+        elif self.supply.take(learner.learner_id, message, payload, self.state):
             self._check_initial()
         self._serve_all()
 
@@ -157,7 +158,7 @@ class Replay:
         if self._recording.layout is None:
             self._recording.layout = layout_of(self._recording.config, dict(hello.shapes))
         layout = self._recording.layout
-        learner_id = learner.life.learner_id
+        learner_id = learner.learner_id
         difference = first_difference(layout.shapes, dict(hello.shapes))
         if difference:
             raise DiLoCoError(f"The script differs from the recorded run: {difference}.")
@@ -167,7 +168,7 @@ class Replay:
         terms = Terms.from_first(self._recording.config, learner_id, hello)
         if objection := terms.objection(hello):
             raise DiLoCoError(f"The script differs from the recorded run: {objection}")
-        plan = learner.life.scripted_plan()
+        plan = learner.recorded.scripted_plan()
         if plan is not None and (hello.data is None or hello.data.dataset != plan.spec.dataset):
             raise DiLoCoError(
                 f"The training set of learner {learner_id} differs from the recorded one. Use the same data, and seed "
@@ -176,8 +177,8 @@ class Replay:
         learner.is_connected = True
         learner.halts_at = 0
         learner.requested.clear()  # requests in flight were lost with the previous connection
-        self._send(learner, terms.welcome(self._recording.incarnation, learner.life.begins_at or 0, plan))
-        if learner.life is self._recording.supplier and not self.supply.complete:
+        self._send(learner, terms.welcome(self._recording.incarnation, learner.recorded.begins_at or 0, plan))
+        if learner.recorded is self._recording.initializer and not self.supply.complete:
             self._send(learner, ms.SendValues())
 
     def _check_initial(self) -> None:
@@ -194,7 +195,7 @@ class Replay:
 
     def _on_update(self, learner: _Learner, message: ms.Update, payload: Tensor | None) -> None:
         index = message.fragment_index
-        cut = learner.life.deeds[index][0] if learner.life.deeds[index] else None
+        cut = learner.recorded.operations[index][0] if learner.recorded.operations[index] else None
         if not isinstance(cut, Cut) or cut.round != message.round:
             return  # a duplicate from a reconnect
         if message.steps != cut.steps or (message.tokens != cut.tokens and not self._recording.is_simulated):
@@ -211,7 +212,7 @@ class Replay:
 
     def _on_applied(self, learner: _Learner, message: ms.Applied) -> None:
         index = message.fragment_index
-        arrival = learner.life.deeds[index][0] if learner.life.deeds[index] else None
+        arrival = learner.recorded.operations[index][0] if learner.recorded.operations[index] else None
         if isinstance(arrival, Arrival) and arrival.version == message.version:
             self._complete(learner, index)
             self._num_pending[index, arrival.version] -= 1
@@ -219,7 +220,7 @@ class Replay:
                 del self._values[index, arrival.version]
 
     def _complete(self, learner: _Learner, fragment_index: int) -> None:
-        learner.life.deeds[fragment_index].popleft()
+        learner.recorded.operations[fragment_index].popleft()
         learner.requested.discard(fragment_index)
 
     def _merge(self, fragment_index: int) -> None:
@@ -278,25 +279,21 @@ class Replay:
 
     def _serve_all(self) -> None:
         for learner in self._learners.values():
-            if (
-                learner.is_connected
-                and not learner.is_done
-                and learner.steps >= learner.halts_at
-                and self.supply.complete
-            ):
+            is_halted = learner.is_connected and not learner.is_done and learner.steps >= learner.halts_at
+            if is_halted and self.supply.complete:
                 self._serve(learner)
 
     def _serve(self, learner: _Learner) -> None:
         """Repeat the learner's operations at this step, then let it train until its next one."""
-        waiting = [(index, deeds[0]) for index, deeds in enumerate(learner.life.deeds) if deeds]
-        next_step = min((deed.at_step for _, deed in waiting), default=None)
+        waiting = [(index, operations[0]) for index, operations in enumerate(learner.recorded.operations) if operations]
+        next_step = min((operation.at_step for _, operation in waiting), default=None)
         if next_step is not None and next_step < learner.steps:
-            raise DiLoCoError(f"The tape is inconsistent at step {next_step} of learner {learner.life.learner_id}.")
+            raise DiLoCoError(f"The tape is inconsistent at step {next_step} of learner {learner.learner_id}.")
         if next_step == learner.steps:
-            for index, deed in waiting:
-                if deed.at_step == learner.steps and index not in learner.requested:
-                    self._request(learner, index, deed)
-        elif next_step is None and not learner.life.sees_the_end:
+            for index, operation in waiting:
+                if operation.at_step == learner.steps and index not in learner.requested:
+                    self._request(learner, index, operation)
+        elif next_step is None and not learner.recorded.has_final_parameters:
             self._replace_process(learner)
         else:
             learner.halts_at = _UNLIMITED if next_step is None else next_step
@@ -304,32 +301,32 @@ class Replay:
                 self._send(learner, ms.Stop(reason="so it did on the tape"))
             self._send(learner, ms.TrainUntil(steps=learner.halts_at))
             if not learner.steps:
-                begins_at = learner.life.begins_at  # None if it joined after the end
+                begins_at = learner.recorded.begins_at  # None if it joined after the end
                 self._send(learner, ms.Released() if begins_at is None else ms.Start(outer_step=begins_at))
 
-    def _request(self, learner: _Learner, index: int, deed: Cut | Arrival) -> None:
-        if isinstance(deed, Cut):
+    def _request(self, learner: _Learner, index: int, operation: Cut | Arrival) -> None:
+        if isinstance(operation, Cut):
             learner.requested.add(index)
-            self._send(learner, ms.Ask(round=deed.round, fragment_index=index))
-        elif (index, deed.version) in self._values:
+            self._send(learner, ms.Ask(round=operation.round, fragment_index=index))
+        elif (index, operation.version) in self._values:
             learner.requested.add(index)
-            value, digest = self._values[index, deed.version]
-            merged = [update_id for version, update_id in learner.merged.get(index, ()) if version <= deed.version]
+            value, digest = self._values[index, operation.version]
+            merged = [update_id for version, update_id in learner.merged.get(index, ()) if version <= operation.version]
             publication = ms.Publication(
-                fragment_index=index, version=deed.version, base=None, closed_round=None, wire_format="fp32",
-                digest=digest, merged_updates=tuple((learner.life.learner_id, update_id) for update_id in merged[-1:]),
+                fragment_index=index, version=operation.version, base=None, closed_round=None, wire_format="fp32",
+                digest=digest, merged_updates=tuple((learner.learner_id, update_id) for update_id in merged[-1:]),
             )  # fmt: skip
             self._send(learner, publication, value.view(torch.uint8))
 
     def _send(self, learner: _Learner, message: ms.Message, payload: Tensor = _EMPTY) -> None:
-        self._links.send([learner.life.learner_id], message, payload)
+        self._links.send([learner.learner_id], message, payload)
 
     def _replace_process(self, learner: _Learner) -> None:
         """Kill a process that has no more recorded operations, and start the learner's next one."""
-        learner_id = learner.life.learner_id
+        learner_id = learner.learner_id
         self._processes.kill(learner_id)
-        if self._lives[learner_id]:
-            self._learners[learner_id] = _Learner(self._lives[learner_id].popleft())
+        if self._next_processes[learner_id]:
+            self._learners[learner_id] = _Learner(self._next_processes[learner_id].popleft())
             self._processes.start(learner_id)
         else:
             learner.is_done = True
@@ -338,10 +335,10 @@ class Replay:
         """Raise an error if a learner has exited, or if all learners wait for a merge that waits for them."""
         learners = [learner for learner in self._learners.values() if not learner.is_done]
         for learner in learners:
-            if epitaph := self._processes.epitaph(learner.life.learner_id):
+            if exit_message := self._processes.exit_message(learner.learner_id):
                 raise DiLoCoError(
-                    f"Learner {learner.life.learner_id} exited after {learner.steps} steps, earlier than on the tape. "
-                    f"{epitaph}"
+                    f"Learner {learner.learner_id} exited after {learner.steps} steps, earlier than on the tape. "
+                    f"{exit_message}"
                 )
         is_stuck = all(
             learner.is_connected and not learner.requested and learner.steps >= learner.halts_at for learner in learners

@@ -25,7 +25,7 @@ from hf_diloco.syncer.disk.tape import Tape
 _TOKENS = 1_000_000  # per step, with all slices working
 
 
-class Counted:
+class TokenCounter:
     """A stand-in model that only counts tokens. Each fragment is a single zero."""
 
     def __init__(self, num_fragments: int) -> None:
@@ -71,7 +71,7 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
         )
     total_steps = config.total_steps or 0
     tape = Tape(path)
-    models = [Counted(config.num_fragments) for _ in range(cluster.num_learners)]
+    models = [TokenCounter(config.num_fragments) for _ in range(cluster.num_learners)]
     seconds = itertools.islice(itertools.cycle(cluster.step_seconds), cluster.num_learners)
 
     def record(kind: str, **fields: Any) -> None:

@@ -164,7 +164,7 @@ class VirtualRun:
             learner.disconnect()
             self._leave(learner.learner_id, ms.Goodbye(reason=reason, for_good=False))
 
-    def hear(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
+    def receive(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
         """Handle a learner's message on the syncer."""
         if isinstance(message, ms.Hello):
             welcome = self.terms.welcome(self._rounds.incarnation, self._rounds.outer_step)
@@ -319,7 +319,7 @@ class VirtualLearner:
         self._deliver(lambda: self._receive(message, payload))
 
     def _send_to_syncer(self, message: ms.Message, payload: Tensor | None = None) -> None:
-        self._deliver(lambda: self._run.hear(self, message, payload))
+        self._deliver(lambda: self._run.receive(self, message, payload))
 
     def _deliver(self, arrive: Callable[[], None]) -> None:
         link = self.link

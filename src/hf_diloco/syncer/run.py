@@ -30,7 +30,7 @@ from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.fragment_files import write_initial
 from hf_diloco.syncer.disk.journal import Journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import Facts, History, SavedRun, traces
+from hf_diloco.syncer.disk.saved_run import Facts, History, SavedRun, read_history
 from hf_diloco.syncer.disk.saver import Saver
 from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.disk.tape import Tape, read_events
@@ -110,7 +110,7 @@ class Run:
         self.supply.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
         self.ledger.restore(saved.facts, history, recovery.merges)
         if saved.counts_lost_merges(directory.tape):
-            merges = traces(directory.tape).merges
+            merges = read_history(directory.tape).merges
             self.ledger.recount(merges)
             self.data.restore(DataState(), read_events(directory.tape), merges)
         self._updates.inspector.restore(saved.facts.norms, recovery.norms())

@@ -25,7 +25,14 @@ from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import flush
 from hf_diloco.syncer.disk.rollback import pending_rollback
 from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
-from hf_diloco.syncer.disk.saved_run import History, SavedRun, latest_run, put_newer_aside, run_of_step, traces
+from hf_diloco.syncer.disk.saved_run import (
+    History,
+    SavedRun,
+    archive_newer_checkpoints,
+    latest_run,
+    read_history,
+    run_at_step,
+)
 from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
@@ -64,11 +71,11 @@ class Syncer:
         self._start = time.monotonic()
         if go_back_to is None:
             go_back_to = pending_rollback(run_directory)
-        self._saved = latest_run(run_directory) if go_back_to is None else run_of_step(run_directory, go_back_to)
+        self._saved = latest_run(run_directory) if go_back_to is None else run_at_step(run_directory, go_back_to)
         self._history: History | None = None  # events since the checkpoint, read once because the tape can be long
         self._missing_files_warning = ""  # a warning about deleted parts of the run
         if self._saved is None:
-            earlier = traces(run_directory.tape)
+            earlier = read_history(run_directory.tape)
             before = earlier.incarnation
             self.has_ended = False
             if earlier.merges:
@@ -297,7 +304,7 @@ class Syncer:
             # If this process ends while it waits for a shard, the next one must not accept that shard's newer merges.
             write_whole(self._directory.pending_rollback, f"{saved.checkpoint.outer_step}\n")
             flush(self._directory.path)
-            put_newer_aside(self._directory, saved.checkpoint.outer_step)
+            archive_newer_checkpoints(self._directory, saved.checkpoint.outer_step)
             self._tape.warn(
                 f"Rolling back to step {saved.checkpoint.outer_step:,}. Newer checkpoints are moved to "
                 f"{self._directory.gone_back}. Omit --rollback-to when you resume this run again."

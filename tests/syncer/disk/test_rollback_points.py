@@ -4,7 +4,7 @@ import pytest
 from made_up_run import MadeUpRun
 
 from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step
-from hf_diloco.syncer.disk.saved_run import latest_run, put_newer_aside, run_of_step
+from hf_diloco.syncer.disk.saved_run import archive_newer_checkpoints, latest_run, run_at_step
 
 pytestmark = pytest.mark.fast
 
@@ -19,7 +19,7 @@ def test_rollback_points_outlive_regular_checkpoints(tmp_path):
     run.tape.close()
     assert list(checkpoints_by_step(run.directory.checkpoints)) == [10, 11]
     assert list(checkpoints_by_step(run.directory.joint)) == [6, 9]
-    assert run_of_step(run.directory, 6).facts.outer_step == 6
-    put_newer_aside(run.directory, 6)
+    assert run_at_step(run.directory, 6).facts.outer_step == 6
+    archive_newer_checkpoints(run.directory, 6)
     assert latest_run(run.directory).facts.outer_step == 6
     assert list(checkpoints_by_step(run.directory.joint)) == [6]

@@ -10,7 +10,7 @@ from tapes import merge_of, update
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.saved_run import traces
+from hf_diloco.syncer.disk.saved_run import read_history
 from hf_diloco.syncer.disk.tape import Tape, iterate_tape, read_events, read_tape
 
 pytestmark = pytest.mark.fast
@@ -33,7 +33,7 @@ def test_truncated_last_line_is_removed(tmp_path, torn):
     path = tmp_path / "tape.jsonl"
     path.write_bytes(b'{"kind": "start", "seconds": 0, "incarnation": 3}\n' + torn)
     assert len(read_tape(path)) == 1
-    assert traces(path).incarnation == 3
+    assert read_history(path).incarnation == 3
     tape = Tape(path)
     tape.write("finish")
     tape.close()
@@ -123,4 +123,4 @@ def test_an_invalid_event_names_the_file_and_the_field(tmp_path):
     path = tmp_path / "tape.jsonl"
     path.write_text(json.dumps({**events.to_line(merge_of()), "version": [1, "7"]}) + "\n")
     with pytest.raises(DiLoCoError, match=r"tape\.jsonl .* invalid 'round' event: Expected `int`.*version\[1\]"):
-        traces(path)
+        read_history(path)

@@ -250,7 +250,7 @@ def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerCo
         prune_checkpoints(directory.joint, config.keep_checkpoints)
 
 
-def run_of_step(directory: RunDirectory, outer_step: int) -> SavedRun:
+def run_at_step(directory: RunDirectory, outer_step: int) -> SavedRun:
     """Load the checkpoint of a step. Raise ``ConfigError`` if there is none and ``DiLoCoError`` if it is damaged."""
     paths = all_checkpoints(directory)
     if outer_step not in paths:
@@ -259,7 +259,7 @@ def run_of_step(directory: RunDirectory, outer_step: int) -> SavedRun:
     return SavedRun.from_checkpoint(load_checkpoint(paths[outer_step]))
 
 
-def put_newer_aside(directory: RunDirectory, outer_step: int, *, with_journal: bool = True) -> None:
+def archive_newer_checkpoints(directory: RunDirectory, outer_step: int, *, with_journal: bool = True) -> None:
     """Move away the checkpoints after a rollback's step, which the next restart would otherwise load."""
     source = all_checkpoints(directory)[outer_step]
     if source != (target := directory.checkpoints / source.name):  # a restart looks only there
@@ -280,7 +280,7 @@ def latest_run(directory: RunDirectory) -> SavedRun | None:
     return None if found is None else SavedRun.from_checkpoint(found)
 
 
-def traces(tape: Path, first_byte: int = 0) -> History:
+def read_history(tape: Path, first_byte: int = 0) -> History:
     """Read a run's history from the tape alone, without a checkpoint."""
     return History(set(), set(), incarnation=0).read(read_events(tape, first_byte) if tape.exists() else ())
 

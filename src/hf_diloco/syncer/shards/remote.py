@@ -30,7 +30,7 @@ from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment, fragm
 from hf_diloco.syncer.disk.journal import journal_entry
 from hf_diloco.syncer.disk.rollback import fallback_step
 from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
-from hf_diloco.syncer.disk.saved_run import Facts, traces
+from hf_diloco.syncer.disk.saved_run import Facts, read_history
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.shards.transfer import IN_ORDER, Download, read_chunk
 from hf_diloco.syncer.state import GlobalState
@@ -267,7 +267,7 @@ class RemoteShards:
         self._send(peer.index, sm.Assign(self._terms.to_dict(), committed, seed, fallback_step(self._directory)))
 
     def _replay(self, peer: _Peer, tape_bytes: int | None) -> None:
-        merges = [] if tape_bytes is None else traces(self._directory.tape, tape_bytes).merges
+        merges = [] if tape_bytes is None else read_history(self._directory.tape, tape_bytes).merges
         peer.merges = [
             merge
             for merge in merges

@@ -20,7 +20,7 @@ from hf_diloco.syncer.disk.fragment_files import INCOMING, group_name, owned_gro
 from hf_diloco.syncer.disk.journal import prune_journal
 from hf_diloco.syncer.disk.rollback import all_checkpoints
 from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
-from hf_diloco.syncer.disk.saved_run import keep_for_rollback, put_newer_aside
+from hf_diloco.syncer.disk.saved_run import archive_newer_checkpoints, keep_for_rollback
 from hf_diloco.syncer.state import GlobalState
 
 logger = logging.getLogger(__name__)
@@ -80,7 +80,9 @@ class ShardStorage:
 
     def set_aside_after(self, outer_step: int) -> None:
         """Move later checkpoints to ``gone-back``. They are damaged or were rolled back."""
-        put_newer_aside(self.directory, outer_step, with_journal=False)  # the merges of a damaged one are still needed
+        archive_newer_checkpoints(
+            self.directory, outer_step, with_journal=False
+        )  # the merges of a damaged one are still needed
 
     def adopt(self, run_id: str, assign: sm.Assign, paths: Mapping[int, Path]) -> ShardCheckpoint:
         """Turn files downloaded from the coordinator into a checkpoint."""
