@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import warnings
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 _PREFIX = "hf_diloco."
+_Class = TypeVar("_Class", bound=type[Any])
 
 # A former module, and the modules that now hold its contents.
 MOVED_MODULES: dict[str, list[str]] = {
@@ -101,6 +103,12 @@ MOVED_MODULES: dict[str, list[str]] = {
 }
 # Single names that were renamed or left their module.
 MOVED_NAMES = {
+    "chaos.faults.storm": "chaos.faults.fault_schedule",
+    "chaos.report.judge": "chaos.report.build_report",
+    "chaos.report.unaccounted": "chaos.report.accounting_errors",
+    "chaos.storm.Happening": "chaos.injector.InjectedFault",
+    "chaos.storm.Storm": "chaos.injector.FaultInjector",
+    "cli.chaos.StormyRun": "cli.chaos.ChaosRun",
     "cli.guard.Guard": "processes.guard.Guard",
     "cli.guard.main": "processes.guard.main",
     "cli.guard.stop_signals": "processes.guard.stop_signals",
@@ -117,6 +125,14 @@ MOVED_NAMES = {
     "links.torch_rpc.courier.Courier": "links.torch_rpc.client.RpcClient",
     "links.torch_rpc.courier.in_words": "links.torch_rpc.client.describe_disconnect",
     "links.torch_rpc.gateway.Gateway": "links.torch_rpc.server.RpcServer",
+    "report.charts.timeline": "report.charts.overview",
+    "report.story.Spell": "report.timeline.StateSpan",
+    "report.story.Story": "report.timeline.Timeline",
+    "simulate.recording.Life": "simulate.recording.LearnerProcess",
+    "simulate.taped_run.Counted": "simulate.taped_run.TokenCounter",
+    "syncer.disk.saved_run.put_newer_aside": "syncer.disk.saved_run.archive_newer_checkpoints",
+    "syncer.disk.saved_run.run_of_step": "syncer.disk.saved_run.run_at_step",
+    "syncer.disk.saved_run.traces": "syncer.disk.saved_run.read_history",
 }
 
 
@@ -138,6 +154,27 @@ def moved_attributes(module_name: str) -> Callable[[str], Any]:
         raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
 
     return resolve
+
+
+def renamed(**new_names: str) -> Callable[[_Class], _Class]:
+    """Return a class decorator that keeps the former names of attributes and constructor arguments working."""
+
+    def decorate(cls: _Class) -> _Class:
+        def current(old: str) -> str:
+            message = f"{cls.__module__}.{cls.__name__}.{old} is deprecated. Use {new_names[old]} instead."
+            warnings.warn(message, DeprecationWarning, stacklevel=3)
+            return new_names[old]
+
+        @functools.wraps(cls.__init__)
+        def initialize(self: Any, *args: Any, __init: Any = cls.__init__, **kwargs: Any) -> None:
+            __init(self, *args, **{current(name) if name in new_names else name: kwargs[name] for name in kwargs})
+
+        cls.__init__ = initialize
+        for old in new_names:
+            setattr(cls, old, property(lambda self, old=old: getattr(self, current(old))))  # type: ignore[misc]
+        return cls
+
+    return decorate
 
 
 class MovedModuleFinder:

@@ -14,7 +14,7 @@ from stored_runs import FIXTURES, RELEASES, unpack
 
 import hf_diloco
 from hf_diloco._deprecated import MOVED_MODULES, MOVED_NAMES
-from hf_diloco.chaos.faults import choose
+from hf_diloco.chaos.faults import Fault, choose
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.merge import MergeAccumulator
 from hf_diloco.monitoring.metrics import METRICS, numbers
@@ -149,3 +149,9 @@ def test_averaged_tensors_are_merged_by_plain_average():
     accumulator.add(torch.tensor([7.0, 0.0, 7.0, 0.0]), 3.0)
     accumulator.add(torch.tensor([0.0, 7.0, 0.0, 7.0]), 4.0)
     assert accumulator.result().tolist() == pytest.approx([3.0, 4.0, 4.2, 5.6])
+
+
+def test_renamed_attributes_and_arguments():
+    with pytest.warns(DeprecationWarning, match=r"Fault\.victim is deprecated\. Use target"):
+        fault = Fault(kind="kill", victim="rank", learner_id=1)
+    assert (fault.target, fault.victim, fault.concerns_one) == ("rank", "rank", True)

@@ -15,7 +15,9 @@ import random
 import warnings
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
+from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.errors import ConfigError
 
 KINDS: tuple[tuple[str, str], ...] = (
@@ -62,6 +64,7 @@ _SECONDS = {
 _LONG_SECONDS = (10.0, 30.0)
 
 
+@renamed(victim="target", concerns_one="affects_one_learner")
 @dataclass(frozen=True)
 class Fault:
     """A fault that starts ``at_seconds`` after training does and lasts ``seconds``."""
@@ -132,3 +135,7 @@ def fault_schedule(
 def _shuffled_rounds(generator: random.Random, kinds: Sequence[tuple[str, str]]) -> Iterator[tuple[str, str]]:
     while True:
         yield from generator.sample(kinds, len(kinds))
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -13,6 +13,7 @@ from typing import Any
 
 import psutil
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault
 from hf_diloco.processes.guard import is_launcher
@@ -46,6 +47,7 @@ class InjectedFault:
         )
 
 
+@renamed(happened="injected", look="poll", do="inject", undo="revert", weather="networks", say="log")
 class FaultInjector:
     """Injects a schedule of faults, which may overlap.
 

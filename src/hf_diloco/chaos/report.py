@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import pairwise
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.chaos.faults import NETWORK_KINDS
 from hf_diloco.chaos.injector import InjectedFault
 from hf_diloco.syncer.accounting import Account
@@ -179,3 +180,7 @@ def render(report: Mapping[str, Any]) -> Group:
 
 def _seconds(value: float | None) -> str:
     return "-" if value is None else f"{value:.1f} s"
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

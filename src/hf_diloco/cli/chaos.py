@@ -6,11 +6,12 @@ import json
 import math
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.console import Console
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault, choose, fault_schedule
 from hf_diloco.chaos.injector import FaultInjector
@@ -184,3 +185,7 @@ def _train(run: ChaosRun, settings: dict[str, Any], console: Console) -> tuple[l
     metrics = run.directory.path / "eval.json"  # written by the default script
     eval_loss = json.loads(metrics.read_text()).get("eval_loss") if metrics.exists() else None
     return tape, build_report(tape, run.injector.injected, accounts, survivors) | {"eval_loss": eval_loss}
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.tape import follow_events, whole_bytes
 
 
+@renamed(new="poll")
 class Notices:
     """Follows a tape, which may not exist yet, for new warnings, rejected learners and lost progress.
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 from plotly.graph_objects import Figure
 from plotly.subplots import make_subplots
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.report.timeline import Timeline
 
 Numbers = NDArray[np.float64]
@@ -241,3 +242,7 @@ def _line(
         **time.x, y=values.astype(np.float32), name=name, mode="lines", line={"color": color, "width": width},
         row=row, col=1, **{"showlegend": False, **style},
     )  # fmt: skip
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, NamedTuple
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.core.coverage import Coverage
 from hf_diloco.syncer.disk import events
 
@@ -98,6 +99,7 @@ class _Process:
     has_ended: bool = False
 
 
+@renamed(spells="spans")
 @dataclass
 class Timeline:
     """Filled by :meth:`read`. Times are seconds since the first learner joined, excluding pauses between launches."""

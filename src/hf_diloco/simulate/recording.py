@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET
 
+from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.data_records import DataPlan, StepData
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.messages import RoundId, Version
@@ -83,6 +84,7 @@ class LearnerProcess:
         return self.data_plan and self.data_plan._replace(script=script)
 
 
+@renamed(lives="processes", is_whole="is_complete", supplier="initializer")
 class Recording:
     """The replayable part of a tape. Raises ``DiLoCoError`` if it has no merges or contradicts itself."""
 
@@ -233,3 +235,7 @@ class Recording:
             process.has_final_parameters = self.is_complete and all(
                 held.get(index) == version for index, version in final.items()
             )
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

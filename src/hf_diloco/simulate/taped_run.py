@@ -7,11 +7,12 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.errors import ConfigError
@@ -124,3 +125,7 @@ def _begin_tape(record: Callable[..., None], terms: Terms) -> None:
             )
         )
     )
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

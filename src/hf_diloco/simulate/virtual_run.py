@@ -16,6 +16,7 @@ from typing import Protocol
 from torch import Tensor
 
 import hf_diloco
+from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core.codec import digest, encode, encoded_size
 from hf_diloco.core.ending import SaveFinal
@@ -67,6 +68,7 @@ class Speed:
     link_seconds: float = 0.1  # one-way latency, independent of message size
 
 
+@renamed(hear="receive")
 class VirtualRun:
     """A syncer and one learner per model. ``config`` must set ``total_steps``.
 

@@ -8,12 +8,13 @@ from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from torch import Tensor
 
 import hf_diloco
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.codec import digest
 from hf_diloco.core.coverage import Coverage
 from hf_diloco.core.data_ledger import DataState
@@ -339,3 +340,7 @@ class History:
     def ended(self) -> bool:
         """Whether nothing is left to merge."""
         return self.final or (self.started and bool(self.gone_learners) and not self.known_learners)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)
