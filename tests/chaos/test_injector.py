@@ -53,7 +53,7 @@ def killed(running: dict[int | None, list[psutil.Process]]) -> set[tuple[int | N
 
 
 @pytest.mark.parametrize(
-    ("kind", "victim", "hit"),
+    ("kind", "target", "hit"),
     [
         ("kill", "learner", {(1, 0), (1, 1)}),
         ("kill", "rank", {(1, 0)}),

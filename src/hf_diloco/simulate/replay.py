@@ -326,7 +326,7 @@ class Replay:
         learner_id = learner.learner_id
         self._processes.kill(learner_id)
         if self._next_processes[learner_id]:
-            self._learners[learner_id] = _Learner(self._next_processes[learner_id].popleft())
+            self._learners[learner_id] = _Learner(learner_id, self._next_processes[learner_id].popleft())
             self._processes.start(learner_id)
         else:
             learner.is_done = True
