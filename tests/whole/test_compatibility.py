@@ -100,7 +100,7 @@ def current_run(tmp_path_factory):
 
 
 def key_paths(value, path):
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):
         return {found for item in value for found in key_paths(item, path)}
     if isinstance(value, dict) and not path.endswith(".shapes"):
         return {found for key, item in value.items() for found in key_paths(item, f"{path}.{key}")}
@@ -121,6 +121,7 @@ def test_json_keys_and_states(release, current_run, tmp_path):
     rewritten = [(line, line["kind"]) for line in lines if line["kind"] in ("late", "data", "data_join")]
     coverage = msgspec.to_builtins(RunDirectory(old, create=False).load_status().coverage)
     rewritten.append((coverage, "status.json.coverage"))
+    rewritten += [(line["coverage"], f"{line['kind']}.coverage") for line in lines if "coverage" in line]
     assert json_keys(old) - json_keys(new) - {key for record in rewritten for key in key_paths(*record)} == set()
     for run in (old, new):
         status = json.loads((run / "status.json").read_text())
