@@ -1,4 +1,4 @@
-"""Who may join a run."""
+"""The settings and model layout of a run, and the checks that a learner must pass to join it."""
 
 from __future__ import annotations
 
@@ -19,21 +19,17 @@ from hf_diloco.errors import ConfigError
 
 @dataclass
 class Terms:
-    """What the first learner's Hello and the settings fixed; every other learner must agree."""
+    """The settings and model layout, as resolved from the first learner. Every other learner must match them."""
 
-    config: SyncerConfig  # num_fragments, total_steps and num_shards resolved
+    config: SyncerConfig  # with num_fragments, total_steps and num_shards resolved
     layout: FragmentLayout
-    hello: Hello  # of the learner that was first; steps_from_epochs only if the run's total_steps are
+    hello: Hello  # from the first learner; steps_from_epochs is set only if total_steps was derived from it
     learner_id: int
-    lowered_from: int | None = None  # num_fragments before it was lowered to what the model allows
+    lowered_from: int | None = None  # the requested num_fragments, if the model allows fewer
 
     @classmethod
     def from_first(cls, config: SyncerConfig, learner_id: int, hello: Hello) -> Terms:
-        """Fix the terms from the first learner.
-
-        Raises:
-            ConfigError: nobody says how many steps the run has.
-        """
+        """Resolve the settings from the first learner. Raise ``ConfigError`` if the run's length is not set."""
         if config.total_steps is not None:
             hello = dataclasses.replace(hello, steps_from_epochs=False)
         total_steps = config.total_steps or hello.total_steps
@@ -58,11 +54,7 @@ class Terms:
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> Terms:
-        """The terms that :meth:`to_dict` described.
-
-        Raises:
-            ConfigError, MessageError: they were not written by this release.
-        """
+        """Invert :meth:`to_dict`. Raise ``ConfigError`` or ``MessageError`` if the values are incompatible."""
         config = config_from_dict(values["config"])
         hello = from_wire(values["hello"])
         assert isinstance(hello, Hello)
@@ -79,7 +71,7 @@ class Terms:
         return "" if self.hello.constants_digest.startswith(DIGEST_PREFIX) else self.hello.constants_digest
 
     def welcome(self, incarnation: int, outer_step: int, plan: DataPlan | None = None) -> Welcome:
-        """What a learner is told that is let in, by this incarnation of the syncer at this outer step."""
+        """Build the reply to an admitted learner."""
         config = self.config
         assert config.total_steps is not None
         return Welcome(
@@ -100,35 +92,35 @@ class Terms:
         )
 
     def lengthen(self, learner_id: int, hello: Hello) -> bool:
-        """Whether the run gets longer: the learner whose epochs say how long it is begins anew, with smaller batches.
+        """Extend the run if the learner that set its length restarts with smaller batches. Return whether it did.
 
-        That is what ``auto_find_batch_size`` does when memory is short. The run never gets shorter: a learner that is
-        started again begins with the large batches.
+        ``auto_find_batch_size`` restarts this way when it runs out of memory. The run is never shortened, because a
+        relaunched learner begins with the large batches again.
         """
         assert self.config.total_steps is not None
-        is_its_length = learner_id == self.learner_id and self.hello.steps_from_epochs and hello.steps_from_epochs
-        if not is_its_length or self.num_epochs or (hello.total_steps or 0) <= self.config.total_steps:
+        sets_length = learner_id == self.learner_id and self.hello.steps_from_epochs and hello.steps_from_epochs
+        if not sets_length or self.num_epochs or (hello.total_steps or 0) <= self.config.total_steps:
             return False
         self.config = dataclasses.replace(self.config, total_steps=hello.total_steps)
         return True
 
     def objection(self, hello: Hello) -> str | None:
-        """Why a learner that says this may not join, with the remedy; None if it may."""
-        ours = self.hello
+        """Return why a learner cannot join, with the remedy, or ``None`` if it can."""
+        first = self.hello
         who = f"learner {self.learner_id} (first in this run)"
         if hello.library_version != hf_diloco.__version__:
             return (
                 f"this learner runs hf-diloco {hello.library_version}, the syncer {hf_diloco.__version__}. Install the "
                 "same version on both."
             )
-        difference = first_difference(dict(ours.shapes), dict(hello.shapes))
+        difference = first_difference(dict(first.shapes), dict(hello.shapes))
         if difference:
             return f"its model has a different layout from that of {who}: {difference}. Load the same model everywhere."
         checks_itself = self._legacy_digest and hello.constants_digest.startswith(DIGEST_PREFIX)
-        if hello.constants_digest != ours.constants_digest and not checks_itself:
+        if hello.constants_digest != first.constants_digest and not checks_itself:
             return (
                 f"this learner's frozen parameters or persistent buffers differ from those of {who} (digest "
-                f"{hello.constants_digest[-12:]} instead of {ours.constants_digest[-12:]}). Load the same base model "
+                f"{hello.constants_digest[-12:]} instead of {first.constants_digest[-12:]}). Load the same base model "
                 "and revision."
             )
         is_by_steps = not hello.steps_from_epochs and self.num_epochs is None
@@ -147,10 +139,10 @@ class Terms:
 
 
 def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> FragmentLayout:
-    """How the run splits this model; the default number of fragments adapts to very small and very large models.
+    """Split a model into fragments, adapting the default number to very small and very large models.
 
     Raises:
-        ConfigError: ``num_fragments`` was given, and is too large.
+        ConfigError: An explicit ``num_fragments`` is too large.
     """
     num_fragments = config.num_fragments
     if isinstance(num_fragments, DefaultNumber):
@@ -159,7 +151,7 @@ def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> Frag
 
 
 def fragments_misfit(config: SyncerConfig, hello: Hello) -> str | None:
-    """Why no learner with this model may join, with the remedy: ``num_fragments`` was given, and is too large."""
+    """Return an error message if an explicit ``num_fragments`` is too large for the learner's model."""
     most = most_fragments(dict(hello.shapes))
     if isinstance(config.num_fragments, DefaultNumber) or config.num_fragments <= most:
         return None
@@ -170,7 +162,7 @@ def fragments_misfit(config: SyncerConfig, hello: Hello) -> str | None:
 
 
 def undivided_data(first: int, second: int) -> str:
-    """What these learners are told, which both read their data without ``shard_dataset``."""
+    """Return the warning for two learners whose data is neither distributed nor sharded."""
     return (
         f"The data of learners {first} and {second} is neither distributed nor sharded. If they have the same "
         "dataset, they repeat each other's work: use train_dataset=shard_dataset(dataset) with HF_DILOCO_NUM_SHARDS "
