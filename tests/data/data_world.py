@@ -178,7 +178,7 @@ class World:
             participants=participants,
         )
         self.record(merge, durable=True)
-        self.on_merge(merge)
+        self.data.record_merge(merge)
 
     def merges(self, first=0):
         return [event for event in self.tape[first:] if isinstance(event, events.Round) and event.digest != "void"]

@@ -27,8 +27,7 @@ _ESTIMATE_EVERY_SECONDS = 0.5  # an estimate visits every learner
 class Distribution:
     """Distributes the data of one run, if its first learner asked for that.
 
-    Every change of the ledger is on the event tape, and the ledger learns of merges from the tape. It is therefore
-    exactly as durable as the merges.
+    Every change of the ledger is on the event tape, so the ledger is exactly as durable as the merges.
     """
 
     def __init__(self, terms: Terms, links: SyncerLinks, tape: Tape) -> None:
@@ -38,7 +37,6 @@ class Distribution:
         self._ledger = DataLedger(terms.config)
         self._estimated_at = -math.inf
         self._unsharded: dict[str, int] = {}  # the first learner of each dataset that is not from shard_dataset
-        tape.on_merge = self._merged
 
     def snapshot(self) -> DataState:
         """Return a copy of the ledger's state for a checkpoint."""
@@ -54,7 +52,7 @@ class Distribution:
                 case events.Start():
                     is_void = False
                 case events.Round() if (event.fragment_index, event.version) in kept:
-                    self._merged(event)
+                    self.record_merge(event)
                 case events.Round():  # lost or rolled back, which also voids this syncer's later data events
                     is_void = True
                 case events.DataJoin():
@@ -199,7 +197,8 @@ class Distribution:
             f"a new run with --epochs {epochs}."
         )
 
-    def _merged(self, merge: events.Round) -> None:
+    def record_merge(self, merge: events.Round) -> None:
+        """Count the data of a merge as trained. The merge must already be on the tape."""
         for one in merge.participants:
             self._ledger.merged(one.learner_id, one.incarnation, merge.fragment_index, one.at_step, one.steps)
 

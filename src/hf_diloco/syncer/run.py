@@ -286,6 +286,7 @@ class Run:
 
     def _on_committed(self, merges: Iterable[events.Round]) -> None:
         for merge in merges:
+            self.data.record_merge(merge)
             self._actions.extend(self.rounds.merged(merge.round, time.monotonic()))
 
     def _perform(self, actions: Iterable[Action]) -> None:

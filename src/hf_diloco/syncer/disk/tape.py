@@ -7,14 +7,14 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from msgspec import UNSET, UnsetType
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.syncer.disk.events import TAPE_FORMAT, Event, Line, Round, Start, Warned, from_line, to_line
+from hf_diloco.syncer.disk.events import TAPE_FORMAT, Event, Line, Start, Warned, from_line, to_line
 
 logger = logging.getLogger(__name__)
 
@@ -38,7 +38,6 @@ class Tape:
     def __init__(self, path: Path, stopping: threading.Event | None = None, *, least_bytes: int = 0) -> None:
         self._path = path
         self.stopping = stopping or threading.Event()
-        self.on_merge: Callable[[Round], None] = lambda merge: None  # called once a merge is recorded
         try:
             self._file = path.open("ab", buffering=0)
             self.size_bytes = whole_bytes(path)
@@ -54,8 +53,6 @@ class Tape:
         A merge must be recorded before it is published, so a full disk blocks this call until the run is stopping.
         """
         self.write(**to_line(event), durable=durable)
-        if isinstance(event, Round):
-            self.on_merge(event)
 
     def write(self, kind: str, *, durable: bool = False, **fields: Any) -> None:
         """Like :meth:`record`, for an event given as JSON values."""
