@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.integrations.shared.results import Result, staged
 from hf_diloco.launcher.ray import outputs
 from hf_diloco.launcher.ray.outputs import Output, Workspace, download, newest
 
@@ -37,6 +38,16 @@ def test_the_latest_results_are_copied_once(tmp_path, monkeypatch):
     copied = read(tmp_path / "home")
     assert copied.pop("out/.rayignore").endswith("\n*\n")
     assert copied == results | {"out/learner-1/log": "1"}
+
+
+def test_global_model_wins_over_a_later_local_one(tmp_path):
+    found = []
+    for learner_id, (text, written_at) in enumerate([("global", 1), ("local", 2)]):
+        node = Workspace(text, text, tmp_path / text, started_ns=0)
+        with staged(node.path / "out", learner_id, Result(text == "global", joined_at=0.0)) as directory:
+            write(directory, {"model.safetensors": text}, written_at)
+        found += [(node, output) for output in node.outputs(Path("run"))]
+    assert [(node.host, str(output.name)) for node, output in newest(found)] == [("global", "out/model.safetensors")]
 
 
 def test_uploaded_files_are_not_copied(tmp_path):

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.integrations.shared import results
 
 _CHUNK_BYTES = 16 << 20
 _SKIPPED_DIRECTORY = re.compile(r"checkpoint-\d+|__pycache__")
@@ -25,6 +26,7 @@ class Output(NamedTuple):
     name: Path
     num_bytes: int
     written_ns: int
+    priority: results.Priority = (0, 0)
 
 
 class Workspace(NamedTuple):
@@ -42,12 +44,12 @@ class Workspace(NamedTuple):
             directories[:] = [
                 name for name in directories if not _SKIPPED_DIRECTORY.fullmatch(name) and Path(parent, name) != run_dir
             ]
-            for path in (Path(parent, file) for file in files):
+            for path in (Path(parent, file) for file in files if file != results.RECORD):
                 with contextlib.suppress(FileNotFoundError):  # another job may share the directory
                     info = path.lstat()
                     name = path.relative_to(self.path)
                     if self._is_new(info) and not self._is_duplicate(name):
-                        found.append(Output(name, info.st_size, info.st_mtime_ns))
+                        found.append(Output(name, info.st_size, info.st_mtime_ns, results.priority(path)))
         return found
 
     def read(self, name: Path, offset: int) -> bytes:
@@ -68,8 +70,8 @@ class Workspace(NamedTuple):
 
 
 def newest(outputs: Iterable[tuple[Workspace, Output]]) -> list[tuple[Workspace, Output]]:
-    """Choose the last written file of each name: a learner that left early has not saved the final model."""
-    in_order = sorted(outputs, key=lambda pair: pair[1].written_ns)
+    """Choose one file of each name: the global model before any local one, and otherwise the last written."""
+    in_order = sorted(outputs, key=lambda pair: (pair[1].priority, pair[1].written_ns))
     return list({output.name: (workspace, output) for workspace, output in in_order}.values())
 
 
