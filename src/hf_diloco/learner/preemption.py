@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 
 from torch.utils.data._utils import signal_handling
 
+from hf_diloco.processes import lifecycle
 from hf_diloco.processes.guard import is_launcher
 
 logger = logging.getLogger(__name__)
@@ -56,6 +57,7 @@ class Preemption:
             signal.signal(signal.SIGTERM, self._on_signal)
             spare()
             self._is_watching = True
+            lifecycle.report(lifecycle.Kind.TRAINING)
 
     def end(self) -> None:
         """Stop watching. Idempotent."""
