@@ -1,6 +1,7 @@
 """Buffers for fragments."""
 
 import mmap
+import re
 import weakref
 
 import pytest
@@ -35,3 +36,12 @@ def test_large_buffer_is_unmapped_when_freed(monkeypatch):
 def test_scratch_is_aligned_like_other_tensors():
     blocks = [new_scratch(size, torch.device("cpu")) for size in range(1, 40)]
     assert [(len(block), block.data_ptr() % 64) for block in blocks] == [(size, 0) for size in range(1, 40)]
+
+
+@pytest.mark.parametrize("is_inherited", [True, False])
+def test_buffer_can_be_withheld_from_forks(is_inherited):
+    buffer = new_buffer(1 << 20, is_inherited=is_inherited)
+    with open("/proc/self/smaps", encoding="utf-8") as file:
+        regions = re.findall(r"^(\w+)-(\w+) .*?^VmFlags:([^\n]*)", file.read(), re.M | re.S)
+    (flags,) = [flags for start, end, flags in regions if int(start, 16) <= buffer.data_ptr() < int(end, 16)]
+    assert ("wf" in flags.split()) is not is_inherited  # wipe on fork

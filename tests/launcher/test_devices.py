@@ -11,6 +11,7 @@ pytestmark = pytest.mark.fast
 TORCH = """
 from types import SimpleNamespace as Namespace
 print("a banner of the driver")
+version = Namespace(hip=None)
 accelerator = Namespace(
     is_available=lambda: {count} > 0, device_count=lambda: {count}, current_accelerator=lambda: Namespace(type="{kind}")
 )
@@ -36,12 +37,27 @@ def test_devices_are_found_without_device_files(fake_torch, monkeypatch, kind, v
     assert describe_devices(launchers) == "3 processes sharing GPU 3, 5"
 
 
-def test_the_cpu_is_named(fake_torch):
+@pytest.mark.parametrize("inherited", ["HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"])
+def test_rocm_learners_get_different_devices(fake_torch, monkeypatch, inherited):
+    fake_torch(TORCH.format(kind="cuda", count=2).replace("hip=None", "hip='7.0'"))
+    monkeypatch.delenv("HIP_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setenv(inherited, "3,5")
+    launchers = plan_launchers(2, [], None, devices.names_of_gpus())
+    assert [launcher.environment for launcher in launchers] == [{"HIP_VISIBLE_DEVICES": name} for name in "35"]
+
+
+def test_one_process_gets_several_gpus():
+    launchers = plan_launchers(2, [], 1, list("0123"), gpus_per_learner=2)
+    assert [launcher.gpus for launcher in launchers] == [("0", "1"), ("2", "3")]
+    assert describe_devices(launchers) == "2 processes on GPU 0, 1, 2, 3"
+
+
+def test_cpu_is_named(fake_torch):
     fake_torch(TORCH.format(kind="cuda", count=0))
     assert describe_devices(plan_launchers(1, [], None, devices.names_of_gpus())) == "1 process on the CPU"
 
 
-def test_a_broken_driver_does_not_silently_select_the_cpu(fake_torch, monkeypatch):
+def test_broken_driver_is_an_error(fake_torch, monkeypatch):
     fake_torch("raise OSError('driver too old')")
     with pytest.raises(DiLoCoError, match="driver too old"):
         devices.names_of_gpus()

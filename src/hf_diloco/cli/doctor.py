@@ -40,6 +40,8 @@ def doctor(
 
     Checks the network, auth token, versions, clock and free space, and transfers a test payload over RPC on this
     machine. Set HF_DILOCO_TOKEN_FILE to the run's auth token file. Exits with code 1 if a check fails.
+
+    On each GPU, it also reads, transfers and applies a fragment, and compares the result with the CPU's.
     """
     network = () if address is None else _network(address)
     remedies = []
@@ -126,6 +128,9 @@ def _transfer() -> Finding:
 
 def _machine() -> Iterator[Finding]:
     yield _transfer()
+    from hf_diloco.cli.device_check import check_devices  # imports torch
+
+    yield from check_devices()
     shared = psutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else 0
     remedy = "" if shared >= _LEAST_SHARED else "DataLoader workers need more. With Docker, pass --shm-size 1g."
     yield "/dev/shm", f"{decimal(shared)} free", remedy

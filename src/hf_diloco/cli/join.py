@@ -55,6 +55,15 @@ def join(
             help="Number of processes of this learner.",
         ),
     ] = None,
+    gpus_per_learner: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            show_default="1 per process, if available",
+            help="GPUs of this learner, with one process on each unless --nproc-per-learner is lower.",
+        ),
+    ] = None,
     module: options.Module = False,
     max_restarts: Annotated[int, options.max_restarts_option(True)] = DEFAULT_MAX_RESTARTS,
     shutdown_seconds: options.ShutdownSeconds = 30.0,
@@ -92,9 +101,11 @@ def join(
         )
     gpus = names_of_gpus()
     if accelerate_config:
-        (launcher,) = plan_launchers(1, [accelerate_config], nproc_per_learner, gpus)
+        (launcher,) = plan_launchers(
+            1, [accelerate_config], nproc_per_learner or gpus_per_learner, gpus, gpus_per_learner
+        )
     else:
-        (launcher,) = plan_launchers(1, [], nproc_per_learner or len(gpus), gpus)
+        (launcher,) = plan_launchers(1, [], nproc_per_learner or gpus_per_learner or len(gpus), gpus, gpus_per_learner)
     learner = JoinedLearner(
         connection,
         launcher,

@@ -49,7 +49,7 @@ def launch(
             metavar="N",
             min=0,
             show_default="1 per process, if available",
-            help="GPUs per learner, with one process on each. 0 selects the CPU.",
+            help="GPUs per learner, with one process on each unless --nproc-per-learner is lower. 0 selects the CPU.",
         ),
     ] = None,
     accelerate_config: options.AccelerateConfig = None,

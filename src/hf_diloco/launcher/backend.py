@@ -34,16 +34,16 @@ class LaunchPlan:
         for name, minimum in (("nproc_per_learner", 1), ("gpus_per_learner", 0), ("max_restarts", 0)):
             if getattr(self, name) is not None:
                 require_count(name, getattr(self, name), minimum)
-        if self.gpus_per_learner and self.nproc_per_learner not in (None, self.gpus_per_learner):
+        if self.gpus_per_learner and self.gpus_per_learner % (self.nproc_per_learner or 1):
             raise ConfigError(
-                f"--nproc-per-learner {self.nproc_per_learner} differs from --gpus-per-learner "
-                f"{self.gpus_per_learner}. Each process uses one GPU, so pass only one of the two."
+                f"--gpus-per-learner {self.gpus_per_learner} is not a multiple of --nproc-per-learner "
+                f"{self.nproc_per_learner}. For one process on each GPU, pass only one of the two."
             )
 
     @property
     def num_processes(self) -> int | None:
         """Processes per learner, or None if the Accelerate config files decide."""
-        return self.gpus_per_learner or self.nproc_per_learner
+        return self.nproc_per_learner or self.gpus_per_learner or None
 
 
 class Backend(Protocol):

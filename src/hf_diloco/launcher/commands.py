@@ -101,19 +101,29 @@ def training_command(words: Sequence[str | os.PathLike[str]], *, attach: bool = 
 
 
 def plan_launchers(
-    num_learners: int, config_files: Sequence[Path], nproc_per_learner: int | None, gpus: Sequence[str]
+    num_learners: int,
+    config_files: Sequence[Path],
+    nproc_per_learner: int | None,
+    gpus: Sequence[str],
+    gpus_per_learner: int | None = None,
 ) -> list[Launcher]:
-    """Return a launcher for each learner on this machine. GPUs are assigned round-robin, one per process.
+    """Return a launcher for each learner on this machine. GPUs are assigned round-robin.
 
     Args:
         num_learners: Number of learners.
         config_files: Accelerate config files in learner order. The last also applies to the remaining learners.
         nproc_per_learner: Processes per learner. None uses the config file's number, or 1.
         gpus: This machine's devices.
+        gpus_per_learner: GPUs per learner, at least one per process. More are for a model with a `device_map`.
 
     Raises:
         ConfigError: A file is invalid, or a learner needs more GPUs than the machine has.
     """
+    if (gpus_per_learner or 0) > len(gpus):
+        raise ConfigError(
+            f"--gpus-per-learner is {gpus_per_learner}, but torch finds {len(gpus)} on this machine. Lower it, or "
+            "check the driver and CUDA_VISIBLE_DEVICES."
+        )
     launchers: list[Launcher] = []
     num_assigned = 0
     for config_file in config_file_of_each(num_learners, config_files):
@@ -124,7 +134,7 @@ def plan_launchers(
                 "learners on one machine. Start a multi-node learner with `accelerate launch` on each of its nodes."
             )
         num_processes = nproc_per_learner or processes_of(config, config_file)
-        num_gpus = num_processes if gpus and not config.use_cpu else 0
+        num_gpus = max(num_processes, gpus_per_learner or 0) if gpus and not config.use_cpu else 0
         if num_gpus > len(gpus):
             raise ConfigError(
                 f"A learner with {num_processes} processes needs as many GPUs; this machine has {len(gpus)}. Use "
@@ -185,9 +195,10 @@ def describe_devices(launchers: Sequence[Launcher]) -> str:
     """Describe where the learners' processes run, as in "4 processes sharing GPU 0, 1"."""
     gpus = [gpu for launcher in launchers for gpu in launcher.gpus]
     distinct = list(dict.fromkeys(gpus))
+    num_on_gpus = sum(launcher.num_processes for launcher in launchers if launcher.gpus)
     places = {
-        f"{'sharing' if len(distinct) < len(gpus) else 'on'} GPU {', '.join(distinct)}": len(gpus),
-        "on the CPU": sum(launcher.num_processes for launcher in launchers) - len(gpus),
+        f"{'sharing' if len(distinct) < len(gpus) else 'on'} GPU {', '.join(distinct)}": num_on_gpus,
+        "on the CPU": sum(launcher.num_processes for launcher in launchers) - num_on_gpus,
     }
     return " and ".join(f"{count} process{'es' * (count > 1)} {place}" for place, count in places.items() if count)
 

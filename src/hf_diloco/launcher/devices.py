@@ -11,7 +11,8 @@ import sys
 from hf_diloco.errors import DiLoCoError, UnsupportedError
 
 _VISIBILITY_VARIABLES = {
-    "cuda": "CUDA_VISIBLE_DEVICES",  # ROCm builds also report "cuda"
+    "cuda": "CUDA_VISIBLE_DEVICES",
+    "hip": "HIP_VISIBLE_DEVICES",  # ROCm also reads CUDA_VISIBLE_DEVICES, but only if this one is unset
     "xpu": "ZE_AFFINITY_MASK",
     "hpu": "HABANA_VISIBLE_MODULES",
     "npu": "ASCEND_RT_VISIBLE_DEVICES",
@@ -19,9 +20,10 @@ _VISIBILITY_VARIABLES = {
     "musa": "MUSA_VISIBLE_DEVICES",
 }
 _PROBE = """
-from torch import accelerator
+from torch import accelerator, version
 count = accelerator.device_count() if accelerator.is_available() else 0
-print("\\ndevices", accelerator.current_accelerator().type if count else "cpu", count)
+kind = accelerator.current_accelerator().type if count else "cpu"
+print("\\ndevices", "hip" if kind == "cuda" and version.hip else kind, count)
 """
 _PROBE_SECONDS = 300
 _USE_CPU = "Set ACCELERATE_USE_CPU=true to train on the CPU."
@@ -33,8 +35,9 @@ def names_of_gpus() -> list[str]:
     Raises:
         DiLoCoError: torch fails to list the devices, or their type is not supported.
     """
-    _, count = _detect()
-    visible = [name.strip() for name in os.environ.get(visibility_variable(), "").split(",") if name.strip()]
+    kind, count = _detect()
+    inherited = os.environ.get("CUDA_VISIBLE_DEVICES", "") if kind == "hip" else ""
+    visible = [name.strip() for name in os.environ.get(visibility_variable(), inherited).split(",") if name.strip()]
     return visible[:count] or [str(index) for index in range(count)]
 
 

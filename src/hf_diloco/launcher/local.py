@@ -10,7 +10,6 @@ from pathlib import Path
 import psutil
 
 from hf_diloco.config import split_address
-from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.backend import LaunchPlan
 from hf_diloco.launcher.commands import (
     CLI,
@@ -38,14 +37,9 @@ class LocalBackend:
     def supervisor(self, directory: RunDirectory, plan: LaunchPlan) -> LocalRun:
         """Assign this machine's devices to the learners."""
         gpus = [] if plan.gpus_per_learner == 0 else names_of_gpus()
-        if (plan.gpus_per_learner or 0) > len(gpus):
-            raise ConfigError(
-                f"--gpus-per-learner is {plan.gpus_per_learner}, but torch finds {len(gpus)} on this machine. Lower "
-                "it, or check the driver and CUDA_VISIBLE_DEVICES."
-            )
         return LocalRun(
             directory,
-            plan_launchers(plan.num_learners, plan.config_files, plan.num_processes, gpus),
+            plan_launchers(plan.num_learners, plan.config_files, plan.num_processes, gpus, plan.gpus_per_learner),
             plan.script,
             grace_seconds=plan.grace_seconds,
             max_restarts=plan.max_restarts or 0,
@@ -130,6 +124,8 @@ class LocalRun(Supervisor):
         launcher = self._launchers[learner_id]
         devices = " ".join(f"{name}={shlex.quote(value)}" for name, value in launcher.environment.items())
         options = ["--learner-id", str(learner_id), "--nproc-per-learner", str(launcher.num_processes)]
+        if len(launcher.gpus) > launcher.num_processes:
+            options += ["--gpus-per-learner", str(len(launcher.gpus))]
         options += epochs_option(self.directory)
         if launcher.config_file:
             options += ["--accelerate-config", str(launcher.config_file)]

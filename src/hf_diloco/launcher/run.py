@@ -58,8 +58,8 @@ class Run:
         backend: A `RayBackend` to train on a Ray cluster. By default, all processes run on this machine.
         accelerate_config: An Accelerate config file, or one per learner. The last applies to the remaining learners.
         nproc_per_learner: Processes per learner. Defaults to `gpus_per_learner`, the config file's number, or 1.
-        gpus_per_learner: GPUs per learner, with one process on each. 0 selects the CPU. By default, GPUs are used if
-            there are any.
+        gpus_per_learner: GPUs per learner, with one process on each unless `nproc_per_learner` is lower. 0 selects the
+            CPU. By default, GPUs are used if there are any.
         max_restarts: Maximum number of consecutive restarts of each learner without a merge in between. Defaults to
             0, or 10 on Ray.
         shutdown_seconds: Time that stopping learners get to send their updates and save before they are killed.

@@ -55,7 +55,7 @@ def _spec(plan: LaunchPlan, backend: RayOptions, config_file: Path | None, has_g
         )
     bundle = {"CPU": (backend.cpus_per_learner or num_processes) // num_nodes or 1.0}
     if plan.gpus_per_learner or (plan.gpus_per_learner is None and has_gpus and not config.use_cpu):
-        bundle["GPU"] = num_processes // num_nodes
+        bundle["GPU"] = (plan.gpus_per_learner or num_processes) // num_nodes
     text = config_file.read_text(encoding="utf-8") if config_file else None
     return LearnerSpec(num_nodes=num_nodes, num_processes=num_processes, bundle=bundle, config=text)
 

@@ -1,0 +1,59 @@
+"""Moves a fragment through each accelerator as a learner does, for ``hf-diloco doctor``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import torch
+from torch import Tensor, nn
+
+from hf_diloco.core.codec import decode, encode
+from hf_diloco.core.device_copies import Download
+from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.memory import new_buffer
+from hf_diloco.model.parameters import ModelParameters
+
+_SHAPE = (2048, 1024)
+_REMEDY = "Do not train on this device. Check its driver and your PyTorch build, and report this output."
+
+
+def check_devices() -> Iterator[tuple[str, str, str]]:
+    """Yield the name of the check, the finding and the remedy for each device. An empty remedy means success."""
+    accelerator = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
+    if accelerator is None:
+        yield "device", f"PyTorch {torch.__version__} finds no accelerator, so learners train on the CPU", ""
+        return
+    for index in range(torch.accelerator.device_count()):
+        device = torch.device(accelerator.type, index)
+        try:
+            name = getattr(torch.get_device_module(device), "get_device_name", lambda _: accelerator.type)(index)
+            expected = _round_trip(torch.device("cpu"))
+            wrong = [step for step, values in _round_trip(device).items() if not torch.equal(values, expected[step])]
+        except Exception as error:  # an untested device can fail in any way, and that is the finding
+            yield "device", f"{device} failed with {type(error).__name__}: {error}", _REMEDY
+            continue
+        if wrong:
+            yield "device", f"{device} ({name}) differs from the CPU after {' and '.join(wrong)}", _REMEDY
+        else:
+            yield "device", f"{device} ({name}) read, transferred and applied a fragment correctly", ""
+
+
+def _round_trip(device: torch.device) -> dict[str, Tensor]:
+    """Return the result of each stage. The device is kept busy, so that a missing wait shows."""
+    start = torch.randint(-64, 64, _SHAPE, generator=torch.Generator().manual_seed(0)).float()  # sums are exact
+    weight = start.to(device, copy=True)
+    parameters = ModelParameters(nn.ParameterList([nn.Parameter(weight)]))
+    (fragment,) = FragmentLayout.build(parameters.shapes, 1).fragments
+    with ThreadPoolExecutor(1) as background:
+        for _ in range(16):
+            weight.add_(1)
+        snapshot = parameters.read(fragment)
+        weight.neg_()  # the next training step
+        values = background.submit(snapshot.result).result().clone()
+        correction = new_buffer(len(values), pin_memory=parameters.is_on_accelerator)
+        correction.copy_(decode(encode(values, "bf16"), "bf16", values.shape))
+        parameters.add_(fragment, correction.mul_(3))
+        count = Download(weight.gt(0).sum())
+        applied = background.submit(parameters.read(fragment).result).result()
+    return {"reading": values, "applying": applied, "counting": count.result()}
