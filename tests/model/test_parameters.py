@@ -67,7 +67,7 @@ def by_hand(model, fragment):
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_reads_and_writes_each_value_of_a_real_model_once(name):
+def test_fragments_cover_each_value_once(name):
     model = MODELS[name]()
     parameters = ModelParameters(model)
     assert sum(torch.Size(shape).numel() for shape in parameters.shapes.values()) == model.num_parameters()
@@ -81,7 +81,7 @@ def test_reads_and_writes_each_value_of_a_real_model_once(name):
         assert torch.equal(parameter, before[key] + 1)
 
 
-def test_a_snapshot_is_a_copy():
+def test_snapshot_is_a_copy():
     model = llama()
     parameters = ModelParameters(model)
     fragment = split(parameters)[0]
@@ -96,7 +96,7 @@ def test_a_snapshot_is_a_copy():
     assert not by_hand(model, fragment).any()
 
 
-def test_what_is_written_is_not_an_alias_of_what_was_given():
+def test_write_does_not_alias_input():
     model = llama()
     parameters = ModelParameters(model)
     fragment = split(parameters, 1)[0]
@@ -107,7 +107,7 @@ def test_what_is_written_is_not_an_alias_of_what_was_given():
     assert torch.equal(by_hand(model, fragment), expected)
 
 
-def test_writing_keeps_objects_addresses_ties_and_gradients():
+def test_write_preserves_identity_ties_and_gradients():
     model = llama(tied=True)
     parameters = ModelParameters(model)
     held = {name: (parameter, parameter.data_ptr()) for name, parameter in model.named_parameters()}
@@ -125,7 +125,7 @@ def test_writing_keeps_objects_addresses_ties_and_gradients():
     assert model.lm_head.weight is model.model.embed_tokens.weight
 
 
-def test_an_optimizer_goes_on_with_what_was_written():
+def test_optimizer_keeps_written_values():
     model = llama()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     parameters = ModelParameters(model)
@@ -138,7 +138,7 @@ def test_an_optimizer_goes_on_with_what_was_written():
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
-def test_arithmetic_is_fp32_whatever_the_weights_are(dtype):
+def test_arithmetic_is_fp32(dtype):
     model = nn.Linear(33, 9).to(dtype)
     if dtype == torch.float64:
         parameters = ModelParameters(model)
@@ -155,7 +155,7 @@ def test_arithmetic_is_fp32_whatever_the_weights_are(dtype):
     assert torch.equal(by_hand(model, fragment), change.to(dtype).float())
 
 
-def test_small_updates_of_bf16_weights_are_kept_in_the_fp32_anchor():
+def test_anchor_keeps_small_bf16_updates():
     """50 updates of 1e-5 to weights of about 0.02, whose bf16 neighbours are 1e-4 apart."""
     torch.manual_seed(0)
     model = nn.Linear(64, 64, bias=False).to(torch.bfloat16)
@@ -212,13 +212,13 @@ def test_names_do_not_depend_on_wrappers(tmp_path):
         torch.distributed.destroy_process_group()
 
 
-def test_a_layer_may_be_called_module():
+def test_layer_named_module():
     model = nn.Module()
     model.module = nn.Linear(2, 2)
     assert sorted(ModelParameters(model).shapes) == ["module.bias", "module.weight"]
 
 
-def test_what_cannot_be_served_is_refused(tmp_path):
+def test_unsupported_layouts_are_refused(tmp_path):
     from torch.distributed.fsdp import FullyShardedDataParallel
     from torch.distributed.tensor import Shard, distribute_tensor
 
@@ -229,7 +229,8 @@ def test_what_cannot_be_served_is_refused(tmp_path):
         model.weight = nn.Parameter(distribute_tensor(model.weight.detach(), mesh, [Shard(1)]))
         with pytest.raises(UnsupportedError, match=r"'weight' is placed as .*tensor and pipeline parallelism.*FSDP2"):
             ModelParameters(model)
-        fsdp1 = FullyShardedDataParallel.__new__(FullyShardedDataParallel)  # cannot be made without an accelerator
+        # cannot be constructed without an accelerator
+        fsdp1 = FullyShardedDataParallel.__new__(FullyShardedDataParallel)
         nn.Module.__init__(fsdp1)
         with pytest.raises(UnsupportedError, match=r"FSDP version 1.*fsdp_version: 2"):
             ModelParameters(nn.Sequential(fsdp1))
@@ -237,7 +238,7 @@ def test_what_cannot_be_served_is_refused(tmp_path):
         torch.distributed.destroy_process_group()
 
 
-def test_fsdp2_on_one_process_is_served(tmp_path):
+def test_single_process_fsdp2(tmp_path):
     from torch.distributed.fsdp import fully_shard
 
     torch.distributed.init_process_group("gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
@@ -255,7 +256,7 @@ def test_fsdp2_on_one_process_is_served(tmp_path):
         torch.distributed.destroy_process_group()
 
 
-def test_what_deepspeed_keeps_out_of_reach_is_refused():
+def test_unsupported_deepspeed_modes_are_refused():
     def engine(name, model):
         made = type(name, (nn.Module,), {"__module__": "deepspeed.runtime.engine"})()
         made.module = model
@@ -280,14 +281,14 @@ def test_what_deepspeed_keeps_out_of_reach_is_refused():
         ModelParameters(model)
 
 
-def test_models_without_values_or_with_strange_ones_are_refused():
+def test_meta_and_complex_parameters_are_refused():
     with pytest.raises(UnsupportedError, match="meta device"):
         ModelParameters(nn.Linear(2, 2, device="meta"))
     with pytest.raises(UnsupportedError, match="complex64"):
         ModelParameters(nn.Linear(2, 2, dtype=torch.complex64))
 
 
-def test_a_model_with_nothing_to_train_is_refused():
+def test_fully_frozen_model_is_refused():
     with pytest.raises(NoTrainableParametersError, match=r"Linear .* none of its 2 parameters .*Unfreeze"):
         ModelParameters(nn.Linear(2, 2).requires_grad_(False))
 
@@ -307,7 +308,7 @@ def test_constants_are_frozen_parameters_and_persistent_buffers():
     assert model[0].weight.any()
 
 
-def test_statistics_are_those_of_batch_norms_and_what_training_has_changed():
+def test_statistics_include_changed_buffers():
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     for name in ("counter", "same", "grows", "breaks"):
         model.register_buffer(name, torch.zeros(2))
@@ -316,7 +317,7 @@ def test_statistics_are_those_of_batch_norms_and_what_training_has_changed():
     assert parameters.running() == {"1.num_batches_tracked", "1.running_mean", "1.running_var"}
     parameters.constants_digest()
     assert [name for name, _ in parameters.statistics()] == sorted(parameters.running())
-    model.counter = model.counter + 1  # another tensor under the name, as code often has it
+    model.counter = model.counter + 1  # replaces the tensor instead of updating it
     model.dropped += 1
     model.grows = torch.zeros(3)
     model.breaks[0] = torch.nan
@@ -339,7 +340,7 @@ def test_trainable_and_constant_tensors_make_a_state_dict():
         assert model.state_dict().keys() - names <= tied
 
 
-def test_the_digest_notices_another_base_model_but_not_training():
+def test_digest_detects_base_model_but_not_training():
     def make(fill=1.0, dtype=torch.float32):
         model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
         model[0].weight.requires_grad_(False).fill_(fill)
@@ -355,7 +356,7 @@ def test_the_digest_notices_another_base_model_but_not_training():
     assert ModelParameters(trained).constants_digest() == digest
     assert ModelParameters(make(fill=2.0)).constants_digest() != digest
     assert len(digest.removeprefix("xxh3:")) == 32
-    # A bf16 checkpoint may be held in fp32, as FSDP2 does; but what bf16 rounds is another model.
+    # FSDP2 may hold a bf16 checkpoint in fp32. Values that bf16 has rounded are a different model.
     assert ModelParameters(make(dtype=torch.bfloat16)).constants_digest() == digest
     tenth = ModelParameters(make(fill=0.1)).constants_digest()
     assert ModelParameters(make(fill=0.1, dtype=torch.bfloat16)).constants_digest() != tenth
