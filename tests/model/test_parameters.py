@@ -220,16 +220,15 @@ def test_layer_named_module():
 
 def test_unsupported_layouts_are_refused(tmp_path):
     from torch.distributed.fsdp import FullyShardedDataParallel
-    from torch.distributed.tensor import Shard, distribute_tensor
+    from torch.distributed.tensor import DTensor, Partial
 
     torch.distributed.init_process_group("gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
     try:
         mesh = torch.distributed.init_device_mesh("cpu", (1,))
         model = nn.Linear(4, 4)
-        model.weight = nn.Parameter(distribute_tensor(model.weight.detach(), mesh, [Shard(1)]))
-        with pytest.raises(UnsupportedError, match=r"'weight' is placed as .*tensor and pipeline parallelism.*FSDP2"):
+        model.weight = nn.Parameter(DTensor.from_local(model.weight.detach(), mesh, [Partial()]))
+        with pytest.raises(UnsupportedError, match=r"'weight' has the unsupported placements .*FSDP2"):
             ModelParameters(model)
-        # cannot be constructed without an accelerator
         fsdp1 = FullyShardedDataParallel.__new__(FullyShardedDataParallel)
         nn.Module.__init__(fsdp1)
         with pytest.raises(UnsupportedError, match=r"FSDP version 1.*fsdp_version: 2"):

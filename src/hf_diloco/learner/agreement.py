@@ -40,6 +40,7 @@ class Ranks(Protocol):
     size: int
     lag_steps: int  # boundaries between planning an operation with a payload and executing it
     bulk: dist.ProcessGroup | None  # for payloads and shards; None with one rank
+    pins_payloads: bool  # whether to receive payloads into pinned memory
 
     @property
     def room(self) -> int:
@@ -80,6 +81,7 @@ class OneRank:
     bulk: dist.ProcessGroup | None = None
     room = 1 << 30
     is_idle = True
+    pins_payloads = False
 
     def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
         """Do nothing."""
@@ -126,6 +128,7 @@ class SeveralRanks:
         self._control = control
         self._payloads = bulk
         self.lag_steps = 3
+        self.pins_payloads = False
         self._fragment_sizes: Sequence[int] = ()
         self._scatter: Scatter  # set by expect(), before any payload
         self._window = _MIN_WINDOW
@@ -229,8 +232,7 @@ class SeveralRanks:
             return _Pending(operation)
         if self.rank:
             size = self._scatter.num_values(operation.fragment_index, self.rank)
-            on_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-            operation.payload = new_buffer(size, pin_memory=on_gpu)
+            operation.payload = new_buffer(size, pin_memory=self.pins_payloads, is_inherited=False)
         assert operation.payload is not None
         return _Pending(operation, self._scatter.start(operation.fragment_index, operation.payload))
 

@@ -36,6 +36,7 @@ class Follower(Rank):
     def step(self, tokens: int, *, loss: float | None = None, steps: int = 1) -> bool:
         """Count one inner step and execute rank 0's plan. Only rank 0 reports ``loss`` and ``steps``."""
         self.clock.step()
+        self._ranks.pins_payloads = self._parameters.is_on_accelerator
         word = self._boundary(Plan(tokens=tokens)).word
         self._check(word)
         return word is not Word.STOP and self.global_step < self.total_steps
@@ -72,6 +73,7 @@ class Follower(Rank):
 
     def _follow(self) -> Word:
         """Process boundaries until rank 0 ends its loop."""
+        self._ranks.pins_payloads = False  # many arrive at once now, and PyTorch would keep their memory pinned
         word = Word.GO_ON
         while word not in (Word.DONE, Word.GIVE_UP):
             word = self._boundary(self._flush_plan()).word

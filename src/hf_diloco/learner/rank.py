@@ -156,6 +156,8 @@ class Rank(ABC):
     def _boundary(self, plan: Plan) -> Plan:
         """Agree on a plan with the other ranks and execute it."""
         plan.interrupted = self._interrupted()
+        if self._parameters.repeats_batch:
+            plan.tokens = 0
         agreed = self._ranks.agree(plan)
         if self._ranks.size > 1:
             self._was_interrupted = self._was_interrupted or agreed.interrupted

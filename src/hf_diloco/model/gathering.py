@@ -5,13 +5,11 @@ from __future__ import annotations
 import itertools
 import logging
 import threading
-from collections.abc import Mapping, Sequence
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_diloco.core.memory import new_buffer
 from hf_diloco.model.snapshots import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -33,6 +31,7 @@ class Gathering:
     def __init__(self, group: dist.ProcessGroup | None) -> None:
         self._group = group
         self.rank = dist.get_rank(group) if group is not None else 0
+        self.size = group.size() if group is not None else 1
 
     def rank_of(self, global_rank: int) -> int:
         """Return the rank in the group, or -1 for a process outside it."""
@@ -63,24 +62,10 @@ class Gathering:
         assert self._group is not None
         dist.send(_bytes(values), dist.get_global_rank(self._group, 0), self._group, tag)
 
-    def receive(self, targets: Mapping[int, Sequence[Tensor]], tag: int) -> None:
-        """Receive each rank's message and split it across that rank's contiguous CPU tensors."""
-        if not targets:
-            return
+    def receive(self, target: Tensor, rank: int, tag: int) -> None:
+        """Receive a rank's message into a contiguous CPU tensor."""
         assert self._group is not None
-        received = {}
-        works = []
-        for rank, parts in targets.items():
-            size_bytes = sum(part.numel() * part.element_size() for part in parts)
-            received[rank] = new_buffer(size_bytes, torch.uint8)
-            works.append(dist.irecv(received[rank], dist.get_global_rank(self._group, rank), self._group, tag))
-        for work, (rank, content) in zip(works, received.items(), strict=True):
-            assert work is not None
-            work.wait()
-            as_bytes = [_bytes(part) for part in targets[rank]]
-            contents = torch.split(content, [part.numel() for part in as_bytes])
-            for part, values in zip(as_bytes, contents, strict=True):
-                part.copy_(values)
+        dist.recv(_bytes(target), dist.get_global_rank(self._group, rank), self._group, tag)
 
 
 def _bytes(tensor: Tensor) -> Tensor:

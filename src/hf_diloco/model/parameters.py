@@ -25,6 +25,8 @@ from hf_diloco.model.adapters import adapter_file_names
 from hf_diloco.model.copies import CopiedTensor, Copies
 from hf_diloco.model.digests import hash_tensor
 from hf_diloco.model.gathering import Gathering
+from hf_diloco.model.parallelism import check_parallelism, repeats_batch
+from hf_diloco.model.regions import Region
 from hf_diloco.model.snapshots import Snapshot, Snapshots
 from hf_diloco.model.stored import LOW_PRECISION, Rows, ShardedTensor, Stored, WholeTensor
 from hf_diloco.model.zero import ZeroTensor, check_engine, is_zero
@@ -46,7 +48,7 @@ class ModelParameters:
         optimizer: The inner optimizer. Its copies of the weights are updated together with the model.
 
     Raises:
-        UnsupportedError: The parameters are inaccessible (FSDP1, DeepSpeed pipelines or experts, fp32 master weights
+        UnsupportedError: The parameters are inaccessible (FSDP1, pipelines, shards without DTensor, fp32 master weights
             without ZeRO), on the meta device or not real floating-point numbers.
         NoTrainableParametersError: No parameter has ``requires_grad=True``.
     """
@@ -59,6 +61,8 @@ class ModelParameters:
         parameters = {_canonical(name): parameter for name, parameter in self._model.named_parameters()}
         copies = Copies(optimizer)
         stored = {name: _stored(name, parameter, self._gathering, copies) for name, parameter in parameters.items()}
+        check_parallelism(self._model, parameters, group)
+        self.repeats_batch = repeats_batch(self._model)  # so another rank counts its tokens
         self._trainable = {name: of for name, of in stored.items() if of.tensor.requires_grad}
         self._frozen = {name: of for name, of in stored.items() if not of.tensor.requires_grad}
         self.shapes = {name: of.shape for name, of in self._trainable.items()}
@@ -98,43 +102,48 @@ class ModelParameters:
         """
         tag = self._gathering.new_tag()
         rank = self._gathering.rank
-        mine = self._shipped(fragment, rank)
-        sizes = [last - first for first, last in mine]
+        sizes = [rows.num_rows * region.row_size for _, rows, region in self._shipped(fragment, rank)]
         pins = any(has_streams(self._trainable[name].tensor.device) for name in fragment.names)
-        size = sum(sizes) if rank else fragment.num_parameters
-        values = new_buffer(size, pin_memory=pins)
-        targets = torch.split(values, sizes) if rank else [values[first:last] for first, last in mine]
-        snapshot = self._snapshots.take(values, self._sources(fragment, targets))
+        values = new_buffer(sum(sizes), pin_memory=pins)
+        snapshot = self._snapshots.take(values, self._sources(fragment, torch.split(values, sizes)))
         if rank:
             if sizes:
                 self._gathering.send(snapshot, tag)
             return Snapshot(_not_on_this_rank)
-        return snapshot if sum(sizes) == size else Snapshot(lambda: self._completed(fragment, snapshot, tag))
+        if values.numel() == fragment.num_parameters:
+            return snapshot
+        return Snapshot(lambda: self._assemble(fragment, snapshot, tag))
 
-    def _shipped(self, fragment: Fragment, rank: int) -> list[tuple[int, int]]:
-        """Return the offsets in the flat vector of the parts that ``rank`` contributes to a read."""
-        pieces = [(piece, self._trainable[piece.name].shipped.get(rank)) for piece in fragment.slices]
-        overlaps = [(piece, held.overlap(piece.first_row, piece.last_row)) for piece, held in pieces if held]
-        return [_offsets(piece, rows) for piece, rows in overlaps if rows.num_rows]
+    def _shipped(self, fragment: Fragment, rank: int) -> list[tuple[FragmentSlice, Rows, Region]]:
+        """Return the runs of rows that ``rank`` contributes to a read, each with its slice and the rank's region."""
+        regions = [(piece, self._trainable[piece.name].shipped.get(rank)) for piece in fragment.slices]
+        return [
+            (piece, Rows(*span), region)
+            for piece, region in regions
+            if region is not None and region.row_size
+            for span in region.rows_within(piece.first_row, piece.last_row)
+        ]
 
     def _sources(self, fragment: Fragment, targets: Iterable[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
         """Pair each target with its source rows."""
         remaining = iter(targets)
-        for piece in fragment.slices:
+        for piece, rows in self._held_rows(fragment):
             stored = self._trainable[piece.name]
-            rows = stored.held.overlap(piece.first_row, piece.last_row)
-            if rows.num_rows:
-                source = stored.rows(rows)  # with DeepSpeed, a collective that every rank must join
-                if self._gathering.rank in stored.shipped:
-                    yield next(remaining).view(source.shape), source
+            source = stored.rows(rows)  # with DeepSpeed, a collective that every rank must join
+            if self._gathering.rank in stored.shipped:
+                yield next(remaining).view(source.shape), source
 
-    def _completed(self, fragment: Fragment, own: Snapshot, tag: int) -> Tensor:
-        values = own.result()
-        others = {rank for name in fragment.names for rank in self._trainable[name].shipped} - {0}
-        places = {rank: self._shipped(fragment, rank) for rank in sorted(others)}
-        self._gathering.receive(
-            {rank: [values[first:last] for first, last in found] for rank, found in places.items() if found}, tag
-        )
+    def _assemble(self, fragment: Fragment, own: Snapshot, tag: int) -> Tensor:
+        """Receive the other ranks' parts on rank 0, and arrange all parts as the fragment's flat vector."""
+        runs = [self._shipped(fragment, rank) for rank in range(self._gathering.size)]
+        sizes = [[rows.num_rows * region.row_size for _, rows, region in found] for found in runs]
+        values = new_buffer(fragment.num_parameters)
+        for rank, found in enumerate(runs):
+            parts = new_buffer(sum(sizes[rank])) if rank else own.result()
+            if rank and found:
+                self._gathering.receive(parts, rank, tag)
+            for (piece, rows, region), part in zip(found, torch.split(parts, sizes[rank]), strict=True):
+                region.place(_as_rows(values[slice(*_offsets(piece, rows))], piece), part)
         return values
 
     def add_(self, fragment: Fragment, correction: Tensor) -> None:
@@ -154,7 +163,7 @@ class ModelParameters:
         with torch.no_grad():
             self._reshard()
             for stored, rows, part in self._held(fragment, value):
-                stored.reset(rows, upload(part, stored.tensor.device))
+                stored.reset(rows, stored.held.select(upload(part, stored.tensor.device)))
 
     def copies(self) -> list[Tensor]:
         """Return this rank's part of every copy of the weights that the optimizer keeps."""
@@ -162,7 +171,7 @@ class ModelParameters:
         return [copy.to_local() if isinstance(copy, DTensor) else copy for copy in copies]
 
     def held_spans(self, fragment: Fragment) -> list[tuple[int, int]]:
-        """Return the start and end offsets of this rank's rows in the fragment's flat vector.
+        """Return the start and end offsets of this rank's rows, at full width, in the fragment's flat vector.
 
         Methods that take a flat vector accept either the whole vector or the concatenation of these spans.
         """
@@ -170,13 +179,12 @@ class ModelParameters:
 
     def _held_rows(self, fragment: Fragment) -> Iterator[tuple[FragmentSlice, Rows]]:
         for piece in fragment.slices:
-            rows = self._trainable[piece.name].held.overlap(piece.first_row, piece.last_row)
-            if rows.num_rows:
+            for rows in self._trainable[piece.name].held_rows(piece.first_row, piece.last_row):
                 yield piece, rows
 
     def holds(self, fragment: Fragment, value: Tensor) -> bool:
         """Return whether this rank's part of the fragment equals ``value`` after rounding. Does not communicate."""
-        return all(stored.equals(rows, part) for stored, rows, part in self._held(fragment, value))
+        return all(stored.equals(rows, stored.held.select(part)) for stored, rows, part in self._held(fragment, value))
 
     @property
     def model(self) -> nn.Module:
@@ -193,7 +201,7 @@ class ModelParameters:
         return {name: stored.tensor for name, stored in self._trainable.items()}
 
     def _held(self, fragment: Fragment, flat: Tensor) -> Iterator[tuple[Stored, Rows, Tensor]]:
-        """Yield each tensor of the fragment with this rank's rows and their part of ``flat``."""
+        """Yield each tensor of the fragment with this rank's rows and their full-width part of ``flat``."""
         flat = flat.detach().to(torch.float32)
         spans = self.held_spans(fragment)
         if flat.numel() == fragment.num_parameters:
@@ -201,14 +209,14 @@ class ModelParameters:
         else:
             parts = list(torch.split(flat, [last - first for first, last in spans]))
         for (piece, rows), part in zip(self._held_rows(fragment), parts, strict=True):
-            yield self._trainable[piece.name], rows, part.view((rows.num_rows, *piece.shape[1:]) if piece.shape else ())
+            yield self._trainable[piece.name], rows, _as_rows(part, piece)
 
     def _changing(self, fragment: Fragment, flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield this rank's rows for an in-place update, with their part of ``flat`` on the same device."""
         self._reshard()
         for stored, rows, part in self._held(fragment, flat):
             with stored.changing(rows) as live:
-                yield live, upload(part, live.device)
+                yield live, stored.held.select(upload(part, live.device))  # on the host, this would be a copy
 
     # --------------------------------------------------------------------------------------------------- constants
 
@@ -342,6 +350,10 @@ def _offsets(piece: FragmentSlice, rows: Rows) -> tuple[int, int]:
     row_size = math.prod(piece.shape[1:])
     first = piece.offset + (rows.first - piece.first_row) * row_size
     return first, first + rows.num_rows * row_size
+
+
+def _as_rows(values: Tensor, piece: FragmentSlice) -> Tensor:
+    return values.view((-1, *piece.shape[1:]) if piece.shape else ())
 
 
 def _not_on_this_rank() -> Tensor:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import itertools
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,15 +12,20 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.distributed.tensor import DTensor, Replicate, Shard
+from torch.distributed.tensor import DTensor
 
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.model.gathering import Gathering
+from hf_diloco.model.regions import Region
 
 LOW_PRECISION = (torch.bfloat16, torch.float16)
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
 _SUM_CHUNK_SIZE = 1 << 20  # values; summing makes an int64 copy
-_SUPPORTED = "Use a single process, DDP, FSDP2 or DeepSpeed ZeRO within a learner."
+_PLACEMENTS = {"Replicate", "Shard", "_StridedShard"}  # by name, because the last class is private
+SUPPORTED_LAYOUTS = (
+    "Within a learner, use DDP, FSDP2, DeepSpeed ZeRO, or tensor and expert parallelism with "
+    "from_pretrained(distributed_config=DistributedConfig(tp_size=..., ep_size=..., fsdp_size=...))."
+)
 
 
 class Rows(NamedTuple):
@@ -42,8 +49,8 @@ class Stored(ABC):
 
     tensor: Any  # the model's own object: a Tensor or a subclass
     shape: tuple[int, ...]  # of the whole tensor
-    held: Rows  # the rows that this rank can update
-    shipped: dict[int, Rows]  # by rank, the rows that it contributes to a read; each row appears once
+    held: Region  # the part that this rank can update
+    shipped: dict[int, Region]  # by rank, the part that it contributes to a read; each value appears once
 
     @property
     def keeps_small_updates(self) -> bool:
@@ -57,7 +64,7 @@ class Stored(ABC):
 
     @abstractmethod
     def rows(self, rows: Rows) -> Tensor:
-        """Return locally held rows, possibly as a view."""
+        """Return this rank's columns of a run of held rows, possibly as a view."""
 
     @contextmanager
     def changing(self, rows: Rows) -> Iterator[Tensor]:
@@ -68,6 +75,10 @@ class Stored(ABC):
         """Set locally held rows and all copies of them."""
         with self.changing(rows) as live:
             live.copy_(values)
+
+    def held_rows(self, first: int, last: int) -> list[Rows]:
+        """Return the runs of rows from ``first`` to ``last`` in which this rank holds values."""
+        return [Rows(*span) for span in self.held.rows_within(first, last)] if self.held.row_size else []
 
     def beside(self, tensor: Tensor) -> Stored:
         """Wrap another tensor with the same layout, such as optimizer state."""
@@ -91,7 +102,7 @@ class WholeTensor(Stored):
     def __init__(self, tensor: Tensor, gathering: Gathering) -> None:
         self.tensor = tensor
         self.shape = tuple(tensor.shape)
-        self.held = all_rows(self.shape)
+        self.held = Region.whole(self.shape)
         self.shipped = {0: self.held}
         self._is_read_here = gathering.rank == 0
 
@@ -103,13 +114,12 @@ class WholeTensor(Stored):
 
 
 class ShardedTensor(Stored):
-    """A DTensor whose rows are spread over the ranks, as FSDP2 does it, perhaps on several replicas (HSDP).
+    """A DTensor, as in FSDP2, HSDP, tensor parallelism, expert parallelism and their combinations.
 
-    Rows are spread by the rule of ``Shard(0)``, that of ``torch.chunk``: each rank has ``ceil(rows / ranks)``, the last
-    ones fewer or none. Each rank changes the rows that it holds; those of the first replica are what is read.
+    Each rank updates the part that it holds. Reads use the first replica.
 
     Raises:
-        UnsupportedError: it is placed in another way, or on processes that are not in the learner's group.
+        UnsupportedError: Its placements are unknown, or its mesh does not consist of the learner's ranks.
     """
 
     def __init__(self, name: str, tensor: DTensor, gathering: Gathering) -> None:
@@ -117,25 +127,32 @@ class ShardedTensor(Stored):
         self.shape = tuple(tensor.shape)
         self._gathering = gathering
         mesh = tensor.device_mesh
-        sharded = [dim for dim, placement in enumerate(tensor.placements) if not isinstance(placement, Replicate)]
-        by_rows = all(type(tensor.placements[dim]) is Shard and tensor.placements[dim].is_shard(0) for dim in sharded)
-        position = mesh.get_coordinate()
-        if len(sharded) > 1 or not by_rows or position is None:
+        placements = tensor.placements
+        kinds = [type(placement).__name__ for placement in placements]
+        strided = [one.dim % tensor.dim() for one in placements if hasattr(one, "split_factor")]  # type: ignore[attr-defined]
+        # PyTorch itself reorders a dimension that is strided twice, as FSDP2 over packed rows is, when it saves it.
+        if not set(kinds) <= _PLACEMENTS or len(set(strided)) < len(strided):
+            raise UnsupportedError(f"{name!r} has the unsupported placements {placements}. {SUPPORTED_LAYOUTS}")
+        ranks = [gathering.rank_of(rank) for rank in mesh.mesh.reshape(-1).tolist()]
+        if sorted(ranks) != list(range(gathering.size)):
+            # The other ranks may hold a replica, or other experts under the same name and shape.
             raise UnsupportedError(
-                f"{name!r} is placed as {tensor.placements} on {mesh}: tensor and pipeline parallelism inside a "
-                f"learner are not supported. {_SUPPORTED}"
+                f"{name!r} is sharded over {mesh}, which does not consist of all {gathering.size} ranks of this "
+                f"learner, so its layout is ambiguous. {SUPPORTED_LAYOUTS}"
             )
-        first_replica = mesh.mesh[tuple(slice(None) if dim in sharded else 0 for dim in range(mesh.mesh.dim()))]
-        holders = [gathering.rank_of(rank) for rank in first_replica.reshape(-1).tolist()]
-        if -1 in holders:
-            raise UnsupportedError(f"{name!r} is sharded over processes outside this learner ({mesh}). {_SUPPORTED}")
-        shards = _chunks(self.shape, len(holders))
-        self.held = shards[position[sharded[0]] if sharded else 0]
-        self.shipped = dict(zip(holders, shards, strict=True))
-        if self._local().shape != (self.held.num_rows, *self.shape[1:]):
+        self.shipped = {}
+        for rank, coordinate in zip(ranks, itertools.product(*map(range, mesh.shape)), strict=True):
+            is_first = not any(at and one.is_replicate() for at, one in zip(coordinate, placements, strict=True))
+            region = Region.of_shard(self.shape, placements, mesh.shape, coordinate)
+            if rank == gathering.rank:
+                self.held = region
+            if is_first and math.prod(region.shape):
+                self.shipped[rank] = region
+        local = torch.atleast_1d(self._local())
+        if local.shape != self.held.shape and (local.numel() or math.prod(self.held.shape)):
             raise UnsupportedError(
-                f"{name!r} of shape {self.shape} has a local shard of shape {tuple(self._local().shape)}, but "
-                f"{tensor.placements} implies {self.held.num_rows} rows. {_SUPPORTED}"
+                f"{name!r} of shape {self.shape} has a local shard of shape {tuple(local.shape)}, but {placements} "
+                f"implies {self.held.shape}. {SUPPORTED_LAYOUTS}"
             )
 
     def _local(self) -> Tensor:
@@ -144,23 +161,24 @@ class ShardedTensor(Stored):
             return local
 
     def rows(self, rows: Rows) -> Tensor:
-        first = self.held.first
-        return rows_of(self._local(), Rows(rows.first - first, rows.last - first))
+        first = self.held.local_row(rows.first)
+        return rows_of(self._local(), Rows(first, first + rows.num_rows))
 
     def whole(self) -> Tensor | None:
         tag = self._gathering.new_tag()
-        mine = self.shipped.get(self._gathering.rank)
         if self._gathering.rank:
-            if mine is not None and mine.num_rows:
+            if self._gathering.rank in self.shipped:
                 self._gathering.send_now(self._local().to("cpu").contiguous(), tag)
             return None
         whole = torch.empty(self.shape, dtype=self.tensor.dtype)
-        if not self.shape:
-            return whole.copy_(self._local())
-        if mine is not None:
-            whole[mine.first : mine.last].copy_(self.rows(mine))
-        others = {rank: [whole[r.first : r.last]] for rank, r in self.shipped.items() if rank and r.num_rows}
-        self._gathering.receive(others, tag)
+        for rank, region in self.shipped.items():
+            shard = whole.new_empty(region.shape)
+            if rank:
+                self._gathering.receive(shard, rank, tag)
+            else:
+                shard.copy_(self._local())
+            for span, values in zip(region.rows, shard.split([end - start for start, end in region.rows]), strict=True):
+                region.place(rows_of(whole, Rows(*span)), values)
         return whole
 
 
@@ -180,9 +198,3 @@ def rows_of(tensor: Tensor, rows: Rows) -> Tensor:
 def all_rows(shape: tuple[int, ...]) -> Rows:
     """Return all rows of a tensor of this shape."""
     return Rows(0, shape[0] if shape else 1)
-
-
-def _chunks(shape: tuple[int, ...], num_chunks: int) -> list[Rows]:
-    num_rows = all_rows(shape).last
-    size = -(-num_rows // num_chunks)
-    return [Rows(min(i * size, num_rows), min((i + 1) * size, num_rows)) for i in range(num_chunks)]

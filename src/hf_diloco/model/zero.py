@@ -12,7 +12,8 @@ from torch import Tensor, nn
 
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.model.gathering import Gathering
-from hf_diloco.model.stored import LOW_PRECISION, Rows, Stored, all_rows, rows_of
+from hf_diloco.model.regions import Region
+from hf_diloco.model.stored import LOW_PRECISION, Rows, Stored, rows_of
 
 
 def is_zero(tensor: Tensor) -> bool:
@@ -34,13 +35,13 @@ class ZeroTensor(Stored):
         self.tensor = tensor
         self._is_stage_3 = hasattr(tensor, "ds_id")
         self.shape = tuple(tensor.ds_shape if self._is_stage_3 else tensor.shape)
-        self.held = all_rows(self.shape)
+        self.held = Region.whole(self.shape)
         self.shipped = {0: self.held}
         self._is_read_here = gathering.rank == 0
         if getattr(tensor, "allreduce", True) is False:
             raise UnsupportedError(
                 f"{name!r} is an expert of DeepSpeed-MoE, which is not the same on all ranks; train it without expert "
-                "parallelism (ep_size=1), or with FSDP2."
+                "parallelism (ep_size=1), or use from_pretrained(distributed_config=DistributedConfig(ep_size=...))."
             )
         if self._is_stage_3 and tensor.requires_grad and not hasattr(tensor, "_z3_optimizer"):
             raise UnsupportedError(

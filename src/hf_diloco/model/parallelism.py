@@ -1,0 +1,79 @@
+"""Check how a model is split across the ranks of a learner, and find the ranks that train on the same batch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch.distributed as dist
+from accelerate.state import AcceleratorState, is_initialized
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from hf_diloco.errors import UnsupportedError
+from hf_diloco.model.stored import SUPPORTED_LAYOUTS, checksum
+
+_SAMPLE_SIZE = 4096  # values per tensor that are compared across ranks
+
+
+def repeats_batch(model: nn.Module) -> bool:
+    """Return whether a lower rank of this rank's tensor-parallel group trains on the same batches."""
+    for parameter in model.parameters():
+        if isinstance(parameter, DTensor) and "tp" in (parameter.device_mesh.mesh_dim_names or ()):
+            return parameter.device_mesh.get_local_rank("tp") > 0
+    # Expert meshes have no such dimension. It is the innermost one in both Transformers and Accelerate.
+    return dist.is_initialized() and dist.get_rank() % _parallel_size(model, "tp_size") > 0
+
+
+def check_parallelism(model: nn.Module, parameters: Mapping[str, Tensor], group: dist.ProcessGroup | None) -> None:
+    """Refuse layouts in which the ranks' tensors do not describe one whole model. All ranks must call this together.
+
+    Args:
+        model: The model without wrappers.
+        parameters: Its parameters by name.
+        group: A gloo group of the learner's ranks, or None if it has one rank.
+
+    Raises:
+        UnsupportedError: The model uses pipeline, context or sequence parallelism, or is sharded without DTensors.
+    """
+    if group is None:
+        return
+    for setting, kind in (("pp_size", "Pipeline"), ("cp_size", "Context"), ("sp_size", "Sequence")):
+        if (size := _parallel_size(model, setting)) > 1:
+            raise UnsupportedError(f"{kind} parallelism ({setting}={size}) is not supported. {SUPPORTED_LAYOUTS}")
+    has_dtensors = any(isinstance(parameter, DTensor) for parameter in parameters.values())
+    if (size := _parallel_size(model, "tp_size")) > 1 and not has_dtensors:
+        raise UnsupportedError(
+            f"The model is tensor-parallel (tp_size={size}), but its shards are not DTensors, so their positions are "
+            f"unknown. Upgrade Transformers. {SUPPORTED_LAYOUTS}"
+        )
+    by_rank: list[Any] = [None] * group.size()
+    dist.all_gather_object(by_rank, {name: _sample(tensor) for name, tensor in parameters.items()}, group=group)
+    for rank, samples in enumerate(by_rank):
+        if missing := samples.keys() ^ by_rank[0].keys():
+            raise UnsupportedError(
+                f"Only one of ranks 0 and {rank} has the parameter {min(missing)!r}. Pipeline stages, and experts that "
+                f"are separate modules on each rank, are not supported. {SUPPORTED_LAYOUTS}"
+            )
+        if different := [name for name, sample in samples.items() if sample != by_rank[0][name]]:
+            raise UnsupportedError(
+                f"{different[0]!r} differs between ranks 0 and {rank}, but is not a DTensor. If it is initialized at "
+                "random, call set_seed() before creating the model. If each rank holds its own part, as with DeepSpeed "
+                f"AutoTP, that layout is not supported. {SUPPORTED_LAYOUTS}"
+            )
+
+
+def _parallel_size(model: nn.Module, setting: str) -> int:
+    """Return a size from Transformers' ``DistributedConfig`` or Accelerate's ``ParallelismConfig``."""
+    configs = [getattr(vars(module).get("config"), "distributed_config", None) for module in model.modules()]
+    if is_initialized():
+        configs.append(getattr(AcceleratorState(), "parallelism_config", None))
+    return max(getattr(config, setting, None) or 1 for config in configs)
+
+
+def _sample(tensor: Tensor) -> tuple[int, int] | None:
+    """Summarize a trainable tensor that should be identical on all ranks. Returns None for other tensors."""
+    if isinstance(tensor, DTensor) or hasattr(tensor, "ds_id") or not tensor.requires_grad:
+        return None
+    values = tensor.detach().reshape(-1)
+    return values.numel(), checksum(values[:: values.numel() // _SAMPLE_SIZE + 1].contiguous())
