@@ -18,11 +18,12 @@ def host_waits():
     thread = threading.current_thread()
 
     def note():
+        if threading.current_thread() is not thread:
+            return
         frame = sys._getframe()
         while frame.f_globals["__name__"].partition(".")[0] in _PLUMBING:
             frame = frame.f_back
-        if threading.current_thread() is thread:
-            sites.append(f"{frame.f_globals['__name__']}:{frame.f_lineno}")
+        sites.append(f"{frame.f_globals['__name__']}:{frame.f_lineno}")
 
     def noting(function):
         def wrapper(*args, **kwargs):
