@@ -8,20 +8,22 @@ import json
 import os
 import sys
 import warnings
+from functools import partial
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from accelerate import Accelerator
+from accelerate import Accelerator, ParallelismConfig
 from host_waits import host_waits
 from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader
 from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments
+from transformers.distributed import DistributedConfig
 
 from hf_diloco import DiLoCo, DiLoCoCallback
 
 sys.path.append(str(Path(__file__).parents[1] / "integrations"))
-from trainers import Run, make_data, make_model, plugin
+from trainers import Run, make_data, make_model, mixtral, plugin
 
 EPOCH_STEPS = 3
 LAST_STEPS = (3, 4, 5)  # at an epoch boundary, one step after it, and one step before the next
@@ -46,11 +48,22 @@ class Layout:
         self.endings = ["max_steps", "early_stop", *(["total_steps", "leave"] if has_loop else [])]
 
 
+def load_split(make, **sizes):
+    """Load a model with Transformers' tensor, expert or fully sharded data parallelism."""
+    model = make()
+    split = DistributedConfig(**sizes)
+    return type(model).from_pretrained(
+        None, config=model.config, state_dict=model.state_dict(), distributed_config=split
+    )
+
+
 LAYOUTS = {
     "single": Layout(1, has_loop=True),
     "ddp": Layout(2, has_loop=True),
     "fsdp2": Layout(2, fsdp=True, fsdp_config={"version": 2}),
     "zero3": Layout(2, deepspeed=ZERO3),
+    "tensor": Layout(2, partial(load_split, make_model, tp_size=2), num_replicas=1, has_loop=True),
+    "expert": Layout(2, partial(load_split, partial(mixtral, 0), tp_size=2, ep_size=2), num_replicas=1),
 }
 
 
@@ -125,9 +138,9 @@ def train_with_trainer(layout, directory, max_steps, *callbacks):
 
 def train_with_loop(layout, last_step, after_step, *, leaves=False, **options):
     """Train in an Accelerate loop, which is a learner if ``options`` has a plugin."""
-    accelerator = Accelerator()
     model = layout.make_model()
-    optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
+    accelerator = Accelerator(parallelism_config=ParallelismConfig(tp_size=model.tp_size) if model.tp_size else None)
+    optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE, foreach=False)  # for a mix with DTensors
     loader = DataLoader(dataset(layout).with_format("torch"), batch_size=BATCH_SIZE)
     model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
     with DiLoCo(accelerator, model, optimizer, dataloader=loader, **options) as diloco:

@@ -1,0 +1,99 @@
+"""Tensor- and expert-parallel learners in real runs: mixed layouts, data distribution, export and preemption."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+import train_parallel
+from safetensors.torch import load_file
+from train_parallel import LENGTH, NUM_EXAMPLES
+from trainers import make_model, mixtral
+from transformers import AutoModelForCausalLM
+
+sys.path.append(str(Path(__file__).parents[1] / "distributed"))
+from processes import TWO_RANKS, Run
+
+pytestmark = pytest.mark.distributed
+
+
+@pytest.fixture
+def start_run(tmp_path, monkeypatch):
+    monkeypatch.setenv("EMULATED_GPUS", "4")
+    runs = []
+
+    def start(model, **settings):
+        model.save_pretrained(tmp_path / "base")
+        settings = {"num_fragments": 2, "sync_every": 4, "link_timeout_seconds": 120, **settings}
+        runs.append(Run(tmp_path, script=Path(train_parallel.__file__), **settings))
+        return runs[-1]
+
+    yield start
+    for run in runs:
+        run.end()
+
+
+def start_learner(run, learner_id, num_ranks, sizes, **options):
+    launcher = (*TWO_RANKS[:-1], num_ranks) if num_ranks > 1 else ()
+    return run.start_learner(learner_id, launcher=launcher, base=run.path / "base", sizes=json.dumps(sizes), **options)
+
+
+def examples(run, name, rank):
+    return [int(word) for word in (run.path / f"{name}.rank-{rank}").read_text().split()]
+
+
+def assert_same_model(directory, export):
+    torch.testing.assert_close(*(load_file(one / "model.safetensors") for one in (directory, export)), rtol=0, atol=0)
+    assert json.loads((directory / "config.json").read_text()) == json.loads((export / "config.json").read_text())
+
+
+@pytest.mark.parametrize(
+    ("num_ranks", "sizes"),
+    [
+        pytest.param(2, {"tp_size": 2}, id="tensor"),  # splits each expert, with packed projections
+        pytest.param(4, {"tp_size": 2, "fsdp_size": 2, "ep_size": 2}, id="tensor-expert-fsdp2"),
+    ],
+)
+def test_parallel_and_plain_learner_share_a_run(start_run, num_ranks, sizes):
+    run = start_run(mixtral(0), expected_learners=2, min_quorum=2)
+    learners = [start_learner(run, 0, num_ranks, sizes), start_learner(run, 1, 1, {})]
+    for process in (*learners, run.syncer):
+        assert process.wait() == 0, process.tail()
+    for learner_id in range(2):
+        assert_same_model(run.path / f"learner-{learner_id}.saved", run.directory / "model")
+    base, final = (load_file(one / "model.safetensors") for one in (run.path / "base", run.directory / "model"))
+    assert not any(torch.equal(base[name], final[name]) for name in base)
+
+    by_rank = [examples(run, "learner-0", rank) for rank in range(num_ranks)]
+    assert by_rank[::2] == by_rank[1::2], "tensor-parallel ranks share their batches"
+    read = [[example for own in by_rank[::2] for example in own], examples(run, "learner-1", 0)]
+    assert set(read[0] + read[1]) == set(range(NUM_EXAMPLES))
+    assert len(read[0] + read[1]) < NUM_EXAMPLES + num_ranks  # the last batch may be padded
+    assert all(read)
+    for account, own in zip(run.accounts().values(), read, strict=True):
+        assert account["tokens_merged"] == account["tokens_trained"] == len(own) * LENGTH
+
+
+def test_preemption_saves_no_optimizer_state(start_run):
+    run = start_run(make_model())
+    first = start_learner(run, 0, 2, {"tp_size": 2}, name="first", preempt_at=3)
+    assert first.wait() == 0, first.tail()
+    (checkpoint,) = (run.path / "out" / "learner-0").glob("checkpoint-*")
+    assert not list(checkpoint.glob("optimizer*"))
+    assert AutoModelForCausalLM.from_pretrained(checkpoint).num_parameters() == make_model().num_parameters()
+
+    second = start_learner(run, 0, 2, {"tp_size": 2}, name="second")
+    for process in (second, run.syncer):
+        assert process.wait() == 0, process.tail()
+    assert sorted(examples(run, "first", 0) + examples(run, "second", 0)) == list(range(NUM_EXAMPLES))
+    assert (run.accounts()[0]["tokens_merged"], run.accounts()[0]["tokens_lost"]) == (NUM_EXAMPLES * LENGTH, 0)
+    assert_same_model(run.path / "second.saved", run.directory / "model")
+
+
+def test_pipeline_is_refused_before_joining(start_run):
+    run = start_run(make_model())
+    learner = start_learner(run, 0, 2, {"pp_size": 2})
+    assert learner.wait() != 0
+    assert "Pipeline parallelism (pp_size=2) is not supported. Within a learner, use DDP" in learner.tail(1 << 20)
+    assert not [line for line in run.tape() if line["kind"] == "join"]

@@ -1,0 +1,69 @@
+"""A Trainer script that loads a model with ``DistributedConfig``, and saves what each rank trained on."""
+
+import argparse
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+import torch.distributed as dist
+from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments, default_data_collator
+from transformers.distributed import DistributedConfig
+
+from hf_diloco import DiLoCoCallback
+
+NUM_EXAMPLES = 32
+LENGTH = 8
+RANK = int(os.environ.get("RANK", "0"))
+
+
+class Preempt(TrainerCallback):
+    def __init__(self, step):
+        self._step = step
+
+    def on_step_begin(self, args, state, control, **kwargs):
+        if state.global_step + 1 == self._step and RANK == 1:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--output_dir")
+    parser.add_argument("--result", type=Path)
+    parser.add_argument("--base")
+    parser.add_argument("--sizes", type=json.loads, default={})
+    parser.add_argument("--preempt_at", type=int, default=0)
+    options, _ = parser.parse_known_args()
+    split = {"distributed_config": DistributedConfig(**options.sizes)} if options.sizes else {}
+    model = AutoModelForCausalLM.from_pretrained(options.base, **split)
+    log = options.result.with_suffix(f".rank-{RANK}").open("w")
+    model.register_forward_pre_hook(
+        lambda _, args, kwargs: print(*kwargs["input_ids"][:, 0].tolist(), file=log, flush=True), with_kwargs=True
+    )
+    rows = [list(range(first, first + LENGTH)) for first in range(NUM_EXAMPLES)]
+    arguments = TrainingArguments(
+        options.output_dir, num_train_epochs=1, per_device_train_batch_size=2, learning_rate=1e-3, save_strategy="no",
+        report_to="none", disable_tqdm=True, use_cpu=not split,
+    )  # fmt: skip
+    trainer = Trainer(
+        model,
+        arguments,
+        default_data_collator,
+        train_dataset=[{"input_ids": row, "labels": row} for row in rows],
+        callbacks=[DiLoCoCallback(), Preempt(options.preempt_at)],
+    )
+    try:
+        trainer.train()
+        model.save_pretrained(options.result.with_suffix(".saved"))
+    except SystemExit as preempted:
+        if preempted.code:
+            raise
+    if dist.is_initialized():
+        dist.barrier()
+        sys.stdout.flush()
+        os._exit(0)  # a process with FSDP2 and gloo may abort in its regular shutdown
+
+
+if __name__ == "__main__":
+    main()
