@@ -1,6 +1,7 @@
 """Alternative designs of the orthogonalized outer step, which the quality benchmark compares with the default.
 
-They are not settings of the library. Each replaces a part of it for the duration of one run.
+They are not settings of the library. Each replaces a part of it for the duration of one run. They patch the tensor
+implementation, which the benchmark's small fragments use.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from hf_diloco.core.codec import slabs
 from hf_diloco.core.outer import OuterOptimizer
 
 
-def _newton_schulz_(blocks: Tensor, rounding_error: float) -> None:
+def _newton_schulz_(blocks: Tensor, wire_format: str) -> None:
     """Apply Muon's five iterations, which have no noise floor, and keep each block's norm."""
     norms = blocks.norm(dim=(1, 2), keepdim=True).clamp(min=1e-20)
     result = blocks / norms
@@ -39,8 +40,8 @@ def _step_after_momentum(self: OuterOptimizer, merged: Mapping[str, Tensor], num
 VARIANTS: dict[str, AbstractContextManager[object]] = {
     "": nullcontext(),
     "after-momentum": patch.object(OuterOptimizer, "moved_slabs", _step_after_momentum),
-    "newton-schulz": patch.object(orthogonalize, "_equalize_", _newton_schulz_),
-    "8-rows": patch.object(orthogonalize, "_BLOCK_ROWS", 8),
-    "whole-slices": patch.object(orthogonalize, "_BLOCK_ROWS", 1 << 20),
+    "newton-schulz": patch.object(orthogonalize, "equalize_", _newton_schulz_),
+    "8-rows": patch.object(orthogonalize, "BLOCK_ROWS", 8),
+    "whole-slices": patch.object(orthogonalize, "BLOCK_ROWS", 1 << 20),
     "embeddings": patch.object(fragments.FragmentSlice, "is_embedding", False),
 }

@@ -20,7 +20,7 @@ SOURCE = Path(hf_diloco.__file__).parent
 LAYERS = (
     ("errors", "_deprecated"),
     ("core",),
-    ("config", "processes"),
+    ("config", "kernels", "processes"),
     ("links", "model", "data"),
     ("learner", "syncer"),
     ("integrations", "simulate", "report"),

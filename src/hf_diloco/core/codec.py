@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import torch
 import xxhash
@@ -36,6 +37,23 @@ _ROW_BYTES = {name: num_bytes for name, (num_values, num_bytes) in WIRE_FORMATS.
 BF16_MAX = torch.finfo(torch.bfloat16).max
 # The largest fp32 divided by 127, in bf16. Its product with 127 is finite.
 INT8_MAX_STEP = 2.0**121 * 129 / 128
+NOT_FINITE = "int8, int4 and int2 cannot carry NaN or infinity; has the training diverged?"
+
+
+class Encoded(NamedTuple):
+    """An encoded vector, not yet validated. Calling it decodes it, so it serves as :data:`Slabs`."""
+
+    data: Tensor
+    wire_format: str
+    num_values: int
+
+    @classmethod
+    def of_fp32(cls, values: Tensor) -> Encoded:
+        """Wrap a contiguous fp32 vector without copying it."""
+        return cls(values.view(torch.uint8), "fp32", len(values))
+
+    def __call__(self) -> Iterator[Tensor]:
+        return decoded_slabs(self.data, self.wire_format, self.num_values)
 
 
 def encoded_size(num_values: int, wire_format: str) -> int:
@@ -73,6 +91,20 @@ def encode(tensor: Tensor, wire_format: str, *, minus: Tensor | None = None) -> 
     return data
 
 
+def as_exact_bf16(tensor: Tensor) -> Tensor | None:
+    """Return the bf16 encoding of an fp32 CPU tensor if it loses no bit, as for weights from a bf16 checkpoint."""
+    if tensor.dtype != torch.float32 or not tensor.numel():
+        return None
+    flat = tensor.detach().reshape(-1).contiguous()
+    data = new_buffer(2 * len(flat), torch.uint8)
+    for values, out in zip(slabs(flat), slabs(data.view(torch.int16)), strict=True):
+        halves = values.view(torch.int16)
+        if halves[::2].numpy().any():
+            return None
+        out.copy_(halves[1::2])
+    return data
+
+
 def encode_slab(values: Tensor, wire_format: str, out: Tensor) -> None:
     """Encode one of :func:`slabs` into the matching one of :func:`encoded_slabs`."""
     if wire_format in _ROW_BYTES:
@@ -105,13 +137,7 @@ def decode(data: Tensor, wire_format: str, shape: Sequence[int]) -> Tensor:
 
 def decoded_slabs(data: Tensor, wire_format: str, num_values: int, *, out: Tensor | None = None) -> Iterator[Tensor]:
     """Decode like :func:`decode`, but yield one slab at a time. Without ``out``, each overwrites the previous one."""
-    if wire_format not in WIRE_FORMATS:
-        raise MessageError(f"unknown wire format {wire_format!r}; known are {', '.join(WIRE_FORMATS)}")
-    if data.dtype != torch.uint8 or data.shape != (encoded_size(num_values, wire_format),):
-        raise MessageError(
-            f"{num_values} values in {wire_format} are {encoded_size(num_values, wire_format)} bytes, "
-            f"got shape {tuple(data.shape)} of {data.dtype}"
-        )
+    check_encoded(data, wire_format, num_values)
     if not data.is_contiguous() or data.storage_offset() % 4:  # required for a view as another dtype
         data = data.clone(memory_format=torch.contiguous_format)
     room = new_slab(data)
@@ -120,6 +146,17 @@ def decoded_slabs(data: Tensor, wire_format: str, num_values: int, *, out: Tenso
         size = min(_SLAB, num_values - begin)
         yield decode_slab(encoded, wire_format, room[:size] if out is None else out[begin : begin + size])
         begin += size
+
+
+def check_encoded(data: Tensor, wire_format: str, num_values: int) -> None:
+    """Raise ``MessageError`` unless the format is known and ``data`` has its length for this many values."""
+    if wire_format not in WIRE_FORMATS:
+        raise MessageError(f"unknown wire format {wire_format!r}; known are {', '.join(WIRE_FORMATS)}")
+    if data.dtype != torch.uint8 or data.shape != (encoded_size(num_values, wire_format),):
+        raise MessageError(
+            f"{num_values} values in {wire_format} are {encoded_size(num_values, wire_format)} bytes, "
+            f"got shape {tuple(data.shape)} of {data.dtype}"
+        )
 
 
 def digest(tensor: Tensor) -> str:
@@ -182,7 +219,7 @@ def _write(out: Tensor, rows: Tensor, decode_rows: Callable[[Tensor, Tensor], No
 def _largest(blocks: Tensor) -> Tensor:
     largest = blocks.abs().amax(dim=1, keepdim=True)
     if not torch.isfinite(largest).all():
-        raise ValueError("int8, int4 and int2 cannot carry NaN or infinity; has the training diverged?")
+        raise ValueError(NOT_FINITE)
     return largest
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from typing import Literal
 
 import numpy as np
 import torch
@@ -25,7 +26,9 @@ from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.settings import MERGE_RULES
 
 # One number per row. NumPy rounds them as torch does, with a fraction of the overhead per operation.
-_PerRow = NDArray[np.float64]
+PerRow = NDArray[np.float64]
+# How an update v changes the sum s, with a factor f per row: s = f v, s += f v or s += f (v - s).
+Operation = Literal["set", "add", "lerp"]
 
 # A shorter mean direction is only the rounding error of unit vectors that cancel (6e-8 each in fp32).
 _CANCELLED = 1e-5
@@ -92,7 +95,8 @@ class MergeAccumulator:
         self.total_weight = 0.0
         self.room = torch.empty(fragment.num_parameters) if room is None else room
         self._fragment = fragment
-        self._mean = _Mean(self.room.dtype, directional=merge != "average")
+        self._sum = self.room[: fragment.num_parameters]
+        self._mean = _Mean(directional=merge != "average")
         self._is_per_tensor = merge == "rda-per-tensor"
 
     def add(
@@ -112,17 +116,16 @@ class MergeAccumulator:
         _check_weight(weight)
         if isinstance(update, Tensor):
             update = partial(slabs, update.reshape(-1).to(self.room.dtype))
-        norms = row_norms(self._fragment, update) if norms is None else norms
+        norms = self._row_norms(update) if norms is None else norms
         if not math.isfinite(norm := float(norms.norm())):
-            names = [piece.name for piece in self._fragment.slices for _ in range(_num_rows(piece.shape))]
+            names = [piece.name for piece in self._fragment.slices for _ in range(count_rows(piece.shape))]
             bad = names[norms.isfinite().tolist().index(False)]
             raise ValueError(f"update of fragment {self._fragment.index} has NaN or infinity in {bad!r}")
         if weight > 0.0:
             self.num_updates += 1
             self.total_weight += weight
-            add = self._mean.add(self._pooled(norms, 1.0), weight, self.total_weight, in_place=in_place)
-            for rows, first, values in _parts(self._fragment, update()):
-                add(self.room[first : first + values.numel()].view_as(values), values, rows)
+            operation, factors = self._mean.add(self._pooled(norms, 1.0), weight, self.total_weight)
+            self._combine(update, operation, factors, in_place=in_place)
         return norm
 
     def result(self) -> Tensor:
@@ -132,16 +135,38 @@ class MergeAccumulator:
             ValueError: No update had a positive weight.
         """
         _check_total(self.total_weight)
-        merged = self.room[: self._fragment.num_parameters]
         if self._mean.is_of_directions:
-            norms = row_norms(self._fragment, partial(slabs, merged))
-            lengths = self._pooled(norms, self.total_weight / self._mean.first_weight)
-            factors = _as_column(self._mean.factors(lengths, self.total_weight), merged.dtype)
-            for rows, _, values in _parts(self._fragment, slabs(merged)):
-                values.mul_(factors(rows))
-        return merged
+            lengths = self._pooled(self._sum_norms(), self.total_weight / self._mean.first_weight)
+            self._scale_sum(self._mean.factors(lengths, self.total_weight))
+        return self._sum
 
-    def _pooled(self, norms: Tensor, of_embeddings: float) -> _PerRow:
+    # The fused kernels override the next four methods, which are all that touch the values.
+
+    def _row_norms(self, update: Slabs) -> Tensor:
+        return row_norms(self._fragment, update)
+
+    def _combine(self, update: Slabs, operation: Operation, factors: PerRow, *, in_place: bool) -> None:
+        """Apply an operation of :meth:`_Mean.add`, whose factors are 1 for "set" and all equal for "lerp"."""
+        column = _as_column(factors, self._sum.dtype)
+        scale = Tensor.mul_ if in_place else Tensor.mul
+        for rows, first, values in _parts(self._fragment, update()):
+            total = self._sum[first : first + values.numel()].view_as(values)
+            if operation == "set":
+                total.copy_(values)
+            elif operation == "lerp":
+                total.lerp_(values, float(factors[0]))  # exact for equal values
+            else:
+                total.add_(scale(values, column(rows)).to(total.dtype))
+
+    def _sum_norms(self) -> Tensor:
+        return row_norms(self._fragment, partial(slabs, self._sum))
+
+    def _scale_sum(self, factors: PerRow) -> None:
+        column = _as_column(factors, self._sum.dtype)
+        for rows, _, values in _parts(self._fragment, slabs(self._sum)):
+            values.mul_(column(rows))
+
+    def _pooled(self, norms: Tensor, of_embeddings: float) -> PerRow:
         """Return the norm by which each row is scaled: its own, or under the paper's rule that of its whole slice.
 
         The paper averages embeddings, which equals RDA if all updates count as parallel unit vectors.
@@ -150,7 +175,7 @@ class MergeAccumulator:
             norms = norms.clone()
             pieces = self._fragment.slices
             for piece, rows in zip(
-                pieces, torch.split(norms, [_num_rows(piece.shape) for piece in pieces]), strict=True
+                pieces, torch.split(norms, [count_rows(piece.shape) for piece in pieces]), strict=True
             ):
                 if piece.averaged or (self._is_per_tensor and piece.is_embedding):
                     rows.fill_(of_embeddings)
@@ -165,7 +190,7 @@ def row_norms(fragment: Fragment, flat: Slabs) -> Tensor:
     Raises:
         ValueError: The vector's length differs from the fragment's.
     """
-    num_rows = sum(_num_rows(piece.shape) for piece in fragment.slices)
+    num_rows = sum(count_rows(piece.shape) for piece in fragment.slices)
     num_values = 0
     squares = np.zeros(num_rows)
     for rows, _, values in _parts(fragment, flat()):
@@ -183,12 +208,12 @@ def squared_norm(values: Tensor) -> float:
     return float(_squares(values.view(1, -1))[0])
 
 
-def _squares(values: Tensor) -> _PerRow:
+def _squares(values: Tensor) -> PerRow:
     """Return the squared row norms. Short sums in fp32 are accurate enough, and faster than fp64."""
     num_rows, width = values.shape
     if width <= _CHUNK or width % _CHUNK == 0:
         norms = torch.linalg.vector_norm(values.view(-1, min(width, _CHUNK)), dim=1)
-        squares: _PerRow = np.square(norms.numpy(force=True), dtype=np.float64)
+        squares: PerRow = np.square(norms.numpy(force=True), dtype=np.float64)
         if width > _CHUNK:  # summed by torch, whose order of addition stored runs replay with
             squares = torch.from_numpy(squares.reshape(num_rows, -1)).sum(1).numpy()
         if squares.min() > 1e-25 and squares.max() < 1e35:  # otherwise squares may leave the range of fp32
@@ -200,7 +225,8 @@ def _squares(values: Tensor) -> _PerRow:
     return exact.square_().numpy(force=True)
 
 
-def _num_rows(shape: Sequence[int]) -> int:
+def count_rows(shape: Sequence[int]) -> int:
+    """Return the number of rows for RDA. A vector or a scalar is one row."""
     return shape[0] if len(shape) > 1 else 1
 
 
@@ -219,7 +245,7 @@ def _parts(fragment: Fragment, flat: Iterable[Tensor]) -> Iterator[tuple[slice, 
                 if (piece := next(pieces, None)) is None:
                     return
                 end = begin + piece.num_parameters
-                width = piece.num_parameters // _num_rows(piece.shape)
+                width = piece.num_parameters // count_rows(piece.shape)
             num_values = min(end - begin, size - first)
             num_whole = 0 if within else num_values // width
             num_values = num_whole * width or min(width - within, num_values)
@@ -237,8 +263,7 @@ class _Mean:
     Directions are summed in units of the first update, so that a single update merges to exactly itself.
     """
 
-    def __init__(self, dtype: torch.dtype, *, directional: bool) -> None:
-        self._dtype = dtype
+    def __init__(self, *, directional: bool) -> None:
         self._is_directional = directional
         self._num_updates = 0
         self._norms = self._units = np.empty(0)  # units: weight / norm of the first update that has a direction
@@ -249,10 +274,8 @@ class _Mean:
         return self._is_directional and self._num_updates > 1
 
     @np.errstate(all="ignore")
-    def add(
-        self, norms: _PerRow, weight: float, total_weight: float, *, in_place: bool
-    ) -> Callable[[Tensor, Tensor, slice], object]:
-        """Count an update and return the function that adds its rows to those of the sum."""
+    def add(self, norms: PerRow, weight: float, total_weight: float) -> tuple[Operation, PerRow]:
+        """Count an update, and return the operation and the factors that combine it with the sum."""
         self._num_updates += 1
         share = weight / total_weight
         units = np.where(norms == 0, 0.0, np.reciprocal(norms) * weight)
@@ -260,18 +283,17 @@ class _Mean:
             self._norms = norms.copy()
             self._units = units
             self.first_weight = weight
-            return lambda total, values, rows: total.copy_(values)
+            return "set", np.ones_like(norms)
         if not self._is_directional:
-            return lambda total, values, rows: total.lerp_(values, share)  # exact for equal values
+            return "lerp", np.full_like(norms, share)
         torch.from_numpy(self._norms).lerp_(torch.from_numpy(norms), share)
         is_first = self._units == 0
-        factors = _as_column(np.where(is_first, 1.0, units / self._units), self._dtype)
+        factors = np.where(is_first, 1.0, units / self._units)
         self._units = np.where(is_first, units, self._units)
-        scale = Tensor.mul_ if in_place else Tensor.mul
-        return lambda total, values, rows: total.add_(scale(values, factors(rows)).to(total.dtype))
+        return "add", factors
 
     @np.errstate(all="ignore")
-    def factors(self, lengths: _PerRow, total_weight: float) -> _PerRow:
+    def factors(self, lengths: PerRow, total_weight: float) -> PerRow:
         """Return the final factors for rows of the sum with these lengths."""
         has_cancelled = lengths * self._units <= _CANCELLED * total_weight
         return np.where(has_cancelled, 0.0, self._norms / lengths)
@@ -302,9 +324,14 @@ def _check_total(total_weight: float) -> None:
         raise ValueError("nothing to merge: the weights sum to zero")
 
 
-def _as_column(factors: _PerRow, dtype: torch.dtype) -> Callable[[slice], Tensor]:
+def fits_fp32(factors: PerRow) -> NDArray[np.bool_]:
+    """Return which factors are safely within the range of fp32."""
+    return (factors == 0) | ((factors > 1e-30) & (factors < 1e30))
+
+
+def _as_column(factors: PerRow, dtype: torch.dtype) -> Callable[[slice], Tensor]:
     """Return a lookup of rows' factors in ``dtype``, or in fp64 where fp32 may not hold them (extreme norms)."""
     exact = torch.from_numpy(factors[:, None])
     rounded = exact.to(dtype)
-    fits = (factors == 0) | ((factors > 1e-30) & (factors < 1e30))
+    fits = fits_fp32(factors)
     return rounded.__getitem__ if fits.all() else lambda rows: (rounded if fits[rows].all() else exact)[rows]

@@ -7,7 +7,7 @@ tensor). Messages with a payload, even an empty one, arrive in order. Messages w
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.data_records import DataPlan, DataSpec, StepData
@@ -59,9 +59,10 @@ class Hello:
 
 @dataclass(frozen=True, kw_only=True)
 class SupplyFragment:
-    """One fragment's initial value. Payload: fp32."""
+    """One fragment's initial value. Payload: fp32, or bf16 if that is exact."""
 
     fragment_index: int
+    wire_format: Literal["fp32", "bf16"] = "fp32"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,6 +73,7 @@ class SupplyConstant:
     dtype: str  # as in "float32"
     shape: tuple[int, ...]
     is_running: bool = False  # a batch norm statistic, which changes during training
+    is_bf16: bool = False  # the payload is bf16, which holds these fp32 values exactly
 
 
 @dataclass(frozen=True, kw_only=True)

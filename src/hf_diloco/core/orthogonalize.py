@@ -21,7 +21,7 @@ from torch import Tensor
 
 from hf_diloco.core.fragments import Fragment
 
-_BLOCK_ROWS = 32
+BLOCK_ROWS = 32
 _BATCH_VALUES = 1 << 18  # processed at a time, or one block if that is larger; bounds the scratch memory
 _MIN_STACKED_SIDE = 16  # a 3-D tensor with a shorter side is a convolution kernel, not a stack of matrices
 # Upper estimates of each wire format's rounding error, relative to the norm of a row.
@@ -50,17 +50,28 @@ def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str) -> None:
         fragment: The fragment, which gives the shapes.
         wire_format: The format in which the updates were sent, which determines the noise floor.
     """
-    with _single_thread():
-        for part in fragment.slices:
-            if part.is_embedding:
-                continue
-            for matrix in _matrices(step[part.offset : part.offset + part.num_parameters].view(part.shape)):
-                for blocks in _batches(matrix):
-                    _equalize_(blocks, _ROUNDING_ERRORS[wire_format])
+    with single_thread():
+        for blocks in batches(step, fragment):
+            equalize_(blocks, wire_format)
+
+
+def batches(step: Tensor, fragment: Fragment, num_values: int = _BATCH_VALUES, min_blocks: int = 1) -> Iterator[Tensor]:
+    """Yield views of shape (blocks, rows, columns) that cover each matrix, except for a block of a single row."""
+    for part in fragment.slices:
+        if part.is_embedding:
+            continue
+        for matrix in _matrices(step[part.offset : part.offset + part.num_parameters].view(part.shape)):
+            wide = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
+            num_blocks, num_left = divmod(wide.shape[0], BLOCK_ROWS)
+            if num_blocks:
+                blocks = wide[: num_blocks * BLOCK_ROWS].view(num_blocks, BLOCK_ROWS, -1)
+                yield from torch.split(blocks, max(min_blocks, num_values // (BLOCK_ROWS * wide.shape[1])))
+            if num_left > 1:
+                yield wide[None, -num_left:]
 
 
 @contextmanager
-def _single_thread() -> Iterator[None]:
+def single_thread() -> Iterator[None]:
     """Limit BLAS to one thread, because its rounding depends on the thread count and replays must match."""
     num_threads = torch.get_num_threads()
     if num_threads == 1:
@@ -81,20 +92,18 @@ def _matrices(tensor: Tensor) -> tuple[Tensor, ...]:
     return (tensor.flatten(1),)
 
 
-def _batches(matrix: Tensor) -> Iterator[Tensor]:
-    """Yield views of shape (blocks, rows, columns) that cover the matrix, except for a block of a single row."""
-    wide = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
-    num_blocks, num_left = divmod(wide.shape[0], _BLOCK_ROWS)
-    if num_blocks:
-        blocks = wide[: num_blocks * _BLOCK_ROWS].view(num_blocks, _BLOCK_ROWS, -1)
-        yield from torch.split(blocks, max(1, _BATCH_VALUES // (_BLOCK_ROWS * wide.shape[1])))
-    if num_left > 1:
-        yield wide[None, -num_left:]
-
-
-def _equalize_(blocks: Tensor, rounding_error: float) -> None:
+def equalize_(blocks: Tensor, wire_format: str) -> None:
+    """Orthogonalize one of :func:`batches` in place."""
     source = blocks.clone()  # compact, even for the columns of a tall matrix
-    gram = torch.bmm(source, source.mT)
+    mixing = mixing_matrices(torch.bmm(source, source.mT), wire_format)
+    if blocks.is_contiguous():
+        torch.bmm(mixing, source, out=blocks)
+    else:  # avoids a transposing copy
+        blocks.mT.copy_(torch.bmm(source.mT, mixing.mT))
+
+
+def mixing_matrices(gram: Tensor, wire_format: str) -> Tensor:
+    """Return U (S' / S) Uᵀ for a batch of matrices Y Yᵀ, of which only the lower triangles matter."""
     mean_square = gram.diagonal(dim1=1, dim2=2).mean(1)[:, None, None]
     # A block that is zero, or whose squares leave the range of fp32, is multiplied by the identity.
     is_usable = (mean_square > 1e-28) & mean_square.isfinite()
@@ -103,13 +112,9 @@ def _equalize_(blocks: Tensor, rounding_error: float) -> None:
     squares.clamp_(min=1e-12)
     # Rounding errors of rows are independent, so a direction's noise is that of the rows that it combines.
     row_squares = gram.diagonal(dim1=1, dim2=2)[:, :, None]
-    floors = (rounding_error * (directions.square() * row_squares).sum(1).sqrt_()).clamp_(min=_MIN_FLOOR)
+    floors = (_ROUNDING_ERRORS[wire_format] * (directions.square() * row_squares).sum(1).sqrt_()).clamp_(min=_MIN_FLOOR)
     # A direction takes part gradually between one and two times the floor, which keeps the map continuous.
     weights = (squares.sqrt() / floors - 1).clamp_(0, 1)
     level = (weights * squares).sum(1, keepdim=True) / weights.sum(1, keepdim=True)
     gains = (squares.lerp(level, weights) / squares).sqrt_()
-    mixing = torch.bmm(directions * gains[:, None], directions.mT)
-    if blocks.is_contiguous():
-        torch.bmm(mixing, source, out=blocks)
-    else:  # avoids a transposing copy
-        blocks.mT.copy_(torch.bmm(source.mT, mixing.mT))
+    return torch.bmm(directions * gains[:, None], directions.mT)

@@ -21,6 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -30,6 +31,18 @@ from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.merge import squared_norm
 from hf_diloco.core.orthogonalize import is_orthogonalized, orthogonalize_
 from hf_diloco.core.settings import SyncerConfig
+
+
+class OuterStep(NamedTuple):
+    """The state and coefficients of one value's next step."""
+
+    value: Tensor
+    buffer: Tensor | None  # b; None without momentum
+    is_first: bool  # the buffer is new and zero
+    lr: float
+    momentum: float
+    keeps_length: bool  # lr is still to be multiplied by `length_ratio`
+    orthogonalizes: bool
 
 
 class OuterOptimizer:
@@ -88,29 +101,44 @@ class OuterOptimizer:
     def moved_slabs(self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1) -> Iterator[Tensor]:
         """Step like :meth:`step`, and yield each updated slab. The caller must exhaust the iterator."""
         self._check(pseudogradients, "pseudogradient")
-        momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
-        if not momentum:
-            self._buffers.clear()
-        for name, value in self._values.items():
-            step = pseudogradients[name]
-            lr = self._lr * (1 + self._boost * (1 - num_learners**-0.5))
-            if self._orthogonalize and num_learners > 1:
-                self._orthogonalize(step)
-            if not momentum:
-                for moving, delta in _slabs(value, step):
-                    yield moving.sub_(delta, alpha=lr)
+        for name in self._values:
+            step = self.begin_step(name, num_learners)
+            pseudogradient = pseudogradients[name]
+            if self._orthogonalize and step.orthogonalizes:
+                self._orthogonalize(pseudogradient)
+            if step.buffer is None:
+                for moving, delta in _slabs(step.value, pseudogradient):
+                    yield moving.sub_(delta, alpha=step.lr)
                 continue
-            is_first = name not in self._buffers
-            buffer = self._buffers.setdefault(name, step.clone() if is_first else step)
-            parts = _slabs(step, buffer)
-            if not is_first:
-                parts = ((delta, mean.mul_(momentum).add_(delta)) for delta, mean in parts)
-            shortening = _shortening(parts, momentum)
-            lr *= shortening if self._momentum is None else 1.0
-            for moving, delta, mean in _slabs(value, step, self._buffers[name]):
+            parts = (
+                (delta, mean.copy_(delta) if step.is_first else mean.mul_(step.momentum).add_(delta))
+                for delta, mean in _slabs(pseudogradient, step.buffer)
+            )
+            ratio = length_ratio(*_squared_lengths(parts, step.momentum))
+            lr = step.lr * ratio if step.keeps_length else step.lr
+            for moving, delta, mean in _slabs(step.value, pseudogradient, step.buffer):
                 if self._nesterov:
                     moving.sub_(delta, alpha=lr)
-                yield moving.sub_(mean, alpha=lr * momentum if self._nesterov else lr)
+                yield moving.sub_(mean, alpha=lr * step.momentum if self._nesterov else lr)
+
+    def begin_step(self, name: str, num_learners: int) -> OuterStep:
+        """Create or drop a value's momentum buffer, and return the step that the caller must then take."""
+        value = self._values[name]
+        momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
+        is_first = name not in self._buffers
+        if not momentum:
+            self._buffers.pop(name, None)
+        elif is_first:
+            self._buffers[name] = torch.zeros_like(value)
+        return OuterStep(
+            value=value,
+            buffer=self._buffers.get(name),
+            is_first=is_first,
+            lr=self._lr * (1 + self._boost * (1 - num_learners**-0.5)),
+            momentum=momentum,
+            keeps_length=self._momentum is None,
+            orthogonalizes=self._orthogonalize is not None and num_learners > 1,
+        )
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the momentum buffers by name, without copying. It is empty until a step has used momentum."""
@@ -143,11 +171,16 @@ def _slabs(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     return zip(*(slabs(tensor.view(-1)) for tensor in tensors), strict=True)
 
 
-def _shortening(parts: Iterable[tuple[Tensor, ...]], momentum: float) -> float:
-    """Return ‖Δ‖ / ‖Δ + μ b‖, in one pass over the slabs of Δ and b."""
+def length_ratio(own_squares: float, both_squares: float) -> float:
+    """Return ‖Δ‖ / ‖Δ + μ b‖, given the two squared norms."""
+    return math.sqrt(own_squares / max(both_squares, torch.finfo(torch.float64).tiny))
+
+
+def _squared_lengths(parts: Iterable[tuple[Tensor, ...]], momentum: float) -> tuple[float, float]:
+    """Return ‖Δ‖² and ‖Δ + μ b‖², in one pass over the slabs of Δ and b."""
     own = both = 0.0
     room = torch.empty(0)
     for delta, mean in parts:
         own += squared_norm(delta)
         both += squared_norm(torch.add(delta, mean, alpha=momentum, out=room.resize_(delta.shape)))
-    return math.sqrt(own / max(both, torch.finfo(torch.float64).tiny))
+    return own, both

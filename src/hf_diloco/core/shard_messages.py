@@ -182,6 +182,9 @@ class Merged(_Message, frozen=True):
     place: tuple[str, int] | None
     merge_seconds: float
     journal_seconds: float = 0.0
+    update_seconds: float = 0.0  # spent on checking and adding the updates
+    disk_seconds: float = 0.0  # spent on the journal and on waiting for a checkpoint
+    arithmetic: str = "tensor"
 
 
 class Commit(_Message, frozen=True):

@@ -17,7 +17,8 @@ import torch
 from torch import Tensor
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import decoded_slabs, digest, encode, slabs
+from hf_diloco.core.arithmetic import write_correction
+from hf_diloco.core.codec import Encoded, decoded_slabs, digest
 from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.local_fragment import Arrival, Cut, Settled, Shipped
@@ -26,6 +27,7 @@ from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, Operation, Progress
 from hf_diloco.errors import DiLoCoError, LearnerRefusedError, MessageError
+from hf_diloco.kernels import arithmetic_for, check_environment
 from hf_diloco.learner.data_client import DataClient
 from hf_diloco.links.base import LearnerLink, LinkEvent, LinkUp, Received
 from hf_diloco.model.snapshots import Snapshot
@@ -51,28 +53,24 @@ def decoded(
     message = arrival.publication
     anchor = arrival.anchor
     value = _new_values(num_values)
-    if message.base is None:
-        for _ in decoded_slabs(payload, message.wire_format, num_values, out=value):
-            pass
-    elif payload.numel():
-        steps = decoded_slabs(payload, message.wire_format, num_values)
-        for new, old, step in zip(slabs(value), slabs(anchor), steps, strict=True):
-            torch.add(old, step, out=new)
+    to_apply = _new_values(num_values, pin_memory=pins) if anchor is not None and (carries or pins) else None
+    correction = to_apply if carries else None
+    own = arrival.merged and Encoded(arrival.merged.payload, arrival.merged.update.wire_format, num_values)
+    if message.base is not None and payload.numel():
+        difference = Encoded(payload, message.wire_format, num_values)
+        found = arithmetic_for("learner", num_values).advance(anchor, difference, own, value, correction)
     else:
-        value.copy_(anchor)  # the same value under a new version
-    if digest(value) != message.digest:
+        if message.base is None:
+            for _ in decoded_slabs(payload, message.wire_format, num_values, out=value):
+                pass
+        else:
+            value.copy_(anchor)  # the same value under a new version
+        found = digest(value)
+        if correction is not None:
+            write_correction(value, anchor, own, correction)
+    if found != message.digest:
         return None, None
-    if anchor is None or not (carries or pins):
-        return value, None
-    correction = _new_values(num_values, pin_memory=pins)
-    if not carries:
-        return value, correction.copy_(value)
-    if arrival.merged is None:
-        return value, torch.sub(value, anchor, out=correction)
-    shipped = decoded_slabs(arrival.merged.payload, arrival.merged.update.wire_format, num_values)
-    for part, new, old, own in zip(slabs(correction), slabs(value), slabs(anchor), shipped, strict=True):
-        torch.sub(new, old, out=part).add_(own)
-    return value, correction
+    return value, to_apply if carries or to_apply is None else to_apply.copy_(value)
 
 
 class Exchange:
@@ -81,6 +79,7 @@ class Exchange:
     def __init__(
         self, learner_id: int, link: LearnerLink, hello: ms.Hello, clock: Clock, *, pins: bool = False
     ) -> None:
+        check_environment()
         self.progress = Progress(learner_id, hello, clock)  # read-only for callers
         self.fragments: Sequence[Fragment] = ()  # set on admission
         self.final_buffers = b""
@@ -353,8 +352,9 @@ class Exchange:
 
     def _encode(self, cut: Cut) -> None:
         assert cut.update is not None
+        arithmetic = arithmetic_for("learner", len(cut.anchor))
         try:
-            payload = encode(cut.anchor, cut.update.wire_format, minus=cut.live.result())
+            payload = arithmetic.encode_difference(cut.anchor, cut.live.result(), cut.update.wire_format)
         except ValueError as error:  # NaN or infinite values: an empty payload, which the syncer refuses and counts
             logger.error("[learner %d] fragment %d: %s", self._learner_id, cut.ask.fragment_index, error)
             payload = _EMPTY

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core import messages as ms
+from hf_diloco.core.codec import as_exact_bf16
 from hf_diloco.core.memory import MAX_QUEUED_BYTES
 from hf_diloco.errors import DiLoCoError, SyncerUnreachableError
 from hf_diloco.learner.agreement import Ranks
@@ -180,12 +181,18 @@ def supply(
     logger.info("[learner %d] sending the initial parameters", learner_id)
     upload = Upload(learner_id, exchange, interrupted)
     for index, fragment in enumerate(exchange.fragments):
-        upload.send(ms.SupplyFragment(fragment_index=index), parameters.read(fragment).result().view(torch.uint8))
+        values = parameters.read(fragment).result()
+        if (halves := as_exact_bf16(values)) is None:
+            upload.send(ms.SupplyFragment(fragment_index=index), values.view(torch.uint8))
+        else:
+            upload.send(ms.SupplyFragment(fragment_index=index, wire_format="bf16"), halves)
         if ranks is not None:
             ranks.barrier()  # otherwise the other ranks would copy all their rows, and could time out
     running = parameters.running()
     for name, tensor in parameters.constants():
-        _send_tensor(upload, partial(ms.SupplyConstant, is_running=name in running), name, tensor)
+        halves = as_exact_bf16(tensor)
+        kind = partial(ms.SupplyConstant, is_running=name in running, is_bf16=halves is not None)
+        _send_tensor(upload, kind, name, tensor, halves)
     send_files(upload, files)
     upload.send(ms.Supplied(global_step=global_step), _EMPTY)
 
@@ -203,9 +210,15 @@ def send_statistics(exchange: Exchange, parameters: ModelParameters) -> None:
         _send_tensor(exchange, ms.Statistic, name, tensor)
 
 
-def _send_tensor(exchange: Exchange | Upload, kind: Callable[..., ms.Message], name: str, tensor: Tensor) -> None:
+def _send_tensor(
+    exchange: Exchange | Upload,
+    kind: Callable[..., ms.Message],
+    name: str,
+    tensor: Tensor,
+    payload: Tensor | None = None,
+) -> None:
     message = kind(name=name, dtype=str(tensor.dtype).removeprefix("torch."), shape=tuple(tensor.shape))
-    exchange.send(message, tensor.contiguous().view(-1).view(torch.uint8))
+    exchange.send(message, tensor.contiguous().view(-1).view(torch.uint8) if payload is None else payload)
 
 
 def check_healed(exchange: Exchange, parameters: ModelParameters) -> None:

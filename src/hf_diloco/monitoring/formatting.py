@@ -16,6 +16,11 @@ from hf_diloco.syncer.disk.status_file import LearnerStatus, Status, StatusLike,
 _MAX_NAMES = 4
 _MIN_MERGES = 3  # per fragment; with fewer, a second learner does not help (docs/quality.md)
 _BARS = "▁▂▃▄▅▆▇█"
+_BOTTLENECKS: dict[str | None, str] = {
+    "cpu": "limited by the syncer's CPU: give it more cores, or raise --syncer-shards or --sync-every",
+    "disk": "limited by the syncer's disk: use a faster --run-dir or a smaller --wire-format",
+    "network": "limited by the network: use a smaller --wire-format or raise --sync-every",
+}
 
 
 def plain_lines(status: StatusLike) -> list[str]:
@@ -48,9 +53,9 @@ def merges_line(status: Status) -> str:
     plural = "s" if len(names) > 1 else ""
     who = f"{len(names)} learners" if len(names) > _MAX_NAMES else f"learner{plural} {', '.join(names)}"
     parts = [f"{count(status.merges)} merges{f', the last from {who}' if names else ''}"]
-    # The measured interval varies by a tenth even when the network and the syncer keep up.
-    if status.sync_every and (status.effective_sync_every or 0) > 1.1 * status.sync_every:
+    if status.is_behind:
         parts.append(f"every {count(status.effective_sync_every)} steps instead of {count(status.sync_every)}")
+        parts += [_BOTTLENECKS[status.bottleneck]] if status.bottleneck in _BOTTLENECKS else []
     if status.state == "training" and status.learners_needed is not None:
         parts.append(f"waiting for {status.learners_needed} learners (min_quorum), {count(status.learners_here)} ready")
     if status.unavailable_shards and status.state != "waiting":

@@ -29,6 +29,7 @@ class Cut:
     at_step: int
     steps: int
     tokens: int
+    arithmetic: str = "tensor"  # of its merge
     received: CheckedUpdate | None = None  # from its arrival in the replay until it is merged
 
 
@@ -209,7 +210,7 @@ class Recording:
             process = self._by_incarnation.get(one.incarnation)
             if process is None:
                 raise DiLoCoError(f"In {merge}, an update is from a process that never joined: {one.update_id}.")
-            cut = Cut(process.learner_id, round_id, one.anchor, one.at_step, one.steps, one.tokens)
+            cut = Cut(process.learner_id, round_id, one.anchor, one.at_step, one.steps, one.tokens, event.arithmetic)
             process.cuts[index].append(cut)
             merge.cuts.append(cut)
         self.merges.append(merge)

@@ -21,6 +21,7 @@ from hf_diloco.core.fragments import first_difference
 from hf_diloco.core.merge import token_weight
 from hf_diloco.core.messages import Version
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.kernels import recorded_arithmetic
 from hf_diloco.links.base import LinkDown, Received, SyncerLinks
 from hf_diloco.simulate.recording import Arrival, Cut, LearnerProcess, Merge, Recording, Restart
 from hf_diloco.syncer.admission import Terms, layout_of
@@ -206,6 +207,7 @@ class Replay:
                 "data, batch size and number of processes."
             )
         assert payload is not None
+        self.state.arithmetic = recorded_arithmetic(cut.arithmetic)
         cut.received = self._executor.check(message, payload.clone())
         self._complete(learner, index)
         self._merge(index)
@@ -239,6 +241,7 @@ class Replay:
 
     def _execute(self, merge: Merge) -> None:
         index = merge.fragment_index
+        self.state.arithmetic = recorded_arithmetic(merge.cuts[0].arithmetic)
         updates = {}
         for cut in merge.cuts:
             assert cut.received is not None

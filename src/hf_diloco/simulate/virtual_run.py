@@ -260,6 +260,7 @@ class VirtualRun:
                 grace_seconds=round(merge.grace_seconds, 4),
                 merge_seconds=0.0,
                 journal_seconds=0.0,
+                arithmetic=self.state.arithmetic.name,
             )
         )
 

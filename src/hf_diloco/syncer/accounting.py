@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from hf_diloco.core.messages import Hello, Progress
+from hf_diloco.syncer.bottleneck import RecentMerges
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.saved_run import Evaluation, Facts, History
 from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
@@ -154,6 +155,7 @@ class Ledger:
         self.last_participants: list[int] = []
         self.bytes_received = self.bytes_sent = 0  # payloads
         self.evaluations: list[Evaluation] = []
+        self.recent = RecentMerges()
         self._num_fragments = num_fragments
         self._rates: defaultdict[str, Rate] = defaultdict(Rate)
 

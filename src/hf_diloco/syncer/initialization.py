@@ -131,7 +131,7 @@ class Supply:
         index = message.fragment_index
         if not 0 <= index < state.layout.num_fragments:
             raise MessageError(f"there is no fragment {index}")
-        value = decode(payload, "fp32", (state.layout.fragments[index].num_parameters,))
+        value = decode(payload, message.wire_format, (state.layout.fragments[index].num_parameters,))
         if not bool(torch.isfinite(value).all()):
             raise MessageError(f"the initial value of fragment {index} holds NaN or infinite values")
         state.set_initial(index, value)
@@ -143,6 +143,8 @@ def _tensor(message: ms.SupplyConstant | ms.Statistic, payload: Tensor) -> Tenso
     if not isinstance(dtype, torch.dtype) or any(size < 0 for size in message.shape):
         raise MessageError(f"constant {message.name!r} has unknown dtype {message.dtype!r} or shape {message.shape}")
     count = torch.Size(message.shape).numel()
+    if isinstance(message, ms.SupplyConstant) and message.is_bf16:
+        return decode(payload, "bf16", message.shape).to(dtype)
     if payload.numel() != count * dtype.itemsize:
         raise MessageError(f"constant {message.name!r} has {payload.numel()} bytes, not {count * dtype.itemsize}")
     return payload.clone().view(dtype).view(message.shape) if count else torch.empty(message.shape, dtype=dtype)

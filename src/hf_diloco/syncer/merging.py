@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from functools import partial
 from typing import NamedTuple
 
 from torch import Tensor
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import Slabs, decoded_slabs
+from hf_diloco.core.codec import Encoded
 from hf_diloco.core.memory import MERGE_CACHE_BYTES, new_buffer
-from hf_diloco.core.merge import MergeAccumulator, row_norms
+from hf_diloco.core.merge import MergeAccumulator
 from hf_diloco.errors import MessageError
 from hf_diloco.syncer.state import GlobalState
 
@@ -23,7 +22,7 @@ class CheckedUpdate(NamedTuple):
     """A valid update. It references the payload without copying it."""
 
     update: ms.Update
-    slabs: Slabs  # decodes the payload each time it is called
+    payload: Encoded
     row_norms: Tensor
     norm: float
 
@@ -44,14 +43,14 @@ class MergeExecutor:
         if payload is None:
             raise MessageError("it has no payload")
         fragment = self._state.layout.fragments[update.fragment_index]
-        slabs = partial(decoded_slabs, payload, update.wire_format, fragment.num_parameters)
-        norms = row_norms(fragment, slabs)
+        encoded = Encoded(payload, update.wire_format, fragment.num_parameters)
+        norms = self._state.arithmetic.row_norms(fragment, encoded)
         norm = float(norms.norm())
         if not math.isfinite(norm):
             raise MessageError("it contains NaN or infinite values")
         if norm > _LARGEST_NORM:
             raise MessageError(f"its norm of {norm:.3g} could make the global parameters infinite")
-        return CheckedUpdate(update, slabs, norms, norm)
+        return CheckedUpdate(update, encoded, norms, norm)
 
     def add(self, checked: CheckedUpdate, weight: float, *, stale_anchor: bool) -> float:
         """Add an update to its round and return the pseudogradient's norm. The payload is then no longer needed."""
@@ -59,8 +58,8 @@ class MergeExecutor:
         if update.round not in self._sums:
             buffer = self._spare.pop() if self._spare else new_buffer(self._largest)
             self._sums[update.round] = self._state.new_accumulator(update.fragment_index, buffer)
-        pseudogradient = self._state.pseudogradient(update.fragment_index, checked.slabs, stale_anchor=stale_anchor)
-        norms = checked.row_norms if pseudogradient is checked.slabs else None
+        pseudogradient = self._state.pseudogradient(update.fragment_index, checked.payload, stale_anchor=stale_anchor)
+        norms = checked.row_norms if pseudogradient is checked.payload else None
         return self._sums[update.round].add(pseudogradient, weight, norms, in_place=True)
 
     def merge(self, round_id: ms.RoundId, fragment_index: int, version: ms.Version, updates: Mapping[int, str]) -> None:

@@ -18,6 +18,7 @@ from hf_diloco.core import messages as ms
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_to_dict
 from hf_diloco.core.shards import COORDINATOR
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
+from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.syncer.accounting import Ledger
 from hf_diloco.syncer.admission import Terms, fragments_misfit, layout_of
@@ -65,6 +66,7 @@ class Syncer:
         self, config: SyncerConfig, links: SyncerLinks, run_directory: RunDirectory, *, go_back_to: int | None = None
     ) -> None:
         self.config = config
+        check_environment()
         self._links = links
         self._directory = run_directory
         self._stopping = threading.Event()
@@ -350,6 +352,11 @@ class Syncer:
         status.syncer_shards = config.syncer_shards
         if self._shards is not None and status.state != "finished":
             status.unavailable_shards = self._shards.unavailable
+        if self._run is not None and (utilization := self._run.ledger.recent.utilization(config.syncer_shards)):
+            status.syncer_cpu_busy, status.syncer_disk_busy = utilization
+            is_stalled = status.learners_needed is not None or status.unavailable_shards
+            if status.state == "training" and status.is_behind and not is_stalled:
+                status.bottleneck = utilization.bottleneck
         return status.to_dict()
 
     def _write_status(self) -> None:

@@ -2,23 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import torch
 from torch import Tensor
 
-from hf_diloco.core.codec import (
-    Slabs,
-    decode,
-    decode_slab,
-    digest,
-    encode_slab,
-    encoded_size,
-    encoded_slabs,
-    new_slab,
-    slabs,
-)
+from hf_diloco.core.arithmetic import Arithmetic
+from hf_diloco.core.codec import Slabs, decode, digest, slabs
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.merge import MergeAccumulator
@@ -26,6 +18,7 @@ from hf_diloco.core.messages import Publication, Version
 from hf_diloco.core.outer import OuterOptimizer
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.shard_messages import FragmentInfo
+from hf_diloco.kernels import arithmetic_for
 from hf_diloco.syncer.gate import FragmentGate
 from hf_diloco.syncer.published import PublishedTensors
 
@@ -77,8 +70,8 @@ class GlobalState:
         self._store_remote = store_remote
         sizes = [0 if fragment.index in self.remote else fragment.num_parameters for fragment in layout.fragments]
         self.num_owned_parameters = sum(sizes)
-        self.values = [torch.zeros(size) for size in sizes]
-        self.published = [torch.zeros(size) for size in sizes]
+        self.values = [new_buffer(size).zero_() for size in sizes]
+        self.published = [new_buffer(size).zero_() for size in sizes]
         self.digests = [""] * len(sizes)
         self.versions = [Version(incarnation, 0)] * len(sizes)
         self.merged: list[dict[int, str]] = [{} for _ in sizes]  # each learner's last merged update
@@ -90,6 +83,11 @@ class GlobalState:
             OuterOptimizer.for_fragment(value, fragment, layout, config)
             for value, fragment in zip(self.values, layout.fragments, strict=True)
         ]
+
+    @cached_property
+    def arithmetic(self) -> Arithmetic:
+        """The implementation of merges. A replay sets the one that each merge was recorded with."""
+        return arithmetic_for("syncer", max(fragment.num_parameters for fragment in self.layout.fragments))
 
     def set_initial(self, fragment_index: int, value: Tensor) -> None:
         """Set the true and the published value of a fragment."""
@@ -120,7 +118,7 @@ class GlobalState:
         self.merged[fragment_index].update(result.merged)
 
     def new_accumulator(self, fragment_index: int, room: Tensor | None = None) -> MergeAccumulator:
-        return MergeAccumulator(self.layout.fragments[fragment_index], self._config.merge, room)
+        return self.arithmetic.new_accumulator(self.layout.fragments[fragment_index], self._config.merge, room)
 
     def pseudogradient(self, fragment_index: int, shipped: Slabs, *, stale_anchor: bool) -> Slabs:
         """Return the pseudogradient for a learner's difference (anchor - value).
@@ -142,19 +140,11 @@ class GlobalState:
         published = self.published[fragment_index]
         if self._config.on_arrival == "overwrite":
             self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
-        moved = self._outer[fragment_index].moved_slabs({"value": merged}, len(updates))
-        self._differences[fragment_index] = self._publish(moved, published)
-        self.note_merge(fragment_index, FragmentInfo(version, digest(published), dict(updates)))
-
-    def _publish(self, value: Iterable[Tensor], published: Tensor) -> Tensor:
-        """Move the published value as close to the true one as the format allows, and return the encoded step."""
-        wire_format = self._config.wire_format
-        room = new_slab(published)
-        difference = new_buffer(encoded_size(len(published), wire_format), torch.uint8)
-        for true, known, encoded in zip(value, slabs(published), encoded_slabs(difference, wire_format), strict=True):
-            encode_slab(torch.sub(true, known, out=room[: len(known)]), wire_format, encoded)
-            known.add_(decode_slab(encoded, wire_format, room[: len(known)]))
-        return difference
+        fragment = self.layout.fragments[fragment_index]
+        self._differences[fragment_index], new_digest = self.arithmetic.step_and_publish(
+            fragment, self._outer[fragment_index], merged, len(updates), published, self._config.wire_format
+        )
+        self.note_merge(fragment_index, FragmentInfo(version, new_digest, dict(updates)))
 
     def offload_difference(self, fragment_index: int, read: Callable[[], Tensor | None]) -> None:
         """Free a fragment's last difference. ``read`` fetches it again for a learner that is behind."""

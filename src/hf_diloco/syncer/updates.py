@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import statistics
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -189,8 +190,15 @@ class Updates:
             grace_seconds=round(action.grace_seconds, 4),
             merge_seconds=round(report.merge_seconds, 4),
             journal_seconds=round(report.journal_seconds, 4),
+            update_seconds=round(report.update_seconds, 4),
+            arithmetic=report.arithmetic,
         )
+        started_at = time.monotonic()
         self._tape.record(event, durable=True)
+        now = time.monotonic()
+        cpu_seconds = report.update_seconds + report.merge_seconds
+        disk_seconds = report.disk_seconds + now - started_at
+        self._ledger.recent.add(now, action.fragment_index, cpu_seconds=cpu_seconds, disk_seconds=disk_seconds)
         self._state.note_merge(action.fragment_index, journal_entry(event).result)
         self._command(action.fragment_index, sm.Commit(action.fragment_index))
         self._ledger.add_merge(collected.participants)

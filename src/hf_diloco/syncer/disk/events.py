@@ -107,6 +107,8 @@ class Round(Event, kw_only=True, tag="round"):
     grace_seconds: float = 0.0
     merge_seconds: float = 0.0
     journal_seconds: float = 0.0
+    update_seconds: float = 0.0  # spent on checking and adding the updates
+    arithmetic: str = "tensor"  # the implementation that merged, whose rounding a replay must repeat
 
 
 class Applied(Event, kw_only=True, tag="applied"):

@@ -10,6 +10,7 @@ if the latest checkpoint is damaged.
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -60,14 +61,17 @@ class Journal:
             self._path = None
             self.warn(error)
 
-    def submit(self, difference: Tensor) -> tuple[Place | None, Future[None]]:
-        """Like :meth:`append`, but the difference is durable only when the returned future is done."""
+    def submit(self, difference: Tensor) -> tuple[Place | None, Future[float]]:
+        """Like :meth:`append`, but the difference is durable only when the returned future is done.
+
+        The future's result is the time spent in the background, in seconds.
+        """
         background = self._background if difference.numel() >= _OVERLAP_FROM_BYTES else None
         place = self.append(difference, sync=background is None)
         if background is not None and place is not None:
-            return place, background.submit(flush, self._directory / place[0])
-        synced: Future[None] = Future()
-        synced.set_result(None)
+            return place, background.submit(_timed_flush, self._directory / place[0])
+        synced: Future[float] = Future()
+        synced.set_result(0.0)
         return place, synced
 
     def read(self, place: Place, num_bytes: int) -> Tensor | None:
@@ -114,6 +118,12 @@ class Journal:
             f"Cannot write the journal in {self._directory}: {error}. Merging continues, but new merges are lost if "
             "the syncer fails before its next checkpoint. Free disk space."
         )
+
+
+def _timed_flush(path: Path) -> float:
+    started_at = time.monotonic()
+    flush(path)
+    return time.monotonic() - started_at
 
 
 def journal_entry(merge: events.Round) -> JournalEntry:

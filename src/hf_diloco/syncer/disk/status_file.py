@@ -69,6 +69,9 @@ class Status(Struct, kw_only=True):
     ends_in_seconds: Annotated[float | None, _help("Estimated time remaining in seconds.")] = None
     sync_every: Annotated[int | None, _help("Configured steps between two merges of a fragment.")] = None
     effective_sync_every: Annotated[float | None, _help("Measured steps between two merges of a fragment.")] = None
+    bottleneck: str | None = None  # cpu, disk or network, while merges are less frequent than configured
+    syncer_cpu_busy: Annotated[float | None, _help("Fraction of time that the busiest shard spends merging.")] = None
+    syncer_disk_busy: Annotated[float | None, _help("Fraction of time that the busiest shard's disk is busy.")] = None
     num_shards: Annotated[int | None, _help("Data shards for shard_dataset.")] = None
     num_fragments: Annotated[int | None, _help("Fragments that the model is split into.")] = None
     syncer_shards: Annotated[int, _help("Processes that the syncer is split into.")] = 1
@@ -94,6 +97,11 @@ class Status(Struct, kw_only=True):
     pid: int | None = None
     time: Annotated[float | None, _help("Unix time of this status.")] = None
     written_at: Annotated[float | None, _help("Unix time of the last status of an unresponsive syncer.")] = None
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether merges are less frequent than configured, by more than the measurement's usual tenth."""
+        return bool(self.sync_every and (self.effective_sync_every or 0) > 1.1 * self.sync_every)
 
     def __bool__(self) -> bool:
         return self != Status()

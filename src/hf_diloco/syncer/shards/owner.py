@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
@@ -27,12 +28,20 @@ POLL_SECONDS = 0.004  # how often to call `FragmentOwner.poll` while it is busy
 class _Held(NamedTuple):
     checked: CheckedUpdate | None
     release: Callable[[], None]
+    check_seconds: float
+
+
+@dataclass
+class _Round:
+    norms: list[float] = field(default_factory=list)  # of the added updates
+    update_seconds: float = 0.0
+    requested_at: float | None = None  # of the first attempt to merge
 
 
 class _Syncing(NamedTuple):
     report: sm.Merged
     merged_at: float
-    synced: Future[None]
+    synced: Future[float]
 
 
 class FragmentOwner:
@@ -44,7 +53,7 @@ class FragmentOwner:
         self._tickets = itertools.count()
         self._held: dict[int, _Held] = {}
         self._executor = MergeExecutor(state)
-        self._norms: dict[ms.RoundId, list[float]] = {}  # of the updates added to each open round
+        self._rounds: dict[ms.RoundId, _Round] = {}
         self._waiting: list[sm.Merge] = []  # for a checkpoint to finish writing their fragment
         self._syncing: deque[_Syncing] = deque()
         self._cached: dict[int, tuple[Place, int]] = {}  # journal location of differences in memory, oldest first
@@ -64,13 +73,14 @@ class FragmentOwner:
     ) -> sm.UpdateArrived:
         """Check an update and hold it until the coordinator decides. ``release`` is called after that."""
         checked = problem = None
+        started_at = time.monotonic()
         if update.steps > 0:
             try:
                 checked = self._executor.check(update, payload)
             except (MessageError, ValueError) as error:
                 problem = str(error)
         ticket = next(self._tickets)
-        self._held[ticket] = _Held(checked, release)
+        self._held[ticket] = _Held(checked, release, time.monotonic() - started_at)
         num_bytes = 0 if payload is None else payload.numel()
         norm = 0.0 if checked is None else checked.norm
         return sm.UpdateArrived(ticket, learner_id, session, update, num_bytes, norm, problem)
@@ -84,7 +94,7 @@ class FragmentOwner:
                 self._held.pop(command.ticket).release()
             case sm.Discard():
                 self._executor.discard(command.round)
-                self._norms.pop(command.round, None)
+                self._rounds.pop(command.round, None)
             case sm.Merge():
                 self._merge(command)
             case sm.Commit():
@@ -101,7 +111,8 @@ class FragmentOwner:
             report, merged_at, synced = self._syncing.popleft()
             if error := synced.exception():
                 self.journal.warn(error)
-            reports.append(replace(report, journal_seconds=time.monotonic() - merged_at))
+            disk_seconds = report.disk_seconds + (0.0 if error else synced.result())
+            reports.append(replace(report, journal_seconds=time.monotonic() - merged_at, disk_seconds=disk_seconds))
         return reports
 
     def close(self) -> None:
@@ -114,29 +125,43 @@ class FragmentOwner:
         self.journal.close()
 
     def _add(self, command: sm.AddUpdate) -> None:
-        checked, release = self._held.pop(command.ticket)
+        checked, release, check_seconds = self._held.pop(command.ticket)
+        started_at = time.monotonic()
         assert checked is not None
         norm = self._executor.add(checked, command.weight, stale_anchor=command.stale_anchor)
-        self._norms.setdefault(checked.update.round, []).append(norm)
+        collected = self._rounds.setdefault(checked.update.round, _Round())
+        collected.norms.append(norm)
+        collected.update_seconds += check_seconds + time.monotonic() - started_at
         release()
 
     def _merge(self, command: sm.Merge) -> None:
         index = command.fragment_index
         started_at = time.monotonic()
+        collected = self._rounds[command.round]
+        collected.requested_at = collected.requested_at or started_at
         if not self.state.gate.begin_merge(index):
             self._waiting.append(command)
             return
         self._cached.pop(index, None)
         self._evict_differences()
         self._executor.merge(command.round, index, command.version, command.updates)
-        norms = self._norms.pop(command.round)
+        del self._rounds[command.round]
         merged_at = time.monotonic()
         difference, _ = self.state.payload(index, full=False)
         place, synced = self.journal.submit(difference)
         if place is not None:
             self._cached[index] = place, difference.numel()
-        digest = self.state.digests[index]
-        report = sm.Merged(command.round, digest, norms, difference.numel(), place, merged_at - started_at)
+        report = sm.Merged(
+            round=command.round,
+            digest=self.state.digests[index],
+            norms=collected.norms,
+            num_bytes=difference.numel(),
+            place=place,
+            merge_seconds=merged_at - started_at,
+            update_seconds=collected.update_seconds,
+            disk_seconds=started_at - collected.requested_at + time.monotonic() - merged_at,
+            arithmetic=self.state.arithmetic.name,
+        )
         self._syncing.append(_Syncing(report, merged_at, synced))
 
     def _evict_differences(self) -> None:

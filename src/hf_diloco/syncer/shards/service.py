@@ -19,6 +19,7 @@ from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
+from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received, SyncerLinks
 from hf_diloco.syncer.admission import Terms
 from hf_diloco.syncer.disk.fragment_files import fragment_path, read_fragment
@@ -71,6 +72,7 @@ class ShardService:
         coordinator: LearnerLink,
         listen: Callable[[float], tuple[SyncerLinks, ms.ShardEndpoint]],
     ) -> None:
+        check_environment()
         self._index = shard_index
         self._coordinator = coordinator
         self._listen = listen

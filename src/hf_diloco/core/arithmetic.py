@@ -1,0 +1,75 @@
+"""The passes over a fragment that learners and the syncer make for each merge, in tensor operations."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from hf_diloco.core import codec
+from hf_diloco.core.codec import Encoded, Slabs, slabs
+from hf_diloco.core.fragments import Fragment
+from hf_diloco.core.memory import new_buffer
+from hf_diloco.core.merge import MergeAccumulator, row_norms
+from hf_diloco.core.outer import OuterOptimizer
+
+
+class Arithmetic:
+    """The reference implementation, which ``kernels.fused`` overrides. Vectors are flat fp32 tensors."""
+
+    name = "tensor"  # stored with each merge on the event tape
+
+    def encode_difference(self, left: Tensor, right: Tensor, wire_format: str) -> Tensor:
+        """Encode ``left - right``, like :func:`~hf_diloco.core.codec.encode`."""
+        return codec.encode(left, wire_format, minus=right)
+
+    def advance(
+        self, anchor: Tensor, difference: Encoded, own: Encoded | None, value: Tensor, correction: Tensor | None
+    ) -> str:
+        """Write a learner's next anchor, ``anchor + difference``, to ``value`` and return its digest.
+
+        Also fills ``correction``, if given, like :func:`write_correction`. A bad payload raises ``MessageError``.
+        """
+        for new, old, step in zip(slabs(value), slabs(anchor), difference(), strict=True):
+            torch.add(old, step, out=new)
+        if correction is not None:
+            write_correction(value, anchor, own, correction)
+        return codec.digest(value)
+
+    def row_norms(self, fragment: Fragment, update: Slabs) -> Tensor:
+        """Return :func:`~hf_diloco.core.merge.row_norms`."""
+        return row_norms(fragment, update)
+
+    def new_accumulator(self, fragment: Fragment, merge: str, room: Tensor | None) -> MergeAccumulator:
+        """Return a :class:`~hf_diloco.core.merge.MergeAccumulator`."""
+        return MergeAccumulator(fragment, merge, room)
+
+    def step_and_publish(
+        self,
+        fragment: Fragment,
+        outer: OuterOptimizer,
+        merged: Tensor,
+        num_learners: int,
+        published: Tensor,
+        wire_format: str,
+    ) -> tuple[Tensor, str]:
+        """Take the outer step, then move ``published`` as close to the true value as the wire format allows.
+
+        Returns the encoded difference and the new digest of ``published``. May overwrite ``merged``.
+        """
+        room = codec.new_slab(published)
+        difference = new_buffer(codec.encoded_size(len(published), wire_format), torch.uint8)
+        moved = outer.moved_slabs({"value": merged}, num_learners)
+        parts = zip(moved, slabs(published), codec.encoded_slabs(difference, wire_format), strict=True)
+        for true, known, encoded in parts:
+            codec.encode_slab(torch.sub(true, known, out=room[: len(known)]), wire_format, encoded)
+            known.add_(codec.decode_slab(encoded, wire_format, room[: len(known)]))
+        return difference, codec.digest(published)
+
+
+def write_correction(value: Tensor, anchor: Tensor, own: Encoded | None, out: Tensor) -> None:
+    """Write ``value - anchor + own``: what a merge changed, apart from the learner's own update."""
+    if own is None:
+        torch.sub(value, anchor, out=out)
+        return
+    for part, new, old, update in zip(slabs(out), slabs(value), slabs(anchor), own(), strict=True):
+        torch.sub(new, old, out=part).add_(update)

@@ -1,0 +1,124 @@
+"""Fast replacements for the tensor operations of ``core.arithmetic``, and the choice between the two.
+
+| Module | Job |
+|---|---|
+| ``fused`` | Checks operands and divides fragments into tasks |
+| ``blockwise``, ``matrices``, ``formats`` | The kernels |
+| ``compiler`` | Turns kernels into machine code |
+| ``pool`` | Runs tasks on threads |
+
+Nothing is imported or compiled until a process handles a large fragment.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import math
+import os
+from pathlib import Path
+from typing import Literal
+
+from hf_diloco.core.arithmetic import Arithmetic
+from hf_diloco.errors import ConfigError, UnsupportedError
+from hf_diloco.kernels.pool import Pool
+
+logger = logging.getLogger(__name__)
+
+Role = Literal["syncer", "learner"]
+MIN_FUSED_VALUES = 1 << 18  # smaller fragments merge in a few milliseconds without kernels
+MAX_SYNCER_THREADS = 16  # by default; memory bandwidth limits the gain from more
+_MAX_LEARNER_THREADS = 4  # by default; data loaders need the other cores
+_THREAD_VARIABLES = {"syncer": "HF_DILOCO_SYNCER_THREADS", "learner": "HF_DILOCO_LEARNER_THREADS"}
+_CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
+
+
+def arithmetic_for(role: Role, num_values: int) -> Arithmetic:
+    """Return the fastest implementation for fragments of this size that ``HF_DILOCO_KERNELS`` allows.
+
+    Raises:
+        ConfigError: An environment variable has an invalid value.
+    """
+    mode = _mode()
+    count = num_threads(role)
+    if mode == "never" or (mode == "auto" and num_values < MIN_FUSED_VALUES) or _load_error() is not None:
+        return Arithmetic()
+    return _fused(count)
+
+
+def check_environment() -> None:
+    """Raise ``ConfigError`` if a variable of this package is invalid, without loading the kernels."""
+    _mode()
+    num_threads("syncer")
+    num_threads("learner")
+
+
+def recorded_arithmetic(name: str) -> Arithmetic:
+    """Return the implementation that rounds like a merge on an event tape.
+
+    Raises:
+        UnsupportedError: It is not available here.
+    """
+    if name == Arithmetic.name:
+        return Arithmetic()
+    if (error := _load_error()) is not None:
+        raise UnsupportedError(f"The run merged with compiled kernels, which cannot load: {error}. Reinstall llvmlite.")
+    fused = _fused(num_threads("syncer"))
+    if name != fused.name:
+        raise UnsupportedError(f"The run merged with the unknown arithmetic {name!r}. Upgrade hf-diloco.")
+    return fused
+
+
+def num_threads(role: Role) -> int:
+    """Return the number of kernel threads. It does not depend on ``OMP_NUM_THREADS``, which torchrun sets to 1.
+
+    Raises:
+        ConfigError: The role's environment variable is not a positive integer.
+    """
+    variable = _THREAD_VARIABLES[role]
+    if not (given := os.environ.get(variable)):
+        return min(num_cores(), MAX_SYNCER_THREADS if role == "syncer" else _MAX_LEARNER_THREADS)
+    if not given.isdecimal() or int(given) < 1:
+        raise ConfigError(f"{variable} must be a positive integer, not {given!r}.")
+    return int(given)
+
+
+@functools.cache
+def num_cores() -> int:
+    """Return the number of cores that this process may use, given its affinity and its container's CPU limit."""
+    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    with contextlib.suppress(OSError, ValueError):  # no cgroup v2, or no limit
+        quota, period = map(int, _CPU_QUOTA.read_text(encoding="ascii").split())
+        count = min(count, math.ceil(quota / period))
+    return count
+
+
+def _mode() -> str:
+    mode = os.environ.get("HF_DILOCO_KERNELS") or "auto"
+    if mode not in ("auto", "always", "never"):
+        raise ConfigError(f"HF_DILOCO_KERNELS must be auto, always or never, not {mode!r}.")
+    return mode
+
+
+@functools.cache
+def _fused(count: int) -> Arithmetic:
+    from hf_diloco.kernels.fused import FusedArithmetic
+
+    return FusedArithmetic(Pool(count))
+
+
+@functools.cache
+def _load_error() -> Exception | None:
+    try:
+        from hf_diloco.kernels import compiler
+
+        compiler.check_usable()
+    except Exception as error:  # a missing or incompatible library, or a system that forbids executable memory
+        logger.warning(
+            "The compiled kernels cannot load (%r), so merging and encoding use PyTorch and take several times longer. "
+            "Run `pip install --upgrade llvmlite`.",
+            error,
+        )
+        return error
+    return None

@@ -1,0 +1,366 @@
+"""Compiles Python functions on fixed-width vectors to machine code, through llvmlite.
+
+A :class:`Kernel` runs its function once for each combination of argument types. Operations on a :class:`Value` then
+emit instructions instead of computing. Python's own loops and conditions are resolved at that time, and the methods of
+:class:`Builder` emit those that the machine code executes.
+
+Every vector width and order of summation is explicit, and LLVM may not reorder floating-point operations, so results do
+not depend on how it optimizes. A kernel compiles in tens of milliseconds, which needs no cache on disk. Kernels run
+without the GIL and do not check bounds: their callers do.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import itertools
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import Any, NamedTuple
+
+import llvmlite.binding as llvm
+import numpy as np
+from llvmlite import ir
+
+F32, F64 = ir.FloatType(), ir.DoubleType()
+BOOL, I8, I16, I32, I64 = (ir.IntType(bits) for bits in (1, 8, 16, 32, 64))
+_DTYPES = {"float32": F32, "float64": F64, "uint8": I8, "int64": I64}
+_compiling = threading.Lock()
+_numbers = itertools.count()  # all kernels share one namespace
+
+
+def _is_float(dtype: ir.Type) -> bool:
+    return not isinstance(dtype, ir.IntType)
+
+
+def _num_bits(dtype: ir.Type) -> int:
+    return {F32: 32, F64: 64}.get(dtype) or dtype.width
+
+
+def _vector(dtype: ir.Type, width: int) -> ir.Type:
+    return dtype if width == 1 else ir.VectorType(dtype, width)
+
+
+def _operator(for_floats: str, for_integers: str) -> Callable[[Value, Operand], Value]:
+    def emit(left: Value, right: Operand) -> Value:
+        instruction = getattr(left.builder, for_floats if _is_float(left.dtype) else for_integers)
+        return Value(left.builder, instruction(*left.aligned(right)))
+
+    return emit
+
+
+def _comparison(symbol: str) -> Callable[[Value, Operand], Value]:
+    def emit(left: Value, right: Operand) -> Value:
+        compare = left.builder.fcmp_ordered if _is_float(left.dtype) else left.builder.icmp_signed
+        return Value(left.builder, compare(symbol, *left.aligned(right)))
+
+    return emit
+
+
+class Value:
+    """A scalar or vector in a kernel. Scalars broadcast, integers are signed, and comparisons with NaN are false."""
+
+    def __init__(self, builder: ir.IRBuilder, raw: ir.Value) -> None:
+        self.builder = builder
+        self.raw = raw
+        self.dtype = getattr(raw.type, "element", raw.type)
+        self.width: int = getattr(raw.type, "count", 1)
+
+    __add__ = __radd__ = _operator("fadd", "add")
+    __sub__ = _operator("fsub", "sub")
+    __mul__ = __rmul__ = _operator("fmul", "mul")
+    __truediv__ = __floordiv__ = _operator("fdiv", "sdiv")
+    __mod__ = _operator("frem", "srem")
+    __and__ = _operator("", "and_")
+    __or__ = _operator("", "or_")
+    __xor__ = _operator("", "xor")
+    __lshift__ = _operator("", "shl")
+    __rshift__ = _operator("", "ashr")
+    __lt__ = _comparison("<")
+    __le__ = _comparison("<=")
+    __gt__ = _comparison(">")
+    __ge__ = _comparison(">=")
+    equals = _comparison("==")
+
+    def __bool__(self) -> bool:
+        raise TypeError("a kernel's value is unknown while it compiles; use Builder.when or Value.where")
+
+    def __getitem__(self, lanes: slice | Sequence[int]) -> Value:
+        """Select lanes, in any order."""
+        return self.shuffle(self, range(self.width)[lanes] if isinstance(lanes, slice) else lanes)
+
+    def shuffle(self, other: Value, lanes: Sequence[int]) -> Value:
+        """Select lanes from the concatenation of two vectors."""
+        if len(lanes) == 1:
+            return Value(self.builder, self.builder.extract_element(self.raw, I32(lanes[0])))
+        mask = ir.Constant(ir.VectorType(I32, len(lanes)), [*lanes])
+        return Value(self.builder, self.builder.shuffle_vector(self.raw, other.raw, mask))
+
+    def broadcast(self, width: int) -> Value:
+        """Repeat a scalar. A vector of that width is returned unchanged."""
+        if width == self.width:
+            return self
+        assert self.width == 1
+        first = self.builder.insert_element(ir.VectorType(self.dtype, width)(ir.Undefined), self.raw, I32(0))
+        return Value(self.builder, first)[[0] * width]
+
+    def aligned(self, *others: Operand) -> list[ir.Value]:
+        """Return this value and others as LLVM values of one type."""
+        values = [self, *(_as_value(self.builder, other, self.dtype) for other in others)]
+        width = max(value.width for value in values)
+        return [value.broadcast(width).raw for value in values]
+
+    def where(self, condition: Value, otherwise: Operand) -> Value:
+        """Keep the lanes for which ``condition`` holds, and take the others from ``otherwise``."""
+        chosen, other = self.broadcast(max(self.width, condition.width)).aligned(otherwise)
+        return Value(self.builder, self.builder.select(condition.raw, chosen, other))
+
+    def at_least(self, bound: Operand) -> Value:
+        """Return the larger value of each lane."""
+        return self.where(self > bound, bound)
+
+    def at_most(self, bound: Operand) -> Value:
+        """Return the smaller value of each lane."""
+        return self.where(self < bound, bound)
+
+    def to(self, dtype: ir.Type) -> Value:
+        """Convert each lane. Narrowing an integer drops its high bits, and true becomes 1."""
+        widens = _num_bits(dtype) > _num_bits(self.dtype)
+        name = {
+            (True, True): "fpext" if widens else "fptrunc",
+            (True, False): "fptosi",
+            (False, True): "sitofp",
+            (False, False): "zext" if self.dtype == BOOL else "sext" if widens else "trunc",
+        }[_is_float(self.dtype), _is_float(dtype)]
+        return Value(self.builder, getattr(self.builder, name)(self.raw, _vector(dtype, self.width)))
+
+    def view(self, dtype: ir.Type) -> Value:
+        """Reinterpret the bits, like ``Tensor.view``."""
+        width = self.width * _num_bits(self.dtype) // _num_bits(dtype)
+        return Value(self.builder, self.builder.bitcast(self.raw, _vector(dtype, width)))
+
+    def round(self) -> Value:
+        """Round to the nearest integer, with ties to even."""
+        return self._intrinsic("rint")
+
+    def multiply_add(self, factor: Operand, addend: Operand) -> Value:
+        """Return ``self * factor + addend``, rounded only once if the processor can."""
+        return self._intrinsic("fmuladd", factor, addend)
+
+    def fold(self, combine: Callable[[Value, Value], Value], width: int = 1) -> Value:
+        """Combine the two halves of the vector until ``width`` lanes are left."""
+        half = self.width // 2
+        return self if self.width <= width else combine(self[:half], self[half:]).fold(combine, width)
+
+    def sum(self, width: int = 1) -> Value:
+        """Add lanes pairwise until ``width`` are left."""
+        return self.fold(Value.__add__, width)
+
+    def _intrinsic(self, name: str, *others: Operand) -> Value:
+        operands = self.aligned(*others)
+        result = operands[0].type
+        name = f"llvm.{name}.v{result.count}f{_num_bits(self.dtype)}"
+        return Value(self.builder, _call(self.builder, name, result, operands))
+
+
+Operand = Value | float | list[int]
+
+
+def _as_value(builder: ir.IRBuilder, operand: Operand, dtype: ir.Type) -> Value:
+    if isinstance(operand, Value):
+        return operand
+    if isinstance(operand, list):
+        return Value(builder, ir.VectorType(dtype, len(operand))(operand))
+    return Value(builder, dtype(float(operand) if _is_float(dtype) else operand))
+
+
+def _call(builder: ir.IRBuilder, name: str, result: ir.Type, operands: Sequence[ir.Value]) -> ir.Value:
+    signature = ir.FunctionType(result, [operand.type for operand in operands])
+    return builder.call(builder.module.globals.get(name) or ir.Function(builder.module, signature, name), operands)
+
+
+class Array(NamedTuple):
+    """Memory in a kernel, with any alignment. Indices count elements."""
+
+    builder: ir.IRBuilder
+    pointer: ir.Value
+    dtype: ir.Type
+
+    def at(self, index: Value | int, dtype: ir.Type | None = None) -> Array:
+        """Return the array that starts at an index, optionally with another element type."""
+        pointer = self.builder.gep(self.pointer, [_as_value(self.builder, index, I64).raw])
+        return Array(
+            self.builder, self.builder.bitcast(pointer, (dtype or self.dtype).as_pointer()), dtype or self.dtype
+        )
+
+    def load(self, index: Value | int = 0, width: int = 1) -> Value:
+        """Read ``width`` consecutive elements."""
+        return Value(self.builder, self.builder.load(self.at(index, _vector(self.dtype, width)).pointer, align=1))
+
+    def store(self, index: Value | int, value: Value) -> None:
+        """Write the lanes of a value to consecutive elements."""
+        assert value.dtype == self.dtype
+        self.builder.store(value.raw, self.at(index, value.raw.type).pointer, align=1)
+
+    def prefetch(self, index: Value | int) -> None:
+        """Start loading a cache line. The index may be out of bounds."""
+        _call(self.builder, "llvm.prefetch.p0", ir.VoidType(), [self.at(index, I8).pointer, I32(0), I32(2), I32(1)])
+
+
+class Variable:
+    """A value that changes in a loop or branch."""
+
+    def __init__(self, initial: Value) -> None:
+        self._builder = initial.builder
+        with self._builder.goto_entry_block():
+            self._pointer = self._builder.alloca(initial.raw.type)
+        self.value = initial
+
+    @property
+    def value(self) -> Value:
+        """The current value."""
+        return Value(self._builder, self._builder.load(self._pointer))
+
+    @value.setter
+    def value(self, value: Value) -> None:
+        self._builder.store(value.raw, self._pointer)
+
+
+class Builder:
+    """Emits the constants, memory and control flow of one kernel."""
+
+    def __init__(self, builder: ir.IRBuilder) -> None:
+        self._builder = builder
+        self._failed = Variable(self.constant(0, BOOL))
+
+    def constant(self, value: Operand, dtype: ir.Type = I64, width: int = 1) -> Value:
+        """Return a number, or a list of numbers as a vector."""
+        constant = _as_value(self._builder, value, dtype)
+        return constant.broadcast(max(width, constant.width))
+
+    def scratch(self, size: int) -> Array:
+        """Reserve uninitialized fp32 memory on the stack."""
+        with self._builder.goto_entry_block():
+            pointer = self._builder.alloca(F32, size)
+        pointer.align = 64
+        return Array(self._builder, pointer, F32)
+
+    def require(self, condition: Value) -> None:
+        """Make the kernel return ``False`` unless a condition holds. It runs to its end in any case."""
+        self._failed.value |= condition ^ 1
+
+    def when(self, condition: Value) -> AbstractContextManager[Any]:
+        """Emit a conditional block."""
+        return self._builder.if_then(condition.raw)
+
+    def either(self, condition: Value) -> AbstractContextManager[Any]:
+        """Emit two branches. The context gives one further context for each."""
+        return self._builder.if_else(condition.raw)
+
+    @contextmanager
+    def repeat_while(self, condition: Callable[[], Value]) -> Iterator[None]:
+        """Emit a loop."""
+        test, body, end = (self._builder.append_basic_block() for _ in range(3))
+        self._builder.branch(test)
+        self._builder.position_at_end(test)
+        self._builder.cbranch(condition().raw, body, end)
+        self._builder.position_at_end(body)
+        yield
+        self._builder.branch(test)
+        self._builder.position_at_end(end)
+
+    def range(self, start: Value | int, stop: Value | int, step: int = 1) -> Iterator[Value]:
+        """Emit a counting loop around the body of a ``for`` statement."""
+        index = Variable(self.constant(start))
+        with self.repeat_while(lambda: index.value < stop):
+            yield index.value
+            index.value += step
+
+    def finish(self) -> None:
+        """Emit the return of the kernel's result."""
+        self._builder.ret((self._failed.value ^ 1).to(I8).raw)
+
+
+class Kernel:
+    """Decorates a function whose first parameter is a :class:`Builder`. Callers pass the other parameters.
+
+    A NumPy array arrives as an :class:`Array`, an ``int`` as an int64 :class:`Value` and a ``float`` as an fp32 one.
+    Anything else arrives unchanged and selects a variant of the kernel. A call returns whether every
+    :meth:`Builder.require` held.
+    """
+
+    def __init__(self, function: Callable[..., None]) -> None:
+        self._function = function
+        self._variants: dict[tuple[Any, ...], Callable[..., bool]] = {}
+
+    def __call__(self, *arguments: Any) -> bool:
+        """Run the kernel, after compiling it if these argument types are new."""
+        kinds: list[Any] = []
+        passed: list[float] = []
+        for argument in arguments:
+            if isinstance(argument, np.ndarray):
+                kinds.append(argument.dtype.type)
+                passed.append(argument.ctypes.data)
+            elif isinstance(argument, int | float):
+                kinds.append(int if isinstance(argument, int) else float)
+                passed.append(argument)
+            else:
+                kinds.append(argument)
+        key = tuple(kinds)
+        if key not in self._variants:
+            with _compiling:
+                self._variants[key] = self._variants.get(key) or self._compile(key)
+        return self._variants[key](*passed)
+
+    def _compile(self, kinds: Sequence[Any]) -> Callable[..., bool]:
+        passed = [kind for kind in kinds if isinstance(kind, type)]
+        scalars = {int: I64, float: F32}
+        types = [scalars.get(kind) or _DTYPES[kind.__name__].as_pointer() for kind in passed]
+        module = ir.Module()
+        function = ir.Function(module, ir.FunctionType(I8, types), f"{self._function.__name__}_{next(_numbers)}")
+        builder = ir.IRBuilder(function.append_basic_block())
+        body = function.append_basic_block()
+        builder.branch(body)  # the entry block holds only the variables
+        builder.position_at_end(body)
+        parameters = iter(
+            Value(builder, raw) if kind in scalars else Array(builder, raw, _DTYPES[kind.__name__])
+            for kind, raw in zip(passed, function.args, strict=True)
+        )
+        kernel = Builder(builder)
+        self._function(kernel, *(next(parameters) if isinstance(kind, type) else kind for kind in kinds))
+        kernel.finish()
+        c_types = [{int: ctypes.c_int64, float: ctypes.c_float}.get(kind, ctypes.c_void_p) for kind in passed]
+        return ctypes.CFUNCTYPE(ctypes.c_bool, *c_types)(_load(module, function.name))
+
+
+def check_usable() -> None:
+    """Compile and run an empty kernel. Raises whatever llvmlite raises if that is impossible."""
+    Kernel(Builder.constant)(0)
+
+
+@functools.cache
+def _engine() -> tuple[llvm.TargetMachine, llvm.ExecutionEngine]:
+    with suppress(RuntimeError):  # llvmlite 0.44 needs the call, and later versions reject it
+        llvm.initialize()
+    llvm.initialize_native_target()
+    llvm.initialize_native_asmprinter()
+    llvm.check_jit_execution()
+    target = llvm.Target.from_triple(llvm.get_process_triple())
+    machine = target.create_target_machine(llvm.get_host_cpu_name(), llvm.get_host_cpu_features().flatten(), jit=True)
+    engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), machine)
+    return machine, engine
+
+
+def _load(module: ir.Module, name: str) -> int:
+    """Compile a module and return the address of one of its functions."""
+    machine, engine = _engine()
+    module.triple = machine.triple
+    module.data_layout = str(machine.target_data)
+    parsed = llvm.parse_assembly(str(module))
+    parsed.verify()
+    passes = llvm.create_pass_builder(machine, llvm.create_pipeline_tuning_options(speed_level=1))
+    passes.getModulePassManager().run(parsed, passes)
+    engine.add_module(parsed)
+    engine.finalize_object()
+    return int(engine.get_function_address(name))

@@ -1,0 +1,303 @@
+"""Runs the kernels on fragments: checks their operands, and divides the work between threads.
+
+The division depends only on the fragment, and partial sums are added in order, so results do not depend on the number
+of threads.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+import torch
+import xxhash
+from numpy.typing import NDArray
+from torch import Tensor
+
+from hf_diloco.core import codec, orthogonalize
+from hf_diloco.core.arithmetic import Arithmetic
+from hf_diloco.core.codec import BLOCK_VALUES, Encoded, Slabs
+from hf_diloco.core.fragments import Fragment
+from hf_diloco.core.memory import new_buffer
+from hf_diloco.core.merge import MergeAccumulator, Operation, PerRow, count_rows, fits_fp32
+from hf_diloco.core.orthogonalize import BLOCK_ROWS
+from hf_diloco.core.outer import OuterOptimizer, length_ratio
+from hf_diloco.errors import MessageError
+from hf_diloco.kernels import blockwise, matrices
+from hf_diloco.kernels.formats import torch_sum_width
+from hf_diloco.kernels.pool import Pool
+
+# These sizes determine the order of sums. Like any change to a kernel's rounding, a new one needs a new name below.
+_TASK_VALUES = 1 << 20
+_MIN_TASK_BLOCKS = 8  # of a matrix; a tall one is then read in runs of 1 KB
+_Result = TypeVar("_Result")
+
+
+class _Span(NamedTuple):
+    """The values of one task."""
+
+    start: int
+    stop: int
+
+    @property
+    def num_blocks(self) -> int:
+        return math.ceil((self.stop - self.start) / BLOCK_VALUES)
+
+
+class _Operand:
+    """The memory of a vector, checked against its length and format."""
+
+    def __init__(self, tensor: Tensor, num_values: int, wire_format: str | None = None, *, is_written: bool = False):
+        if wire_format is not None:
+            codec.check_encoded(tensor, wire_format, num_values)
+        elif tensor.dtype != torch.float32 or tensor.shape != (num_values,):
+            raise ValueError(f"expected {num_values} fp32 values, got shape {tuple(tensor.shape)} of {tensor.dtype}")
+        assert tensor.is_contiguous() or not is_written
+        self.array = tensor.detach().contiguous().numpy()
+        self.block_size = BLOCK_VALUES if wire_format is None else codec.encoded_size(BLOCK_VALUES, wire_format)
+        self.is_written = is_written
+
+    @classmethod
+    def of(cls, encoded: Encoded, num_values: int) -> _Operand:
+        return cls(encoded.data, num_values, encoded.wire_format)
+
+
+class _Rows:
+    """The row boundaries of a fragment, with one more row that takes the padding of the last block."""
+
+    def __init__(self, fragment: Fragment) -> None:
+        counts = [count_rows(piece.shape) for piece in fragment.slices]
+        widths = [piece.num_parameters // count for piece, count in zip(fragment.slices, counts, strict=True)]
+        self.ends = np.cumsum(np.repeat([*widths, 2 * BLOCK_VALUES], [*counts, 1]), dtype=np.int64)
+
+    def within(self, span: _Span) -> tuple[slice, NDArray[np.int64]]:
+        """Return the rows that a kernel visits, including the one after its last block, and their relative ends."""
+        first, last = self.ends.searchsorted((span.start, span.start + span.num_blocks * BLOCK_VALUES), side="right")
+        rows = slice(first, last + 1)
+        return rows, self.ends[rows] - span.start
+
+
+class FusedArithmetic(Arithmetic):
+    """Compiled, parallel passes over CPU tensors.
+
+    A learner's methods give results identical to the reference. The syncer's differ from it by rounding.
+    """
+
+    name = "fused-1"
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+
+    def encode_difference(self, left: Tensor, right: Tensor, wire_format: str) -> Tensor:
+        if wire_format == "int2" and torch_sum_width() is None:  # the kernel would round differently
+            return super().encode_difference(left, right, wire_format)
+        size = len(left)
+        data = new_buffer(codec.encoded_size(size, wire_format), torch.uint8)
+        operands = _Operand(left, size), _Operand(right, size), _Operand(data, size, wire_format, is_written=True)
+
+        def run(span: _Span, *arrays: Any) -> None:
+            if not blockwise.encode_difference(span.num_blocks, *arrays, wire_format):
+                raise ValueError(codec.NOT_FINITE)
+
+        self._run(run, size, operands)
+        return data
+
+    def advance(
+        self, anchor: Tensor, difference: Encoded, own: Encoded | None, value: Tensor, correction: Tensor | None
+    ) -> str:
+        size = len(anchor)
+        own = None if correction is None else own
+        operands = (
+            _Operand(anchor, size),
+            _Operand.of(difference, size),
+            own and _Operand.of(own, size),
+            _Operand(value, size, is_written=True),
+            None if correction is None else _Operand(correction, size, is_written=True),
+        )
+
+        def run(span: _Span, *arrays: Any) -> _Span:
+            _check(blockwise.advance(span.num_blocks, *arrays, difference.wire_format, own and own.wire_format))
+            return span
+
+        return _digest(value, self._map(run, size, operands))
+
+    def row_norms(self, fragment: Fragment, update: Slabs) -> Tensor:
+        size = fragment.num_parameters
+        encoded = _as_encoded(update, size)
+        rows = _Rows(fragment)
+
+        def run(span: _Span, data: Any) -> tuple[slice, PerRow]:
+            visited, ends = rows.within(span)
+            part = np.zeros(len(ends))
+            _check(blockwise.sum_squares(span.num_blocks, data, encoded.wire_format, ends, part))
+            return visited, part
+
+        squares = np.zeros(len(rows.ends))
+        for visited, part in self._map(run, size, [_Operand.of(encoded, size)]):
+            squares[visited] += part
+        return torch.from_numpy(np.sqrt(squares[:-1]))
+
+    def new_accumulator(self, fragment: Fragment, merge: str, room: Tensor | None) -> MergeAccumulator:
+        return _FusedAccumulator(self, fragment, merge, room)
+
+    def combine(self, fragment: Fragment, total: Tensor, update: Slabs, operation: Operation, factors: PerRow) -> None:
+        """Combine an update with a sum, using one factor per row."""
+        size = fragment.num_parameters
+        encoded = _as_encoded(update, size)
+        rows = _Rows(fragment)
+        padded = np.zeros(len(rows.ends), dtype=np.float32)
+        padded[:-1] = factors
+
+        def run(span: _Span, *arrays: Any) -> None:
+            visited, ends = rows.within(span)
+            _check(blockwise.combine(span.num_blocks, *arrays, encoded.wire_format, ends, padded[visited], operation))
+
+        self._run(run, size, [_Operand.of(encoded, size), _Operand(total, size, is_written=True)])
+
+    def step_and_publish(
+        self,
+        fragment: Fragment,
+        outer: OuterOptimizer,
+        merged: Tensor,
+        num_learners: int,
+        published: Tensor,
+        wire_format: str,
+    ) -> tuple[Tensor, str]:
+        size = fragment.num_parameters
+        delta = _Operand(merged, size)
+        step = outer.begin_step("value", num_learners)
+        if step.orthogonalizes:
+            self.orthogonalize_(merged, fragment, wire_format)
+        buffer = None if step.buffer is None else _Operand(step.buffer, size, is_written=True)
+        lr = float(step.lr)
+        momentum = float(step.momentum)
+
+        def update_momentum(span: _Span, *arrays: Any) -> PerRow:
+            squares = np.zeros(2)
+            blockwise.update_momentum(span.num_blocks, *arrays, momentum, squares)
+            return squares
+
+        if buffer is not None:
+            squares = np.sum([*self._map(update_momentum, size, [delta, buffer])], axis=0)
+            lr *= length_ratio(*squares) if step.keeps_length else 1.0
+
+        def publish(span: _Span, *arrays: Any) -> _Span:
+            if not blockwise.step_and_publish(span.num_blocks, *arrays, wire_format, -lr, -lr * momentum):
+                raise ValueError(codec.NOT_FINITE)
+            return span
+
+        difference = new_buffer(codec.encoded_size(size, wire_format), torch.uint8)
+        written = [_Operand(tensor, size, is_written=True) for tensor in (step.value, published)]
+        operands = [delta, buffer, *written, _Operand(difference, size, wire_format, is_written=True)]
+        return difference, _digest(published, self._map(publish, size, operands))
+
+    def orthogonalize_(self, step: Tensor, fragment: Fragment, wire_format: str) -> None:
+        """Orthogonalize in place, like :func:`~hf_diloco.core.orthogonalize.orthogonalize_`."""
+        assert step.is_contiguous()
+        assert step.dtype == torch.float32
+        batches = orthogonalize.batches(step, fragment, _TASK_VALUES, _MIN_TASK_BLOCKS)
+        with orthogonalize.single_thread():
+            for _ in self._pool.map(functools.partial(_equalize_, wire_format=wire_format), batches):
+                pass
+
+    def _run(self, run: Callable[..., None], num_values: int, operands: Sequence[_Operand | None]) -> None:
+        for _ in self._map(run, num_values, operands):
+            pass
+
+    def _map(
+        self, run: Callable[..., _Result], num_values: int, operands: Sequence[_Operand | None]
+    ) -> Iterator[_Result]:
+        """Call ``run`` with each span and its part of each operand. An incomplete block runs on zero-padded copies."""
+        num_whole = num_values - num_values % BLOCK_VALUES
+        spans = [_Span(start, min(start + _TASK_VALUES, num_whole)) for start in range(0, num_whole, _TASK_VALUES)]
+
+        def part(operand: _Operand, span: _Span) -> NDArray[Any]:
+            start = span.start // BLOCK_VALUES * operand.block_size
+            return operand.array[start : start + span.num_blocks * operand.block_size]
+
+        yield from self._pool.map(lambda span: run(span, *(one and part(one, span) for one in operands)), spans)
+        if num_whole < num_values:
+            span = _Span(num_whole, num_values)
+            padded = [one and _padded(part(one, span), one.block_size) for one in operands]
+            result = run(span, *padded)
+            for operand, block in zip(operands, padded, strict=True):
+                if operand is not None and operand.is_written:
+                    part(operand, span)[:] = block[: len(part(operand, span))]  # type: ignore[index]
+            yield result
+
+
+class _FusedAccumulator(MergeAccumulator):
+    def __init__(self, arithmetic: FusedArithmetic, fragment: Fragment, merge: str, room: Tensor | None) -> None:
+        super().__init__(fragment, merge, room)
+        self._arithmetic = arithmetic
+
+    def _row_norms(self, update: Slabs) -> Tensor:
+        return self._arithmetic.row_norms(self._fragment, update)
+
+    def _combine(self, update: Slabs, operation: Operation, factors: PerRow, *, in_place: bool) -> None:
+        if fits_fp32(factors).all():
+            self._arithmetic.combine(self._fragment, self._sum, update, operation, factors)
+        else:
+            super()._combine(update, operation, factors, in_place=in_place)
+
+    def _sum_norms(self) -> Tensor:
+        return self._row_norms(Encoded.of_fp32(self._sum))
+
+    def _scale_sum(self, factors: PerRow) -> None:
+        if fits_fp32(factors).all():
+            self._arithmetic.combine(self._fragment, self._sum, Encoded.of_fp32(self._sum), "set", factors)
+        else:
+            super()._scale_sum(factors)
+
+
+def _equalize_(blocks: Tensor, wire_format: str) -> None:
+    """Orthogonalize a view of shape (blocks, rows, columns). PyTorch takes the parts that do not fill a tile."""
+    num_blocks, height, length = blocks.shape
+    if height != BLOCK_ROWS:
+        orthogonalize.equalize_(blocks, wire_format)
+        return
+    layout, stride = ("wide", blocks.stride(1)) if blocks.stride(2) == 1 else ("tall", blocks.stride(2))
+    arguments = blocks.numpy(), stride, layout, num_blocks, length // BLOCK_ROWS
+    rest = blocks[:, :, length - length % BLOCK_ROWS :].contiguous()
+    gram = torch.bmm(rest, rest.mT)
+    matrices.add_gram(*arguments, gram.numpy())
+    mixing = orthogonalize.mixing_matrices(gram, wire_format).contiguous()
+    matrices.mix(*arguments, mixing.numpy())
+    if rest.numel():
+        blocks[:, :, -rest.shape[2] :] = torch.bmm(mixing, rest)
+
+
+def _as_encoded(update: Slabs, num_values: int) -> Encoded:
+    if isinstance(update, Encoded):
+        return update
+    values = new_buffer(num_values)
+    start = 0
+    for slab in update():
+        if (start := start + len(slab)) <= num_values:
+            values[start - len(slab) : start] = slab
+    if start != num_values:
+        raise ValueError(f"the update must be {num_values} values, got {start}")
+    return Encoded.of_fp32(values)
+
+
+def _padded(array: NDArray[Any], size: int) -> NDArray[Any]:
+    padded = np.zeros(size, dtype=array.dtype)
+    padded[: len(array)] = array
+    return padded
+
+
+def _digest(vector: Tensor, finished: Iterator[_Span]) -> str:
+    """Hash each span as soon as it is finished, while it is in cache and other threads work on the next ones."""
+    hashed = xxhash.xxh3_128()
+    values = vector.numpy()
+    for span in finished:
+        hashed.update(values[span.start : span.stop].data)
+    return hashed.hexdigest()
+
+
+def _check(is_valid: bool) -> None:
+    if not is_valid:
+        raise MessageError("a block's scale is negative, NaN, or too large")

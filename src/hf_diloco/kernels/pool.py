@@ -1,0 +1,73 @@
+"""A thread pool in which the calling thread works too."""
+
+from __future__ import annotations
+
+import os
+import queue
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from typing import TypeVar
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+
+class Pool:
+    """Runs tasks on ``num_threads`` threads, including the caller's. The others start when they are first needed.
+
+    Unlike ``ThreadPoolExecutor``, it keeps working in a forked child and while the interpreter exits, when a learner
+    may still send its last updates.
+    """
+
+    def __init__(self, num_threads: int) -> None:
+        self.num_threads = num_threads
+        self._forget_threads()
+        os.register_at_fork(after_in_child=self._forget_threads)
+
+    def map(self, function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:
+        """Yield the results in order, each as soon as it is ready. No task outlives the iterator."""
+        tasks: list[tuple[Future[Result], Item]] = [(Future(), item) for item in items]
+        pending = deque(tasks)
+
+        def run_next() -> bool:
+            try:
+                future, item = pending.popleft()
+            except IndexError:
+                return False
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(function(item))
+                except BaseException as error:
+                    future.set_exception(error)
+            return True
+
+        for _ in range(self._start_threads(min(self.num_threads, len(tasks)) - 1)):
+            self._jobs.put(run_next)
+        try:
+            for future, _ in tasks:
+                while not future.done() and run_next():
+                    pass
+                yield future.result()
+        finally:
+            wait([future for future, _ in tasks if not future.cancel()])
+
+    def _forget_threads(self) -> None:
+        self._jobs: queue.SimpleQueue[Callable[[], bool]] = queue.SimpleQueue()
+        self._num_started = 0
+
+    def _start_threads(self, num_wanted: int) -> int:
+        with suppress(RuntimeError):  # the process is at its thread limit or is exiting
+            while self._num_started < num_wanted:
+                threading.Thread(target=self._work, name="hf-diloco kernels", daemon=True).start()
+                self._num_started += 1
+        return min(num_wanted, self._num_started)
+
+    def _work(self) -> None:
+        while True:
+            run_next = self._jobs.get()
+            while run_next():
+                pass
+            del run_next  # it refers to the task's tensors
