@@ -13,6 +13,7 @@ class ScriptedLearner:
     finishes = True
     join_error = None
     uploads = True
+    has_peers = False
     data_plan = None  # a run without data distribution
     run_steps = None  # the run's length; None uses the learner's
 

@@ -130,7 +130,7 @@ def test_learners_share_the_epochs(run, size, strategy):
     for trainer in trainers:
         torch.testing.assert_close(trainer.model.state_dict(), run.syncer.model()[0], atol=0, rtol=0)
         evaluations = [logs for logs in trainer.state.log_history if "eval_runtime" in logs]
-        assert [logs["eval_of_global_model"] for logs in evaluations] in ([0, 1], [1])
+        assert [logs["eval_of_global_model"] for logs in evaluations] in ([0, 1], [1, 1])
 
 
 def test_learners_share_an_endless_stream(run):

@@ -9,7 +9,7 @@ import pytest
 import torch
 from children import DEADLINE_SECONDS
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-from trainers import Recorder, callback, make_model, make_trainer, mixtral, plugin
+from trainers import Recorder, adapter, make_model, make_trainer, mixtral, plugin
 from transformers import EarlyStoppingCallback, TrainerCallback
 
 from hf_diloco.errors import DiLoCoWarning
@@ -85,14 +85,16 @@ def test_logged_metrics(run):
     assert evaluated["eval_of_global_model"] == 1
 
 
-@pytest.mark.filterwarnings("ignore:load_best_model_at_end:hf_diloco.errors.DiLoCoWarning")
-def test_global_model_replaces_best_local_checkpoint(run):
-    run = run()
-    best = {"save_strategy": "steps", "eval_strategy": "steps", "eval_steps": 4, "save_steps": 4}
-    trainer = run.trainer(0, max_steps=10, load_best_model_at_end=True, **best)
+def test_only_learner_loads_the_best_model_of_plain_training(run):
+    run = run(wire_format="fp32")
+    best = {"save_strategy": "steps", "eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 10}
+    best |= {"load_best_model_at_end": True, "greater_is_better": True}  # so that the first checkpoint is the best
+    plain = make_trainer(run.path, **best)
+    plain.train()
+    trainer = make_trainer(run.path, DiLoCoCallback(plugin(0), link=lambda: run.hub.connect(0)), **best)
     run.train(trainer)
-    assert trainer.state.best_model_checkpoint
-    assert holds_the_runs_model(trainer, run)
+    assert trainer.state.best_model_checkpoint.endswith("checkpoint-4")
+    torch.testing.assert_close(trainer.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)
 
 
 class MovesWeights(TrainerCallback):
@@ -161,7 +163,7 @@ def test_warmup_continues_across_retries(run):
     run.thread.start()
     with pytest.raises(ValueError, match="killed"):
         killed.train()
-    callback(killed)._end()  # simulates the exit of its process
+    adapter(killed).close()  # simulates the exit of its process
     again.train()
     run.thread.join(DEADLINE_SECONDS)
     assert not run.thread.is_alive()
@@ -250,16 +252,16 @@ class Rates(TrainerCallback):
         self.held = hold_at
         self.reached = reached
         self.waits_for = waits_for
-        self.callback = self.last = None
+        self.adapter = self.last = None
 
     def on_train_begin(self, args, state, control, lr_scheduler=None, **kwargs):
-        self.begins_at = self.callback._membership.learner.global_step
+        self.begins_at = self.adapter.member.learner.global_step
         self.rates[self.begins_at] = lr_scheduler.get_last_lr()[0]
         if self.held is None:
             self.reached.set()
 
     def on_step_end(self, args, state, control, lr_scheduler=None, **kwargs):
-        self.last = self.callback._membership.learner.global_step
+        self.last = self.adapter.member.learner.global_step
         self.rates[self.last] = lr_scheduler.get_last_lr()[0]
         if state.global_step < (self.held or 0):
             threading.Event().wait(0.02)  # so that the syncer is told of nearly every step
@@ -293,7 +295,7 @@ def test_late_joiner_follows_the_schedule_and_stops_with_the_run(run, request, t
     late = Rates(1, reached=joined)
     trainers = [run.trainer(number, rates, **arguments) for number, rates in enumerate((first, late))]
     for trainer, rates in zip(trainers, (first, late), strict=True):
-        rates.callback = next(one for one in trainer.callback_handler.callbacks if isinstance(one, DiLoCoCallback))
+        rates.adapter = adapter(trainer)
     begin = trainers[1].train
 
     def begin_late():

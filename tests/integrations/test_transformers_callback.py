@@ -64,8 +64,9 @@ def test_each_learner_has_its_own_directory_and_run_name(tmp_path, scripted):
     assert trainer.args.output_dir == str(tmp_path / "out" / "learner-2")
     assert trainer.args.run_name == "out-learner-2"
     trainer.train()
-    trainer.save_metrics("train", {"x": 1})
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["learner-2"]
+    trainer.save_metrics("train", {"x": 1})
+    assert (tmp_path / "out" / "train_results.json").is_file()
     assert (tmp_path / "out" / "learner-2" / "checkpoint-3").is_dir()
     again = Trainer(model=make_model(), args=trainer.args, callbacks=[DiLoCoCallback(plugin())])
     assert again.args.output_dir == str(tmp_path / "out" / "learner-2")
@@ -242,15 +243,15 @@ def test_final_evaluation_reports_whether_the_model_is_global(tmp_path, scripted
     assert trainer.state.log_history[-1]["eval_of_global_model"] == finishes
 
 
-def test_global_model_replaces_best_local_model(tmp_path, scripted):
+def test_best_model_replaces_final_model(tmp_path, scripted):
     trainer = make_trainer(
         tmp_path, DiLoCoCallback(plugin()), save_strategy="steps", eval_strategy="steps", eval_steps=3, save_steps=3,
         load_best_model_at_end=True,
     )  # fmt: skip
-    with pytest.warns(DiLoCoWarning, match=r"load_best_model_at_end: .*global parameters"):
-        trainer.train()
-    assert scripted.instances[0].calls == ["join", "finish", "restore", "close"]
-    assert holds_global(trainer.model)
+    trainer.train()
+    assert scripted.instances[0].calls == ["join", "finish", "close"]
+    best = LlamaForCausalLM.from_pretrained(tmp_path / "out" / "learner-2" / "checkpoint-3")
+    torch.testing.assert_close(trainer.model.state_dict(), best.state_dict(), atol=0, rtol=0)
 
 
 def test_early_stopping_leaves_and_keeps_the_local_model(tmp_path, scripted, caplog):

@@ -6,7 +6,7 @@ import peft
 import pytest
 import torch
 from children import DEADLINE_SECONDS
-from trainers import Run, callback, make_model, mixtral
+from trainers import Run, adapter, make_model, mixtral
 from transformers import TrainerCallback
 
 from hf_diloco import last_checkpoint
@@ -48,7 +48,7 @@ class AtStart(TrainerCallback):
         self.state = {index: dict(entry) for index, entry in optimizer.state_dict()["state"].items()}
         self.state = {index: {key: value.clone() for key, value in one.items()} for index, one in self.state.items()}
         self.rate, self.trainer_step = lr_scheduler.get_last_lr()[0], state.global_step
-        learner = self.callback._membership.learner
+        learner = self.adapter.member.learner
         self.global_step = learner.global_step
         self.held = {  # digests of the model's values, by fragment and version
             (own.index, own.version.outer_step): digest(learner._parameters.read(fragment).result())
@@ -73,12 +73,12 @@ class RejoinRun(Run):
         other = self.trainer(0, LeavesWhen(self.over), save_strategy="no")
         self.first = self.trainer(1, Dies(10))
         self.again = self.trainer(1, self.began, SignalsStep(self.stepped), LeavesWhen(self.over))
-        self.began.callback = callback(self.again)
+        self.began.adapter = adapter(self.again)
         self.thread.start()
         self.begin(other)
         with pytest.raises(RuntimeError, match="killed"):
             self.first.train()
-        callback(self.first)._end()
+        adapter(self.first).close()
 
     def trainer(self, learner_id, *callbacks, **arguments):
         trainer = super().trainer(learner_id, *callbacks, **{**self.arguments, **arguments})

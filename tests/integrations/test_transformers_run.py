@@ -9,7 +9,7 @@ import pytest
 import torch
 from children import wait_until
 from safetensors.torch import load_file
-from trainers import callback, make_trainer, mixtral
+from trainers import adapter, make_trainer, mixtral
 from transformers import TrainerCallback
 
 from hf_diloco.integrations.trainer.stack import trainer_above
@@ -47,7 +47,7 @@ class Evaluations(TrainerCallback):
 
     def on_step_begin(self, args, state, control, **kwargs):
         if state.global_step in (2, 5):
-            exchange = callback(trainer_above())._membership.learner._exchange
+            exchange = adapter(trainer_above()).member.learner._exchange
             progress, wanted = exchange.progress, 1 + (state.global_step == 5)
             exchange.send(progress.report())  # fast steps may have skipped their progress report
             wait_until(lambda: progress.must_evaluate or len(self.answers()) >= wanted, "the request")

@@ -101,6 +101,10 @@ def callback(trainer):
     return next(one for one in trainer.callback_handler.callbacks if isinstance(one, DiLoCoCallback))
 
 
+def adapter(trainer):
+    return callback(trainer)._adapters[trainer]
+
+
 def plugin(learner_id=2):
     return DiLoCoPlugin(syncer="localhost:29600", learner_id=learner_id, token="secret")
 

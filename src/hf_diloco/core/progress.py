@@ -101,6 +101,7 @@ class Progress:
         self._priority_operations: dict[Kind, Operation] = {}  # operations that precede all others, in order
         self._needs_reset = self._is_resetting = False
         self._newest_outer_step = self._num_participants = 0  # from the publications received
+        self.has_peers = False  # another learner has taken part in a merge
         self._finished = False
         self._sent_reason: str | None = None  # the leaving reason last sent on this connection
         self._loss: float | None = None
@@ -254,6 +255,7 @@ class Progress:
     def _on_publication(self, message: ms.Publication) -> Action | None:
         self._newest_outer_step = max(self._newest_outer_step, message.version.outer_step)
         self._num_participants = message.num_participants
+        self.has_peers = self.has_peers or any(who != self._learner_id for who, _ in message.merged_updates)
         action = self._fragment(message.fragment_index).publish(message, self._learner_id)
         return None if message.is_offer and isinstance(action, Arrival) else action
 

@@ -3,40 +3,23 @@
 from __future__ import annotations
 
 import logging
-import math
-import warnings
 import weakref
 from collections.abc import Callable
-from functools import partial
-from typing import Any, NoReturn, cast
+from typing import Any
 
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
-from transformers.trainer_utils import IntervalStrategy, SaveStrategy, SchedulerType
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.data.sharding import data_seed
-from hf_diloco.errors import ConfigError, DiLoCoWarning, UnsupportedError
+from hf_diloco.errors import ConfigError, UnsupportedError
 from hf_diloco.integrations.shared.arguments import plugin_of
 from hf_diloco.integrations.shared.distribution import wants_distribution
-from hf_diloco.integrations.shared.membership import Membership, check_token, reseed
-from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
-from hf_diloco.integrations.trainer.checkpoints import keep_best, load_all
-from hf_diloco.integrations.trainer.data import OpenEpochs, TrainerData, trainer_source
-from hf_diloco.integrations.trainer.directories import use_learner_directory
-from hf_diloco.integrations.trainer.loss import RecentLoss
-from hf_diloco.integrations.trainer.outputs import Outputs
-from hf_diloco.integrations.trainer.stack import end_training, put_first, resumed_from, save, serves, trainer_above
+from hf_diloco.integrations.shared.membership import check_token
+from hf_diloco.integrations.trainer.adapter import TrainerAdapter, put_first
+from hf_diloco.integrations.trainer.checkpoints import load_all
+from hf_diloco.integrations.trainer.stack import resumed_from, trainer_above
 from hf_diloco.links.base import LearnerLink
 
 logger = logging.getLogger(__name__)
-
-_LAST_WORDS = {"train_runtime", "train_loss", "total_flos"}  # what Trainer logs when it has made its last update
-_GLOBAL = "eval_global"  # how the metrics of the global model begin while training goes on
-_DATA = "hf-diloco data"  # in trainer_state.json
-
-
-class _ToldToStop(Exception):
-    """Ends an evaluation of the global model."""
 
 
 class DiLoCoCallback(TrainerCallback):
@@ -44,8 +27,9 @@ class DiLoCoCallback(TrainerCallback):
 
     Give every learner the whole dataset. The syncer distributes it, so ``num_train_epochs`` counts passes of the whole
     run. The learning rate and the end of training follow the run, while ``state.global_step`` counts this learner's own
-    steps. When ``train()`` returns, the model holds the global parameters. Evaluation during training uses the local
-    ones. Training logs gain ``diloco/*`` metrics, and evaluation logs gain ``eval_of_global_model``.
+    steps. When ``train()`` returns, the model holds the final global parameters. Evaluation during training uses the
+    local ones. With ``load_best_model_at_end``, it uses the global ones, and the model ends with the best of them.
+    Training logs gain ``diloco/*`` metrics, and evaluation logs gain ``eval_of_global_model``.
 
     ``args.output_dir`` becomes ``{output_dir}/learner-{id}`` and ``args.run_name`` gains the suffix ``-learner-{id}``.
     The original name is the default group in Weights & Biases. What the script saves after training is also copied to
@@ -82,16 +66,8 @@ class DiLoCoCallback(TrainerCallback):
     ) -> None:
         self._plugin = plugin_of(plugin)
         self._make_link = link
-        self._membership: Membership | None = None  # of the train() that is at work
-        self._outputs: Outputs | None = None
         self._distributes = wants_distribution(distribute_data)
-        self._open_epochs: OpenEpochs | None = None
-        self._data: TrainerData | None = None
-        self._loss = RecentLoss()
-        self._has_warned_of_schedule = False
-        self._saved_at = -1  # Trainer's step of its last checkpoint
-        self._evaluates_global = False  # just now, in mid-training
-        self._ended_with_global: bool | None = None  # what train() left in the model; None before it has ended
+        self._adapters: weakref.WeakKeyDictionary[Trainer, TrainerAdapter] = weakref.WeakKeyDictionary()
         if not self._plugin.syncer:
             logger.info("hf-diloco is off: no syncer address is set (HF_DILOCO_SYNCER). Training continues without it.")
         elif link is None:
@@ -108,13 +84,11 @@ class DiLoCoCallback(TrainerCallback):
             UnsupportedError: The Trainer would use ``nn.DataParallel``.
         """
         put_first(trainer, self)
-        self._prepare(trainer, trainer.args)
-
-    # ------------------------------------------------------------------------------------------------ Trainer's events
+        self._adapt(trainer, trainer.args)
 
     def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Validate the arguments, and give this learner its own output directory and run name."""
-        self._prepare(trainer_above(), args)
+        self._adapt(trainer_above(), args)
 
     def on_train_begin(
         self,
@@ -129,46 +103,19 @@ class DiLoCoCallback(TrainerCallback):
         train_dataloader: Any = None,
         **kwargs: Any,
     ) -> None:
-        """Join the run; blocks until it starts. Called again after an out-of-memory retry or by a second train()."""
-        self._end()
-        self._ended_with_global = None
+        """Join the run, and block until it starts."""
         if not self._plugin.syncer:
             return
-        num_epochs = self._open_epochs and self._open_epochs.num_epochs
-        state.num_train_epochs = num_epochs or state.num_train_epochs
-        self.on_init_end(args, state, control)  # did not come if the callback was added later
-        self._saved_at = -1
-        if (trainer := trainer_above()) and (checkpoint := resumed_from()):
-            load_all(trainer, checkpoint)  # it may be what the whole run begins with
-        me = weakref.ref(self)  # a signal handler lives on when training raises, and this object should not
-        member = Membership(
-            model,
-            self._plugin,
-            total_steps=state.max_steps,
-            steps_from_epochs=args.max_steps <= 0,
-            resumed_at=state.global_step and state.global_step + _begun_at(state),
+        adapter = self._adapter(state) or self._adapt_late(args)
+        _check_alone(adapter.trainer)
+        adapter.begin(
+            model=model,
             processing_class=processing_class,
             optimizer=optimizer,
             scheduler=lr_scheduler,
-            link=self._make_link() if self._make_link else None,
-            is_training=lambda frame: serves(me(), frame),
-            source=partial(trainer_source, trainer, train_dataloader) if trainer and self._distributes else None,
+            dataloader=train_dataloader,
+            make_link=self._make_link,
         )
-        member.join()
-        self._membership = member
-        depends_on_length = args.max_steps <= 0 and args.lr_scheduler_type != SchedulerType.CONSTANT
-        if depends_on_length and not member.is_by_epochs and state.is_world_process_zero:
-            warn_of_length(state.max_steps, member.learner.total_steps, stacklevel=2)
-        # Trainer's checkpoint may be some steps newer than the run's last merge: they are made once more.
-        state.max_steps += max(state.global_step - member.learner.global_step, 0)
-        self._order_data(args, state, train_dataloader)
-        self._loss = RecentLoss(trainer)
-        if trainer and member.feed is not None:
-            self._data = TrainerData(trainer, member, ends_epochs=bool(num_epochs))
-        self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(lr_scheduler, stacklevel=2)
-        if trainer:
-            put_first(trainer, self)
-            self._outputs = Outputs.begin(trainer)
 
     def on_step_end(
         self,
@@ -179,47 +126,28 @@ class DiLoCoCallback(TrainerCallback):
         optimizer: Any = None,
         **kwargs: Any,
     ) -> None:
-        """Send and apply the fragments that are due, before Trainer saves or evaluates this step."""
-        member = self._membership
-        if member is None or member.has_ended:
-            return
-        is_last = control.should_training_stop and state.global_step >= state.max_steps
-        # It ends here and not in on_train_end: before that, Trainer saves and evaluates, and may load its best model.
-        goes_on = member.step(
-            loss=self._loss.step(), is_last=is_last, was_skipped=getattr(optimizer, "step_was_skipped", False)
-        )
-        if self._data is not None:
-            self._data.after_step(state, control)
-        if not goes_on and not is_last:
-            _stop(args, state, control)
-        member.evaluate(self._evaluate)
-        if member.learner.take_save_wanted():
-            control.should_save = True
-        if member.told_to_stop:
-            member.drain()
-            control.should_training_stop = control.should_save = True
-            control.should_evaluate = False
+        """Send and apply the fragments that are due."""
+        if adapter := self._adapter(state):
+            adapter.after_step(was_skipped=getattr(optimizer, "step_was_skipped", False))
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Skip evaluation if the learner is being preempted."""
-        if self._membership is not None and self._membership.told_to_stop:
-            control.should_evaluate = False
+        if adapter := self._adapter(state):
+            adapter.after_epoch()
 
     def on_prediction_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Abort evaluation if the learner is being preempted."""
-        if self._membership is not None and self._membership.told_to_stop:
-            if self._evaluates_global:  # the model is to have this learner's own values first
-                raise _ToldToStop
-            self._membership.drain()
-            self._end_preempted(nobody_knows=True)
+        if adapter := self._adapter(state):
+            adapter.after_prediction()
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Record that this step has a checkpoint."""
-        self._saved_at = state.global_step
+        if adapter := self._adapter(state):
+            adapter.after_save()
 
     def on_log(
         self,
@@ -230,186 +158,55 @@ class DiLoCoCallback(TrainerCallback):
         logs: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        """Add the run's metrics to the logs, and keep the training loss for the status display."""
-        member = self._membership
-        logs = {} if logs is None else logs
-        is_evaluation = not logs.keys() & {"loss", "train_loss"} and any(name.endswith("_runtime") for name in logs)
-        if member is None:
-            if is_evaluation and self._ended_with_global is not None:
-                _add(state, logs, {"eval_of_global_model": int(self._ended_with_global)})
-            return
-        if logs.keys() >= _LAST_WORDS:  # Trainer may load its best checkpoint next: no parameters to be merged
-            self._end_loop(args, state, control)
-        self._loss.update(logs.get("loss"))
-        added: dict[str, float] = {}
-        if "loss" in logs or "train_loss" in logs:
-            added = member.learner.metrics()
-        elif is_evaluation:
-            added = {"eval_of_global_model": int(member.holds_global or self._evaluates_global)}
-        _add(state, logs, added)
+        """Add the run's metrics to the logs."""
+        if adapter := self._adapter(state):
+            adapter.extend_logs({} if logs is None else logs)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Leave the run: with the global parameters at its end, with the local ones if training ended early."""
-        member = self._membership
-        if member is None:
+        """Leave the run."""
+        if adapter := self._adapter(state):
+            adapter.end()
+
+    def _adapter(self, state: TrainerState) -> TrainerAdapter | None:
+        """Return the adapter of the Trainer that sent an event. A script can give one callback to several."""
+        return next((adapter for trainer, adapter in self._adapters.items() if trainer.state is state), None)
+
+    def _adapt(self, trainer: Trainer | None, args: TrainingArguments) -> None:
+        if not self._plugin.syncer:
             return
-        self._end_loop(args, state, control)  # unless this Trainer's own log has said it
-        best = state.best_model_checkpoint if args.load_best_model_at_end else None
-        if best and not member.holds_global and (trainer := trainer_above()):
-            load_all(trainer, best)
-        member.keep_global(best)
-        if member.told_to_stop:
-            self._end_preempted()
-        if self._outputs is not None:
-            self._outputs.end(is_global=member.holds_global, uploads=member.learner.uploads)
-        self._end()
-
-    # ------------------------------------------------------------------------------------------------- what they need
-
-    def _prepare(self, trainer: Trainer | None, args: TrainingArguments) -> None:
-        """Set up a Trainer before it trains. Idempotent."""
-        if self._plugin.syncer:
-            _check(args)
+        if args.n_gpu > 1:
+            raise UnsupportedError(
+                f"Trainer would spread this learner over {args.n_gpu} GPUs with nn.DataParallel, which is not "
+                f"supported. Use all of them with `accelerate launch --multi_gpu --num_processes {args.n_gpu}`, or one "
+                "with CUDA_VISIBLE_DEVICES=0."
+            )
+        if trainer is not None and trainer not in self._adapters:
             _check_alone(trainer)
-            use_learner_directory(args, self._plugin.learner_id)
-            if trainer is not None and self._distributes:
-                self._open_epochs = OpenEpochs(trainer)
+            self._adapters[trainer] = TrainerAdapter(trainer, self, self._plugin, distributes=self._distributes)
 
-    def _evaluate(self) -> tuple[float, float] | None:
-        """Of the global model the loss on Trainer's evaluation set (mean, if it has several), and its score.
-
-        The best one is kept, if Trainer is to keep its best. What Trainer is to do next stays as it is.
-        """
+    def _adapt_late(self, args: TrainingArguments) -> TrainerAdapter:
+        """Adapt a Trainer that received this callback through ``add_callback``, which sends no event."""
         trainer = trainer_above()
-        member = self._membership
-        assert member is not None
-        if trainer is None or trainer.eval_dataset is None:
-            return None
-        wanted = dict(vars(trainer.control))
-        self._evaluates_global = True
-        try:
-            metrics = trainer.evaluate(metric_key_prefix=_GLOBAL)
-        except _ToldToStop:
-            return None
-        finally:
-            vars(trainer.control).update(wanted)
-            self._evaluates_global = False
-        losses = [value for name, value in metrics.items() if name.endswith("_loss") and math.isfinite(value)]
-        if not losses:
-            return None
-        loss = sum(losses) / len(losses)
-        score = _score(trainer.args, metrics, loss)
-        keeps_best = trainer.args.load_best_model_at_end or trainer.args.save_strategy == SaveStrategy.BEST
-        if keeps_best and member.learner.is_best(score):
-            keep_best(trainer)
-        return loss, score
-
-    def _end_loop(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:
-        """No more updates are made: have merged what is not, while the model holds it. Idempotent."""
-        member = self._membership
-        assert member is not None
-        if not member.has_ended and not member.told_to_stop:
-            if control.should_training_stop:
-                member.leave("training ended early at this learner")
-                best = state.best_model_checkpoint if args.load_best_model_at_end else None
-                keeps = f"is its best checkpoint ({best})" if best else "keeps its local parameters"
-                warnings.warn(
-                    "training ended early at this learner. Its steps are merged and the other learners continue. Its "
-                    f"model {keeps}. The global model is written to `model` in the run directory when the run ends; "
-                    "use `hf-diloco export` to get it earlier.",
-                    DiLoCoWarning,
-                    stacklevel=3,
-                )
-            else:  # the data ran out
-                member.end_loop()
-        if member.told_to_stop:
-            member.drain()
-
-    def _order_data(self, args: TrainingArguments, state: TrainerState, dataloader: Any) -> None:
-        """Give the data this learner's own order: a new one if it begins anew, the old one if Trainer resumes."""
-        assert self._membership is not None
-        assert self._plugin.learner_id is not None
-        saved = cast(dict[str, Any], state.stateful_callbacks)  # it goes into Trainer's checkpoints and comes from them
-        if state.global_step == 0:
-            saved[_DATA] = {"from_step": self._membership.learner.global_step}
-        seed = args.seed if args.data_seed is None else args.data_seed
-        # args.data_seed has been read before the first event: too late to set it
-        reseed(dataloader, data_seed(seed, self._plugin.learner_id, _begun_at(state)))
-
-    def _end_preempted(self, *, nobody_knows: bool = False) -> NoReturn:
-        """Save this step, unless Trainer has; let the other callbacks end; end the process.
-
-        Args:
-            nobody_knows: no callback has had its on_train_end; else those before this one have.
-        """
-        trainer = trainer_above()
-        member = self._membership
-        assert trainer is not None, "only Trainer's events come here"
-        assert member is not None
-        if self._saved_at != trainer.state.global_step:
-            save(trainer)
-        self._end()
-        end_training(trainer, after=None if nobody_knows else self)
-        logger.warning("%s checkpoint %d is saved; the process ends", member, trainer.state.global_step)
-        member.preemption.exit()
-
-    def _end(self) -> None:
-        """End the membership, if there is one, and give the arguments back. Idempotent."""
-        if self._data is not None:
-            self._data.close()
-            self._data = None
-        self._loss.close()
-        if self._membership is not None:
-            self._membership.end()
-            self._ended_with_global = self._membership.holds_global
-            self._membership = None
+        if trainer is None:
+            raise UnsupportedError("DiLoCoCallback needs a transformers.Trainer. Wrap other loops in DiLoCo(...).")
+        epochs = self._plugin.epochs
+        if epochs is not None and (args.max_steps > 0 or args.num_train_epochs != epochs):
+            raise ConfigError(
+                f"--epochs {epochs:g} cannot be applied, because the Trainer built its schedule before it called "
+                "DiLoCoCallback. Replace trainer.add_callback(callback) with callback.attach(trainer)."
+            )
+        self._adapt(trainer, args)
+        if checkpoint := resumed_from():
+            load_all(trainer, checkpoint)
+        return self._adapters[trainer]
 
 
-def _check(args: TrainingArguments) -> None:
-    if args.n_gpu > 1:
-        raise UnsupportedError(
-            f"Trainer would spread this learner over {args.n_gpu} GPUs with nn.DataParallel, which is not supported. "
-            "Start it with `accelerate launch --num_processes 1`, or set CUDA_VISIBLE_DEVICES to one GPU."
-        )
-
-
-def _score(args: TrainingArguments, metrics: dict[str, float], loss: float) -> float:
-    """Lower is better: the metric that Trainer chooses its best model by, or the loss."""
-    name = (args.metric_for_best_model or "loss").removeprefix("eval_")
-    value = float(metrics.get(f"{_GLOBAL}_{name}", math.nan))
-    if not math.isfinite(value):
-        return loss
-    return -value if args.greater_is_better else value
-
-
-def _begun_at(state: TrainerState) -> int:
-    """The run's step at which this learner made its first one."""
-    return int(cast(dict[str, Any], state.stateful_callbacks).get(_DATA, {}).get("from_step", 0))
-
-
-def _add(state: TrainerState, logs: dict[str, Any], added: dict[str, float]) -> None:
-    logs.update(added)
-    if state.log_history and state.log_history[-1].get("step") == state.global_step:
-        state.log_history[-1].update(added)  # Trainer has copied the logs before this event
-
-
-def _check_alone(trainer: Trainer | None) -> None:
-    """A Trainer is one learner."""
-    callbacks = trainer.callback_handler.callbacks if trainer is not None else []
-    ours = [one for one in callbacks if isinstance(one, DiLoCoCallback) and one._plugin.syncer]
+def _check_alone(trainer: Trainer) -> None:
+    ours = [one for one in trainer.callback_handler.callbacks if isinstance(one, DiLoCoCallback) and one._plugin.syncer]
     if len(ours) > 1:
         raise ConfigError(
             f"This Trainer has {len(ours)} DiLoCoCallbacks, but can only be one learner. Pass a single one: "
             "callbacks=[DiLoCoCallback()]."
         )
-
-
-def _stop(args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:
-    """End training at this step as Trainer does at its own last one: evaluate and save, if that is done by steps."""
-    control.should_training_stop = True
-    if args.eval_strategy == IntervalStrategy.STEPS and args.eval_delay <= state.global_step:
-        control.should_evaluate = True
-    if args.save_strategy == SaveStrategy.STEPS:
-        control.should_save = True

@@ -243,6 +243,16 @@ class Leader(Rank):
         """Whether the syncer chose this learner to push the final model to the Hub."""
         return self._exchange.progress.uploads
 
+    @property
+    def has_peers(self) -> bool:
+        """Whether the run was started for several learners, or has merged updates of another one."""
+        return self._exchange.progress.has_peers or (self._welcome is not None and self._welcome.expected_learners > 1)
+
+    @property
+    def versions(self) -> tuple[object, ...]:
+        """The versions of the global fragments that this learner has applied."""
+        return tuple(fragment.version for fragment in self._exchange.progress.fragments)
+
     def update_files(self, files: Mapping[str, bytes]) -> None:
         """Replace files of the exported model. They are sent again at the end, in case the syncer has restarted."""
         self._changed_files.update(files)

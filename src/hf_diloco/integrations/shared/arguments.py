@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Mapping
 from numbers import Integral
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from accelerate import Accelerator
@@ -16,7 +16,8 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, UnsupportedError
+from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.model.zero import is_zero
 
 _ORDER = "Pass the arguments in this order: DiLoCo(accelerator, model, optimizer, scheduler)."
@@ -138,6 +139,19 @@ def check_optimizer(optimizer: Any, trainable: Mapping[str, Tensor]) -> None:
         "would contribute nothing. Create it from model.parameters(), and pass both as returned by "
         "accelerator.prepare."
     )
+
+
+def refuse_pruning(model: nn.Module) -> Override | None:
+    """Make AdaLoRA's rank allocation raise at its first call. Without that call, AdaLoRA keeps its ranks and works."""
+
+    def refuse(*_: Any, **__: Any) -> NoReturn:
+        raise UnsupportedError(
+            "AdaLoRA's update_and_allocate is not supported: each learner would prune other ranks, and the merged "
+            "adapter would not load. Use LoraConfig with r=target_r, or remove the call to keep the initial ranks."
+        )
+
+    tuner = next((one for one in model.modules() if hasattr(type(one), "update_and_allocate")), None)
+    return None if tuner is None else Override(tuner, "update_and_allocate", refuse)
 
 
 def _shown(value: Any) -> str:

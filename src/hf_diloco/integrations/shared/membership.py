@@ -6,6 +6,7 @@ import logging
 import os
 import sys
 import threading
+import time
 import warnings
 import weakref
 from collections.abc import Callable
@@ -23,10 +24,12 @@ from hf_diloco.data.sharding import num_shards_of
 from hf_diloco.data.tokens import Count, TokenCounter
 from hf_diloco.errors import ConfigError, DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.autoattach.hooks import mark_joined
-from hf_diloco.integrations.shared.arguments import check_optimizer
+from hf_diloco.integrations.shared.arguments import check_optimizer, refuse_pruning
 from hf_diloco.integrations.shared.distribution import agree_on_source
 from hf_diloco.integrations.shared.model_files import changed_files, model_files
-from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, follow
+from hf_diloco.integrations.shared.progress import RunProgress
+from hf_diloco.integrations.shared.results import Result
+from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, ScheduleFollower
 from hf_diloco.learner.agreement import ranks_of_this_learner
 from hf_diloco.learner.feed import DataFeed
 from hf_diloco.learner.follower import Follower
@@ -102,7 +105,10 @@ class Membership:
         self.has_ended = False  # the rest of the loop needs no more of the learner
         self.holds_global = False  # ... because the model holds the final global values
         self._plugin = plugin
-        self._scheduler = scheduler
+        self._schedule = ScheduleFollower(scheduler)
+        self._resumed_at = resumed_at
+        self._joined_at = time.monotonic()
+        self._versions: object = None  # of the global fragments, at the last has_new_merges()
         self._optimizer = inner_optimizer(optimizer)
         self._counter = TokenCounter(model)
         self._num_tokens, self._num_tokenless = 0, 0  # in all; updates in a row without
@@ -115,6 +121,7 @@ class Membership:
         self._files: dict[str, bytes] = {}
         self._has_stepped = False
         self.feed: DataFeed | None = None  # after joining a run that distributes data
+        self.progress: RunProgress | None = None  # likewise
         # A group of its own, so that positions never queue behind a fragment.
         self._data_group = new_gloo_group() if source and self._ranks.size > 1 else None
         self._source = source and agree_on_source(source, plugin, self._data_group)
@@ -136,6 +143,7 @@ class Membership:
         else:
             self.learner = Follower(parameters, plugin, ranks=self._ranks, optimizer=self._optimizer)
         self.learner.flush_count = self._counter.flush
+        self._pruning = refuse_pruning(model)
         self._close = weakref.finalize(self, self.learner.close)
 
     def join(self) -> None:
@@ -155,7 +163,7 @@ class Membership:
         except BaseException:  # Ctrl-C at the start gate, too
             self.end()
             raise
-        self._follow_schedule()
+        self._schedule.follow(self.schedule_step)
         self._counter.attach()
 
     def _open_feed(self) -> None:
@@ -165,7 +173,10 @@ class Membership:
             logger.info("%s This run was started without data distribution. Each learner reads its own dataset.", self)
             return
         feed = self.feed = DataFeed(self._source, self.learner, self._data_group)
-        if not feed.refill():
+        is_at_start = self.learner.global_step <= self._resumed_at
+        has_data = feed.refill()
+        self.progress = RunProgress(feed, is_at_start=is_at_start)
+        if not has_data:
             self.finish()
         elif self._ranks.rank == 0:
             case = f"shared by {feed.num_readers} learners" if feed.num_readers > 1 else "read only by this learner"
@@ -181,12 +192,29 @@ class Membership:
         assert self.feed is not None
         batch = None if self.has_ended else self.feed.next_batch()
         if batch is None and not self.has_ended:
+            assert self.progress is not None
+            self.progress.update()
             self.finish()
         return batch
 
-    def _follow_schedule(self) -> None:
-        step = self.feed.schedule_step if self.feed and self.is_by_epochs else self.learner.global_step
-        follow(self._scheduler, step)
+    @property
+    def schedule_step(self) -> int:
+        """The step of the learning-rate schedule, which never decreases."""
+        return self.progress.schedule_step if self.progress and self.is_by_epochs else self.learner.global_step
+
+    def result(self) -> Result:
+        """Describe what the model holds, for saving it where other learners save too."""
+        return Result(is_global=self.holds_global, joined_at=self._joined_at, step=self.learner.global_step)
+
+    def has_peers(self) -> bool:
+        """Return whether the run has had other learners. Call this on all ranks."""
+        return self._ranks.any(isinstance(self.learner, Leader) and self.learner.has_peers)
+
+    def has_new_merges(self) -> bool:
+        """Return whether the global model has changed since the last call. Call this on all ranks."""
+        previous = self._versions
+        self._versions = self.learner.versions if isinstance(self.learner, Leader) else None
+        return self._ranks.any(self._versions != previous)
 
     def step(self, *, loss: float | None = None, is_last: bool = False, was_skipped: bool = False) -> bool:
         """One update was made: ship and apply what is due, when no gradients are alive.
@@ -214,10 +242,12 @@ class Membership:
             feed.commit(is_step=not was_skipped)
         if not was_skipped:
             goes_on = self.learner.step(count.tokens, loss=loss, steps=count.steps)
-        if feed is not None and goes_on and not is_last:
-            goes_on = feed.refill()
+        if feed is not None and not is_last and (goes_on or self.is_by_epochs):  # also brings the final progress
+            goes_on = feed.refill() and goes_on
+        if self.progress is not None:
+            self.progress.update(was_skipped=was_skipped)
         if not was_skipped and (goes_on or not self.is_by_epochs):
-            self._follow_schedule()
+            self._schedule.follow(self.schedule_step)
         if self.learner.starts_over():
             _forget_broken_state(self._optimizer)
         if is_last and goes_on:
@@ -297,24 +327,15 @@ class Membership:
             has_ended(self._plugin.syncer)
 
     def keep_global(self, best: str | None = None) -> None:
-        """The model that stays is the run's: what has changed since is put back, with a warning.
-
-        Args:
-            best: checkpoint that Trainer has loaded in the end.
-        """
-        changed = self.learner.put_back() if self.holds_global else []
-        if not changed:
-            return
-        message = (
-            f"{len(changed)} tensors of the model changed after the run ended (the first: {changed[0]!r}), possibly "
-            "in a callback, and were reset to the global parameters. Modify the model after training returns."
-        )
-        if best:
-            message = (
-                "load_best_model_at_end: the model holds the run's global parameters, not this learner's best "
-                f"checkpoint ({best}), which remains on disk."
+        """Undo changes to the final global model, with a warning, unless the checkpoint ``best`` was loaded."""
+        if self.holds_global and not best and (changed := self.learner.put_back()):
+            warnings.warn(
+                f"{len(changed)} tensors of the model changed after the run ended (the first: {changed[0]!r}), "
+                "possibly in a callback, and were reset to the global parameters. Modify the model after training "
+                "returns.",
+                DiLoCoWarning,
+                stacklevel=3,
             )
-        warnings.warn(message, DiLoCoWarning, stacklevel=3)
 
     def leave(self, reason: str, *, for_good: bool = True) -> None:
         """Have merged what is not, and take leave; the others go on. The model keeps the local values."""
@@ -343,6 +364,8 @@ class Membership:
         """Remove the hooks and close the link. Idempotent."""
         self.has_ended = True
         self._counter.detach()
+        if self._pruning is not None:
+            self._pruning.remove()
         if self.feed is not None:
             self.feed.close()
         group = self._data_group

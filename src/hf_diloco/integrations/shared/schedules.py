@@ -1,42 +1,83 @@
-"""Learning rate schedules that go by the run's clock."""
+"""Makes learning-rate schedulers follow the run."""
 
 from __future__ import annotations
 
+import copy
 import warnings
+from collections.abc import Iterator
 from typing import Any
 
 from accelerate.scheduler import AcceleratedScheduler
 from accelerate.state import AcceleratorState
 from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
-from torch.optim.lr_scheduler import ChainedScheduler, LambdaLR, LRScheduler, ReduceLROnPlateau
+from torch import Tensor
+from torch.optim.lr_scheduler import ChainedScheduler, CyclicLR, LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from hf_diloco.errors import DiLoCoWarning
 
-LENGTH_TOLERANCE = 0.05  # of the run's steps: shards are not quite alike
+LENGTH_TOLERANCE = 0.05  # fraction of the run's steps, because shards differ slightly in size
+
+_CLOSED_FORM = (LambdaLR, OneCycleLR, CyclicLR)  # functions of the step alone, like most of Trainer's schedules
+_SCHEDULED = ("lr", "momentum", "betas")  # in parameter groups
+
+
+class ScheduleFollower:
+    """Keeps a scheduler at the run's step, although the training loop steps it after every update.
+
+    Most torch schedulers compute each rate from the previous one and cannot step back. When the run has not advanced,
+    the loop's step is undone from a snapshot.
+
+    Args:
+        scheduler: Any scheduler, or None.
+    """
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+        self._states: list[tuple[Any, dict[str, Any]]] = []
+        self._groups: list[dict[str, Any]] = []
+
+    def follow(self, step: int) -> None:
+        """Set the learning rate to that after ``step`` updates. A scheduler that starts ahead waits for the run."""
+        scheduler, steps_per_update = _unwrap(self._scheduler)
+        if self._states and (num_steps(scheduler) or 0) > step * steps_per_update:
+            for part, state in self._states:
+                vars(part).update(state)
+            for group, saved in zip(scheduler.optimizer.param_groups, self._groups, strict=False):
+                for name, value in saved.items():  # a compiled optimizer keeps its rate in one tensor
+                    group[name] = group[name].copy_(value) if isinstance(value, Tensor) else value
+        follow(self._scheduler, step)
+        if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, (*_CLOSED_FORM, ReduceLROnPlateau)):
+            self._states = [(part, dict(vars(part))) for part in _parts(scheduler)]
+            self._groups = [
+                {name: copy.deepcopy(group[name]) for name in _SCHEDULED if name in group}
+                for group in scheduler.optimizer.param_groups
+            ]
 
 
 def follow(scheduler: Any, global_step: int) -> None:
-    """Set the learning rate to that of ``global_step``, as if that many updates had been made."""
-    has_made, (scheduler, steps_per_update) = num_steps(scheduler), _unwrap(scheduler)
-    to_make = global_step * steps_per_update
-    if has_made is None or has_made == to_make:
+    """Set the learning rate to that after ``global_step`` updates. Only a closed-form scheduler can go back."""
+    current = num_steps(scheduler)
+    scheduler, steps_per_update = _unwrap(scheduler)
+    if current is None:
         return
-    if _is_deepspeeds_own(scheduler):
-        scheduler.step(to_make - 1)
+    target = global_step * steps_per_update
+    if isinstance(scheduler, OneCycleLR):  # raises beyond its end, and the loop may step it once more
+        target = min(target, scheduler.total_steps - steps_per_update)
+    if current == target:
+        return
+    if _is_from_deepspeed(scheduler):
+        scheduler.step(target - 1)
         return
     with warnings.catch_warnings():
-        # torch warns when a scheduler steps before its optimizer ever did; here that is what is meant.
         warnings.filterwarnings("ignore", message="Detected call of `lr_scheduler.step", category=UserWarning)
-        if isinstance(scheduler, LambdaLR):  # a function of the step alone: all of Trainer's schedules but two
-            scheduler.last_epoch = to_make - 1
+        if isinstance(scheduler, _CLOSED_FORM):
+            scheduler.last_epoch = current = target - 1
+        for _ in range(current, target):
             scheduler.step()
-        else:
-            for _ in range(has_made, to_make):  # each value is made from the one before
-                scheduler.step()
 
 
 def warn_if_stuck(scheduler: Any, *, stacklevel: int) -> bool:
-    """Warn of a scheduler that cannot follow the run; returns whether it did."""
+    """Warn if a scheduler cannot follow the run, and return whether that is so."""
     if scheduler is None or num_steps(scheduler) is not None:
         return False
     warnings.warn(
@@ -50,7 +91,7 @@ def warn_if_stuck(scheduler: Any, *, stacklevel: int) -> bool:
 
 
 def warn_of_length(own_steps: int, run_steps: int, *, stacklevel: int) -> None:
-    """Warn of epochs that come to another number of steps than the run has: the schedule was made for that number."""
+    """Warn if the schedule was built for another number of steps than the run has."""
     if abs(own_steps - run_steps) <= LENGTH_TOLERANCE * run_steps:
         return
     warnings.warn(
@@ -64,23 +105,28 @@ def warn_of_length(own_steps: int, run_steps: int, *, stacklevel: int) -> None:
 
 
 def num_steps(scheduler: Any) -> int | None:
-    """How often it has stepped; None if there is none, or its rate depends on what the loss did (plateau, greedy)."""
+    """Return how often a scheduler has stepped, or None if there is none or it follows a metric."""
     scheduler = _unwrap(scheduler)[0]
-    if _is_deepspeeds_own(scheduler):
+    if _is_from_deepspeed(scheduler):
         return int(scheduler.last_batch_iteration) + 1
-    if isinstance(scheduler, ChainedScheduler):  # it has no count of its own; all that are in it step together
+    if isinstance(scheduler, ChainedScheduler):  # has no count of its own
         return num_steps(scheduler._schedulers[0])
-    is_of_steps = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
-    return scheduler.last_epoch if is_of_steps else None
+    counts_steps = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
+    return scheduler.last_epoch if counts_steps else None
 
 
-def _is_deepspeeds_own(scheduler: Any) -> bool:
-    """Whether it is one of those that DeepSpeed's configuration names: WarmupLR, OneCycle, ..."""
+def _parts(scheduler: Any) -> Iterator[Any]:
+    yield scheduler
+    for part in getattr(scheduler, "_schedulers", ()):
+        yield from _parts(part)
+
+
+def _is_from_deepspeed(scheduler: Any) -> bool:
     return hasattr(scheduler, "last_batch_iteration")
 
 
 def _unwrap(scheduler: Any) -> tuple[Any, int]:
-    """The scheduler itself, and how many of its steps belong to one update: Accelerate's makes one a process."""
+    """Return the inner scheduler and its steps per update. Accelerate steps it once per process."""
     if not isinstance(scheduler, AcceleratedScheduler):
         return scheduler, 1
     by_engine = isinstance(scheduler, DeepSpeedSchedulerWrapper)

@@ -56,14 +56,11 @@ def last_checkpoint(output_dir: str) -> str | None:
 
 
 def keep_best(trainer: Trainer) -> None:
-    """Save the model, with the values that it holds just now, in place of the best one so far; on all ranks.
-
-    It lies beside the directories of the learners: in one place for all of them on a machine.
-    """
+    """Replace ``output_dir/best`` with the current model. Call this on all ranks."""
     target = Path(trainer.args.output_dir or ".").parent / "best"
     aside = target.with_name(".best")
     trainer.save_model(str(aside))
-    trainer.accelerator.wait_for_everyone()  # with ZeRO each may have written its part
+    trainer.accelerator.wait_for_everyone()  # with ZeRO, every rank may write a part
     if trainer.args.should_save and aside.is_dir():
         replace_directory(aside, target)
     elif trainer.args.should_save:
@@ -75,18 +72,18 @@ def keep_best(trainer: Trainer) -> None:
 
 
 def load_all(trainer: Trainer, checkpoint: str) -> None:
-    """Have the model hold all that the checkpoint does, which Trainer has just loaded.
+    """Complete Trainer's load of a checkpoint.
 
-    Trainer loads by name, and leaves out, with a line in its log, what has another name in files than in memory:
-    experts, vision. Such a model is loaded once more, as transformers does it, into host memory, and copied.
+    Trainer skips tensors whose names differ between files and memory, such as experts and vision towers. Such a model
+    is loaded again with ``from_pretrained`` and copied from host memory.
 
     Raises:
-        DiLoCoError: the checkpoint does not hold the whole model.
+        DiLoCoError: The checkpoint does not hold the whole model.
     """
     model = trainer.model
     names = _names_in(Path(checkpoint))
-    by_ranks = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled  # saved and loaded under the names in memory
-    if by_ranks or not names or not isinstance(model, PreTrainedModel) or names <= model.state_dict().keys():
+    is_sharded = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled  # saved and loaded under the names in memory
+    if is_sharded or not names or not isinstance(model, PreTrainedModel) or names <= model.state_dict().keys():
         return
     logger.info("Reloading %s with from_pretrained, because its tensor names differ from the model's.", checkpoint)
     loaded: Any = type(model).from_pretrained(checkpoint, output_loading_info=True)
@@ -104,7 +101,7 @@ def load_all(trainer: Trainer, checkpoint: str) -> None:
 
 
 def _names_in(checkpoint: Path) -> set[str]:
-    """Of the tensors in its files; none if it has no files of the whole model, as with PEFT."""
+    """Return the tensor names in a checkpoint's model files. A PEFT checkpoint has none."""
     if (index := checkpoint / SAFE_WEIGHTS_INDEX_NAME).is_file():
         return set(json.loads(index.read_text())["weight_map"])
     if not (path := checkpoint / SAFE_WEIGHTS_NAME).is_file():

@@ -16,7 +16,7 @@ from hf_diloco.data.readers import Source
 from hf_diloco.data.sources import source_of
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.trainer.hooks import MethodHook
+from hf_diloco.integrations.shared.overrides import Override
 
 _PROGRESS = "hf-diloco data progress"  # in trainer_state.json, for a new run that starts from the checkpoint
 
@@ -33,13 +33,23 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
     stream = trainer.train_dataset if type(trainer).get_train_dataloader is Trainer.get_train_dataloader else None
     source = source_of(dataloader, trainer.accelerator, args.gradient_accumulation_steps, stream)
     saved = cast(dict[str, Any], state.stateful_callbacks).get(_PROGRESS, {})
-    start = saved.get("position", source.spec.position_after(state.global_step))
+    start = saved.get("position", _position_of(state, source))
     by_epochs = args.max_steps <= 0
     spec = source.spec._replace(
         num_epochs=float(args.num_train_epochs) if by_epochs else None,
         start=0 if args.ignore_data_skip and not by_epochs else start,
     )
     return replace(source, spec=spec, warmup_steps=int(args.warmup_steps))
+
+
+def _position_of(state: TrainerState, source: Source) -> int:
+    """Return the data position of a checkpoint from plain training, which may have had another global batch size."""
+    size = source.spec.epoch_size
+    if size is None or not state.epoch:
+        return source.spec.position_after(state.global_step)
+    epochs, fraction = divmod(state.epoch, 1)
+    num_batches = math.ceil(round(fraction * size / source.batch_size, 6))  # Trainer's fraction counts whole batches
+    return int(epochs) * size + min(num_batches * source.batch_size, size)
 
 
 class _UnboundedEpochs(int):
@@ -60,7 +70,7 @@ class OpenEpochs:
 
     def __init__(self, trainer: Trainer) -> None:
         self.num_epochs: int | None = None  # Trainer's own bound, once it has been lifted
-        MethodHook(trainer, "set_initial_training_values", self._initial_values)
+        Override(trainer, "set_initial_training_values", self._initial_values)
 
     def _initial_values(self, original: Callable[..., tuple[Any, ...]], *args: Any, **kwargs: Any) -> tuple[Any, ...]:
         requested, *others = original(*args, **kwargs)
@@ -79,7 +89,7 @@ class TrainerData:
     Args:
         trainer: The Trainer, in ``on_train_begin``.
         member: Its membership in a run that distributes data.
-        ends_epochs: Whether Trainer's epochs may end with those of the run; see :class:`OpenEpochs`.
+        ends_epochs: Whether Trainer's epoch loop may restart with the feed's; see :class:`OpenEpochs`.
     """
 
     def __init__(self, trainer: Trainer, member: Membership, *, ends_epochs: bool) -> None:
@@ -91,9 +101,9 @@ class TrainerData:
         self._epoch = self._feed.next_epoch
         self._num_batches = 0
         self._first_step, self._first_progress = trainer.state.global_step, self._feed.progress
-        self._hooks = [
-            MethodHook(trainer, "get_batch_samples", self._get_batch_samples),
-            MethodHook(trainer, "training_step", self._training_step),
+        self._overrides = [
+            Override(trainer, "get_batch_samples", self._get_batch_samples),
+            Override(trainer, "training_step", self._training_step),
         ]
         if member.is_by_epochs:
             self._estimate_max_steps(trainer.state, self._feed.source.spec.step_size * self._feed.num_readers)
@@ -101,7 +111,7 @@ class TrainerData:
             state.compute_steps(trainer.args, state.max_steps)  # intervals given as fractions
 
     def after_step(self, state: TrainerState, control: TrainerControl) -> None:
-        """Make Trainer's epoch and length follow the run.
+        """Make Trainer's epoch loop and length follow the feed.
 
         Raises:
             UnsupportedError: The Trainer bypassed the feed, so that the run's epochs would never end.
@@ -113,12 +123,9 @@ class TrainerData:
             )
         feed = self._feed
         progress = feed.progress
-        size = feed.spec.epoch_size
         cast(dict[str, Any], state.stateful_callbacks)[_PROGRESS] = {"position": progress}
-        if size is not None:
-            state.epoch = progress / size
-        if feed.next_epoch > self._epoch:
-            state.epoch = self._epoch = feed.next_epoch
+        if feed.next_epoch > self._epoch:  # keeps Trainer's short last step and set_epoch calls between epochs
+            self._epoch = feed.next_epoch
             control.should_epoch_stop = control.should_epoch_stop or self._ends_epochs
         if self._member.is_by_epochs:
             self._estimate_max_steps(state, (progress - self._first_progress) / (state.global_step - self._first_step))
@@ -127,8 +134,8 @@ class TrainerData:
 
     def close(self) -> None:
         """Give the Trainer its own batches again."""
-        for hook in self._hooks:
-            hook.remove()
+        for override in self._overrides:
+            override.remove()
 
     def _estimate_max_steps(self, state: TrainerState, examples_per_step: float) -> None:
         steps_left = math.ceil((self._feed.spec.limit - self._feed.progress) / max(examples_per_step, 1))

@@ -10,7 +10,7 @@ from transformers import Trainer
 from transformers.trainer_utils import IntervalStrategy
 
 from hf_diloco.integrations.shared.late_loss import LateLoss
-from hf_diloco.integrations.trainer.hooks import MethodHook
+from hf_diloco.integrations.shared.overrides import Override
 
 _WINDOW_STEPS = 10
 
@@ -22,11 +22,11 @@ class RecentLoss:
         self._late = LateLoss()
         self._sum: Tensor | float = 0.0
         self._num_steps = 0
-        self._hook: MethodHook | None = None
+        self._override: Override | None = None
         if trainer and (
             trainer.args.logging_strategy != IntervalStrategy.STEPS or trainer.state.logging_steps > _WINDOW_STEPS
         ):
-            self._hook = MethodHook(trainer, "training_step", self._training_step)
+            self._override = Override(trainer, "training_step", self._training_step)
 
     @property
     def value(self) -> float | None:
@@ -48,8 +48,8 @@ class RecentLoss:
 
     def close(self) -> None:
         """Stop observing the Trainer."""
-        if self._hook is not None:
-            self._hook.remove()
+        if self._override is not None:
+            self._override.remove()
 
     def _training_step(self, original: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
         loss = original(*args, **kwargs)

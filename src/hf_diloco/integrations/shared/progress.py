@@ -1,0 +1,36 @@
+"""The run's progress through its distributed data, as one learner's script sees it."""
+
+from __future__ import annotations
+
+from hf_diloco.learner.feed import DataFeed
+
+
+class RunProgress:
+    """Drives epochs and the learning rate, and never decreases.
+
+    The syncer's count falls when the work of a failed learner has to be repeated. This one holds until it is caught up.
+
+    Args:
+        feed: The learner's feed, after its first refill.
+        is_at_start: Whether the run had made no step beyond this learner's checkpoint when it joined.
+    """
+
+    def __init__(self, feed: DataFeed, *, is_at_start: bool) -> None:
+        self.position = 0  # positions that the whole run has read
+        self.schedule_step = 0  # of the learning-rate schedule, in a run by epochs
+        self.epoch = 0.0  # whole epochs only, for a stream without a length
+        self._feed = feed
+        self._num_skipped = 0
+        self.update()
+        # Other learners can be epochs ahead by the time that the first lease arrives.
+        start = feed.source.spec.start / feed.spec.epoch_size if feed.spec.epoch_size and is_at_start else self.epoch
+        self.first_epoch = min(start, self.epoch)
+
+    def update(self, *, was_skipped: bool = False) -> None:
+        """Catch up with the feed. A step that overflowed reads data but does not advance the schedule, as under DDP."""
+        feed = self._feed
+        self._num_skipped += was_skipped
+        self.position = max(self.position, min(feed.progress, feed.spec.limit))
+        self.schedule_step = max(self.schedule_step, feed.schedule_step - self._num_skipped)
+        size = feed.spec.epoch_size
+        self.epoch = self.position / size if size else max(self.epoch, float(feed.next_epoch))

@@ -1,0 +1,325 @@
+"""Binds one Trainer to a run."""
+
+from __future__ import annotations
+
+import logging
+import warnings
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NoReturn, cast
+
+from transformers import Trainer, TrainerCallback, TrainerState
+from transformers.trainer_callback import DefaultFlowCallback
+from transformers.trainer_utils import IntervalStrategy, SaveStrategy, SchedulerType
+
+from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.sharding import data_seed
+from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.integrations.shared.membership import Membership, reseed
+from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
+from hf_diloco.integrations.trainer.checkpoints import load_all
+from hf_diloco.integrations.trainer.data import OpenEpochs, TrainerData, trainer_source
+from hf_diloco.integrations.trainer.directories import use_learner_directory
+from hf_diloco.integrations.trainer.epochs import RunEpochs
+from hf_diloco.integrations.trainer.evaluation import EvaluationAborted, Evaluations
+from hf_diloco.integrations.trainer.length import apply_epochs
+from hf_diloco.integrations.trainer.loss import RecentLoss
+from hf_diloco.integrations.trainer.outputs import Outputs
+from hf_diloco.integrations.trainer.stack import serves
+from hf_diloco.links.base import LearnerLink
+
+logger = logging.getLogger(__name__)
+
+_DATA = "hf-diloco data"  # in trainer_state.json
+
+
+class TrainerAdapter:
+    """Receives the events of one Trainer from ``DiLoCoCallback``, and overrides its methods where no event exists.
+
+    It holds the Trainer and the callback weakly, so that a discarded Trainer releases its connection.
+
+    Args:
+        trainer: The Trainer.
+        callback: The callback that owns this adapter.
+        plugin: The syncer's address and this learner's id.
+        distributes: Whether the syncer distributes the training data.
+    """
+
+    def __init__(self, trainer: Trainer, callback: TrainerCallback, plugin: DiLoCoPlugin, *, distributes: bool) -> None:
+        self.member: Membership | None = None  # during train()
+        self._reference = weakref.ref(trainer)
+        self._callback = weakref.ref(callback)
+        self._plugin = plugin
+        self._open_epochs = OpenEpochs(trainer) if distributes else None
+        self._evaluations = Evaluations(trainer)
+        self._outputs: Outputs | None = None
+        self._data: TrainerData | None = None
+        self._epochs: RunEpochs | None = None
+        self._loss = RecentLoss()
+        self._has_warned_of_schedule = False
+        self._saved_at = -1  # Trainer's step at its last checkpoint
+        self._has_loaded_best = False
+        self._ended_with_global: bool | None = None  # None until train() has ended
+        self._prepare_arguments()
+        Override(trainer, "set_initial_training_values", self._set_initial_training_values)
+        Override(trainer, "_load_from_checkpoint", self._load_from_checkpoint)
+        Override(trainer, "_maybe_log_save_evaluate", self._maybe_log_save_evaluate)
+        Override(trainer, "_load_best_model", self._load_best_model)
+
+    @property
+    def trainer(self) -> Trainer:
+        """The Trainer."""
+        return cast(Trainer, self._reference())
+
+    def begin(
+        self,
+        *,
+        model: Any,
+        processing_class: Any,
+        optimizer: Any,
+        scheduler: Any,
+        dataloader: Any,
+        make_link: Callable[[], LearnerLink] | None,
+    ) -> None:
+        """Join the run, and block until it starts. An out-of-memory retry or a second ``train()`` joins again."""
+        self.close()
+        trainer, callback = self.trainer, self._callback
+        args, state = trainer.args, trainer.state
+        use_learner_directory(args, self._plugin.learner_id)
+        self._saved_at = -1
+        self._has_loaded_best = False
+        self._ended_with_global = None
+        self._evaluations.reset()
+        num_epochs = self._open_epochs and self._open_epochs.num_epochs
+        state.num_train_epochs = num_epochs or state.num_train_epochs
+        member = Membership(
+            model,
+            self._plugin,
+            total_steps=state.max_steps,
+            steps_from_epochs=args.max_steps <= 0,
+            resumed_at=state.global_step and state.global_step + _first_step(state),
+            processing_class=processing_class,
+            optimizer=optimizer,
+            scheduler=scheduler,
+            link=make_link() if make_link else None,
+            is_training=lambda frame: serves(callback(), frame),  # the signal handler outlives a train() that raises
+            source=partial(trainer_source, trainer, dataloader) if self._open_epochs else None,
+        )
+        member.join()
+        self.member = member
+        depends_on_length = args.max_steps <= 0 and args.lr_scheduler_type != SchedulerType.CONSTANT
+        if depends_on_length and not member.is_by_epochs and state.is_world_process_zero:
+            warn_of_length(state.max_steps, member.learner.total_steps, stacklevel=3)
+        # A checkpoint can be newer than the run's last merge. The steps in between are repeated.
+        state.max_steps += max(state.global_step - member.learner.global_step, 0)
+        self._order_data(member, dataloader)
+        self._loss = RecentLoss(trainer)
+        if member.feed is not None:
+            self._data = TrainerData(trainer, member, ends_epochs=bool(num_epochs))
+            self._epochs = RunEpochs(trainer, member)
+        self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(scheduler, stacklevel=3)
+        put_first(trainer, cast(TrainerCallback, callback()))
+        self._outputs = Outputs.begin(trainer)
+
+    def after_step(self, *, was_skipped: bool) -> None:
+        """Send and apply the fragments that are due, before Trainer saves or evaluates this step."""
+        member, state, control = self.member, self.trainer.state, self.trainer.control
+        if member is None or member.has_ended:
+            return
+        is_last = control.should_training_stop and state.global_step >= state.max_steps
+        # The run ends in this call, so that Trainer's last evaluation and checkpoint see the global model.
+        continues = member.step(loss=self._loss.step(), is_last=is_last, was_skipped=was_skipped)
+        if self._data is not None and self._epochs is not None:
+            self._data.after_step(state, control)
+            self._epochs.after_step()
+        if not continues and not is_last:
+            _stop(self.trainer)
+        member.evaluate(partial(self._evaluations.evaluate_for_syncer, member))
+        if member.learner.take_save_wanted():
+            control.should_save = True
+        if member.told_to_stop:
+            member.drain()
+            control.should_training_stop = control.should_save = True
+            control.should_evaluate = False
+
+    def after_epoch(self) -> None:
+        """Skip the evaluation if the learner is being preempted."""
+        if self.member is not None and self.member.told_to_stop:
+            self.trainer.control.should_evaluate = False
+
+    def after_prediction(self) -> None:
+        """Abort the evaluation if the learner is being preempted."""
+        if self.member is not None and self.member.told_to_stop:
+            if self._evaluations.is_swapped:
+                raise EvaluationAborted
+            self._exit_preempted(self.member, after=None)
+
+    def after_save(self) -> None:
+        """Record that this step has a checkpoint."""
+        self._saved_at = self.trainer.state.global_step
+
+    def extend_logs(self, logs: dict[str, Any]) -> None:
+        """Add the run's metrics to training logs, and to evaluation logs which model was evaluated."""
+        member, state = self.member, self.trainer.state
+        added: dict[str, float] = {}
+        if self._evaluations.is_running:
+            is_global = member.holds_global or self._evaluations.is_swapped if member else self._ended_with_global
+            if is_global is not None:
+                added = {"eval_of_global_model": int(is_global)}
+        elif member is not None:
+            self._loss.update(logs.get("loss"))
+            added = member.learner.metrics()
+        logs.update(added)
+        if state.log_history and state.log_history[-1].get("step") == state.global_step:
+            state.log_history[-1].update(added)  # Trainer has already copied the logs
+
+    def end(self) -> None:
+        """Leave the run and deliver the result, or exit if the learner is being preempted."""
+        member = self.member
+        if member is None:
+            return
+        self._end_loop(member)
+        member.keep_global(self.trainer.state.best_model_checkpoint if self._has_loaded_best else None)
+        if member.told_to_stop:
+            self._exit_preempted(member, after=self._callback())
+        assert self._outputs is not None
+        score = self._evaluations.best_score if self._has_loaded_best else None
+        is_global = score is not None if self._has_loaded_best else member.holds_global
+        self._outputs.end(
+            is_global=member.holds_global,
+            uploads=member.learner.uploads,
+            step=member.learner.global_step,
+            best_score=score,
+        )
+        self.close()
+        self._ended_with_global = is_global
+
+    def close(self) -> None:
+        """Disconnect, and remove the overrides of one ``train()``. Idempotent."""
+        for part in (self._epochs, self._data, self._loss):
+            if part is not None:
+                part.close()
+        self._epochs = self._data = None
+        if self.member is not None:
+            self.member.end()
+            self.member = None
+
+    def _prepare_arguments(self) -> None:
+        trainer = self.trainer
+        use_learner_directory(trainer.args, self._plugin.learner_id)
+        apply_epochs(trainer, self._plugin.epochs)
+        if getattr(trainer, "is_distributed_loading_by_transformers", False):
+            trainer.args.save_only_model = True  # Trainer cannot save its optimizer, and preemption needs a checkpoint
+
+    def _set_initial_training_values(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._prepare_arguments()  # the script may have changed them
+        return original(*args, **kwargs)
+
+    def _load_from_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        load_all(self.trainer, args[0] if args else kwargs["resume_from_checkpoint"])  # a new run starts from it
+
+    def _maybe_log_save_evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        member, call = self.member, partial(original, *args, **kwargs)
+        if member is None:
+            call()
+            return
+        try:
+            self._evaluations.log_save_evaluate(member, call)
+            for _ in self._epochs.ends() if self._epochs else ():
+                self._evaluations.log_save_evaluate(member, call)
+        except EvaluationAborted:
+            self._exit_preempted(member, after=None)
+
+    def _load_best_model(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        if self.member is not None:
+            self._end_loop(self.member)  # the unmerged steps are in the model that is about to be replaced
+            if self.member.told_to_stop:
+                return
+        original(*args, **kwargs)
+        load_all(self.trainer, str(self.trainer.state.best_model_checkpoint))
+        self._has_loaded_best = True
+
+    def _end_loop(self, member: Membership) -> None:
+        """Flush the unmerged steps, because Trainer makes no more updates. Idempotent."""
+        trainer = self.trainer
+        is_training = not (member.told_to_stop or member.has_ended)
+        if is_training and trainer.control.should_training_stop:
+            member.leave("training ended early at this learner")
+            best = trainer.state.best_model_checkpoint if trainer.args.load_best_model_at_end else None
+            keeps = f"is its best checkpoint ({best})" if best else "keeps its local parameters"
+            warnings.warn(
+                "training ended early at this learner. Its steps are merged and the other learners continue. Its "
+                f"model {keeps}. The global model is written to `model` in the run directory when the run ends; "
+                "use `hf-diloco export` to get it earlier.",
+                DiLoCoWarning,
+                stacklevel=4,
+            )
+        elif is_training:  # the data ran out
+            member.end_loop()
+        if member.told_to_stop:
+            member.drain()
+
+    def _order_data(self, member: Membership, dataloader: Any) -> None:
+        """Give undistributed data this learner's own order, which a resume keeps."""
+        args, state = self.trainer.args, self.trainer.state
+        if state.global_step == 0:
+            cast(dict[str, Any], state.stateful_callbacks)[_DATA] = {"from_step": member.learner.global_step}
+        if member.feed is None:  # Trainer has already read args.data_seed
+            assert self._plugin.learner_id is not None
+            seed = args.seed if args.data_seed is None else args.data_seed
+            reseed(dataloader, data_seed(seed, self._plugin.learner_id, _first_step(state)))
+
+    def _exit_preempted(self, member: Membership, *, after: TrainerCallback | None) -> NoReturn:
+        """Flush and save this step, send ``on_train_end`` to the callbacks that follow ``after``, and exit."""
+        trainer = self.trainer
+        member.drain()
+        if self._saved_at != trainer.state.global_step:
+            save(trainer)
+        self.close()
+        end_training(trainer, after=after)
+        logger.warning("%s checkpoint %d is saved; the process ends", member, trainer.state.global_step)
+        member.preemption.exit()
+
+
+def put_first(trainer: Trainer, callback: TrainerCallback) -> None:
+    """Place a callback after Trainer's flow control and before the reporters, which then see what it logs."""
+    handler = trainer.callback_handler
+    others = [one for one in handler.callbacks if one is not callback]
+    place = 1 if others and isinstance(others[0], DefaultFlowCallback) else 0
+    handler.callbacks = [*others[:place], callback, *others[place:]]  # an event may be iterating over the old list
+
+
+def save(trainer: Trainer) -> None:
+    """Write a checkpoint of the current step, as Trainer does for ``should_save``."""
+    assert trainer.model is not None
+    trainer._save_checkpoint(trainer.model, trial=None)
+    trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
+
+
+def end_training(trainer: Trainer, *, after: TrainerCallback | None) -> None:
+    """Send ``on_train_end`` to the callbacks that follow ``after``, or to all."""
+    handler = trainer.callback_handler
+    callbacks = handler.callbacks
+    handler.callbacks = callbacks[callbacks.index(after) + 1 :] if after is not None else callbacks
+    try:
+        handler.on_train_end(trainer.args, trainer.state, trainer.control)
+    finally:
+        handler.callbacks = callbacks
+
+
+def _first_step(state: TrainerState) -> int:
+    """Return the step of the run at which this learner started."""
+    return int(cast(dict[str, Any], state.stateful_callbacks).get(_DATA, {}).get("from_step", 0))
+
+
+def _stop(trainer: Trainer) -> None:
+    """End training at this step, with the evaluation and checkpoint that Trainer makes at its own last step."""
+    args = trainer.args
+    trainer.control.should_training_stop = True
+    if args.eval_strategy == IntervalStrategy.STEPS and args.eval_delay <= trainer.state.global_step:
+        trainer.control.should_evaluate = True
+    if args.save_strategy == SaveStrategy.STEPS:
+        trainer.control.should_save = True

@@ -1,0 +1,91 @@
+"""Gives a Trainer's callbacks the epochs of the whole run."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from transformers import Trainer, TrainerControl
+
+from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.overrides import Override
+
+
+class RunEpochs:
+    """Sets ``state.epoch`` and sends the epoch events from the run's progress, in place of Trainer's epoch loop.
+
+    That loop counts this learner's own batches. Several epochs of the run can end within one of its steps.
+
+    Args:
+        trainer: The Trainer, in ``on_train_begin``.
+        member: Its membership in a run that distributes data.
+    """
+
+    def __init__(self, trainer: Trainer, member: Membership) -> None:
+        assert member.progress is not None
+        assert member.feed is not None
+        self._trainer: Trainer = weakref.proxy(trainer)
+        self._member = member
+        self._progress = member.progress
+        self._spec = member.feed.spec
+        self._epoch = trainer.state.epoch = self._progress.first_epoch
+        self._num_ended = int(self._epoch)
+        self._is_open = False  # on_epoch_begin was sent, and on_epoch_end was not
+        self._overrides = [
+            Override(trainer.callback_handler, "on_epoch_begin", self._on_own_begin),
+            Override(trainer.callback_handler, "on_epoch_end", lambda original, args, state, control: control),
+        ]
+
+    def after_step(self) -> None:
+        """Set ``state.epoch``, which stops at the end of an epoch until that has been announced."""
+        state = self._trainer.state
+        if self._spec.epoch_size is None:  # only Trainer has a measure for the fraction
+            self._epoch = max(self._epoch, min(state.epoch or 0, self._progress.epoch + 1))
+        self._epoch = max(self._epoch, self._progress.epoch)
+        state.epoch = min(self._epoch, self._num_ended + 1)
+
+    def ends(self) -> Iterator[None]:
+        """Send the epoch events that are due. Yields after each ``on_epoch_end``, to log, evaluate and save."""
+        self._epoch = max(self._epoch, self._progress.epoch)
+        while (epoch := self._next_end()) is not None:
+            self._begin()
+            self._trainer.state.epoch = float(epoch)
+            self._num_ended = int(epoch)
+            self._is_open = False
+            self._send("on_epoch_end")
+            yield
+        if not self._trainer.control.should_training_stop:
+            self._begin()
+
+    def close(self) -> None:
+        """Give the Trainer its own epochs again."""
+        for override in self._overrides:
+            override.remove()
+
+    def _next_end(self) -> float | None:
+        num_complete = int(self._progress.epoch)
+        if not self._trainer.control.should_training_stop:
+            if self._spec.num_epochs is not None:  # the last epoch ends with the run: lost work may still be repeated
+                num_complete = min(num_complete, math.ceil(self._spec.num_epochs) - 1)
+            return self._num_ended + 1 if self._num_ended < num_complete else None
+        is_behind = self._member.holds_global and (self._trainer.state.epoch or 0) < self._epoch
+        return min(self._num_ended + 1, self._epoch) if self._is_open or is_behind else None
+
+    def _begin(self) -> None:
+        if not self._is_open:
+            self._is_open = True
+            restarts_loop = self._trainer.control.should_epoch_stop  # the event resets it
+            self._send("on_epoch_begin")
+            self._trainer.control.should_epoch_stop = restarts_loop
+
+    def _on_own_begin(self, original: Callable[..., Any], *_: Any) -> TrainerControl:
+        self._trainer.control.should_epoch_stop = False
+        self._begin()
+        return self._trainer.control
+
+    def _send(self, event: str) -> None:
+        trainer = self._trainer
+        handler = trainer.callback_handler
+        trainer.control = getattr(type(handler), event)(handler, trainer.args, trainer.state, trainer.control)

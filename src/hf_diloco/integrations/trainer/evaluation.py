@@ -1,0 +1,136 @@
+"""Evaluates the global model with a Trainer, and lets the Trainer choose its best model among global ones."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
+from transformers.trainer_utils import SaveStrategy
+
+from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.trainer.checkpoints import keep_best
+
+_PREFIX = "eval_global"  # of the metrics for --eval-every
+
+
+class EvaluationAborted(Exception):
+    """Ends an evaluation of the global model, so that the local parameters are restored before a checkpoint."""
+
+
+class Evaluations:
+    """The evaluations of one Trainer, during and after training."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self.is_running = False
+        self.is_swapped = False  # the model holds the global parameters for one evaluation
+        self._trainer: Trainer = weakref.proxy(trainer)
+        self.reset()
+        Override(trainer, "evaluate", self._evaluate)
+        Override(trainer, "_save_checkpoint", self._save_checkpoint)
+
+    def reset(self) -> None:
+        """Prepare for a new ``train()``."""
+        self._is_best_global = True  # a checkpoint's best model was chosen by the same rule
+        self._last_saved: tuple[int, float | None] | None = None  # step and best metric
+
+    @property
+    def best_score(self) -> float | None:
+        """The score of Trainer's best model if that is a global one. Lower is better."""
+        metric = self._trainer.state.best_metric
+        return _score(self._trainer.args, metric) if metric is not None and self._is_best_global else None
+
+    def log_save_evaluate(self, member: Membership, original: Callable[[], Any]) -> None:
+        """Run Trainer's ``_maybe_log_save_evaluate``, on the global model if that may become the best checkpoint."""
+        trainer = self._trainer
+        if not (trainer.control.should_evaluate and _keeps_best(trainer.args)):
+            original()
+            return
+        best, has_peers = trainer.state.best_metric, member.has_peers()
+        is_global = member.holds_global or not (has_peers and member.has_ended)
+        with contextlib.ExitStack() as stack:
+            if has_peers and not member.has_ended:  # the model of a run's only learner is the run's model
+                stack.enter_context(member.learner.published())
+                stack.enter_context(self._swapped())
+                if not member.has_new_merges():  # the same model cannot improve
+                    stack.enter_context(_without_early_stopping(trainer))
+            original()
+        if trainer.state.best_metric != best:
+            self._is_best_global = is_global
+
+    def evaluate_for_syncer(self, member: Membership) -> tuple[float, float] | None:
+        """Evaluate for ``--eval-every`` without changing what Trainer does next, and keep the best model.
+
+        Returns:
+            The mean loss over the evaluation sets and the score, or None if there is no loss.
+        """
+        trainer = self._trainer
+        if trainer.eval_dataset is None:
+            return None
+        control = dict(vars(trainer.control))
+        try:
+            with self._swapped(), _without_early_stopping(trainer):
+                metrics = trainer.evaluate(metric_key_prefix=_PREFIX)
+        except EvaluationAborted:
+            return None
+        finally:
+            vars(trainer.control).update(control)
+        names = [f"{name}_" for name in trainer.eval_dataset] if isinstance(trainer.eval_dataset, dict) else []
+        losses = list(filter(math.isfinite, (metrics.get(f"{_PREFIX}_{name}loss", math.nan) for name in ["", *names])))
+        if not losses:
+            return None
+        loss = sum(losses) / len(losses)
+        name = (trainer.args.metric_for_best_model or "loss").removeprefix("eval_")
+        metric = metrics.get(f"{_PREFIX}_{name}", math.nan)
+        score = _score(trainer.args, metric) if math.isfinite(metric) else loss
+        if _keeps_best(trainer.args) and member.learner.is_best(score):
+            keep_best(trainer)
+        return loss, score
+
+    @contextlib.contextmanager
+    def _swapped(self) -> Iterator[None]:
+        self.is_swapped = True
+        try:
+            yield
+        finally:
+            self.is_swapped = False
+
+    def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        was_running = self.is_running  # with several evaluation sets, Trainer calls itself
+        self.is_running = True
+        try:
+            return original(*args, **kwargs)
+        finally:
+            self.is_running = was_running
+
+    def _save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        """Keep the best checkpoint if a worse model is saved at the same step, as when several epochs end there."""
+        state = self._trainer.state
+        saved = state.global_step, state.best_metric
+        is_best_step = _keeps_best(self._trainer.args) and state.best_global_step == state.global_step
+        if not (is_best_step and saved == self._last_saved):
+            original(*args, **kwargs)
+            self._last_saved = saved
+
+
+def _keeps_best(args: TrainingArguments) -> bool:
+    return args.load_best_model_at_end or args.save_strategy == SaveStrategy.BEST
+
+
+def _score(args: TrainingArguments, metric: float) -> float:
+    return float(-metric if args.greater_is_better else metric)
+
+
+@contextlib.contextmanager
+def _without_early_stopping(trainer: Trainer) -> Iterator[None]:
+    handler = trainer.callback_handler
+    callbacks = handler.callbacks
+    handler.callbacks = [one for one in callbacks if not isinstance(one, EarlyStoppingCallback)]
+    try:
+        yield
+    finally:
+        handler.callbacks = callbacks
