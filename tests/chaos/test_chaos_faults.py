@@ -51,6 +51,11 @@ def test_kinds_are_chosen_by_name():
             choose([word, "kill"])
 
 
+def test_helper_processes_have_descriptive_aliases():
+    aliases = choose(["kill:listener", "stop:rpc_client", "kill:rpc_server"])
+    assert aliases == choose(["kill:door", "stop:courier", "kill:gateway"])
+
+
 def test_deprecated_name_selects_replacement():
     with pytest.warns(FutureWarning, match="Injecting 'stop:rank' instead"):
         assert choose(["stop:trainer", "disk_full"]) == (("stop", "rank"), ("disk_full", "syncer"))

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import copy
 import io
+import json
 from typing import Any
 
+import psutil
 import pytest
 from rich.console import Console
 from tapes import merge_of, update
 
 from hf_diloco.chaos.faults import Fault
 from hf_diloco.chaos.injector import InjectedFault
-from hf_diloco.chaos.report import accounting_errors, build_report, merged_tokens, render
+from hf_diloco.chaos.report import accounting_errors, build_report, comparison, merged_tokens, render
+from hf_diloco.chaos.resources import ResourceMonitor
+from hf_diloco.core.messages import Version
 from hf_diloco.syncer.accounting import Account
 from hf_diloco.syncer.disk import events
 
@@ -24,6 +28,7 @@ def merge(seconds: float, index: int, *participants: tuple[int, str, int]) -> di
     return {**events.to_line(event), "seconds": seconds}
 
 
+RESTORED = [events.RecoveredFragment(adopted=Version(1, 1 << 30))] * 2
 # Two fragments. Learner 0 is process a. Learner 1 is killed as process b and restarts as c.
 TAPE = [
     {"kind": "start", "seconds": 0.0, "time": 1000.0},
@@ -33,7 +38,7 @@ TAPE = [
     {"kind": "leave", "seconds": 4.2, "learner_id": 1},
     merge(5.0, 0, (0, "a/1.3", 12)),
     {"kind": "start", "seconds": 7.0, "time": 1007.0},
-    events.Recovered(seconds=7.0, incarnation=2, outer_step=3, fragments=[], merges_lost=0),
+    events.Recovered(seconds=7.0, incarnation=2, outer_step=3, fragments=RESTORED, merges_lost=0),
     merge(8.0, 1, (0, "a/2.1", 12), (1, "c/2.1", 7)),
     merge(9.5, 0, (1, "c/2.2", 7)),
 ]
@@ -45,7 +50,7 @@ ACCOUNTS = [
 
 def test_report_values():
     injected = [
-        InjectedFault(Fault("kill", "learner", 1), 1004.0, 1004.0, hit=["process"]),
+        InjectedFault(Fault("kill", "learner", 1), 1004.0, 1004.0, hit=[psutil.Process()]),
         InjectedFault(Fault("slow", "learner", 0), 1004.5, 1004.6),
         InjectedFault(Fault("kill", "syncer", 0), 1006.0, 1006.0),
     ]
@@ -62,7 +67,7 @@ def test_report_values():
         ("kill", "syncer", True),
     ]
     assert report["gaps"] == {"count": 4, "median": 2.0, "p99": 3.0, "max": 3.0}
-    assert report["tokens"] == {"trained": 59, "merged": 42, "lost": 18}
+    assert report["tokens"] == {"trained": 59, "merged": 42, "lost": 18, "overwritten": 0, "voided": 0, "held": 0}
     assert report["problems"] == []
     file = io.StringIO()
     Console(file=file, width=100).print(render({**report, "goodput": 0.977}))
@@ -70,9 +75,70 @@ def test_report_values():
     assert "Every token is accounted for." in file.getvalue()
 
 
+def report_with_restarts():
+    """Learner 1 is killed at 4 s and is back at 7.5 s. The syncer is down from 6 to 7 s, and learner 0 is cut off."""
+    joins = [events.Join(seconds=1.0, learner_id=who, incarnation=name) for who, name in enumerate("ab")]
+    back = [
+        events.Join(seconds=7.5, learner_id=1, incarnation="c"),
+        events.Begin(seconds=7.75, learner_ids=[1], outer_step=3),
+    ]
+    injected = [
+        InjectedFault(Fault("kill", "learner", 1), 1004.0, 1004.0, hit=[psutil.Process()]),
+        InjectedFault(Fault("cut", "learner", 0), 1005.5, 1007.75),
+        InjectedFault(Fault("kill", "syncer", 0), 1006.0, 1006.0, hit=[psutil.Process()]),
+    ]
+    return build_report([*TAPE[:2], *joins, *TAPE[2:8], *back, *TAPE[8:]], injected, ACCOUNTS, [0, 1], 60.0)
+
+
+def test_downtime():
+    report = report_with_restarts()
+    phases = {"detect": pytest.approx(0.2), "start": 3.5, "fetch": 0.25, "first_merge": 0.25, "total": 4.0}
+    assert report["rejoins"] == [{"learner_id": 1, **phases, "link": None, "load": None}]
+    assert report["rejoin"]["total"] == {"count": 1, "median": 4.0, "p99": 4.0, "max": 4.0}
+    assert report["share_left_by_faults"] == pytest.approx(1 - 3.5 / (2 * 7.5))
+    assert (report["syncer_down_seconds"], report["first_merge_after_syncer"]) == (1.0, [1.0])
+    assert report["nobody_seconds"] == 2.0
+    assert {name: (row["faults"], row["count"]) for name, row in report["detection"].items()} == {
+        "cut:learner": (1, 0),
+        "kill:learner": (1, 1),
+    }
+    unmerged = [(row["incarnation"], row["unmerged"], row["finished"]) for row in report["accounts"]]
+    assert unmerged == [("a", 0, True), ("b", 17.5, False), ("c", 0, True)]
+
+
+def test_tokens_of_lost_merges_are_voided():
+    rolled_back = events.Recovered(
+        incarnation=2, outer_step=0, fragments=[events.RecoveredFragment(adopted=Version(0, 0))] * 2
+    )
+    assert build_report([*TAPE[:3], rolled_back], [], ACCOUNTS, [0, 1])["tokens"]["voided"] == (20 + 5) / 2
+
+
+def test_report_has_the_keys_of_the_first_release():
+    """The keys are those that b697e99 wrote, apart from the options that the command adds."""
+    report = report_with_restarts() | ResourceMonitor(dict).report() | {"eval_loss": None}
+    report = json.loads(json.dumps(report | comparison(report, report), allow_nan=False))
+    statistics = "count median p99 max"
+    phases = "detect start link fetch load first_merge total"
+    for found, keys in [
+        (report, "seconds faults tokens accounts merged_in_window share_left_by_faults gaps first_merge_after_syncer"),
+        (report, "syncer_down_seconds nobody_seconds detection rejoins rejoin eval_loss cpu_share grown left calm"),
+        (report, "goodput goodput_of_what_faults_leave problems"),
+        (report["faults"][0], "kind victim at_seconds seconds detail missed"),
+        (report["tokens"], "trained merged lost overwritten voided held"),
+        (report["accounts"][0], "learner_id incarnation trained merged overwritten voided unmerged finished"),
+        (report["gaps"], statistics),
+        (report["detection"]["kill:learner"], f"faults {statistics}"),
+        (report["rejoins"][0], f"learner_id {phases}"),
+        (report["rejoin"], phases),
+        (report["rejoin"]["link"], statistics),
+        (report["calm"], "seconds merged_in_window merged gaps eval_loss cpu_share"),
+    ]:
+        assert set(keys.split()) <= found.keys()
+
+
 def test_shard_recovery_counts_its_own_fragments():
     restored = events.ShardRestored(seconds=4.5, shard_index=1, checkpoint=[(1, (1, 0))])
-    injected = [InjectedFault(Fault("kill", "shard", 0), 1004.0, 1004.0, hit=["process"])]
+    injected = [InjectedFault(Fault("kill", "shard", 0), 1004.0, 1004.0, hit=[psutil.Process()])]
     (fault,) = build_report([*TAPE[:5], restored, *TAPE[5:]], injected, ACCOUNTS, [0, 1])["faults"]
     assert (fault["noticed_after"], fault["merged_again_after"]) == (0.5, 4.0)
 

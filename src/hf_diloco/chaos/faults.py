@@ -43,6 +43,8 @@ KINDS: tuple[tuple[str, str], ...] = (
 )
 SHARD_KINDS = (("kill", "shard"), ("stop", "shard"))
 _ON_REQUEST = (("stop", "rank"), ("disk_full", "syncer"), ("broken_checkpoint", "syncer"))
+# Descriptive names for the transport's helper processes. Reports keep the names of the processes.
+_TARGET_ALIASES = {"listener": "door", "rpc_client": "courier", "rpc_server": "gateway"}
 _DEPRECATED = {
     "kill:trainer": "kill:rank",
     "stop:trainer": "stop:rank",
@@ -103,12 +105,16 @@ def choose(names: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str
             warnings.warn(
                 f"The fault {name!r} is deprecated. Injecting {resolved!r} instead.", FutureWarning, stacklevel=2
             )
-        if syncer_shards > 1 and resolved.partition(":")[0] in NETWORK_KINDS:
+        kind, colon, target = resolved.partition(":")
+        resolved = kind + colon + _TARGET_ALIASES.get(target, target)
+        if syncer_shards > 1 and kind in NETWORK_KINDS:
             raise ConfigError(f"The network fault {name!r} requires --syncer-shards 1.")
         found = [pair for pair in defaults if resolved == pair[0]]
         found = found or [pair for pair in known if resolved in (pair[0], ":".join(pair))]
         if not found:
-            raise ConfigError(f"Unknown fault {name!r}. Choose from {', '.join(map(':'.join, known))}.")
+            shown = {stored: alias for alias, stored in _TARGET_ALIASES.items()}
+            choices = ", ".join(f"{kind}:{shown.get(target, target)}" for kind, target in known)
+            raise ConfigError(f"Unknown fault {name!r}. Choose from {choices}.")
         chosen.update(found)
     return tuple(pair for pair in known if pair in chosen) or defaults
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import math
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
@@ -12,10 +13,12 @@ from rich.table import Table
 from rich.text import Text
 
 from hf_diloco._deprecated import moved_attributes
+from hf_diloco.chaos.downtime import downtime, summary
 from hf_diloco.chaos.faults import NETWORK_KINDS
 from hf_diloco.chaos.injector import InjectedFault
 from hf_diloco.syncer.accounting import Account
 from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.saved_run import History
 
 _DETECTION_SECONDS = 5.0  # a disconnect later than this after a fault's end has another cause
 
@@ -25,38 +28,90 @@ def build_report(
     injected: Iterable[InjectedFault],
     accounts: Sequence[Account],
     survivors: Collection[int],
+    seconds: float = math.inf,
 ) -> dict[str, Any]:
     """Build the report from the tape, the injected faults and the final accounts.
 
-    ``survivors`` are the learners whose last process reached the end of the run.
+    ``survivors`` are the learners whose last process reached the end of the run. Faults were injected for ``seconds``.
     """
     recorded = list(events.as_events(tape))
+    injected = list(injected)
     began_at = next(event.time - event.seconds for event in recorded if isinstance(event, events.Start))
     merges = [event.seconds for event in recorded if isinstance(event, events.Round)]
-    gaps = sorted(later - earlier for earlier, later in pairwise(merges))
-    quantiles = {"median": 0.5, "p99": 0.99, "max": 1.0}
+    gaps = summary(later - earlier for earlier, later in pairwise(merges))
+    faults = [_describe_fault(recorded, one, began_at) for one in injected]
+    spans = []
+    detection = defaultdict(list)
+    for one, row in zip(injected, faults, strict=True):
+        if not row["missed"]:
+            spans.append((one.fault, (row["at_seconds"], row["at_seconds"] + row["seconds"])))
+            if one.fault.affects_one_learner:
+                detection[f"{one.fault.kind}:{one.fault.target}"].append(row["noticed_after"])
+    processes = _process_accounts(recorded, accounts, survivors)
+    tokens = {name: sum(getattr(one, f"tokens_{name}") for one in accounts) for name in ("trained", "merged", "lost")}
+    tokens |= {name: sum(process[name] for process in processes) for name in ("overwritten", "voided")}
+    tokens["held"] = sum(process["unmerged"] for process in processes if process["finished"])
     return {
-        "faults": [_describe_fault(recorded, one, began_at) for one in injected],
-        "seconds_between_merges": max(gaps, default=None),
-        "gaps": {
-            "count": len(gaps),
-            **{name: gaps[round(q * (len(gaps) - 1))] if gaps else None for name, q in quantiles.items()},
-        },
-        "tokens": {
-            name: sum(getattr(account, f"tokens_{name}") for account in accounts)
-            for name in ("trained", "merged", "lost")
-        },
+        "faults": faults,
+        "seconds": min(seconds, merges[-1] - merges[0]) if merges else 0.0,
+        "merged_in_window": merged_tokens(recorded, seconds),
+        "seconds_between_merges": gaps["max"],
+        "gaps": gaps,
+        "detection": {name: {"faults": len(values), **summary(values)} for name, values in sorted(detection.items())},
+        **downtime(recorded, spans, seconds),
+        "tokens": tokens,
+        "accounts": processes,
         "problems": accounting_errors(tape, accounts, survivors),
     }
+
+
+def comparison(report: Mapping[str, Any], calm: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries that compare a report with that of the same run without faults."""
+    goodput = report["merged_in_window"] / calm["merged_in_window"] if calm["merged_in_window"] else None
+    available = report["share_left_by_faults"]
+    baseline = {name: calm[name] for name in ("seconds", "merged_in_window", "gaps", "eval_loss", "cpu_share")}
+    return {
+        "calm": baseline | {"merged": calm["tokens"]["merged"]},
+        "goodput": goodput,
+        "goodput_of_what_faults_leave": goodput / available if goodput is not None and available else None,
+        "problems": report["problems"] + [f"without faults: {problem}" for problem in calm["problems"]],
+    }
+
+
+def _process_accounts(
+    tape: Sequence[events.Event], accounts: Iterable[Account], survivors: Collection[int]
+) -> list[dict[str, Any]]:
+    """Split each learner process's trained tokens by outcome. ``voided`` ones were in merges that a restart lost."""
+    kept = set(map(id, History(set(), set(), incarnation=0).read(tape).merges))
+    voided: Counter[str] = Counter()
+    for event in tape:
+        if isinstance(event, events.Round) and id(event) not in kept:
+            voided.update({update.incarnation: update.tokens for update in event.participants})
+    rows = []
+    for account in accounts:
+        for process, trained in account.trained.items():
+            outcomes = {
+                "merged": account.merged.get(process, 0.0),
+                "overwritten": account.overwritten.get(process, 0),
+                "voided": voided[process] / _num_fragments(tape),
+            }
+            outcomes["unmerged"] = max(trained - sum(outcomes.values()), 0.0)
+            finished = account.learner_id in survivors and process == account.incarnation
+            identity = {"learner_id": account.learner_id, "incarnation": process}
+            rows.append({**identity, "trained": trained, **outcomes, "finished": finished})
+    return rows
+
+
+def _num_fragments(tape: Iterable[events.Event]) -> int:
+    return next((event.num_fragments for event in tape if isinstance(event, events.Layout)), 1)
 
 
 def merged_tokens(tape: Sequence[events.Event | events.Line], seconds: float) -> float:
     """Return the tokens merged within ``seconds`` of the first merge, averaged over the fragments."""
     recorded = list(events.as_events(tape))
-    num_fragments = next((event.num_fragments for event in recorded if isinstance(event, events.Layout)), 1)
     rounds = [event for event in recorded if isinstance(event, events.Round)]
     within = [event for event in rounds if event.seconds <= rounds[0].seconds + seconds]
-    return float(sum(item.tokens for event in within for item in event.participants)) / num_fragments
+    return float(sum(item.tokens for event in within for item in event.participants)) / _num_fragments(recorded)
 
 
 def accounting_errors(
@@ -145,6 +200,7 @@ def _describe_fault(tape: Sequence[events.Event], one: InjectedFault, began_at: 
         "victim": str(fault).partition(":")[2],
         "seconds": (one.ended_at or one.began_at) - one.began_at,
         "missed": bool(missed),
+        "detail": ", ".join(f"pid {process.pid}" for process in one.hit) or ("not running" if missed else "network"),
     }
 
 

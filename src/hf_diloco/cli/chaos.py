@@ -15,6 +15,7 @@ from hf_diloco._deprecated import moved_attributes
 from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault, choose, fault_schedule
 from hf_diloco.chaos.injector import FaultInjector
+from hf_diloco.chaos.resources import ResourceMonitor
 from hf_diloco.cli.options import (
     AccelerateConfig,
     Module,
@@ -30,7 +31,6 @@ from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers,
 from hf_diloco.launcher.local import LocalRun
 from hf_diloco.launcher.supervisor import new_run_dir
 from hf_diloco.monitoring.display import Display
-from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.tape import read_events
 
@@ -50,6 +50,7 @@ class ChaosRun(LocalRun):
         self._has_networks = any(fault.kind in NETWORK_KINDS for fault in faults)
         self._networks = directory.path / "networks"
         self._networks.mkdir()
+        self.resources = ResourceMonitor(self.processes)
         self.injector = FaultInjector(
             faults,
             self.processes,
@@ -66,6 +67,7 @@ class ChaosRun(LocalRun):
         """Inject the faults that are due."""
         super().check()
         if self.notices.merged:
+            self.resources.sample()
             self.injector.poll()
 
     def stop_all(self) -> None:
@@ -116,7 +118,7 @@ def chaos(
     SCRIPT must start from scratch and train for longer than --minutes. Network faults isolate each learner in a network
     namespace, which requires root or unprivileged user namespaces. Download models and datasets beforehand.
     """
-    from hf_diloco.chaos.report import merged_tokens, render
+    from hf_diloco.chaos.report import comparison, render
 
     settings = {"expected_learners": num_learners, "num_shards": num_learners, **settings}
     SyncerConfig(**settings)  # validates the settings before anything starts
@@ -146,29 +148,20 @@ def chaos(
         remedy = "Raise --minutes or lower --every-seconds."
         typer.echo(f"Warning: the random schedule does not include {', '.join(absent)}. {remedy}", err=True)
     console = Console(highlight=False)
-    tape, report = _train(ChaosRun(RunDirectory(path / "storm"), launchers, words, faults), settings, console)
+    report = _train(ChaosRun(RunDirectory(path / "storm"), launchers, words, faults), settings, seconds, console)
     report |= {"seed": seed, "seconds": seconds, "every_seconds": every_seconds, "num_learners": num_learners}
-    report["merged_in_window"] = merged_tokens(tape, seconds)
     if compare:
         console.print("\nRepeating the run without faults.")
-        calm, without = _train(ChaosRun(RunDirectory(path / "calm"), launchers, words, []), settings, console)
-        baseline = merged_tokens(calm, seconds)
-        report["calm"] = {
-            "merged_in_window": baseline,
-            "merged": without["tokens"]["merged"],
-            "gaps": without["gaps"],
-            "eval_loss": without["eval_loss"],
-        }
-        report["goodput"] = report["merged_in_window"] / baseline if baseline else None
-        report["problems"] += [f"without faults: {problem}" for problem in without["problems"]]
+        calm = _train(ChaosRun(RunDirectory(path / "calm"), launchers, words, []), settings, seconds, console)
+        report |= comparison(report, calm)
     (path / "report.json").write_text(json.dumps(report, indent=2) + "\n")
     console.print(render(report), soft_wrap=True)
     if report["problems"]:
         raise typer.Exit(1)
 
 
-def _train(run: ChaosRun, settings: dict[str, Any], console: Console) -> tuple[list[events.Event], dict[str, Any]]:
-    """Run the test and return its tape and report."""
+def _train(run: ChaosRun, settings: dict[str, Any], seconds: float, console: Console) -> dict[str, Any]:
+    """Run the test and return its report."""
     from hf_diloco.chaos.report import build_report
     from hf_diloco.syncer.accounting import Account
     from hf_diloco.syncer.disk.saved_run import latest_run
@@ -184,7 +177,8 @@ def _train(run: ChaosRun, settings: dict[str, Any], console: Console) -> tuple[l
     tape = list(read_events(run.directory.tape))
     metrics = run.directory.path / "eval.json"  # written by the default script
     eval_loss = json.loads(metrics.read_text()).get("eval_loss") if metrics.exists() else None
-    return tape, build_report(tape, run.injector.injected, accounts, survivors) | {"eval_loss": eval_loss}
+    report = build_report(tape, run.injector.injected, accounts, survivors, seconds)
+    return report | run.resources.report() | {"eval_loss": eval_loss}
 
 
 if not TYPE_CHECKING:
