@@ -18,7 +18,7 @@ _MAX_BINS = 600
 _MERGES_PER_BIN = 4
 _ORANGE, _TEAL, _GREY = "#f97316", "#14b8a6", "#94a3b8"  # all colors are legible on light and dark backgrounds
 _STATES = {
-    "training": ("training", "rgba(20, 184, 166, 0.35)"),
+    "training": ("missed merges", "rgba(20, 184, 166, 0.35)"),  # `_draw_merging` darkens it by participation
     "recovering": ("joining, recovering", "#fbbf24"),
     "away": ("disconnected, still training", "#818cf8"),
     "dead": ("down", "#ef4444"),
@@ -96,15 +96,17 @@ def overview(timeline: Timeline) -> Figure:
 
 def _draw_learners(figure: Figure, timeline: Timeline, time: _TimeAxis, rows: dict[int, int], width: float) -> None:
     """Draw a bar for each interval that a learner spent in one state."""
+    figure.add_bar(x=[None], y=[None], name="training", marker={"color": _TEAL}, row=2, col=1)
     for state, (name, color) in _STATES.items():
         spans = [span for span in timeline.spans if span.state == state]
+        label = state if state == "training" else name
         begin = time.place([span.begin for span in spans])
         end = time.place([span.end for span in spans])
         figure.add_bar(
             base=begin, x=end - begin, y=[rows[span.learner_id] for span in spans], orientation="h", name=name,
             width=width, marker={"color": color, "line": {"color": color, "width": 0.5}},
             customdata=[[span.learner_id, span.end - span.begin] for span in spans],
-            hovertemplate="learner %{customdata[0]}: " + name + ", %{customdata[1]:.1f} s<extra></extra>",
+            hovertemplate="learner %{customdata[0]}: " + label + ", %{customdata[1]:.1f} s<extra></extra>",
             showlegend=True, row=2, col=1,
         )  # fmt: skip
 
@@ -128,10 +130,10 @@ def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Num
         own = updates[updates[:, 1] == learner_id]
         _line(figure, time, time.mean(own[:, 0], own[:, 2]), f"learner {learner_id}", color, width=1)
     mean = time.mean(updates[:, 0], updates[:, 2])
-    _line(
-        figure, time, mean, "mean of the learners", _ORANGE, width=3, connectgaps=True, showlegend=True,
-        legend="legend2",
-    )  # fmt: skip
+    if (known := np.isfinite(mean)).any():  # bridge bins without a merge, but only while some learner is training
+        bridged = np.interp(time.centers, time.centers[known], mean[known], left=np.nan, right=np.nan)
+        mean = np.where(known | _is_training(timeline, time), bridged, np.nan)
+    _line(figure, time, mean, "mean of the learners", _ORANGE, width=3, showlegend=True, legend="legend2")
     if timeline.evaluations:
         at, losses = np.transpose(timeline.evaluations)
         figure.add_scatter(
@@ -148,6 +150,13 @@ def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Num
     return mean
 
 
+def _is_training(timeline: Timeline, time: _TimeAxis) -> NDArray[np.bool_]:
+    """Return whether any connected learner is training at the center of each bin."""
+    spans = np.reshape([(span.begin, span.end) for span in timeline.spans if span.state == "training"], (-1, 2))
+    begun, ended = (np.searchsorted(np.sort(time.place(edges)), time.centers) for edges in spans.T)
+    return np.asarray(begun > ended)
+
+
 def _draw_faults(
     figure: Figure, timeline: Timeline, time: _TimeAxis, rows: dict[int, int], loss: Numbers, size: float
 ) -> None:
@@ -159,9 +168,8 @@ def _draw_faults(
     marker = {"symbol": "x", "size": 9 if len(faults) < _MANY_FAULTS else 4}
     known = np.isfinite(loss)
     if known.any():
-        figure.add_scatter(
-            x=at, y=np.interp(at, time.centers[known], loss[known]), text=texts, marker=marker, row=1, col=1, **marks
-        )  # fmt: skip
+        latest = np.maximum(np.searchsorted(time.centers[known], at) - 1, 0)
+        figure.add_scatter(x=at, y=loss[known][latest], text=texts, marker=marker, row=1, col=1, **marks)
     places = [rows.get(one.learner_id) if one.learner_id is not None else None for one in faults]
     figure.add_scatter(x=at, y=places, text=texts, marker={**marker, "size": size}, row=2, col=1, **marks)
     _add_legend_entry(figure, "fault", mode="markers", marker={"symbol": "x", "size": 9})
@@ -224,7 +232,7 @@ def _style(figure: Figure, height: float, time: _TimeAxis, num_rows: int = 1) ->
     figure.update_annotations(x=0, xanchor="left", yshift=8, font={"size": 15})
     figure.update_xaxes(range=time.range, showgrid=False, zeroline=False)
     figure.update_yaxes(exponentformat="SI")
-    figure.update_xaxes(title=time.unit, row=num_rows, col=1)
+    figure.update_xaxes(title=f"Time ({time.unit})", row=num_rows, col=1)
 
 
 def _line(
