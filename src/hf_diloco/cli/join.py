@@ -114,6 +114,7 @@ def join(
         state_dir=state_dir,
         max_restarts=max_restarts,
         grace_seconds=shutdown_seconds,
+        has_fixed_ranks=nproc_per_learner is not None,
     )
     with on_stop_signal(learner.request_stop):
         if not learner.run(Display(Console(highlight=False)), _echo):

@@ -10,6 +10,7 @@ from typing import Any
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.autoattach.hooks import install, reject
 from hf_diloco.integrations.autoattach.imports import when_imported
+from hf_diloco.integrations.autoattach.processes import begin_rank
 from hf_diloco.processes.target import Target
 
 _PROGRAM_OPTIONS = ("training_script", "training_script_args", "module", "no_python", "quiet")
@@ -25,6 +26,7 @@ def find_target(words: Sequence[str]) -> Target:
 
 def run(target: Target) -> None:
     """Run the program with the callback attached, unless attaching is turned off."""
+    begin_rank(target)
     if target.attaches:
         install()
         if target.kind != "script":

@@ -25,6 +25,7 @@ from hf_diloco.links.port.token import read_token
 from hf_diloco.processes.child import Child
 from hf_diloco.processes.guard import STANDBY
 from hf_diloco.processes.output import LogFollower
+from hf_diloco.processes.target import NUM_RANKS
 from hf_diloco.syncer.disk.status_file import Status, as_status
 
 _REQUEST_SECONDS = 5.0
@@ -43,6 +44,7 @@ class JoinedLearner:
             to the run.
         max_restarts: Maximum number of consecutive restarts without a merge in between.
         grace_seconds: Time from SIGTERM to SIGKILL when the learner is stopped.
+        has_fixed_ranks: Whether the user set the number of processes, so that the script's own launcher adds none.
 
     Raises:
         ConfigError: The auth token is missing or damaged.
@@ -58,6 +60,7 @@ class JoinedLearner:
         state_dir: Path | None,
         max_restarts: int,
         grace_seconds: float,
+        has_fixed_ranks: bool = False,
     ) -> None:
         self._connection = connection
         self._token = read_token(connection.read_token())
@@ -68,6 +71,7 @@ class JoinedLearner:
         self._state_dir = state_dir or Path("runs", f"joined-{run_name}")
         self._max_restarts = max_restarts
         self._grace_seconds = grace_seconds
+        self._has_fixed_ranks = has_fixed_ranks
         self._num_stop_requests = 0
         self._status = Status()
         self._status_at = time.monotonic()
@@ -191,6 +195,8 @@ class JoinedLearner:
             "HF_DILOCO_TOKEN": self._connection.token or "",
             **self._launcher.environment,
         }
+        if self._has_fixed_ranks:
+            environment[NUM_RANKS] = str(self._launcher.num_processes)
         if self._connection.epochs is not None:
             environment["HF_DILOCO_EPOCHS"] = str(self._connection.epochs)
         if self._connection.token_file:

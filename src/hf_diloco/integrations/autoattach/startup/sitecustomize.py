@@ -15,7 +15,9 @@ def _start() -> None:
         shadowed.loader.exec_module(module)
     if importlib.util.find_spec("hf_diloco") is not None:  # the program may start another environment's Python
         from hf_diloco.integrations.autoattach.hooks import install
+        from hf_diloco.integrations.autoattach.processes import install_process_hooks
 
+        install_process_hooks()
         install()
 
 

@@ -1,0 +1,77 @@
+"""Makes the learners on one host take turns in ``main_process_first()`` blocks.
+
+Under DDP one process fills a cache in such a block, and the others then read it. Here every learner has a main process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import hashlib
+import os
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from hf_diloco.integrations.autoattach.imports import when_imported
+from hf_diloco.integrations.shared import joined
+
+_HOLDER = "HF_DILOCO_TURN_HOLDER"  # nested blocks, also in child processes, share the turn
+
+
+def take_turns_in_main_process_blocks() -> None:
+    """Patch the blocks of Transformers and Accelerate once they are imported."""
+    when_imported("transformers.training_args", lambda module: _patch(module.TrainingArguments, "main_process_first"))
+    for name in ("main_process_first", "local_main_process_first"):
+        when_imported("accelerate.state", lambda module, name=name: _patch(module.PartialState, name))  # type: ignore[misc]
+
+
+def _patch(owner: type, name: str) -> None:
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    @contextlib.contextmanager
+    def block(self: Any, *args: Any, **kwargs: Any) -> Iterator[None]:
+        # One rank takes the turn, after the barrier, so that it does not wait for other ranks while holding it.
+        with original(self, *args, **kwargs), turn() if self.local_process_index == 0 else contextlib.nullcontext():
+            yield
+
+    setattr(owner, name, block)
+
+
+@contextlib.contextmanager
+def turn() -> Iterator[None]:
+    """Exclude the run's other learners on this host until the block ends, or this process joins the run."""
+    with contextlib.ExitStack() as stack:
+        if (syncer := os.environ.get("HF_DILOCO_SYNCER")) and _HOLDER not in os.environ:
+            name = f"hf-diloco-{os.getuid()}-{hashlib.sha256(syncer.encode()).hexdigest()[:16]}.lock"
+            with contextlib.suppress(OSError):  # without locks, every learner runs the block as it would alone
+                stack.enter_context(_lock(Path(tempfile.gettempdir(), name)))
+            os.environ[_HOLDER] = "1"
+            stack.callback(os.environ.pop, _HOLDER, None)
+            joined.until_joined.callback(stack.close)  # joining waits for the other learners
+        yield
+
+
+@contextlib.contextmanager
+def _lock(path: Path) -> Iterator[None]:
+    """Lock a file and remove it afterwards. POSIX locks end with their process, even if its forks live on."""
+    has_reported = False
+    while True:
+        with open(os.open(path, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600), "wb") as file:
+            try:
+                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except (BlockingIOError, PermissionError):
+                if not has_reported:
+                    has_reported = True
+                    print("hf-diloco: waiting for another learner's main_process_first() block.", file=sys.stderr)
+                fcntl.lockf(file, fcntl.LOCK_EX)
+            if os.fstat(file.fileno()).st_nlink:  # otherwise the previous holder removed it meanwhile
+                try:
+                    yield
+                finally:
+                    path.unlink(missing_ok=True)
+                return
