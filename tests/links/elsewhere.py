@@ -13,7 +13,7 @@ from collections.abc import Callable
 import pytest
 from children import wait_until
 
-from hf_diloco.links.learner_end import RpcLearnerLink
+from hf_diloco.links.learner_end import NetworkLearnerLink
 
 _CLONE_NEWNET = 0x40000000
 _NUMBERS = itertools.count()
@@ -81,7 +81,7 @@ class Network:
         self._holder.wait()
 
 
-class DistantLearnerLink(RpcLearnerLink):
+class DistantLearnerLink(NetworkLearnerLink):
     """A learner's end in another network."""
 
     network: Network

@@ -14,17 +14,19 @@ from children import DEADLINE_SECONDS, running_children
 from hf_diloco.core.messages import Message, SupplyFile
 from hf_diloco.links.base import LearnerLink, LinkEvent, Received, SyncerLinks
 from hf_diloco.links.port.token import make_certificate, write_token
-from hf_diloco.links.syncer_end import RpcSyncerLinks
+from hf_diloco.links.syncer_end import NetworkSyncerLinks
 
 TOKEN = "token-of-the-tests"
 
 
-def syncer_with_tls(path: Path, timeout: float = 10.0) -> tuple[RpcSyncerLinks, str]:
-    """A syncer that listens everywhere, and the token of its learners. ``path`` takes its certificate."""
+def syncer_with_tls(path: Path, timeout: float = 10.0, transport: str = "rpc") -> tuple[NetworkSyncerLinks, str]:
+    """Return a syncer that listens on all interfaces, and its token. The certificate is written to ``path``."""
     certificate = make_certificate()
     (path / "certificate.pem").write_text(certificate)
     token = write_token(TOKEN, certificate)
-    links = RpcSyncerLinks("0.0.0.0", 0, token, certificate=path / "certificate.pem", link_timeout_seconds=timeout)
+    links = NetworkSyncerLinks(
+        "0.0.0.0", 0, token, certificate=path / "certificate.pem", link_timeout_seconds=timeout, transport=transport
+    )
     return links, token
 
 

@@ -154,7 +154,7 @@ def test_downloads_larger_than_the_room_go_through(monkeypatch: pytest.MonkeyPat
         release()
 
     channel = Channel(ours, trainer, take, lambda _reason: None)
-    link = client.RpcClient(theirs, {"host_name": "here"})
+    link = client.RpcClient(theirs, {})
     link._token, link._down = "token", None
     for number in (1, 2, 3):
         link._downloads.put((number, 1 << 16, MESSAGE))

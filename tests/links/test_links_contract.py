@@ -4,17 +4,32 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
+from elsewhere import DistantLearnerLink, Network
 from faulty_links import FaultyHub
 from in_process import InProcessHub
-from links_world import TOKEN, checksum, collect, is_whole, number_of, payload_of, signed, until
+from links_world import (
+    TOKEN,
+    checksum,
+    collect,
+    is_whole,
+    number_of,
+    payload_of,
+    port_of,
+    signed,
+    syncer_with_tls,
+    until,
+)
 
 from hf_diloco.core.messages import Goodbye, Hello, NeedFull, Notice, Start, Supplied
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkUp, Received, SyncerLinks
+from hf_diloco.links.learner_end import NetworkLearnerLink
+from hf_diloco.links.syncer_end import NetworkSyncerLinks
 
 SIZES = [0, 1, (8 << 20) - 1, 8 << 20, (8 << 20) + 1, 100 << 20]
 
@@ -54,41 +69,42 @@ def _reordering(_path: Path) -> World:
     return World(hub, hub.connect)
 
 
-def _rpc(_path: Path) -> World:
-    from hf_diloco.links.learner_end import RpcLearnerLink
-    from hf_diloco.links.syncer_end import RpcSyncerLinks
-
-    syncer = RpcSyncerLinks("127.0.0.1", 0, TOKEN)
+def _loopback(syncer_transport: str, transport: str, _path: Path, round_trip_seconds: float | None = None) -> World:
+    syncer = NetworkSyncerLinks("127.0.0.1", 0, TOKEN, transport=syncer_transport)
+    options = {"transport": transport, "round_trip_seconds": round_trip_seconds}
     return World(
-        syncer,
-        lambda number, incarnation: RpcLearnerLink(
-            "127.0.0.1", int(syncer.address.rpartition(":")[2]), TOKEN, number, incarnation
-        ),
+        syncer, lambda *identity: NetworkLearnerLink("127.0.0.1", port_of(syncer), TOKEN, *identity, **options)
     )
 
 
-def _tls(path: Path) -> World:
-    """Learners in another network: all they say goes through the door, in TLS."""
-    from elsewhere import DistantLearnerLink, Network
-    from links_world import syncer_with_tls
-
+def _tls(syncer_transport: str, transport: str, path: Path, round_trip_seconds: float | None = None) -> World:
+    """Put the learners in another network namespace, so that all traffic passes the syncer's port in TLS."""
     network = Network()
-    syncer, token = syncer_with_tls(path)
+    syncer, token = syncer_with_tls(path, transport=syncer_transport)
+    options = {"transport": transport, "round_trip_seconds": round_trip_seconds}
 
     def make(number: int, incarnation: str) -> LearnerLink:
-        link = DistantLearnerLink(network.address, int(syncer.address.rpartition(":")[2]), token, number, incarnation)
+        link = DistantLearnerLink(network.address, port_of(syncer), token, number, incarnation, **options)
         link.network = network
         return link
 
     return World(syncer, make, network.close)
 
 
+LONG = [pytest.mark.distributed, pytest.mark.long]
+
+
 @pytest.fixture(
     params=[
         pytest.param(_in_process, id="in_process", marks=pytest.mark.fast),
         pytest.param(_reordering, id="reordering", marks=pytest.mark.fast),
-        pytest.param(_rpc, id="rpc", marks=pytest.mark.distributed),
-        pytest.param(_tls, id="tls", marks=[pytest.mark.distributed, pytest.mark.long]),
+        pytest.param(partial(_loopback, "rpc", "rpc"), id="rpc", marks=pytest.mark.distributed),
+        pytest.param(
+            partial(_loopback, "direct", "direct", round_trip_seconds=0.1), id="direct", marks=pytest.mark.distributed
+        ),
+        pytest.param(partial(_tls, "rpc", "rpc"), id="tls", marks=LONG),
+        pytest.param(partial(_tls, "rpc", "rpc", round_trip_seconds=0.1), id="striped_tls", marks=LONG),
+        pytest.param(partial(_tls, "rpc", "direct", round_trip_seconds=0.1), id="mixed_tls", marks=LONG),
     ]
 )
 def world(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[World]:

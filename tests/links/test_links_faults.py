@@ -31,13 +31,13 @@ from links_world import (
 
 from hf_diloco.core.messages import Notice
 from hf_diloco.errors import AuthenticationError, LearnerRefusedError
-from hf_diloco.links import learner_end
 from hf_diloco.links.base import LinkDown, LinkUp, Received
 from hf_diloco.links.learner_end import RpcLearnerLink
 from hf_diloco.links.port import handshake
 from hf_diloco.links.port.relay import relay
 from hf_diloco.links.port.token import Token
 from hf_diloco.links.syncer_end import RpcSyncerLinks
+from hf_diloco.links.torch_rpc import dialer
 
 pytestmark = pytest.mark.distributed
 
@@ -248,7 +248,7 @@ GARBAGE = {
     "tls": bytes.fromhex("16030100f8010000f40303") + bytes(64),
     "zeros": bytes(4096),
     "ssh": b"SSH-2.0-OpenSSH_9.6\r\n",
-    "greeting_then_noise": b"HFDL\x00\x02C\x00" + bytes(64),
+    "greeting_then_noise": b"HFDL\x00\x03C\x00" + bytes(64),
     "silence": b"",
 }
 
@@ -289,7 +289,7 @@ def test_who_is_refused_is_told_why(syncer: RpcSyncerLinks, connect: Callable, m
     assert "HF_DILOCO_TOKEN_FILE" in str(down.fatal)
     assert syncer.receive(0.0) is None
     monkeypatch.setattr(handshake, "LINK_PROTOCOL", 99)
-    with pytest.raises(LearnerRefusedError, match=r"protocol 99.*protocol 2\b"):
+    with pytest.raises(LearnerRefusedError, match=r"protocol 99.*protocol 3\b"):
         handshake.connect("127.0.0.1", port_of(syncer), Token(TOKEN, None), handshake.CONTROL, {}, 10)
 
 
@@ -300,7 +300,7 @@ def test_the_door_proves_that_it_knows_the_token() -> None:
             sock, _ = listener.accept()
             with sock:
                 sock.recv(8)
-                sock.sendall(b"HFDL\x00\x02" + bytes(16) + bytes(32))
+                sock.sendall(b"HFDL\x00\x03" + bytes(16) + bytes(32))
                 sock.recv(64)
                 sock.sendall(b"+" + bytes(32))
 
@@ -345,8 +345,8 @@ def test_out_of_open_files_for_a_moment(syncer: RpcSyncerLinks, monkeypatch: pyt
             raise failures.pop()
         return socket.socketpair()
 
-    parts = types.SimpleNamespace(socketpair=socketpair, gethostname=socket.gethostname)
-    monkeypatch.setattr(learner_end, "socket", parts)
+    parts = types.SimpleNamespace(socketpair=socketpair)
+    monkeypatch.setattr(dialer, "socket", parts)
     link = RpcLearnerLink("127.0.0.1", port_of(syncer), TOKEN, 0, "a")
     link.open()
     try:
@@ -369,10 +369,21 @@ def test_links_may_have_as_many_open_files_as_the_system_allows() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_one_failure_on_the_way_to_the_gateway_is_not_for_ever(syncer: RpcSyncerLinks) -> None:
+def test_one_failure_on_the_way_to_the_gateway_is_not_for_ever(
+    syncer: RpcSyncerLinks, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """After a failure it tries the relay, which cannot be on the syncer's own host; then directly again."""
     link = RpcLearnerLink("127.0.0.1", port_of(syncer), TOKEN, 0, "a")
-    link._courier_args["direct"] = False  # as after such a failure
+    run = dialer.RpcDialer.run
+    attempts = []
+
+    def run_after_a_failure(self: dialer.RpcDialer, observer: object) -> object:
+        if not attempts:
+            self._may_bypass_listener = False
+        attempts.append(self._may_bypass_listener)
+        return run(self, observer)
+
+    monkeypatch.setattr(dialer.RpcDialer, "run", run_after_a_failure)
     link.open()
     try:
         until(link, LinkUp)

@@ -8,7 +8,10 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from hf_diloco.core.message_json import from_wire
+from hf_diloco.errors import MessageError
 from hf_diloco.links.base import LinkEvent, LinkUp, Received
+from hf_diloco.links.transports import Arrival
 
 _MAX_MESSAGES = 10_000  # of one link
 _MAX_BYTES = 64 << 20  # of one link, as JSON; payloads are held back where they come in
@@ -56,6 +59,15 @@ class Inbox:
         """Forget all: payloads in here would keep shared memory."""
         while self.get(0.0):
             pass
+
+
+def decode(learner_id: int, arrival: Arrival) -> Received:
+    """Validate a message. If it is invalid, release its payload and raise `MessageError`."""
+    try:
+        return LentReceived(learner_id, from_wire(arrival.document), arrival.payload, [arrival.release])
+    except MessageError:
+        arrival.release()
+        raise
 
 
 @dataclass(frozen=True)

@@ -119,6 +119,15 @@ def start(module: str, arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes
     return process, ours
 
 
+def end_unused() -> None:
+    """End the processes that were started ahead of time but are not needed."""
+    while ahead:
+        _, (process, sock) = ahead.popitem()
+        sock.close()
+        process.kill()
+        process.wait()
+
+
 class Helper:
     """A process ``python -m hf_diloco.links.<module>`` and the channel to it. It ends when this process does."""
 

@@ -1,12 +1,12 @@
-"""What is said on a TCP connection before bytes are relayed: version, proof of the token both ways, one request.
+"""The handshake of every connection to the syncer: protocol version, mutual authentication, and one request.
 
-Both sides prove that they know the run's secret without showing it (HMAC-SHA256 over both nonces and the kind of
-connection). Beyond loopback TLS is there before the first byte of this; the learner has then checked whose certificate
-it is. No torch in this module: the door imports it.
+Both sides prove that they know the run's secret with an HMAC-SHA256 over both nonces and the kind of connection.
+Between machines, TLS starts first, so the certificate is already verified. This module does not import torch.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import hashlib
 import hmac
@@ -16,6 +16,7 @@ import secrets
 import socket
 import struct
 import time
+from collections.abc import Callable
 from typing import Any
 
 from hf_diloco import __version__
@@ -25,13 +26,15 @@ from hf_diloco.links.port.token import Token
 
 # Covers the handshake and core.messages. Raise it when the previous release could not take part in a run. The layout
 # of _GREETING and _ANSWER never changes, so that any two releases can report the mismatch.
-LINK_PROTOCOL = 2
-_RELEASE_OF_PROTOCOL = {1: "hf-diloco 0.1.0"}
+LINK_PROTOCOL = 3
+_RELEASE_OF_PROTOCOL = {1: "hf-diloco 0.1.0", 2: "hf-diloco 0.2.0"}
 # A learner's liveness connection; one that is relayed to its gateway; a question about the run.
 CONTROL = b"C"
 DATA = b"D"
 INQUIRY = b"I"
 MAX_REQUEST_BYTES = 1 << 14
+UNKNOWN_CONNECTION = "the stream belongs to no current connection"
+_MAX_ROUND_TRIP_SECONDS = 10.0
 
 _MAGIC, _MAGIC_TLS = b"HFDL", b"HFDT"  # the second answers who must come with TLS
 _GREETING = struct.Struct("!4sHc1x")  # magic, protocol, kind
@@ -73,49 +76,89 @@ def keep_alive(sock: socket.socket, timeout_seconds: float) -> None:
 
 
 def connect(host: str, port: int, token: Token, kind: bytes, request: dict[str, Any], timeout: float) -> socket.socket:
-    """A connection that the door has let in and that carries ``request``. It keeps ``timeout``.
+    """Open an authenticated connection and send ``request``. The socket keeps ``timeout``.
 
-    It is a TLS connection where the address is not loopback, or the door says that it must be (on loopback there may
-    be the mouth of a tunnel or a container's port), unless the token says that TLS is switched off.
+    Unless the token disables TLS, it is used if the address is not loopback or if the syncer requires it. A loopback
+    address may lead to a tunnel or to a container's published port.
 
     Raises:
-        OSError: nobody there, or the connection broke.
-        AuthenticationError: one side could not prove who it is.
-        LearnerRefusedError: the other side speaks another version.
-        MessageError: what answered is not a syncer.
+        OSError: The syncer is unreachable, or the connection broke.
+        AuthenticationError: One side could not prove its identity.
+        LearnerRefusedError: The syncer uses another protocol version.
+        MessageError: The server is not a syncer.
     """
+    sock, _ = authenticate(host, port, token, kind, timeout)
     try:
-        return _connect(host, port, token, kind, request, timeout, private=False)
-    except _TlsDemanded:
-        return _connect(host, port, token, kind, request, timeout, private=True)
-
-
-class _TlsDemanded(Exception):
-    """The door does not speak plainly with strangers who come from elsewhere."""
-
-
-def _connect(
-    host: str, port: int, token: Token, kind: bytes, request: dict[str, Any], timeout: float, *, private: bool
-) -> socket.socket:
-    sock = socket.create_connection((host, port), timeout=timeout)
-    try:
-        keep_alive(sock, timeout)
-        if token.fingerprint and (private or not tls.is_loopback(sock.getpeername()[0])):
-            sock = tls.secure(sock, token.fingerprint, f"{host}:{port}")
-        _prove(sock, f"{host}:{port}", token, kind)
         send_document(sock, request)
-        return sock
     except BaseException:
         sock.close()
         raise
+    return sock
 
 
-def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> None:
-    """Show the door that we know the secret, and see that it does."""
+def authenticate(
+    host: str,
+    port: int,
+    token: Token,
+    kind: bytes,
+    timeout: float,
+    on_socket: Callable[[socket.socket], None] | None = None,
+) -> tuple[socket.socket, float]:
+    """Run `connect` up to the request, and return the socket and the round trip in seconds.
+
+    ``on_socket`` sees each socket before it connects.
+    """
+    where = f"{host}:{port}"
+
+    def attempt(*, requires_tls: bool) -> tuple[socket.socket, float]:
+        sock, connect_seconds = _open_tcp(host, port, timeout, on_socket)
+        try:
+            keep_alive(sock, timeout)
+            if token.fingerprint and (requires_tls or not tls.is_loopback(sock.getpeername()[0])):
+                sock = tls.secure(sock, token.fingerprint, where)
+            # Both times are upper bounds: a SYN may be lost, and the proof waits for the syncer's CPU.
+            return sock, min(connect_seconds, _prove(sock, where, token, kind))
+        except BaseException:
+            sock.close()
+            raise
+
+    try:
+        return attempt(requires_tls=False)
+    except _TlsRequired:
+        return attempt(requires_tls=True)
+
+
+class _TlsRequired(Exception):
+    """The syncer sees a remote client and refuses plain text."""
+
+
+def _open_tcp(
+    host: str, port: int, timeout: float, on_socket: Callable[[socket.socket], None] | None
+) -> tuple[socket.socket, float]:
+    """Connect like `socket.create_connection`, and also return the duration of the TCP handshake."""
+    failure = OSError(f"{host} has no address")
+    for family, kind, protocol, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
+        try:
+            with contextlib.ExitStack() as cleanup:
+                sock = cleanup.enter_context(socket.socket(family, kind, protocol))
+                sock.settimeout(timeout)
+                if on_socket:
+                    on_socket(sock)
+                began = time.monotonic()
+                sock.connect(address)
+                cleanup.pop_all()
+                return sock, time.monotonic() - began
+        except OSError as error:
+            failure = error
+    raise failure
+
+
+def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> float:
+    """Authenticate both sides, and return the duration of the last exchange."""
     sock.sendall(_GREETING.pack(_MAGIC, LINK_PROTOCOL, kind))
     magic, protocol, library = _ANSWER.unpack(_receive(sock, _ANSWER.size))
     if magic == _MAGIC_TLS and token.fingerprint:
-        raise _TlsDemanded
+        raise _TlsRequired
     if magic == _MAGIC_TLS:
         raise AuthenticationError(
             f"The syncer at {where} requires TLS, but the auth token has no certificate fingerprint. {_COPY_TOKEN}"
@@ -130,6 +173,7 @@ def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> None:
         )
     server_nonce = _receive(sock, _NONCE_BYTES)
     client_nonce = secrets.token_bytes(_NONCE_BYTES)
+    began = time.monotonic()
     sock.sendall(client_nonce + _proof(token.secret, b"learner", kind, server_nonce, client_nonce))
     if _receive(sock, 1) != _ACCEPTED:
         raise AuthenticationError(
@@ -141,6 +185,7 @@ def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> None:
             f"The server at {where} does not know the auth token, so it is not this run's syncer. Check the "
             "address (HF_DILOCO_SYNCER) and the token (HF_DILOCO_TOKEN_FILE)."
         )
+    return time.monotonic() - began
 
 
 def welcome(sock: socket.socket, secret: str, *, may_speak: bool) -> tuple[bytes, dict[str, Any]]:
@@ -172,6 +217,18 @@ def welcome(sock: socket.socket, secret: str, *, may_speak: bool) -> tuple[bytes
         raise AuthenticationError("wrong token")
     sock.sendall(_ACCEPTED + _proof(secret, b"syncer", kind, nonce, client_nonce))
     return kind, receive_document(sock)
+
+
+def round_trip_of(request: dict[str, Any]) -> float:
+    """Return the round trip that the learner reports, in seconds, or 0 if it is missing or implausible."""
+    seconds = request.get("round_trip")
+    return seconds if isinstance(seconds, float) and 0 <= seconds <= _MAX_ROUND_TRIP_SECONDS else 0.0
+
+
+def is_stream_of(request: dict[str, Any], connection_token: str) -> bool:
+    """Return whether a data connection presents the token of this control connection."""
+    presented = str(request.get("token")).encode(errors="replace")
+    return bool(connection_token) and hmac.compare_digest(presented, connection_token.encode())
 
 
 def send_document(sock: socket.socket, document: dict[str, Any]) -> None:

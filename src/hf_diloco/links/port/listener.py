@@ -1,8 +1,8 @@
-"""The syncer's one port: who holds the token may come in, nobody else reaches a byte of torch.
+"""The process that serves the syncer's port while RPC is enabled: ``python -m hf_diloco.links.port.listener FD PPID``.
 
-A process without torch: ``python -m hf_diloco.links.port.listener <fd> <parent pid>``; the syncer passes it the
-listening socket and the token. A control connection stays open as long as its link (it tells both sides at once when
-the other has gone); data connections are relayed to the link's gateway on loopback.
+It does not import torch, and only authenticated bytes get past it. An RPC control connection stays open, so that either
+side notices at once when the other dies. RPC data connections are relayed to the learner's RPC server on loopback.
+Connections of the direct transport are handed to the syncer's process.
 """
 
 from __future__ import annotations
@@ -17,88 +17,68 @@ import socket
 import ssl
 import threading
 import time
-from collections import Counter, deque
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from hf_diloco.errors import AuthenticationError, MessageError
+from hf_diloco.errors import MessageError
 from hf_diloco.links.host import helper
 from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.loop import Loop, tick_seconds
-from hf_diloco.links.port import tls
-from hf_diloco.links.port.handshake import (
-    CONTROL,
-    INQUIRY,
-    IncompatiblePeerError,
-    join_address,
-    keep_alive,
-    send_document,
-    welcome,
-)
-from hf_diloco.links.port.inquiry import answer
-from hf_diloco.links.port.relay import MAX_CONNECTIONS, OUT_OF_FILES, relay
+from hf_diloco.links.port import handshake
+from hf_diloco.links.port.acceptor import Acceptor
+from hf_diloco.links.port.relay import MAX_CONNECTIONS, relay
+from hf_diloco.links.port.stream import StreamError, shut_down
+from hf_diloco.links.port.stripe import MAX_STREAMS, Stripe
+from hf_diloco.links.port.tunnel import Tunnel
 
 logger = logging.getLogger(__name__)
 
-_MAX_STRANGERS = 64  # connections that have not proved the token yet
-_STRANGER_SECONDS = 5.0
 _DECISION_SECONDS = 20.0
-_LOG_PAUSE_SECONDS = 1.0
-_MAX_INCOMPATIBLE_HOSTS = 1024
+_MAX_DATA_SOCKETS = MAX_CONNECTIONS + 2 * MAX_STREAMS  # per learner
+
+
+class _UnknownConnection(Exception):
+    """A data connection names no current control connection."""
 
 
 @dataclass
 class _Control:
-    """The control connection of one link."""
+    """The control connection of one RPC learner, and what belongs to it."""
 
     sock: socket.socket
     decision: queue.SimpleQueue[dict[str, Any]] = field(default_factory=queue.SimpleQueue)
-    token: str = ""  # of the link
     sending: threading.Lock = field(default_factory=threading.Lock)
+    token: str = ""
+    server_port: int = 0
+    num_data_sockets: int = 0
+    stripes: dict[int, Stripe] = field(default_factory=dict)
 
 
-class _Door:
+class _Listener:
     def __init__(self, sock: socket.socket) -> None:
         self._loop = Loop()
-        self._channel = Channel(sock, self._loop, self._told, lambda _reason: os._exit(0))
+        self._channel = Channel(sock, self._loop, self._on_syncer_message, lambda _reason: os._exit(0))
         self._numbers = itertools.count(1)
         self._lock = threading.Lock()
-        self._strangers: dict[socket.socket, float] = {}  # since when
         self._controls: dict[int, _Control] = {}
-        self._ports: dict[str, int] = {}  # gateway's port by link token
-        self._relays: Counter[str] = Counter()  # data connections by link token
-        self._last_log = -_LOG_PAUSE_SECONDS
-        self._num_unsaid = 0  # warnings since then
-        self._incompatible_hosts: deque[str] = deque(maxlen=_MAX_INCOMPATIBLE_HOSTS)  # already reported
 
     def run(self) -> None:
         self._loop.run()
 
-    # ------------------------------------------------------------------------------------------ what the syncer says
-
-    def _told(self, message: dict[str, Any], _payload: object, _release: object) -> None:
+    def _on_syncer_message(self, message: dict[str, Any], _payload: object, _release: object) -> None:
         op = message["op"]
         if op == "start":
-            self._secret = message["secret"]
             self._timeout = message["timeout"]
-            certificate = message["certificate"]
-            self._status = Path(message["status"]) if message["status"] else None
-            self._tls = tls.server_context(Path(certificate)) if certificate else None
+            certificate, status = (Path(message[name]) if message[name] else None for name in ("certificate", "status"))
             listener = socket.socket(fileno=message["fds"][0])
-            listener.setblocking(True)
-            tick = tick_seconds(self._timeout)
-            self._loop.every(tick, self._tick)
-            self._loop.every(1.0, self._tire_of_strangers)
-            threading.Thread(target=self._accept, args=(listener,), daemon=True).start()
-        elif op == "decision":
-            with self._lock:
-                control = self._controls.get(message["control"])
-                if control and "port" in message:
-                    control.token = message["token"]
-                    self._ports[control.token] = message["port"]
-            if control:
-                control.decision.put(message)
+            self._loop.every(tick_seconds(self._timeout), self._tick)
+            Acceptor(listener, message["secret"], certificate, status, self._timeout, self._route).start()
+        elif op == "decision" and (control := self._controls.get(message["control"])):
+            control.server_port = message.get("port", 0)
+            control.token = message.get("token", "")
+            control.decision.put(message)
         elif op == "drop":
             self._drop(message["control"], message["reason"])
         elif op == "quit":
@@ -113,104 +93,41 @@ class _Door:
             os._exit(0)
 
     def _drop(self, number: int, reason: str) -> None:
-        control = self._forget_control(number)
-        if control is None:
-            return
-        if control.sending.acquire(blocking=False):  # else it hangs in the middle of our first word
-            with contextlib.suppress(OSError):
-                control.sock.settimeout(0.0)
-                send_document(control.sock, {"bye": reason})
-            control.sending.release()
-        _shut(control.sock)
-
-    def _forget_control(self, number: int) -> _Control | None:
         with self._lock:
             control = self._controls.pop(number, None)
-            if control:
-                self._ports.pop(control.token, None)
-        return control
+        if control is None:
+            return
+        if control.sending.acquire(blocking=False):  # otherwise the decision is stuck half sent
+            with contextlib.suppress(OSError):
+                control.sock.settimeout(0.0)
+                handshake.send_document(control.sock, {"bye": reason})
+            control.sending.release()
+        shut_down(control.sock)
 
-    # ------------------------------------------------------------------------------------------- who comes to the door
-
-    def _accept(self, listener: socket.socket) -> None:
-        while True:
+    def _route(self, sock: socket.socket, kind: bytes, request: dict[str, Any], peer: str) -> None:
+        if request.get("transport") == "direct":
+            self._hand_over(sock, {"op": "direct", "kind": kind.decode(), "request": request, "peer": peer})
+        elif kind == handshake.CONTROL:
+            self._serve_control(sock, peer, request)
+        else:
             try:
-                sock, peer = listener.accept()
-            except OSError as error:  # out of descriptors, or the peer has gone again
-                self._warn_of_files(error)
-                logger.debug("accept: %s", error)
-                time.sleep(0.05)
-                continue
-            with self._lock:
-                self._strangers[sock] = time.monotonic()
-                excess = None
-                if len(self._strangers) > _MAX_STRANGERS:
-                    excess = min(self._strangers, key=lambda stranger: self._strangers[stranger])
-            if excess:
-                _shut(excess)
-            try:
-                threading.Thread(target=self._serve, args=(sock, peer[0], peer[1]), daemon=True).start()
-            except RuntimeError:  # no more threads
-                self._forget_stranger(sock)
-                sock.close()
+                self._serve_data(sock, request)
+            except _UnknownConnection:
+                if request.get("widens"):  # other data connections expect only the bytes of RPC
+                    handshake.send_document(sock, {"refused": handshake.UNKNOWN_CONNECTION})
+                raise MessageError(handshake.UNKNOWN_CONNECTION) from None
 
-    def _tire_of_strangers(self) -> None:
-        with self._lock:
-            late = time.monotonic() - _STRANGER_SECONDS
-            tired = [sock for sock, since in self._strangers.items() if since < late]
-        for sock in tired:
-            _shut(sock)
+    def _hand_over(self, sock: socket.socket, message: dict[str, Any]) -> None:
+        if not isinstance(sock, ssl.SSLSocket):
+            self._channel.post(message, fds=[sock.fileno()])
+            return
+        ours, theirs = socket.socketpair()  # a TLS session cannot move to another process
+        with ours:
+            with theirs:
+                self._channel.post(message, fds=[theirs.fileno()])
+            relay(sock, ours)
 
-    def _forget_stranger(self, sock: socket.socket) -> None:
-        with self._lock:
-            self._strangers.pop(sock, None)
-
-    def _serve(self, sock: socket.socket, peer: str, port: int) -> None:
-        where = join_address(peer, port)
-        try:
-            sock.settimeout(_STRANGER_SECONDS)
-            keep_alive(sock, self._timeout)
-            sock = self._with_tls(sock)
-            if isinstance(sock, ssl.SSLSocket):
-                sock.do_handshake()
-            may_speak = self._tls is None or isinstance(sock, ssl.SSLSocket) or tls.is_loopback(peer)
-            kind, request = welcome(sock, self._secret, may_speak=may_speak)
-        except AuthenticationError:
-            self._warn("Rejected a learner at %s: wrong token", where)
-            kind = b""
-        except IncompatiblePeerError as error:
-            self._report_incompatible(peer, error)
-            kind = b""
-        except (OSError, EOFError, MessageError) as error:
-            logger.info("Rejected a connection from %s: %s", where, error)
-            kind = b""
-        finally:
-            self._forget_stranger(sock)
-        try:
-            if kind == CONTROL:
-                self._control(sock, peer, request)
-            elif kind == INQUIRY:
-                answer(sock, request, self._status)
-            elif kind:
-                self._data(sock, str(request.get("token")))
-        except (OSError, EOFError, MessageError, TypeError, ValueError, queue.Empty) as error:
-            self._warn_of_files(error)
-            logger.info("The connection from %s ended: %s", where, error)
-        finally:
-            sock.close()
-
-    def _with_tls(self, sock: socket.socket) -> socket.socket:
-        """The connection as a TLS one, if the stranger speaks it; its handshake is still to come."""
-        if not tls.speaks_tls(sock):
-            return sock
-        if self._tls is None:
-            raise MessageError("the client uses TLS, which is disabled on this syncer (--no-tls)")
-        secured = self._tls.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
-        with self._lock:  # the wrapped socket has taken the descriptor over
-            self._strangers[secured] = self._strangers.pop(sock, time.monotonic())
-        return secured
-
-    def _control(self, sock: socket.socket, peer: str, request: dict[str, Any]) -> None:
+    def _serve_control(self, sock: socket.socket, peer: str, request: dict[str, Any]) -> None:
         number = next(self._numbers)
         control = _Control(sock)
         with self._lock:
@@ -219,72 +136,76 @@ class _Door:
         try:
             decision = control.decision.get(timeout=_DECISION_SECONDS)
             with control.sending:
-                send_document(sock, decision)
-            _wait_for_end(sock)
-        finally:
-            self._forget_control(number)
-            self._channel.post({"op": "gone", "control": number})
-
-    def _data(self, sock: socket.socket, token: str) -> None:
-        with self._lock:
-            port = self._ports.get(token)
-            if port is None:
-                raise MessageError("the learner is not connected")
-            if self._relays[token] == MAX_CONNECTIONS:
-                raise MessageError("the learner has too many connections")
-            self._relays[token] += 1
-        try:
-            relay(sock, socket.create_connection(("127.0.0.1", port), timeout=5))
+                handshake.send_document(sock, decision)
+            # The learner sends nothing more, so readable means closed. TLS must not be read while `_drop` writes.
+            poll = select.poll()
+            poll.register(sock, select.POLLIN)
+            poll.poll()
+        except queue.Empty:
+            raise MessageError("the syncer did not answer") from None
         finally:
             with self._lock:
-                self._relays[token] -= 1
-                self._relays += Counter()  # drops what is zero
+                self._controls.pop(number, None)
+                stripes = list(control.stripes.values())
+            for stripe in stripes:
+                stripe.shut_down()
+            self._channel.post({"op": "gone", "control": number})
 
-    def _report_incompatible(self, host: str, error: IncompatiblePeerError) -> None:
-        """Warn once per host, however often a scheduler restarts the learner."""
-        with self._lock:
-            if host in self._incompatible_hosts:
+    def _serve_data(self, sock: socket.socket, request: dict[str, Any]) -> None:
+        with self._admit_data(request) as (number, control):
+            if "stripe" not in request:
+                relay(sock, socket.create_connection(("127.0.0.1", control.server_port), timeout=5))
                 return
-            self._incompatible_hosts.append(host)
-        logger.warning("Rejected a learner at %s: %s", host, error)
-
-    def _warn_of_files(self, error: Exception) -> None:
-        if isinstance(error, OSError) and error.errno in OUT_OF_FILES:
-            self._warn("Cannot accept more connections: %s. Raise the open-file limit (ulimit -n).", error)
-
-    def _warn(self, text: str, *args: object) -> None:
-        """Strangers shall not fill the log."""
-        now = time.monotonic()
-        with self._lock:
-            is_soon = now - self._last_log < _LOG_PAUSE_SECONDS
-            self._num_unsaid += is_soon
-            if is_soon:
+            stripe_id = int(request["stripe"])
+            with self._lock:
+                stripe = control.stripes.get(stripe_id)
+            if request.get("widens"):
+                if stripe is None:
+                    raise _UnknownConnection
+                handshake.send_document(sock, {})
+                stripe.add(sock)
+                stripe.wait_closed()
                 return
-            num_unsaid = self._num_unsaid
-            self._num_unsaid = 0
-            self._last_log = now
-        logger.warning(text + (f" ({num_unsaid} earlier warnings suppressed)" if num_unsaid else ""), *args)
+            stripe = Stripe(handshake.round_trip_of(request), self._timeout, lambda error: self._report(number, error))
+            tunnel = Tunnel(socket.create_connection(("127.0.0.1", control.server_port), timeout=5), stripe)
+            with self._lock:
+                control.stripes[stripe_id] = stripe
+            try:
+                stripe.add(sock)
+                tunnel.run()
+            finally:
+                with self._lock:
+                    control.stripes.pop(stripe_id, None)
 
+    @contextlib.contextmanager
+    def _admit_data(self, request: dict[str, Any]) -> Iterator[tuple[int, _Control]]:
+        """Find the control connection that a data connection belongs to, and count it against its limit."""
+        with self._lock:
+            owners = [item for item in self._controls.items() if handshake.is_stream_of(request, item[1].token)]
+            if not owners:
+                raise _UnknownConnection
+            number, control = owners[0]
+            if control.num_data_sockets == _MAX_DATA_SOCKETS:
+                raise MessageError("the learner has too many connections")
+            control.num_data_sockets += 1
+        try:
+            yield number, control
+        finally:
+            with self._lock:
+                control.num_data_sockets -= 1
 
-def _wait_for_end(sock: socket.socket) -> None:
-    """Nothing more is said: the first thing that can be read is the end. (TLS must not be read while we write.)"""
-    poll = select.poll()
-    poll.register(sock, select.POLLIN)
-    poll.poll()
-
-
-def _shut(sock: socket.socket) -> None:
-    """End a connection; the thread that serves it closes it."""
-    with contextlib.suppress(OSError):
-        socket.socket.shutdown(sock, socket.SHUT_RDWR)  # of the TCP connection, whatever TLS is doing
+    def _report(self, number: int, error: Exception) -> None:
+        """Tell the syncer about a faulty stream. If a stream merely ends, the learner replaces the connection."""
+        if isinstance(error, StreamError):
+            self._channel.post({"op": "failed", "control": number, "reason": str(error)})
 
 
 def main() -> None:
-    """Be the door."""
-    sock, parent = helper.begin("door")
-    threading.stack_size(256 << 10)  # a relayed link takes 18 threads
+    """Run the listener process."""
+    sock, parent = helper.begin("door")  # the name by which `hf-diloco chaos` finds it
+    threading.stack_size(256 << 10)  # each relayed connection takes several threads
     helper.watch_parent(parent)
-    _Door(sock).run()
+    _Listener(sock).run()
 
 
 if __name__ == "__main__":

@@ -40,23 +40,23 @@ def relay(first: socket.socket, second: socket.socket) -> None:
 
 
 def listen_for(port: int, dial: Callable[[], socket.socket]) -> socket.socket:
-    """Listen on 127.0.0.1:``port`` and relay each connection to one that ``dial`` makes.
+    """Listen on 127.0.0.1:``port``, and relay each connection to a socket from ``dial``."""
+    return serve_loopback(port, lambda sock: relay(sock, dial()))
+
+
+def serve_loopback(port: int, carry: Callable[[socket.socket], None]) -> socket.socket:
+    """Listen on 127.0.0.1:``port``, and call ``carry`` in a thread for each connection.
 
     Raises:
-        OSError: the port is taken.
+        OSError: The port is in use.
     """
     listener = socket.create_server(("127.0.0.1", port), backlog=64)
     room = threading.Semaphore(MAX_CONNECTIONS)
 
     def serve(sock: socket.socket) -> None:
-        try:
-            other = dial()
-        except Exception:  # whoever called sees its connection end; the link's own beats tell the reason
-            sock.close()
-        else:
-            relay(sock, other)
-        finally:
-            room.release()
+        with sock, contextlib.suppress(Exception):  # the caller sees its connection end, and heartbeats find the cause
+            carry(sock)
+        room.release()
 
     def accept() -> None:
         while True:

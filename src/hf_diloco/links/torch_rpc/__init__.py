@@ -1,3 +1,7 @@
 """torch.distributed.rpc, in disposable processes."""
 
 TESTED_TORCH = "2.6 to 2.16"  # by `make test-installs`; RPC is deprecated since 2.16
+FORK_SERVER = "torch_rpc.fork_server"
+# The processes are named after these roles. `hf-diloco chaos` finds its targets by them, as in `kill:courier`.
+CLIENT_ROLE = "courier"
+SERVER_ROLE = "gateway"

@@ -6,6 +6,7 @@ the next courier makes the next link.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import os
 import queue
@@ -14,13 +15,15 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NoReturn
 
+import torch
 from torch import Tensor
 
-from hf_diloco.errors import AuthenticationError, LearnerRefusedError, MessageError
+from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.host.buffers import (
     LEARNER_MAX_FREE_BYTES,
     MAX_HELD_BYTES,
@@ -40,10 +43,15 @@ from hf_diloco.links.host.loop import (
     tick_seconds,
 )
 from hf_diloco.links.port import handshake
-from hf_diloco.links.port.relay import listen_for
+from hf_diloco.links.port.caller import Caller
+from hf_diloco.links.port.relay import listen_for, serve_loopback
+from hf_diloco.links.port.stream import StreamError
+from hf_diloco.links.port.stripe import Stripe, num_streams_for
 from hf_diloco.links.port.token import Token
+from hf_diloco.links.port.tunnel import Tunnel
 from hf_diloco.links.torch_rpc import sandbox, wire
 from hf_diloco.links.torch_rpc.agent import Agent
+from hf_diloco.links.transports import Destination, explain
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +60,7 @@ _REASON_WAIT_SECONDS = 2.0
 _MAX_BATCH_MESSAGES = 64
 _MAX_BATCH_BYTES = 4 << 20
 _MAX_DOWNLOADS = 1000  # announced and not fetched yet; an honest syncer has one a fragment under way
-_LONGEST_TIMEOUT_SECONDS = 86_400.0
+_PADDING_BYTES = 16 << 10
 
 
 @dataclass
@@ -69,10 +77,13 @@ class RpcClient:
 
     def __init__(self, sock: socket.socket, args: dict[str, Any]) -> None:
         self._args = args
-        self._address: str = args["host_name"]
+        self._tunnels: dict[int, Tunnel] = {}
+        self._stripe_ids = itertools.count()
+        self._stream_failure: str | None = None
         self._timeout = DEFAULT_TIMEOUT_SECONDS
         self._memory_released = threading.Condition()
-        self._loop, self._pool = Loop(), BufferPool(self._on_memory_released, max_free_bytes=LEARNER_MAX_FREE_BYTES)
+        self._loop = Loop()
+        self._pool = BufferPool(self._on_memory_released, max_free_bytes=LEARNER_MAX_FREE_BYTES)
         self._control_messages: deque[tuple[int, dict[str, Any]]] = deque()
         self._control_ready = threading.Semaphore(0)
         self._uploads: queue.SimpleQueue[_Upload] = queue.SimpleQueue()
@@ -86,25 +97,22 @@ class RpcClient:
     def run(self) -> NoReturn:
         self._loop.every(LOCAL_TICK_SECONDS, self._tick)
         self._loop.start("trainer-channel")
+        host, port, token, *rest = self._args["destination"]
+        self._caller = Caller(Destination(host, port, Token(*token), *rest), "rpc")
         try:
-            control, answer = self._request_admission()
-            self._token = str(answer["token"])
-            port = int(answer["port"])
-        except AuthenticationError as error:
-            self._end(str(error), kind="authentication")
-        except LearnerRefusedError as error:
-            self._end(str(error), kind="refused")
-        except (OSError, EOFError, MessageError, KeyError, TypeError, ValueError) as error:
-            self._end(self._explain(error))
+            control, answer = self._caller.request_admission()
+            self._timeout = self._caller.timeout_seconds
+            self._token = self._caller.token
+            self._channel.post({"op": "timeout", "seconds": self._timeout})
+            if "refused" in answer:
+                self._end(str(answer["refused"]), str(answer.get("kind")))
+            server_port = int(answer["port"])
+        except (OSError, EOFError, DiLoCoError, KeyError, TypeError, ValueError) as error:
+            self._end(*explain(error, host, port))
         if self._args["sandboxed"]:
             sandbox.before_agent()
-        direct = bool(answer.get("direct")) and self._args["direct"]
         try:
-            if not direct:
-                listen_for(port, self._dial)
-            agent = Agent("courier", num_threads=4)
-            self._ctl, self._up, self._down = (agent.add_peer(port) for _ in range(3))
-            self._beat()
+            self._start_agent(server_port, is_local=bool(answer.get("is_local")) and self._args["may_bypass_listener"])
             sandbox.limit_memory()
             if self._args["sandboxed"]:
                 sandbox.lock(may_connect=True)
@@ -129,7 +137,7 @@ class RpcClient:
     def _failed(self, error: Exception, what: str) -> NoReturn:
         """End, but let the syncer say why first, if it ended the link: its word may come after its gateway has gone."""
         time.sleep(_REASON_WAIT_SECONDS)  # the thread that hears it ends this process
-        self._end(describe_disconnect(error) or f"{what}: {str(error)[:200]}")
+        self._end(self._stream_failure or describe_disconnect(error) or f"{what}: {str(error)[:200]}")
 
     def _end(self, reason: str, kind: str = "lost") -> NoReturn:
         self._channel.post({"op": "ended", "kind": kind, "reason": reason})
@@ -141,44 +149,50 @@ class RpcClient:
         if time.monotonic() - self._channel.heard > max(self._timeout, SHORTEST_LOCAL_TIMEOUT_SECONDS):
             os._exit(0)  # the trainer is stopped: it shall be missed
 
-    # ------------------------------------------------------------------------------------------------- coming in
+    def _start_agent(self, port: int, *, is_local: bool) -> None:
+        """Connect to the RPC server. A remote one is impersonated on this machine's loopback, at the same port."""
+        is_distant = not is_local and num_streams_for(self._caller.round_trip_seconds) > 1
+        if is_distant:
+            serve_loopback(port, self._run_tunnel)
+        elif not is_local:
+            listen_for(port, self._caller.open_data)
+        agent = Agent("client", num_threads=4)
+        self._ctl, self._up, self._down = (agent.add_peer(port) for _ in range(3))
+        if is_distant:
+            self._widen_payload_tunnels()
+        self._beat()
 
-    def _request_admission(self) -> tuple[socket.socket, dict[str, Any]]:
-        request = {name: self._args[name] for name in ("learner_id", "incarnation", "host")}
-        request["host_key"] = handshake.host_key()
-        control = self._connect(handshake.CONTROL, request)
-        control.settimeout(max(30.0, self._timeout))  # the syncer may be busy
-        answer = handshake.receive_document(control)
-        control.settimeout(None)
-        self._timeout = min(max(0.1, float(answer["timeout"])), _LONGEST_TIMEOUT_SECONDS)
-        self._channel.post({"op": "timeout", "seconds": self._timeout})
-        if "refused" in answer:
-            self._end(str(answer["refused"]), kind=str(answer.get("kind", "lost")))
-        handshake.keep_alive(control, self._timeout)
-        self._address = control.getpeername()[0]  # data goes the same way, and no name needs to be resolved again
-        return control, answer
+    def _run_tunnel(self, local: socket.socket) -> None:
+        stripe_id = next(self._stripe_ids)
+        stripe = Stripe(self._caller.round_trip_seconds, self._timeout, self._on_stream_failure)
+        stripe.add(self._caller.open_data(stripe=stripe_id))
+        tunnel = self._tunnels[stripe_id] = Tunnel(local, stripe)
+        try:
+            tunnel.run()
+        finally:
+            del self._tunnels[stripe_id]
 
-    def _connect(self, kind: bytes, request: dict[str, Any]) -> socket.socket:
-        args = self._args
-        timeout = min(8.0, max(2.0, self._timeout))
-        return handshake.connect(self._address, args["port"], Token(*args["token"]), kind, request, timeout)
+    def _widen_payload_tunnels(self) -> None:
+        """Add streams to the two of RPC's nine connections that carry tensors. A padded call reveals which they are."""
+        warm_up = partial(wire.call, timeout_seconds=self._timeout)
+        padding = torch.zeros(_PADDING_BYTES, dtype=torch.uint8)
+        calls = [warm_up(peer, "warm_up", self._token, padding) for peer in (self._up, self._down)]
+        for call in [*calls, warm_up(self._ctl, "warm_up", self._token)]:
+            call.wait()
+        with ThreadPoolExecutor(1) as pool:
+            widening = [
+                pool.submit(tunnel.stripe.widen, partial(self._caller.open_stream, stripe=stripe_id, widens=True))
+                for stripe_id, tunnel in list(self._tunnels.items())
+                if tunnel.num_bytes_sent >= _PADDING_BYTES
+            ]
+            while wait(widening, tick_seconds(self._timeout)).not_done:  # the server exits if it gets no calls
+                warm_up(self._ctl, "warm_up", self._token).wait()
 
-    def _dial(self) -> socket.socket:
-        sock = self._connect(handshake.DATA, {"token": self._token})
-        handshake.keep_alive(sock, self._timeout)
-        return sock
-
-    def _explain(self, error: Exception) -> str:
-        where = f"{self._args['host_name']}:{self._args['port']}"
-        if isinstance(error, ConnectionRefusedError):
-            return f"connection refused by {where}"
-        if isinstance(error, TimeoutError):
-            return f"no answer from {where}"
-        if isinstance(error, socket.gaierror):
-            return f"{self._args['host_name']} cannot be resolved: {error.strerror}"
-        if isinstance(error, MessageError):
-            return str(error)
-        return f"{where}: {error}"
+    def _on_stream_failure(self, error: Exception) -> None:
+        """End the connection, which RPC would notice only when it next uses the stream."""
+        is_explained = isinstance(error, StreamError)
+        self._stream_failure = self._stream_failure or (str(error) if is_explained else "a data stream was lost")
+        threading.Thread(target=self._failed, args=(error, ""), daemon=True).start()
 
     # ------------------------------------------------------------------------------------------------- from the trainer
 

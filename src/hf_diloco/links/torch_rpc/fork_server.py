@@ -19,7 +19,7 @@ from typing import Any
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.links.host import helper
 from hf_diloco.links.host.channel import FrameReader, encode_frame
-from hf_diloco.links.torch_rpc import TESTED_TORCH
+from hf_diloco.links.torch_rpc import CLIENT_ROLE, SERVER_ROLE, TESTED_TORCH
 
 _END_SECONDS = 0.5  # children that were told to leave get this long before they are killed
 
@@ -141,7 +141,7 @@ def _prepare(fork_server: _ForkServer, name: str) -> tuple[str | None, str | Non
 
         torch.ones(1).add_(1)  # the first operation reads about the processor, which the sandbox forbids later
         wire.install()
-        module = {"courier": "client", "gateway": "server"}[name]
+        module = {CLIENT_ROLE: "client", SERVER_ROLE: "server"}[name]
         fork_server.role = importlib.import_module(f"hf_diloco.links.torch_rpc.{module}").main
     except UnsupportedError as error:
         return str(error), None

@@ -83,7 +83,7 @@ class RpcServer:
         self._channel = Channel(sock, self._loop, self._on_syncer_message, lambda _reason: os._exit(0), self._pool)
 
     def run(self, *, sandboxed: bool) -> None:
-        for name in ("beat", "tell", "get", "took"):
+        for name in ("warm_up", "beat", "tell", "get", "took"):
             wire.offer(name, getattr(self, name))
         wire.offer("poll", self.poll, is_async=True)
         wire.offer("put", self.put, is_async=True)
@@ -142,6 +142,10 @@ class RpcServer:
         if not hmac.compare_digest(str(token), self._token):
             raise MessageError("this call belongs to another connection")
         self._last_call = time.monotonic()
+
+    def warm_up(self, token: str, _padding: Tensor | None = None) -> None:
+        """Accept a call that opens connections, before the first heartbeat."""
+        self._check(token)
 
     def beat(self, token: str) -> None:
         """The learner lives. The first one makes the link."""

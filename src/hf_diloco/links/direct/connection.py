@@ -1,0 +1,336 @@
+"""One connection of the direct transport. Both ends run the same code.
+
+Messages without a payload, heartbeats and acknowledgements travel on the control stream, so they never wait behind a
+payload. Payloads travel on a stripe. The sender starts a payload only while the receiver holds less than
+`MAX_HELD_BYTES`, so the receiver never has to stop reading.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+import struct
+import threading
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from socket import socket
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hf_diloco.core.memory import MAX_HELD_BYTES, new_buffer
+from hf_diloco.errors import MessageError
+from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES
+from hf_diloco.links.host.channel import MAX_FRAME_BYTES
+from hf_diloco.links.host.loop import tick_seconds
+from hf_diloco.links.port.stream import Stream, StreamError
+from hf_diloco.links.port.stripe import Stripe
+from hf_diloco.links.transports import Arrival, Document
+
+
+class Kind(enum.IntEnum):
+    """The frames of the control stream."""
+
+    MESSAGE = 1  # JSON
+    STATUS = 2  # `STATUS`; also the heartbeat
+    STATUS_REQUEST = 3  # empty
+    BYE = 4  # the reason, in UTF-8
+    READY = 5  # empty; the learner has opened its data streams
+
+
+CONTROL_HEADER = struct.Struct("!BI")  # kind, size
+STATUS = struct.Struct("!QQQ")  # messages delivered, payloads delivered, payload bytes released
+PAYLOAD_HEADER = struct.Struct("!IQQ")  # size of the JSON, size of the payload, control messages sent before it
+_MAX_REASON_BYTES = 1024
+_MAX_SIZES = {
+    Kind.MESSAGE: MAX_FRAME_BYTES,
+    Kind.STATUS: STATUS.size,
+    Kind.STATUS_REQUEST: 0,
+    Kind.BYE: _MAX_REASON_BYTES,
+    Kind.READY: 0,
+}
+_MAX_QUEUED = 10_000  # messages in either send queue
+_LINGER_SECONDS = 1.0  # for the peer to read why the connection ends
+
+
+class Outgoing(NamedTuple):
+    """An encoded message and a private copy of its payload. Several connections can send the same one."""
+
+    text: bytes
+    payload: memoryview | None
+
+    @classmethod
+    def encode(cls, document: Document, payload: Tensor | None) -> Outgoing:
+        """Encode a message. Raises `MessageError` if it is too large."""
+        text = json.dumps(document).encode()
+        if len(text) > MAX_FRAME_BYTES:
+            raise MessageError(f"the message has {len(text)} bytes; at most {MAX_FRAME_BYTES} are allowed")
+        if payload is None:
+            return cls(text, None)
+        assert (payload.dtype, payload.dim()) == (torch.uint8, 1)
+        return cls(text, new_buffer(payload.numel(), torch.uint8).copy_(payload).numpy().data)
+
+
+class Connection:
+    """Sends and receives messages until the first failure.
+
+    Args:
+        control: The authenticated control socket. Data streams are added to `stripe`.
+        peer: What to call the other end in messages to the user.
+        round_trip_seconds: The round trip of the path.
+        timeout_seconds: How long the other end may be silent.
+        deliver: Receives each message, in a thread of the connection. A `MessageError` ends the connection.
+    """
+
+    def __init__(
+        self,
+        control: socket,
+        peer: str,
+        round_trip_seconds: float,
+        timeout_seconds: float,
+        deliver: Callable[[Arrival], None],
+    ) -> None:
+        self._control = Stream(control, timeout_seconds)
+        self.stripe = Stripe(round_trip_seconds, timeout_seconds, self._fail)
+        self._peer = peer
+        self._timeout_seconds = timeout_seconds
+        self._deliver = deliver
+        self.on_peer_ready: Callable[[], None] | None = None  # if set, messages must follow a READY frame
+        # One condition per waiting thread: every needless wake-up takes the GIL from the trainer.
+        self._lock = threading.RLock()
+        self._has_frame, self._has_payload, self._progress = (threading.Condition(self._lock) for _ in range(3))
+        self._reason: str | None = None
+        self._ended = threading.Event()
+        self._peer_closed = threading.Event()
+        self._frames: deque[tuple[Kind, bytes]] = deque()
+        self._payloads: deque[tuple[bytes, memoryview, int]] = deque()
+        self._unacknowledged: deque[int] = deque()  # sizes of the payloads that the peer has not delivered
+        self._is_status_due = False
+        self._num_messages_sent = self._num_messages_acknowledged = self._num_payloads_acknowledged = 0
+        self._num_bytes_started = self._num_bytes_peer_released = 0
+        self._num_messages_delivered = self._num_payloads_delivered = 0
+        self._num_bytes_received = self._num_bytes_released = 0
+
+    def run(self, on_end: Callable[[str], None] = lambda _reason: None) -> str:
+        """Serve the connection until it ends, and return the reason. `on_end` gets it before the cleanup."""
+        threads = []
+        try:
+            for work in (self._write_control, self._read_control, self._write_payloads, self._read_payloads):
+                thread = threading.Thread(target=self._guarded, args=(work,), name="hf-diloco-direct", daemon=True)
+                thread.start()
+                threads.append(thread)
+        except RuntimeError as error:  # out of threads
+            self._fail(error)
+        self._ended.wait()
+        assert self._reason is not None
+        on_end(self._reason)
+        self._peer_closed.wait(_LINGER_SECONDS)
+        self._control.shut_down()
+        self.stripe.shut_down()
+        for thread in threads:
+            thread.join()
+        self.stripe.close()
+        self._control.close()
+        with self._lock:
+            self._payloads.clear()
+            self._unacknowledged.clear()
+        return self._reason
+
+    def send(self, outgoing: Outgoing) -> None:
+        """Queue a message without waiting. It is dropped if the connection has ended."""
+        with self._lock:
+            if max(len(self._frames), len(self._unacknowledged)) >= _MAX_QUEUED:
+                self.end(f"the {self._peer} is not reading its messages")
+            if self._reason is not None:
+                return
+            if outgoing.payload is None:
+                self._num_messages_sent += 1
+                self._queue_frame(Kind.MESSAGE, outgoing.text)
+            else:
+                self._payloads.append((outgoing.text, outgoing.payload, self._num_messages_sent))
+                self._unacknowledged.append(len(outgoing.payload))
+                self._has_payload.notify()
+
+    def announce_ready(self, on_ready: Callable[[], None]) -> None:
+        """Tell the peer that the data streams are open. `on_ready` runs before any later frame is sent."""
+        with self._lock:
+            if self._reason is None:
+                self._queue_frame(Kind.READY, b"")
+                on_ready()
+
+    def queued_bytes(self) -> int:
+        """Return the size of the payloads that the peer has not delivered."""
+        with self._lock:
+            return sum(self._unacknowledged)
+
+    def drain(self, seconds: float) -> None:
+        """Wait at most `seconds` until the peer has delivered everything."""
+
+        def is_drained() -> bool:
+            return not self._unacknowledged and self._num_messages_acknowledged >= self._num_messages_sent
+
+        with self._lock:
+            self._queue_frame(Kind.STATUS_REQUEST, b"")
+            self._progress.wait_for(lambda: self._reason is not None or is_drained(), seconds)
+
+    def end(self, reason: str, *, tell_peer: str | None = None) -> None:
+        """End the connection without waiting. The peer is sent `tell_peer`, or else the reason."""
+        with self._lock:
+            if self._reason is not None:
+                return
+            self._reason = reason
+            self._queue_frame(Kind.BYE, (tell_peer or reason).encode(errors="replace")[:_MAX_REASON_BYTES])
+            self._has_payload.notify()
+            self._progress.notify_all()
+            self._ended.set()
+
+    def _guarded(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except Exception as error:
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        if isinstance(error, TimeoutError):
+            self.end(f"no heartbeat from the {self._peer} for {self._timeout_seconds:g} s")
+        elif isinstance(error, MessageError):
+            self.end(str(error))
+        elif isinstance(error, OSError | EOFError):
+            self.end(f"the connection to the {self._peer} was lost", tell_peer="a stream of the connection was lost")
+        else:
+            self.end(f"{type(error).__name__}: {error}")
+
+    def _queue_frame(self, kind: Kind, body: bytes) -> None:
+        self._frames.append((kind, body))
+        self._has_frame.notify()
+
+    def _write_control(self) -> None:
+        kind = Kind.STATUS
+        while kind is not Kind.BYE:
+            with self._lock:
+                self._has_frame.wait_for(
+                    lambda: self._frames or self._is_status_due, tick_seconds(self._timeout_seconds)
+                )
+                if self._frames and not self._is_status_due:
+                    kind, body = self._frames.popleft()
+                else:
+                    self._is_status_due = False
+                    counts = (self._num_messages_delivered, self._num_payloads_delivered, self._num_bytes_released)
+                    kind, body = Kind.STATUS, STATUS.pack(*counts)
+            self._control.write(CONTROL_HEADER.pack(kind, len(body)) + body)
+
+    def _read_control(self) -> None:
+        try:
+            while True:
+                kind, size = CONTROL_HEADER.unpack(self._control.read_header(CONTROL_HEADER.size))
+                if size > _MAX_SIZES.get(kind, -1) or (kind == Kind.STATUS and size != STATUS.size):
+                    raise StreamError(f"invalid control frame of kind {kind} with {size} bytes")
+                body = self._control.read(size)
+                if kind == Kind.BYE:
+                    self.end("".join(filter(str.isprintable, body.decode(errors="replace"))))
+                    break
+                self._handle(kind, body)
+        except (OSError, EOFError) as error:
+            self._fail(error)
+        self._peer_closed.set()  # after any other error, the peer is alive and gets time to read the reason
+
+    def _handle(self, kind: int, body: bytearray) -> None:
+        if kind == Kind.READY:
+            if self.on_peer_ready is None:
+                raise StreamError("unexpected READY frame")
+            self.on_peer_ready()
+        elif kind == Kind.MESSAGE:
+            if self.on_peer_ready is not None:
+                raise StreamError("a message arrived before the READY frame")
+            self._deliver(Arrival(_parse(body), None, lambda: None, len(body)))
+        with self._lock:
+            if kind == Kind.MESSAGE:
+                self._num_messages_delivered += 1
+            elif kind == Kind.READY:
+                self.on_peer_ready = None
+            elif kind == Kind.STATUS_REQUEST:
+                self._request_status()
+            else:
+                self._num_messages_acknowledged, num_payloads, self._num_bytes_peer_released = STATUS.unpack(body)
+                if not 0 <= num_payloads - self._num_payloads_acknowledged <= len(self._unacknowledged):
+                    raise StreamError("the acknowledgement does not match the payloads that were sent")
+                for _ in range(num_payloads - self._num_payloads_acknowledged):
+                    self._unacknowledged.popleft()
+                self._num_payloads_acknowledged = num_payloads
+                if self._payloads:
+                    self._has_payload.notify()
+            self._progress.notify_all()
+
+    def _request_status(self) -> None:
+        self._is_status_due = True
+        self._has_frame.notify()
+
+    def _write_payloads(self) -> None:
+        def may_start() -> bool:
+            return bool(self._payloads) and self._num_bytes_started - self._num_bytes_peer_released < MAX_HELD_BYTES
+
+        while True:
+            with self._lock:
+                self._has_payload.wait_for(lambda: self._reason is not None or may_start())
+                if self._reason is not None:
+                    return
+                text, payload, num_messages_before = self._payloads.popleft()
+                self._num_bytes_started += len(payload)
+            self.stripe.send(PAYLOAD_HEADER.pack(len(text), len(payload), num_messages_before))
+            self.stripe.send(text)
+            self.stripe.send(payload)
+            del payload
+
+    def _read_payloads(self) -> None:
+        try:
+            while self._reason is None:
+                self._read_payload()
+        except EOFError:
+            pass  # the stripe reports the cause
+
+    def _read_payload(self) -> None:
+        text_size, size, num_messages_before = PAYLOAD_HEADER.unpack(self._gather(PAYLOAD_HEADER.size).numpy())
+        if text_size > MAX_FRAME_BYTES or size > MAX_PAYLOAD_BYTES:
+            raise StreamError(f"a message of {text_size} bytes with a payload of {size} bytes is too large")
+        with self._lock:
+            if self._num_bytes_received - self._num_bytes_released >= MAX_HELD_BYTES:
+                raise StreamError("a payload arrived although the receiver's memory is full")
+            self._num_bytes_received += size
+        document = _parse(self._gather(text_size).numpy().tobytes())
+        payload = self._gather(size)
+        with self._lock:  # control messages may overtake payloads, but not the reverse
+            while self._reason is None and (self.on_peer_ready or self._num_messages_delivered < num_messages_before):
+                self._progress.wait()
+            if self._reason is not None:
+                return
+        self._deliver(Arrival(document, payload, partial(self._release, size), text_size))
+        with self._lock:
+            self._num_payloads_delivered += 1
+            self._request_status()
+
+    def _gather(self, size: int) -> Tensor:
+        """Receive `size` bytes from the stripe. A large buffer takes memory only as they arrive."""
+        buffer = new_buffer(size, torch.uint8)
+        missing = buffer.numpy()
+        while len(missing):
+            chunk = np.frombuffer(self.stripe.receive(), dtype=np.uint8)
+            if len(chunk) > len(missing):
+                raise StreamError("a chunk extends beyond its frame")
+            missing[: len(chunk)] = chunk  # NumPy copies without the GIL
+            missing = missing[len(chunk) :]
+        return buffer
+
+    def _release(self, size: int) -> None:
+        with self._lock:
+            self._num_bytes_released += size
+            self._request_status()
+
+
+def _parse(text: bytes | bytearray) -> Any:
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError):
+        raise StreamError("a message is not valid JSON") from None

@@ -1,0 +1,181 @@
+"""Accepts and authenticates connections on the syncer's port. It does not import torch."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+import ssl
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from hf_diloco.errors import AuthenticationError, MessageError
+from hf_diloco.links.port import handshake, tls
+from hf_diloco.links.port.inquiry import answer
+from hf_diloco.links.port.relay import OUT_OF_FILES
+from hf_diloco.links.port.stream import shut_down
+from hf_diloco.links.port.stripe import limit_unsent_bytes, num_streams_for
+
+logger = logging.getLogger(__name__)
+
+_MAX_UNAUTHENTICATED = 64
+_HANDSHAKE_SECONDS = 5.0
+_POLL_SECONDS = 1.0
+_WARNING_INTERVAL_SECONDS = 1.0
+_MAX_INCOMPATIBLE_HOSTS = 1024
+
+# Receives an authenticated socket, its kind, its request and the peer's IP address. The socket is closed afterwards.
+Route = Callable[[socket.socket, bytes, dict[str, Any], str], None]
+
+
+class Acceptor:
+    """Serves each connection in a thread. It answers inquiries itself and passes the rest to `route`.
+
+    Args:
+        listener: The listening socket.
+        secret: The secret part of the auth token.
+        certificate: The file with the TLS key and certificate. None disables TLS.
+        status: The run's status file, for inquiries.
+        timeout_seconds: The run's heartbeat timeout.
+        route: Serves an authenticated control or data connection until it ends.
+    """
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        secret: str,
+        certificate: Path | None,
+        status: Path | None,
+        timeout_seconds: float,
+        route: Route,
+    ) -> None:
+        self._listener = listener
+        self._secret = secret
+        self._tls = tls.server_context(certificate) if certificate else None
+        self._status = status
+        self._timeout_seconds = timeout_seconds
+        self._route = route
+        self._lock = threading.Lock()
+        self._sockets: dict[threading.Thread, socket.socket] = {}
+        self._unauthenticated: dict[threading.Thread, float] = {}  # with the time of arrival, oldest first
+        self._is_closed = False
+        self._last_warning = -_WARNING_INTERVAL_SECONDS
+        self._num_suppressed = 0
+        self._incompatible_hosts: deque[str] = deque(maxlen=_MAX_INCOMPATIBLE_HOSTS)  # already reported
+        listener.settimeout(_POLL_SECONDS)
+        self._thread = threading.Thread(target=self._accept, name="hf-diloco-listener", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop accepting, interrupt the remaining connections and wait for their threads."""
+        self._is_closed = True
+        shut_down(self._listener)
+        self._thread.join()
+        with self._lock:
+            threads = list(self._sockets)
+            for sock in self._sockets.values():
+                shut_down(sock)
+        for thread in threads:
+            thread.join()
+
+    def _accept(self) -> None:
+        while not self._is_closed:
+            self._evict()
+            try:
+                sock, address = self._listener.accept()
+            except TimeoutError:
+                continue
+            except OSError as error:  # out of descriptors, or the peer has already disconnected
+                self._warn_if_out_of_files(error)
+                time.sleep(0.05)
+                continue
+            thread = threading.Thread(target=self._serve, args=(sock, *address[:2]), daemon=True)
+            with self._lock:
+                try:
+                    thread.start()
+                except RuntimeError:  # out of threads
+                    sock.close()
+                else:
+                    self._sockets[thread] = sock
+                    self._unauthenticated[thread] = time.monotonic()
+
+    def _evict(self) -> None:
+        """End the unauthenticated connections that are too old or too many, oldest first."""
+        with self._lock:
+            expired = time.monotonic() - _HANDSHAKE_SECONDS
+            for thread, arrived in list(self._unauthenticated.items()):
+                if arrived > expired and len(self._unauthenticated) <= _MAX_UNAUTHENTICATED:
+                    break
+                del self._unauthenticated[thread]
+                shut_down(self._sockets[thread])
+            self._sockets = {thread: sock for thread, sock in self._sockets.items() if thread.is_alive()}
+
+    def _serve(self, sock: socket.socket, peer: str, port: int) -> None:
+        where = handshake.join_address(peer, port)
+        thread = threading.current_thread()
+        try:
+            try:
+                sock.settimeout(_HANDSHAKE_SECONDS)
+                handshake.keep_alive(sock, self._timeout_seconds)
+                if tls.speaks_tls(sock):
+                    sock = self._wrap(sock)
+                    sock.do_handshake()
+                may_speak = self._tls is None or isinstance(sock, ssl.SSLSocket) or tls.is_loopback(peer)
+                kind, request = handshake.welcome(sock, self._secret, may_speak=may_speak)
+            finally:
+                with self._lock:
+                    self._unauthenticated.pop(thread, None)
+            if num_streams_for(handshake.round_trip_of(request)) > 1:
+                limit_unsent_bytes(sock)
+            if kind == handshake.INQUIRY:
+                answer(sock, request, self._status)
+            else:
+                self._route(sock, kind, request, peer)
+        except AuthenticationError:
+            self._warn("Rejected a learner at %s: wrong token", where)
+        except handshake.IncompatiblePeerError as error:
+            self._report_incompatible(peer, error)
+        except (OSError, EOFError, MessageError, TypeError, ValueError, OverflowError, RuntimeError) as error:
+            self._warn_if_out_of_files(error)
+            logger.info("The connection from %s ended: %s", where, error)
+        finally:
+            with contextlib.suppress(OSError):
+                sock.close()
+
+    def _wrap(self, sock: socket.socket) -> ssl.SSLSocket:
+        if self._tls is None:
+            raise MessageError("the client uses TLS, which is disabled on this syncer (--no-tls)")
+        with self._lock:  # the wrapper takes over the descriptor, and eviction must not miss it
+            secured = self._tls.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
+            self._sockets[threading.current_thread()] = secured
+        return secured
+
+    def _report_incompatible(self, host: str, error: handshake.IncompatiblePeerError) -> None:
+        """Warn once per host, however often a scheduler restarts the learner."""
+        with self._lock:
+            if host in self._incompatible_hosts:
+                return
+            self._incompatible_hosts.append(host)
+        logger.warning("Rejected a learner at %s: %s", host, error)
+
+    def _warn_if_out_of_files(self, error: Exception) -> None:
+        if isinstance(error, OSError) and error.errno in OUT_OF_FILES:
+            self._warn("Cannot accept more connections: %s. Raise the open-file limit (ulimit -n).", error)
+
+    def _warn(self, text: str, *args: object) -> None:
+        """Log at most one warning per second, so that unauthenticated clients cannot fill the log."""
+        now = time.monotonic()
+        with self._lock:
+            if now - self._last_warning < _WARNING_INTERVAL_SECONDS:
+                self._num_suppressed += 1
+                return
+            suffix = f" ({self._num_suppressed} earlier warnings suppressed)" if self._num_suppressed else ""
+            self._num_suppressed = 0
+            self._last_warning = now
+        logger.warning(text + suffix, *args)

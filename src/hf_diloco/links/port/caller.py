@@ -1,0 +1,89 @@
+"""Opens the control and data sockets of one connection to the syncer, for either transport."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from typing import Any
+
+from hf_diloco.errors import MessageError
+from hf_diloco.links.host.loop import DEFAULT_TIMEOUT_SECONDS
+from hf_diloco.links.port import handshake
+from hf_diloco.links.port.stripe import limit_unsent_bytes, num_streams_for
+from hf_diloco.links.transports import Destination
+
+_ADMISSION_SECONDS = 30.0  # the syncer may be busy
+_MAX_HANDSHAKE_SECONDS = 8.0
+_MAX_TIMEOUT_SECONDS = 86_400.0
+
+
+class Caller:
+    """The learner's side of the handshakes. Its methods raise what `handshake.connect` raises.
+
+    Args:
+        destination: The syncer and the learner's identity.
+        transport: "rpc" or "direct".
+        on_socket: Sees each new socket before it connects.
+    """
+
+    def __init__(
+        self, destination: Destination, transport: str, on_socket: Callable[[socket.socket], None] | None = None
+    ) -> None:
+        self._destination = destination
+        self._transport = transport
+        self._on_socket = on_socket
+        self._host = destination.host
+        self.timeout_seconds = DEFAULT_TIMEOUT_SECONDS
+        self.round_trip_seconds = 0.0
+        self.token = ""
+
+    def request_admission(self) -> tuple[socket.socket, dict[str, Any]]:
+        """Open the control socket and measure the round trip. Return the socket and the syncer's decision."""
+        control, measured = self._connect(handshake.CONTROL)
+        try:
+            self.round_trip_seconds = self._destination.round_trip_seconds or measured
+            request = {**self._destination.identity, "host_key": handshake.host_key()}
+            handshake.send_document(control, self._request(request))
+            control.settimeout(_ADMISSION_SECONDS)
+            answer = handshake.receive_document(control)
+            control.settimeout(None)
+            self.timeout_seconds = min(max(0.1, float(answer["timeout"])), _MAX_TIMEOUT_SECONDS)
+            self.token = str(answer.get("token"))
+            handshake.keep_alive(control, self.timeout_seconds)
+            self._host = control.getpeername()[0]  # data takes the same route, without resolving the name again
+        except BaseException:
+            control.close()
+            raise
+        return control, answer
+
+    def open_data(self, **request: Any) -> socket.socket:
+        """Open a data socket, without waiting for the syncer to confirm it."""
+        sock, _ = self._connect(handshake.DATA)
+        try:
+            handshake.send_document(sock, self._request({"token": self.token, **request}))
+            handshake.keep_alive(sock, self.timeout_seconds)
+            if num_streams_for(self.round_trip_seconds) > 1:
+                limit_unsent_bytes(sock)
+        except BaseException:
+            sock.close()
+            raise
+        return sock
+
+    def open_stream(self, **request: Any) -> socket.socket:
+        """Open a data socket for a stripe. The syncer confirms it, because losing it later fails the stripe."""
+        sock = self.open_data(**request)
+        try:
+            if refusal := handshake.receive_document(sock).get("refused"):
+                raise MessageError(str(refusal))
+        except BaseException:
+            sock.close()
+            raise
+        return sock
+
+    def _request(self, fields: dict[str, Any]) -> dict[str, Any]:
+        return {**fields, "transport": self._transport, "round_trip": self.round_trip_seconds}
+
+    def _connect(self, kind: bytes) -> tuple[socket.socket, float]:
+        timeout = min(max(2.0, self.timeout_seconds), _MAX_HANDSHAKE_SECONDS)
+        destination = self._destination
+        return handshake.authenticate(self._host, destination.port, destination.token, kind, timeout, self._on_socket)

@@ -1,0 +1,113 @@
+"""A TCP or TLS socket that one thread reads while another writes."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import socket
+import ssl
+import threading
+import weakref
+
+from hf_diloco.errors import MessageError
+
+_open_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+
+
+class StreamError(MessageError):
+    """A stream stalled, ended inside a frame, or carried an invalid frame."""
+
+
+class Stream:
+    """Blocking reads and writes on a socket.
+
+    OpenSSL must not be called for one socket by two threads at once. The socket is therefore non-blocking, every call
+    holds a lock, and waiting happens outside the lock.
+
+    Args:
+        sock: An authenticated socket, which the stream takes over.
+        timeout_seconds: How long a read may wait for the next byte.
+    """
+
+    def __init__(self, sock: socket.socket, timeout_seconds: float) -> None:
+        sock.setblocking(False)
+        _open_sockets.add(sock)
+        self._sock = sock
+        self._timeout_seconds = timeout_seconds
+        self._lock = threading.Lock()
+
+    def read_header(self, size: int) -> bytearray:
+        """Read the start of a frame. Raises `EOFError` if the stream has ended, otherwise like `read`."""
+        return self._read(size, may_end=True)
+
+    def read(self, size: int) -> bytearray:
+        """Read exactly `size` bytes. The caller must have bounded `size`.
+
+        Raises:
+            TimeoutError: No byte arrived within the timeout.
+            StreamError: The stream ended.
+            OSError: The socket failed.
+        """
+        return self._read(size, may_end=False)
+
+    def _read(self, size: int, *, may_end: bool) -> bytearray:
+        data = bytearray(size)
+        missing = memoryview(data)
+        while missing:
+            try:
+                with self._lock:
+                    count = self._sock.recv_into(missing)
+            except (BlockingIOError, ssl.SSLWantReadError):
+                self._wait(select.POLLIN, self._timeout_seconds)
+                continue
+            except ssl.SSLWantWriteError:
+                self._wait(select.POLLOUT, self._timeout_seconds)
+                continue
+            if not count and may_end and len(missing) == size:
+                raise EOFError
+            if not count:
+                raise StreamError(f"a stream ended in the middle of a frame ({size - len(missing)} of {size} bytes)")
+            missing = missing[count:]
+        return data
+
+    def write(self, data: bytes | memoryview) -> None:
+        """Write all of `data`. Only `shut_down` or a failure of the socket (`OSError`) interrupts it."""
+        rest = memoryview(data)
+        while rest:
+            try:
+                with self._lock:
+                    rest = rest[self._sock.send(rest) :]
+            except (BlockingIOError, ssl.SSLWantWriteError):
+                self._wait(select.POLLOUT, None)
+            except ssl.SSLWantReadError:
+                self._wait(select.POLLIN, None)
+
+    def _wait(self, event: int, timeout_seconds: float | None) -> None:
+        poll = select.poll()
+        poll.register(self._sock, event)
+        if not poll.poll(None if timeout_seconds is None else 1000 * timeout_seconds):
+            raise TimeoutError
+
+    def shut_down(self) -> None:
+        """Interrupt the threads that use the stream."""
+        shut_down(self._sock)
+
+    def close(self) -> None:
+        """Free the socket, once no thread uses it."""
+        self._sock.close()
+
+
+def shut_down(sock: socket.socket) -> None:
+    """End the TCP connection, whatever TLS is doing. The thread that uses the socket closes it."""
+    with contextlib.suppress(OSError):
+        socket.socket.shutdown(sock, socket.SHUT_RDWR)
+
+
+def _close_inherited_sockets() -> None:
+    """Keep a DataLoader worker from holding the connection open after its trainer was killed."""
+    for sock in list(_open_sockets):
+        sock.close()
+
+
+os.register_at_fork(after_in_child=_close_inherited_sockets)

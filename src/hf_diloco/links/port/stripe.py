@@ -1,0 +1,236 @@
+"""One ordered sequence of bytes, striped over several streams.
+
+A TCP stream carries at most one send buffer per round trip, and containers cannot raise the buffer limit. A stripe cuts
+the bytes into numbered chunks, gives each to the first stream that is free, and restores their order at the other end.
+An idle stream carries empty chunks, so that a stall is noticed even if it affects only one stream.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import random
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.links.host.loop import tick_seconds
+from hf_diloco.links.port.stream import Stream, StreamError
+
+MAX_STREAMS = 16
+CHUNK_BYTES = 256 << 10
+STREAM_WINDOW_BYTES = 2_750_000  # measured per round trip, with Linux's default send buffer limit of 4 MiB
+CHUNK_HEADER = struct.Struct("!QI")  # number, size
+_MAX_CHUNKS_AHEAD = 64  # bounds the memory for reordering
+_ROUND_TRIP_SECONDS_PER_STREAM = 0.0125
+_BYTES_IN_FLIGHT_PER_STREAM = 512 << 10
+_RATE_WINDOW_ROUND_TRIPS = 15  # longer than TCP's slow start
+_MAX_PARALLEL_DIALS = 8  # the listener limits unauthenticated connections
+_NUM_DIAL_ATTEMPTS = 3
+
+
+def num_streams_for(round_trip_seconds: float) -> int:
+    """Return the number of streams for a path: one nearby, and one more for every 12.5 ms of round trip."""
+    return min(max(math.ceil(round_trip_seconds / _ROUND_TRIP_SECONDS_PER_STREAM), 1), MAX_STREAMS)
+
+
+def limit_unsent_bytes(sock: socket.socket) -> None:
+    """Keep the kernel from queuing chunks on a slow stream while other streams are free."""
+    with contextlib.suppress(OSError, AttributeError):  # some kernels lack the option
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, CHUNK_BYTES)
+
+
+class Stripe:
+    """A duplex sequence of bytes. One thread may call `send` while another calls `receive`.
+
+    The failure of any stream fails the whole stripe. Its owner must then call `close`.
+
+    Args:
+        round_trip_seconds: The round trip of the path.
+        timeout_seconds: The run's heartbeat timeout. A stream may be silent for twice as long.
+        on_failure: Called once, from any thread, with the first error. It must not block.
+    """
+
+    def __init__(
+        self, round_trip_seconds: float, timeout_seconds: float, on_failure: Callable[[Exception], None]
+    ) -> None:
+        self._round_trip_seconds = round_trip_seconds
+        self._keepalive_seconds = tick_seconds(timeout_seconds)
+        self._stall_seconds = 2 * timeout_seconds
+        self._on_failure = on_failure
+        self._lock = threading.Lock()
+        self._has_unsent = threading.Condition(self._lock)
+        self._all_sent = threading.Condition(self._lock)
+        self._has_next = threading.Condition(self._lock)
+        self._has_room = threading.Condition(self._lock)
+        self._streams: list[Stream] = []
+        self._threads: list[threading.Thread] = []
+        self._is_over = False
+        self._closed = threading.Event()
+        self._unsent = memoryview(b"")
+        self._num_sent = self._num_received = 0
+        self._arrived: dict[int, bytearray] = {}
+        self.num_active = MAX_STREAMS  # further streams carry only keepalives
+        self._busy_since = self._busy_seconds = 0.0
+        self._busy_bytes = 0
+
+    @property
+    def num_streams(self) -> int:
+        return len(self._streams)
+
+    def add(self, sock: socket.socket) -> None:
+        """Take over an authenticated socket. Raises `StreamError` if the stripe is closed or full."""
+        with self._lock:
+            if self._is_over or len(self._streams) == MAX_STREAMS:
+                sock.close()
+                raise StreamError("the connection has ended or has too many streams")
+            stream = Stream(sock, self._stall_seconds)
+            self._streams.append(stream)
+            for work in (self._write, self._read):
+                arguments = (work, stream, len(self._streams) - 1)
+                thread = threading.Thread(target=self._run, args=arguments, name="hf-diloco-stream", daemon=True)
+                thread.start()
+                self._threads.append(thread)
+
+    def widen(self, dial: Callable[[], socket.socket]) -> None:
+        """Add the streams that the round trip calls for. The stripe does without those that cannot be opened."""
+
+        def add_stream(_index: int) -> None:
+            for _ in range(_NUM_DIAL_ATTEMPTS):
+                if self._is_over:
+                    return
+                try:
+                    return self.add(dial())
+                except (OSError, EOFError, DiLoCoError):  # the listener sheds load when many learners reconnect
+                    time.sleep(random.uniform(0.0, min(4 * self._round_trip_seconds, 1.0)))
+
+        with ThreadPoolExecutor(_MAX_PARALLEL_DIALS) as pool:
+            list(pool.map(add_stream, range(self.num_streams, num_streams_for(self._round_trip_seconds))))
+
+    def send(self, data: bytes | memoryview) -> None:
+        """Wait until the streams have taken all of `data`, which must not change afterwards.
+
+        Raises:
+            EOFError: The stripe has failed or was closed.
+        """
+        with self._lock:
+            self._unsent = memoryview(data)
+            self._busy_since = time.monotonic()
+            self._has_unsent.notify_all()
+            self._all_sent.wait_for(lambda: self._is_over or not self._unsent)
+            if self._is_over:
+                raise EOFError
+
+    def receive(self) -> bytearray:
+        """Wait for the next chunk. A chunk never spans two calls of `send`.
+
+        Raises:
+            EOFError: The stripe has failed or was closed.
+        """
+        with self._lock:
+            self._has_next.wait_for(lambda: self._is_over or self._num_received in self._arrived)
+            if self._num_received not in self._arrived:
+                raise EOFError
+            self._num_received += 1
+            self._has_room.notify_all()
+            return self._arrived.pop(self._num_received - 1)
+
+    def shut_down(self) -> bool:
+        """Interrupt all streams and waiting calls. Return whether the stripe was still open."""
+        with self._lock:
+            if self._is_over:
+                return False
+            self._is_over = True
+            for condition in (self._has_unsent, self._all_sent, self._has_next, self._has_room):
+                condition.notify_all()
+            for stream in self._streams:
+                stream.shut_down()
+            return True
+
+    def close(self) -> None:
+        """Shut down, wait for the threads and free the sockets."""
+        self.shut_down()
+        for thread in self._threads:
+            thread.join()
+        for stream in self._streams:
+            stream.close()
+        self._unsent = memoryview(b"")
+        self._arrived.clear()
+        self._closed.set()
+
+    def wait_closed(self) -> None:
+        """Wait until the owner has closed the stripe."""
+        self._closed.wait()
+
+    def _run(self, work: Callable[[Stream, int], None], stream: Stream, index: int) -> None:
+        try:
+            work(stream, index)
+        except Exception as error:
+            stalled = StreamError(f"data stream {index} stalled for {self._stall_seconds:g} s")
+            if self.shut_down():
+                self._on_failure(stalled if isinstance(error, TimeoutError) else error)
+
+    def _write(self, stream: Stream, index: int) -> None:
+        def may_send() -> bool:
+            return self._is_over or (bool(self._unsent) and index < self.num_active)
+
+        while True:
+            with self._lock:
+                has_work = self._has_unsent.wait_for(may_send, self._keepalive_seconds)
+                if self._is_over:
+                    return
+                number = self._num_sent
+                chunk = self._take_chunk() if has_work else memoryview(b"")
+            stream.write(CHUNK_HEADER.pack(number, len(chunk)))
+            stream.write(chunk)
+            del chunk  # it keeps the whole payload in memory
+
+    def _take_chunk(self) -> memoryview:
+        chunk = self._unsent[:CHUNK_BYTES]
+        self._unsent = self._unsent[CHUNK_BYTES:] or memoryview(b"")
+        self._num_sent += 1
+        self._adapt(len(chunk))
+        if not self._unsent:
+            self._all_sent.notify()
+        return chunk
+
+    def _adapt(self, num_bytes: int) -> None:
+        """Use only as many streams as the rate needs. On a slow link, more would only lengthen its queue."""
+        now = time.monotonic()
+        self._busy_seconds += now - self._busy_since
+        self._busy_since = now
+        self._busy_bytes += num_bytes
+        if self._busy_seconds > _RATE_WINDOW_ROUND_TRIPS * self._round_trip_seconds:
+            in_flight = self._busy_bytes / self._busy_seconds * self._round_trip_seconds
+            self.num_active = max(math.ceil(in_flight / _BYTES_IN_FLIGHT_PER_STREAM), 1)
+            self._busy_seconds = self._busy_bytes = 0
+            self._has_unsent.notify_all()
+
+    def _read(self, stream: Stream, _index: int) -> None:
+        while True:
+            number, size = CHUNK_HEADER.unpack(stream.read_header(CHUNK_HEADER.size))
+            if size > CHUNK_BYTES:
+                raise StreamError(f"a chunk has {size} bytes; at most {CHUNK_BYTES} are allowed")
+            if size:
+                self._wait_for_room(number)
+                self._store(number, stream.read(size))
+
+    def _wait_for_room(self, number: int) -> None:
+        with self._lock:
+            while not self._is_over and number >= self._num_received + _MAX_CHUNKS_AHEAD:
+                if not self._has_room.wait(2 * self._stall_seconds):  # a stalled stream reports itself sooner
+                    raise StreamError(f"chunk {number} arrived, but chunk {self._num_received} is still outstanding")
+            if self._is_over:
+                raise EOFError
+
+    def _store(self, number: int, chunk: bytearray) -> None:
+        with self._lock:
+            if number < self._num_received or number in self._arrived:
+                raise StreamError(f"chunk {number} arrived twice")
+            self._arrived[number] = chunk
+            if number == self._num_received:
+                self._has_next.notify()

@@ -1,0 +1,40 @@
+"""Relays a local TCP connection over a stripe. RPC uses it in place of `relay` on long-distance paths."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+
+from hf_diloco.links.port.stream import shut_down
+from hf_diloco.links.port.stripe import CHUNK_BYTES, Stripe
+
+
+class Tunnel:
+    """Copies bytes both ways between a local socket and a stripe."""
+
+    def __init__(self, local: socket.socket, stripe: Stripe) -> None:
+        local.settimeout(None)
+        local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._local = local
+        self.stripe = stripe
+        self.num_bytes_sent = 0
+
+    def run(self) -> None:
+        """Relay until either side ends, then close both."""
+        sender = threading.Thread(target=self._send, daemon=True)
+        with self._local, contextlib.closing(self.stripe):
+            sender.start()
+            with contextlib.suppress(OSError, EOFError):
+                while True:
+                    self._local.sendall(self.stripe.receive())
+            self.stripe.shut_down()
+            shut_down(self._local)
+            sender.join()
+
+    def _send(self) -> None:
+        with contextlib.suppress(OSError, EOFError):
+            while data := self._local.recv(CHUNK_BYTES):
+                self.num_bytes_sent += len(data)
+                self.stripe.send(data)
+        self.stripe.shut_down()
