@@ -82,6 +82,7 @@ COMMANDS: dict[str, dict[str, Any]] = {
     "chaos": _ENDS_WITH_SCRIPT,
     "guard": {"no_args_is_help": True, **_ENDS_WITH_SCRIPT},
 }
+_HAVE_CONNECTIONS = ("launch", "join", "syncer", "shard", "doctor", "replay", "chaos")
 
 
 def make_app(*names: str) -> typer.Typer:
@@ -98,6 +99,10 @@ def make_app(*names: str) -> typer.Typer:
     for name in names or COMMANDS:
         settings: dict[str, Any] = {"cls": _Command, **COMMANDS[name]}
         command = getattr(importlib.import_module(f"hf_diloco.cli.{name}"), name)
+        if name in _HAVE_CONNECTIONS:
+            from hf_diloco.cli.options import with_transport  # `guard` must stay small
+
+            command = with_transport(command)
         app.command(short_help=(command.__doc__ or "").partition("\n")[0], **settings)(command)
     return app
 

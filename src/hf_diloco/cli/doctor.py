@@ -18,6 +18,7 @@ import hf_diloco
 from hf_diloco.config import DiLoCoPlugin, split_address
 from hf_diloco.errors import DiLoCoError, LearnerRefusedError
 from hf_diloco.links.port.inquiry import ask
+from hf_diloco.links.port.speed_test import measure
 from hf_diloco.links.port.token import read_token
 from hf_diloco.monitoring.formatting import network_of_learner
 from hf_diloco.syncer.disk.status_file import Status, as_status
@@ -38,8 +39,11 @@ def doctor(
 ) -> None:
     """Check that this machine can join the run at HOST:PORT, and suggest a fix for each problem.
 
-    Checks the network, auth token, versions, clock and free space, and transfers a test payload over RPC on this
+    Checks the network, auth token, versions, clock and free space, and transfers a test payload on this
     machine. Set HF_DILOCO_TOKEN_FILE to the run's auth token file. Exits with code 1 if a check fails.
+
+    With HOST:PORT, it also measures the round trip and the throughput, for at most 4 s in each direction, and prints
+    the matching `hf-diloco plan` command.
 
     On each GPU, it also reads, transfers and applies a fragment, and compares the result with the CPU's.
     """
@@ -62,7 +66,6 @@ def _network(address: str) -> Iterator[Finding]:
         yield "name", f"{host}: {error}", "Give the syncer's IP address instead."
         return
     yield "name", f"{host} is {ip}", ""
-    began = time.monotonic()
     try:
         socket.create_connection((host, port), timeout=_TIMEOUT_SECONDS).close()
     except ConnectionRefusedError:
@@ -72,15 +75,14 @@ def _network(address: str) -> Iterator[Finding]:
     except OSError as error:
         yield "port", f"port {port} of {ip}: {error}", "Open it in the firewall of the syncer's machine."
         return
-    yield "port", f"{port} is open; {1000 * (time.monotonic() - began):.1f} ms round trip", ""
+    yield "port", f"{port} is open", ""
     try:
         token = read_token(plugin.read_token())
     except DiLoCoError as error:
         yield "token", "no usable auth token", str(error)
         return
     try:
-        values, up, down = ask(host, port, token, _TIMEOUT_SECONDS, megabytes=_MEGABYTES)
-        status = as_status(values)
+        status = as_status(ask(host, port, token, _TIMEOUT_SECONDS).status)
     except LearnerRefusedError as error:
         yield "version", "incompatible", str(error)
         return
@@ -94,7 +96,20 @@ def _network(address: str) -> Iterator[Finding]:
     yield "version", f"hf-diloco {ours} here, {theirs} on the syncer", remedy
     if status.time is not None:
         yield _clock(time.time() - status.time)
-    yield _bandwidth(status, (_MEGABYTES << 20) / up, (_MEGABYTES << 20) / down)
+    try:
+        speed = measure(host, port, token, _TIMEOUT_SECONDS)
+    except (DiLoCoError, OSError, EOFError) as error:
+        yield "bandwidth", f"the measurement failed: {error}", "Check the network, and that the syncer still runs."
+        return
+    milliseconds = f"{1000 * speed.round_trip_seconds:.1f}"
+    yield (
+        "latency",
+        f"{milliseconds} ms round trip; payloads use {speed.num_streams} stream{'s' * (speed.num_streams > 1)}",
+        "",
+    )
+    yield _bandwidth(status, speed.up_bytes_per_second, speed.down_bytes_per_second)
+    mbps = 8e-6 * min(speed.up_bytes_per_second, speed.down_bytes_per_second)
+    yield "plan", f"hf-diloco plan MODEL --bandwidth-mbps {float(f'{mbps:.3g}'):g} --round-trip-ms {milliseconds}", ""
 
 
 def _clock(ahead_seconds: float) -> Finding:
@@ -120,10 +135,11 @@ def _transfer() -> Finding:
     try:
         from hf_diloco.links.loopback_check import check_transfer  # imports torch
 
-        check_transfer(_MEGABYTES << 20)
+        transport = check_transfer(_MEGABYTES << 20)
     except Exception as error:  # an unusual platform can fail in any way, and that is the finding
-        return "transfer", "RPC does not work on this machine", f"{type(error).__name__}: {error}"
-    return "transfer", f"{_MEGABYTES} MiB sent and received over RPC on this machine", ""
+        return "transfer", "a test payload cannot be sent on this machine", f"{type(error).__name__}: {error}"
+    name = "the direct transport" if transport == "direct" else "RPC"
+    return "transfer", f"{_MEGABYTES} MiB sent and received over {name} on this machine", ""
 
 
 def _machine() -> Iterator[Finding]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
+import os
 import typing
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Annotated, Any
 
 import typer
 
+from hf_diloco.config import TRANSPORT_VARIABLE, choose_transport
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.launcher.commands import as_flags as as_flags
 
@@ -141,6 +143,36 @@ def with_settings(command: Command) -> Command:
     return with_flags(SyncerConfig, "settings", _SYNCHRONIZATION)(command)
 
 
+def with_transport(command: Command) -> Command:
+    """Add `--transport`. It sets `HF_DILOCO_TRANSPORT`, which the command and the processes that it starts read."""
+    option = typer.Option(
+        metavar="auto|rpc|direct",
+        show_default=f"{TRANSPORT_VARIABLE}, or auto",
+        help="How messages travel. auto uses torch.distributed.rpc if it works on both ends, and otherwise direct.",
+        rich_help_panel=NETWORK,
+    )
+
+    @functools.wraps(command)
+    def wrapped(transport: str | None, **given: Any) -> None:
+        choose_transport(transport)
+        if transport:
+            os.environ[TRANSPORT_VARIABLE] = transport
+        command(**given)
+
+    own = inspect.signature(command, eval_str=True).parameters.values()
+    annotation = Annotated[str | None, option]
+    flag = inspect.Parameter("transport", inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+    return _with_parameters(wrapped, [*own, flag])
+
+
+def _with_parameters(command: Command, parameters: list[inspect.Parameter]) -> Command:
+    """Make Typer see these parameters."""
+    keywords = [item.replace(kind=inspect.Parameter.KEYWORD_ONLY) for item in parameters]
+    command.__signature__ = inspect.Signature(keywords)  # type: ignore[attr-defined]
+    command.__annotations__ = {item.name: item.annotation for item in parameters}
+    return command
+
+
 def with_flags(config: type, argument: str, panel: str, kind: type | None = None) -> Callable[[Command], Command]:
     """Add an option for each field of a dataclass. The command receives the given ones as a dict.
 
@@ -170,10 +202,7 @@ def with_flags(config: type, argument: str, panel: str, kind: type | None = None
             values = {flag.name: given.pop(flag.name) for flag in flags}
             command(**given, **{argument: {name: value for name, value in values.items() if value is not None}})
 
-        parameters = [item.replace(kind=inspect.Parameter.KEYWORD_ONLY) for item in own] + flags
-        wrapped.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-        wrapped.__annotations__ = {item.name: item.annotation for item in parameters}
-        return wrapped
+        return _with_parameters(wrapped, own + flags)
 
     return add
 

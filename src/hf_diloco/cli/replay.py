@@ -48,7 +48,7 @@ def replay(
     if not source.has_run:
         raise ConfigError(f"{recorded} is not a run directory: it has no event tape ({source.tape.name}).")
 
-    from hf_diloco.links.syncer_end import RpcSyncerLinks  # these load torch, which takes seconds
+    from hf_diloco.links.syncer_end import NetworkSyncerLinks  # these load torch, which takes seconds
     from hf_diloco.simulate.recording import Recording
     from hf_diloco.simulate.replay import Replay
     from hf_diloco.syncer.export import export_model
@@ -62,7 +62,7 @@ def replay(
     if directory.has_run:
         raise ConfigError(f"{directory.path} already holds a run. To keep its model, choose another --run-dir.")
     directory.claim()
-    links = RpcSyncerLinks("127.0.0.1", 0, directory.read_or_make_token(tls=False))
+    links = NetworkSyncerLinks("127.0.0.1", 0, directory.read_or_make_token(tls=False))
     learners = _Learners(links, directory, launchers, words, recording.config.num_shards)
     with learners, Progress(console=console) as progress:
         task = progress.add_task("Merges", total=len(recording.merges))

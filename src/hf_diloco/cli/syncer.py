@@ -98,11 +98,11 @@ def _serve(
     go_back_to: int | None = None,
 ) -> bool:
     """Run the syncer and export the model. Return whether the run finished."""
-    from hf_diloco.links.syncer_end import RpcSyncerLinks  # these load torch, which takes seconds
+    from hf_diloco.links.syncer_end import NetworkSyncerLinks  # these load torch, which takes seconds
     from hf_diloco.syncer.service import Syncer
 
     timeout = config.link_timeout_seconds
-    links = RpcSyncerLinks(
+    links = NetworkSyncerLinks(
         host, port, token, certificate=certificate, status=directory.status, link_timeout_seconds=timeout
     )
     service = Syncer(config, links, directory, go_back_to=go_back_to)

@@ -11,8 +11,10 @@ import os
 import sys
 from functools import partial
 
+from hf_diloco.config import choose_transport
 from hf_diloco.integrations.runner import find_target, run
 from hf_diloco.links.host import helper
+from hf_diloco.links.torch_rpc import CLIENT_ROLE, FORK_SERVER
 from hf_diloco.processes.target import RUNNER
 
 
@@ -22,19 +24,21 @@ def main() -> None:
     target = find_target(words)
     target.set_import_path()
     if target.kind != "executable":
-        helper.ahead["torch_rpc.fork_server"] = helper.start("torch_rpc.fork_server", ["courier"])
+        if choose_transport() != "direct":
+            helper.ahead[FORK_SERVER] = helper.start(FORK_SERVER, [CLIENT_ROLE])
         for name in ("transformers", "accelerate"):
             importlib.import_module(f"hf_diloco.integrations.{name}")
     helper.set_name("standby")
     sys.stdin.read()
     helper.set_name("learner")
-    sys.addaudithook(partial(_restart_if_environment_changes, words, os.getcwd(), sys.path[0]))
+    if target.kind != "executable":
+        sys.addaudithook(partial(_restart_if_environment_changes, words, os.getcwd(), sys.path[0]))
     run(target)
 
 
 def _restart_if_environment_changes(words: list[str], directory: str, sources: str, event: str, _: object) -> None:
     """Libraries read the environment on import, so a script that changes it before joining needs a fresh process."""
-    if event != "os.putenv" or not helper.ahead:
+    if event != "os.putenv" or helper.has_opened_link.is_set():
         return
     frame = sys._getframe(1)
     while frame.f_back and frame.f_globals.get("__name__") in ("os", "_collections_abc", "collections.abc"):

@@ -234,15 +234,16 @@ def check_healed(exchange: Exchange, parameters: ModelParameters) -> None:
 
 def rpc_link(plugin: DiLoCoPlugin, incarnation: str) -> LearnerLink:
     """Return an unopened network connection to the syncer."""
-    from hf_diloco.links.learner_end import RpcLearnerLink
+    from hf_diloco.links.learner_end import NetworkLearnerLink
 
     assert plugin.learner_id is not None
     host, port = plugin.address
+    transport = plugin.transport
     token = plugin.read_token()
     learner_id = plugin.learner_id
 
     def connect(shard: ms.ShardEndpoint) -> LearnerLink:
         pinned = with_fingerprint(token, shard.fingerprint)
-        return RpcLearnerLink(shard.host or host, shard.port, pinned, learner_id, incarnation)
+        return NetworkLearnerLink(shard.host or host, shard.port, pinned, learner_id, incarnation, transport=transport)
 
-    return ShardedLink(RpcLearnerLink(host, port, token, learner_id, incarnation), connect)
+    return ShardedLink(NetworkLearnerLink(host, port, token, learner_id, incarnation, transport=transport), connect)

@@ -33,8 +33,6 @@ _STABLE_SECONDS = 5.0  # a connection that lasted this long resets the backoff
 _IN_USE_EXTRA_SECONDS = 5.0
 _JOIN_SECONDS = 10.0  # a name lookup cannot be interrupted
 
-has_opened = threading.Event()  # whether this process has opened a link
-
 
 class NetworkLearnerLink:
     """A :class:`~hf_diloco.links.base.LearnerLink` over the network.
@@ -89,7 +87,7 @@ class NetworkLearnerLink:
         with self._lock:
             if self._thread is not None or self._closed.is_set():
                 return
-            has_opened.set()
+            helper.has_opened_link.set()
             self._thread = threading.Thread(target=self._run, name=f"hf-diloco-link-{self.learner_id}", daemon=True)
             self._thread.start()
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import ray
 
-from hf_diloco.config import read_secret_file
+from hf_diloco.config import TRANSPORT_VARIABLE, choose_transport, read_secret_file
 from hf_diloco.launcher.backend import LaunchPlan
 from hf_diloco.launcher.commands import CLI, shard_arguments
 from hf_diloco.launcher.instructions import dial_address
@@ -66,7 +66,7 @@ class RayRun(Supervisor):
         """Request a placement group, and start the learner when it is ready."""
         spec = self._specs[learner_id]
         address = dial_address(environment["HF_DILOCO_SYNCER"], self._host)
-        environment = self._environment | environment | self._token() | {"HF_DILOCO_SYNCER": address}
+        environment = _transport() | self._environment | environment | self._token() | {"HF_DILOCO_SYNCER": address}
 
         def start(agent: Any, node_rank: int, main: Endpoint) -> Any:
             return agent.start_learner.remote(spec, self._script, environment, self._working_directory, node_rank, main)
@@ -88,7 +88,7 @@ class RayRun(Supervisor):
 
         def start(agent: Any, _node_rank: int, node: Endpoint) -> Any:
             arguments = shard_arguments(dial_address(address, self._host), index, self.directory.path, node[0])
-            return agent.start_shard.remote([*CLI, *arguments], self._token())
+            return agent.start_shard.remote([*CLI, *arguments], _transport() | self._token())
 
         name = f"Syncer shard {index}"
         placement = ShardPlacement(index, self.directory.path)
@@ -133,6 +133,11 @@ class RayRun(Supervisor):
     def _token(self) -> dict[str, str]:
         """Return the token as a call argument, because Ray's dashboard and logs show runtime environments."""
         return {"HF_DILOCO_TOKEN": read_secret_file(self.directory.token)}
+
+
+def _transport() -> dict[str, str]:
+    """Return this process's choice of transport, for processes on other nodes."""
+    return {TRANSPORT_VARIABLE: choose_transport()}
 
 
 def _relative_to_working_directory(script: list[str]) -> list[str]:

@@ -100,7 +100,8 @@ def require_linux() -> None:
         )
 
 
-ahead: dict[str, tuple[subprocess.Popen[bytes], socket.socket]] = {}  # those that were started before their time
+ahead: dict[str, tuple[subprocess.Popen[bytes], socket.socket]] = {}  # processes that a standby learner has started
+has_opened_link = threading.Event()  # once set, a standby learner must not restart itself
 
 
 def start(module: str, arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes], socket.socket]:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hf_diloco.errors import DiLoCoError, JoinError, MessageError
+from hf_diloco.links.port import speed_test
 from hf_diloco.links.port.handshake import INQUIRY, connect
 from hf_diloco.links.port.learner_ids import LearnerIds
 from hf_diloco.links.port.token import Token
@@ -73,6 +74,8 @@ def _assign_learner_id(request: dict[str, Any], status: Path) -> dict[str, Any]:
 
 def answer(sock: socket.socket, request: dict[str, Any], status: Path | None) -> None:
     """The door's side of :func:`ask`."""
+    if "measure" in request:
+        return speed_test.serve(sock, str(request["measure"]))
     if "owner" in request and status is not None:
         sock.sendall(json.dumps(_assign_learner_id(request, status)).encode() + b"\n")
         return

@@ -1,4 +1,4 @@
-"""Connects a shard to the coordinator and to learners over RPC links."""
+"""Connects a shard to the coordinator and to learners over the network."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from hf_diloco.core.messages import ShardEndpoint
 from hf_diloco.core.shards import FIRST_SHARD_LINK_ID
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.base import SyncerLinks
-from hf_diloco.links.learner_end import RpcLearnerLink
+from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.port.token import read_token, write_token
-from hf_diloco.links.syncer_end import RpcSyncerLinks
+from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.shards.service import ShardService
 
@@ -53,7 +53,7 @@ def rpc_shard(
         host, port = listen or (_local_address_towards(coordinator), 0)
 
         def open_at(port: int) -> SyncerLinks:
-            links = RpcSyncerLinks(
+            links = NetworkSyncerLinks(
                 host, port, own_token, certificate=certificate, link_timeout_seconds=link_timeout_seconds
             )
             links.open()
@@ -69,7 +69,7 @@ def rpc_shard(
         public_port = public_port or split_address(links.address)[1]
         return links, ShardEndpoint(shard_index, public_host, public_port, read_token(own_token).fingerprint)
 
-    link = RpcLearnerLink(*coordinator, token, FIRST_SHARD_LINK_ID + shard_index, secrets.token_hex(8))
+    link = NetworkLearnerLink(*coordinator, token, FIRST_SHARD_LINK_ID + shard_index, secrets.token_hex(8))
     return ShardService(shard_index, directory, link, open_links)
 
 

@@ -1,0 +1,100 @@
+"""Measures the path to a syncer for `hf-diloco doctor`, with the number of streams that a learner would use."""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+import socket
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+
+from hf_diloco.errors import MessageError
+from hf_diloco.links.port import handshake
+from hf_diloco.links.port.stream import Stream
+from hf_diloco.links.port.stripe import num_streams_for
+from hf_diloco.links.port.token import Token
+
+MAX_SECONDS = 4.0  # in each direction
+MAX_BYTES_PER_STREAM = 32 << 20
+_BLOCK = bytes(32 << 10)
+_MAX_BLOCKS = MAX_BYTES_PER_STREAM // len(_BLOCK)
+
+
+class PathSpeed(NamedTuple):
+    """The result of `measure`."""
+
+    round_trip_seconds: float
+    num_streams: int
+    up_bytes_per_second: float
+    down_bytes_per_second: float
+
+
+def measure(host: str, port: int, token: Token, timeout: float) -> PathSpeed:
+    """Measure the round trip, then each direction for at most `MAX_SECONDS` and `MAX_BYTES_PER_STREAM`.
+
+    Raises:
+        MessageError: Too little arrived. Also raises what `handshake.connect` raises.
+    """
+    probe, round_trip_seconds = handshake.authenticate(host, port, token, handshake.INQUIRY, timeout)
+    probe.close()
+    num_streams = num_streams_for(round_trip_seconds)
+
+    def rate(direction: str) -> float:
+        def connect(_index: int) -> Stream:
+            request = {"measure": direction, "round_trip": round_trip_seconds}
+            return Stream(handshake.connect(host, port, token, handshake.INQUIRY, request, timeout), timeout)
+
+        with contextlib.ExitStack() as cleanup, ThreadPoolExecutor(2 * num_streams) as pool:
+            streams = list(
+                pool.map(lambda i: cleanup.enter_context(contextlib.closing(connect(i))), range(num_streams))
+            )
+            return _transfer(streams, pool, is_upload=direction == "up")
+
+    return PathSpeed(round_trip_seconds, num_streams, rate("up"), rate("down"))
+
+
+def _transfer(streams: list[Stream], pool: ThreadPoolExecutor, *, is_upload: bool) -> float:
+    """Return the rate of the second half of the transfer, which excludes TCP's slow start."""
+    arrivals: list[float] = []  # one time per block
+    is_done = threading.Event()
+
+    def send(stream: Stream) -> None:
+        for _ in range(_MAX_BLOCKS):
+            stream.write(_BLOCK)
+
+    def receive(stream: Stream) -> None:
+        try:
+            for _ in range(_MAX_BLOCKS):
+                stream.read(1 if is_upload else len(_BLOCK))  # the syncer confirms each uploaded block with a byte
+                arrivals.append(time.monotonic())
+        finally:
+            is_done.set()  # from here on, the other streams would have the path to themselves
+
+    began = time.monotonic()
+    try:
+        for stream in streams:
+            pool.submit(receive, stream)
+            if is_upload:
+                pool.submit(send, stream)
+        is_done.wait(MAX_SECONDS)
+        times = sorted(arrivals)
+        ended = time.monotonic()
+    finally:
+        for stream in streams:
+            stream.shut_down()
+    if not times:
+        raise MessageError(f"less than {len(_BLOCK) >> 10} KiB arrived within {MAX_SECONDS:g} s")
+    middle = (began + ended) / 2
+    return max(len(times) - bisect.bisect_left(times, middle), len(times) / 2) * len(_BLOCK) / (ended - middle)
+
+
+def serve(sock: socket.socket, direction: str) -> None:
+    """Serve one stream of `measure`."""
+    deadline = time.monotonic() + 4 * MAX_SECONDS
+    with sock.makefile("rb") as file:
+        for _ in range(_MAX_BLOCKS):
+            if time.monotonic() > deadline or (direction == "up" and len(file.read(len(_BLOCK))) < len(_BLOCK)):
+                return
+            sock.sendall(b"+" if direction == "up" else _BLOCK)

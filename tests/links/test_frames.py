@@ -1,0 +1,248 @@
+"""The direct transport and its stripes against a hand-written peer, over socket pairs."""
+
+import contextlib
+import itertools
+import json
+import queue
+import re
+import socket
+import threading
+import types
+
+import pytest
+import torch
+from children import DEADLINE_SECONDS, wait_until
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from hf_diloco.links.direct import connection as direct
+from hf_diloco.links.direct.connection import CONTROL_HEADER, PAYLOAD_HEADER, STATUS, Connection, Kind, Outgoing
+from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES
+from hf_diloco.links.host.channel import MAX_FRAME_BYTES
+from hf_diloco.links.port import stripe
+from hf_diloco.links.port.stream import StreamError
+from hf_diloco.links.port.stripe import CHUNK_BYTES, CHUNK_HEADER, MAX_STREAMS, Stripe, num_streams_for
+
+pytestmark = pytest.mark.fast
+
+TEXT = json.dumps({"kind": "Notice", "text": "x"}).encode()
+
+
+class End:
+    """Runs a `Connection` in a thread."""
+
+    def __init__(self, control, streams, timeout_seconds=DEADLINE_SECONDS):
+        self.arrivals = queue.Queue()
+        self.connection = Connection(control, "peer", 0.1, timeout_seconds, self.arrivals.put)
+        for sock in streams:
+            self.connection.stripe.add(sock)
+        self._reasons = []
+        self._thread = threading.Thread(target=lambda: self._reasons.append(self.connection.run()))
+        self._thread.start()
+
+    def next(self):
+        return self.arrivals.get(timeout=DEADLINE_SECONDS)
+
+    def reason(self):
+        self._thread.join(DEADLINE_SECONDS)
+        return self._reasons[0]
+
+    def close(self):
+        self.connection.end("the test is over")
+        self.reason()
+
+
+@pytest.fixture(autouse=True)
+def no_linger(monkeypatch):
+    monkeypatch.setattr(direct, "_LINGER_SECONDS", 0.0)
+
+
+@contextlib.contextmanager
+def raw_peer(num_streams=1, **options):
+    """Yield a connection, and the other ends of its control socket and data streams."""
+    ours, theirs = zip(*(socket.socketpair() for _ in range(1 + num_streams)), strict=True)
+    with contextlib.ExitStack() as stack:
+        for sock in theirs:
+            stack.enter_context(sock)
+        yield stack.enter_context(contextlib.closing(End(ours[0], ours[1:], **options))), *theirs
+
+
+@pytest.fixture
+def ends():
+    left, right = zip(*(socket.socketpair() for _ in range(4)), strict=True)
+    with contextlib.closing(End(left[0], left[1:])) as first, contextlib.closing(End(right[0], right[1:])) as second:
+        yield first, second
+
+
+def frame(kind, body=b""):
+    return CONTROL_HEADER.pack(kind, len(body)) + body
+
+
+def chunks(*parts, first=0):
+    return b"".join(CHUNK_HEADER.pack(number, len(part)) + part for number, part in enumerate(parts, first))
+
+
+def payload_parts(content, after=0):
+    return PAYLOAD_HEADER.pack(len(TEXT), len(content), after), TEXT, content
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        (CONTROL_HEADER.pack(Kind.MESSAGE, MAX_FRAME_BYTES + 1), "invalid control frame of kind 1"),
+        (CONTROL_HEADER.pack(Kind.BYE, 2**32 - 1), "invalid control frame of kind 4"),
+        (frame(99), "invalid control frame of kind 99"),
+        (frame(Kind.STATUS, b"short"), "invalid control frame of kind 2"),
+        (frame(Kind.STATUS, STATUS.pack(0, 1, 0)), "acknowledgement does not match"),
+        (frame(Kind.MESSAGE, b"[" * 50_000), "not valid JSON"),
+        (frame(Kind.MESSAGE, b"\xff\xfe\xfd"), "not valid JSON"),
+        (frame(Kind.MESSAGE, TEXT)[:-1], "ended in the middle of a frame"),
+        (frame(Kind.READY), "unexpected READY"),
+        (frame(Kind.BYE, b"no\x1b[2J\nescape"), r"^no\[2Jescape$"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_invalid_control_frame_ends_the_connection(data, cause):
+    with raw_peer() as (end, control, _stream):
+        control.sendall(data)
+        control.shutdown(socket.SHUT_WR)
+        assert re.search(cause, end.reason())
+        assert end.arrivals.empty()
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        (CHUNK_HEADER.pack(0, CHUNK_BYTES + 1), "at most 262144 are allowed"),
+        (chunks(b"x", first=1) * 2, "chunk 1 arrived twice"),
+        (chunks(bytes(PAYLOAD_HEADER.size + 1)), "extends beyond its frame"),
+        (chunks(PAYLOAD_HEADER.pack(1, MAX_PAYLOAD_BYTES + 1, 0)), "too large"),
+        (chunks(PAYLOAD_HEADER.pack(MAX_FRAME_BYTES + 1, 1, 0)), "too large"),
+        (chunks(PAYLOAD_HEADER.pack(1, 1, 0), b"{"), "not valid JSON"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_invalid_chunk_ends_the_connection(data, cause):
+    with raw_peer() as (end, _control, stream):
+        stream.sendall(data)
+        assert cause in end.reason()
+        assert end.arrivals.empty()
+
+
+def test_truncated_payload_is_not_delivered():
+    with raw_peer() as (end, _control, stream):
+        stream.sendall(chunks(*payload_parts(b"abcdef"))[:-1])
+        stream.shutdown(socket.SHUT_WR)
+        assert "ended in the middle of a frame (5 of 6 bytes)" in end.reason()
+        assert end.arrivals.empty()
+
+
+def test_silent_peer_is_disconnected():
+    with raw_peer(num_streams=0, timeout_seconds=0.1) as (end, _control):
+        assert end.reason() == "no heartbeat from the peer for 0.1 s"
+
+
+def test_chunks_are_reordered_and_wait_for_earlier_messages():
+    header, text, content = payload_parts(b"abcdef", after=1)
+    with raw_peer(num_streams=2) as (end, control, first, second):
+        second.sendall(chunks(content[3:], first=3))
+        wait_until(lambda: end.connection.stripe._arrived, "the last chunk")
+        first.sendall(chunks(header, text, content[:3]))
+        wait_until(lambda: end.connection.stripe._num_received == 4, "all chunks")
+        control.sendall(frame(Kind.MESSAGE, TEXT))
+        assert end.next().payload is None
+        assert end.next().payload.numpy().tobytes() == content
+
+
+def test_sender_that_ignores_back_pressure_is_disconnected(monkeypatch):
+    monkeypatch.setattr(direct, "MAX_HELD_BYTES", 4)
+    with raw_peer() as (end, _control, stream):
+        stream.sendall(chunks(*payload_parts(b"abcd"), *payload_parts(b"e")))
+        assert "memory is full" in end.reason()
+        assert end.arrivals.qsize() == 1
+
+
+def test_payloads_wait_for_room_but_messages_do_not(ends, monkeypatch):
+    monkeypatch.setattr(direct, "MAX_HELD_BYTES", 1000)
+    sender, receiver = ends
+    for number in range(2):
+        sender.connection.send(Outgoing.encode({"number": number}, torch.full((1 << 20,), number, dtype=torch.uint8)))
+    held = receiver.next()
+    wait_until(lambda: sender.connection.queued_bytes() == 1 << 20, "the acknowledgement")
+    sender.connection.send(Outgoing.encode({"number": "control"}, None))
+    assert receiver.next().document == {"number": "control"}
+    assert sender.connection._num_bytes_started == 1 << 20
+    held.release()
+    assert receiver.next().payload.eq(1).all()
+    sender.connection.drain(DEADLINE_SECONDS)
+    assert sender.connection.queued_bytes() == 0
+
+
+def test_peer_that_does_not_read_is_disconnected(monkeypatch):
+    monkeypatch.setattr(direct, "_MAX_QUEUED", 3)
+    with raw_peer() as (end, *_):
+        for _ in range(4):
+            end.connection.send(Outgoing.encode({}, torch.ones(1, dtype=torch.uint8)))
+        assert end.reason() == "the peer is not reading its messages"
+
+
+@st.composite
+def corrupted(draw, valid):
+    data = bytearray(valid)
+    for index, value in draw(st.lists(st.tuples(st.integers(0, len(data) - 1), st.integers(0, 255)), max_size=3)):
+        data[index] = value
+    return bytes(data[: draw(st.just(len(data)) | st.integers(0, len(data)))]) + draw(st.binary(max_size=16))
+
+
+VALID_CONTROL = frame(Kind.MESSAGE, TEXT) + frame(Kind.STATUS, STATUS.pack(0, 0, 0)) + frame(Kind.STATUS_REQUEST)
+VALID_STREAM = chunks(*payload_parts(b"abcdef"), *payload_parts(b"g"))
+
+
+@settings(max_examples=150, deadline=None)
+@given(st.tuples(st.just(0), corrupted(VALID_CONTROL)) | st.tuples(st.just(1), corrupted(VALID_STREAM)))
+def test_fuzzed_bytes_end_with_a_known_cause(case):
+    target, data = case
+    with raw_peer(timeout_seconds=0.5) as (end, *socks):
+        with contextlib.suppress(BrokenPipeError):
+            socks[target].sendall(data)
+            socks[target].shutdown(socket.SHUT_WR)
+        assert not re.match(r"\w*(Error|error|Exception): ", end.reason())
+        assert end.arrivals.qsize() <= 2
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(0.0, 1), (0.002, 1), (0.05, 4), (0.1, 8), (5.0, MAX_STREAMS)])
+def test_number_of_streams_follows_the_round_trip(seconds, expected):
+    assert num_streams_for(seconds) == expected
+
+
+def test_slow_link_uses_one_stream_until_it_speeds_up(monkeypatch):
+    lane = Stripe(0.1, 10.0, lambda _error: None)
+    now = 0.0
+    for mbps, expected in ((20, 1), (220, 6), (1000, 24), (2, 1)):
+        clock = itertools.count(now, 8 * CHUNK_BYTES / (mbps * 1e6))
+        monkeypatch.setattr(stripe, "time", types.SimpleNamespace(monotonic=clock.__next__))
+        with lane._lock:
+            for _ in range(2000):
+                lane._adapt(CHUNK_BYTES)
+        now = next(clock)
+        assert lane.num_active == expected
+
+
+def test_reordering_and_streams_are_bounded():
+    failures = queue.Queue()
+    with contextlib.ExitStack() as stack:
+        lane = stack.enter_context(contextlib.closing(Stripe(0.1, DEADLINE_SECONDS, failures.put)))
+
+        def add():
+            ours, theirs = socket.socketpair()
+            stack.enter_context(theirs)
+            lane.add(ours)
+            return theirs
+
+        peers = [add() for _ in range(MAX_STREAMS)]
+        with pytest.raises(StreamError, match="too many streams"):
+            add()
+        lane._stall_seconds = 0.05
+        peers[0].sendall(chunks(b"x", first=1 << 40))
+        assert "chunk 0 is still outstanding" in str(failures.get(timeout=DEADLINE_SECONDS))
+        assert not lane._arrived

@@ -1,0 +1,238 @@
+"""Selection of the transport, and faults of single streams."""
+
+import contextlib
+import socket
+import threading
+from contextlib import closing
+
+import pytest
+import torch.distributed.rpc
+from children import DEADLINE_SECONDS, wait_until
+from elsewhere import DistantLearnerLink, Network
+from links_world import TOKEN, collect, descendants, is_whole, payload_of, port_of, signed, syncer_with_tls, until
+
+from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.errors import ConfigError, LearnerRefusedError, MessageError, UnsupportedError
+from hf_diloco.links import transports
+from hf_diloco.links.base import LinkDown, LinkUp, Received
+from hf_diloco.links.learner_end import NetworkLearnerLink
+from hf_diloco.links.port import handshake, speed_test
+from hf_diloco.links.port.caller import Caller
+from hf_diloco.links.port.stream import shut_down
+from hf_diloco.links.port.token import Token
+from hf_diloco.links.syncer_end import NetworkSyncerLinks
+from hf_diloco.links.torch_rpc import dialer, service
+
+pytestmark = pytest.mark.distributed
+
+
+@pytest.fixture
+def stack():
+    transports._log_fallback.cache_clear()
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+def opened(stack, end):
+    stack.enter_context(closing(end)).open()
+    return end
+
+
+def listen(stack, transport):
+    return opened(stack, NetworkSyncerLinks("127.0.0.1", 0, TOKEN, transport=transport))
+
+
+def connect(stack, syncer, transport, learner_id=0):
+    return opened(stack, NetworkLearnerLink("127.0.0.1", port_of(syncer), TOKEN, learner_id, "a", transport=transport))
+
+
+def check_round_trip(syncer, link):
+    until(link, LinkUp)
+    until(syncer, LinkUp)
+    payload = payload_of(3 << 20)
+    link.send(signed(payload), payload)
+    received = until(syncer, Received)
+    syncer.send([received.learner_id], received.message, received.payload)
+    received.release()
+    assert is_whole(until(link, Received))
+
+
+def fallbacks(caplog):
+    return [text for text in caplog.messages if text.startswith("Using the direct transport")]
+
+
+def test_one_port_serves_both_transports_and_rpc_is_the_default(stack, caplog):
+    syncer = listen(stack, None)
+    links = []
+    for learner_id, transport in enumerate((None, "direct")):
+        links.append(connect(stack, syncer, transport, learner_id))
+        check_round_trip(syncer, links[-1])
+    assert [peer.learner_id for peer in syncer._rpc._servers] == [0]
+    payload = payload_of(1 << 20)
+    syncer.send([0, 1], signed(payload), payload)
+    assert all(is_whole(until(link, Received)) for link in links)
+    assert not fallbacks(caplog)
+
+
+def test_auto_without_rpc_starts_no_process(stack, monkeypatch, caplog):
+    monkeypatch.setattr(torch.distributed.rpc, "is_available", lambda: False)
+    syncer = listen(stack, "auto")
+    check_round_trip(syncer, connect(stack, syncer, "auto"))
+    assert descendants("hf_diloco.links") == []
+    assert len(fallbacks(caplog)) == 1
+    with pytest.raises(UnsupportedError, match=r"no torch.distributed.rpc.*--transport auto or direct"):
+        listen(stack, "rpc")
+
+
+def test_learner_follows_a_syncer_without_rpc(stack, caplog):
+    syncer = listen(stack, "direct")
+    check_round_trip(syncer, connect(stack, syncer, "auto"))
+    assert fallbacks(caplog) == ["Using the direct transport: The syncer does not offer RPC."]
+    assert descendants("hf_diloco.links") == []
+    error = until(connect(stack, syncer, "rpc", 1), LinkDown).fatal
+    assert isinstance(error, UnsupportedError)
+    assert "does not offer RPC" in str(error)
+
+
+@pytest.mark.parametrize("side", [dialer, service], ids=["learner", "syncer"])
+def test_auto_falls_back_if_the_self_test_fails(stack, monkeypatch, caplog, side):
+    owner = dialer.RpcDialer if side is dialer else service.RpcService
+    handle = owner._on_fork_server_message
+    failure = {"op": "unsupported", "text": "The self-test failed."}
+    monkeypatch.setattr(owner, "_on_fork_server_message", lambda self, _message: handle(self, failure))
+    syncer = listen(stack, "auto" if side is service else "direct")
+    check_round_trip(syncer, connect(stack, syncer, "auto" if side is dialer else "direct"))
+    assert fallbacks(caplog) == ["Using the direct transport: The self-test failed."]
+    assert descendants("hf_diloco.links") == []
+
+
+def test_transport_setting(monkeypatch):
+    assert DiLoCoPlugin().transport == "auto"
+    monkeypatch.setenv("HF_DILOCO_TRANSPORT", "direct")
+    assert (DiLoCoPlugin().transport, DiLoCoPlugin(transport="rpc").transport) == ("direct", "rpc")
+    monkeypatch.setenv("HF_DILOCO_TRANSPORT", "grpc")
+    with pytest.raises(ConfigError, match=r"'grpc' is unknown.*auto, rpc or direct"):
+        DiLoCoPlugin()
+
+
+@pytest.mark.parametrize("transport", ["direct", "rpc"])
+def test_stream_of_another_connection_is_refused(stack, transport):
+    syncer = listen(stack, transport)
+    identity = {"learner_id": 0, "incarnation": "a", "host": "here"}
+    destination = transports.Destination("127.0.0.1", port_of(syncer), Token(TOKEN, None), identity, None)
+    earlier, current, other_learner = (Caller(destination, transport) for _ in range(3))
+    controls = [stack.enter_context(caller.request_admission()[0]) for caller in (earlier, current)]
+    controls[0].settimeout(DEADLINE_SECONDS)
+    while controls[0].recv(4096):  # the syncer closes the replaced connection
+        pass
+    other_learner.token = "0" * 32
+    for caller in (earlier, other_learner):
+        with pytest.raises(MessageError, match="belongs to no current connection"):
+            caller.open_stream(stripe=0, widens=True)
+
+
+def test_previous_release_is_refused_with_both_versions(stack, caplog):
+    port = port_of(listen(stack, "direct"))
+    with socket.create_connection(("127.0.0.1", port), DEADLINE_SECONDS) as sock, sock.makefile("rb") as reply:
+        sock.sendall(b"HFDL\x00\x02C\x00")
+        assert reply.read()[:6] == b"HFDL\x00\x03"
+    assert "it has hf-diloco 0.2.0 (protocol 2), but this syncer has" in caplog.text
+    with socket.create_server(("127.0.0.1", 0)) as old_syncer:
+        link = NetworkLearnerLink("127.0.0.1", old_syncer.getsockname()[1], TOKEN, 0, "a", transport="direct")
+        opened(stack, link)
+        with old_syncer.accept()[0] as sock:
+            assert sock.recv(8) == b"HFDL\x00\x03C\x00"
+            sock.sendall(b"HFDL\x00\x02" + b"0.2.0".ljust(16, b"\0") + bytes(32))
+            error = until(link, LinkDown).fatal
+    assert isinstance(error, LearnerRefusedError)
+    assert "hf-diloco 0.2.0 (protocol 2). Install the same version" in str(error)
+
+
+def test_close_interrupts_a_handshake():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        link = NetworkLearnerLink("127.0.0.1", silent.getsockname()[1], TOKEN, 0, "a", transport="direct")
+        link.open()
+        with silent.accept()[0]:
+            link.close()
+            assert not link._thread.is_alive()
+
+
+def test_speed_test_is_bounded(stack, monkeypatch):
+    port = port_of(listen(stack, "direct"))
+    monkeypatch.setattr(speed_test, "_MAX_BLOCKS", 8)
+    monkeypatch.setattr(speed_test, "num_streams_for", lambda _seconds: 3)
+    speed = speed_test.measure("127.0.0.1", port, Token(TOKEN, None), DEADLINE_SECONDS)
+    assert speed.num_streams == 3
+    assert min(speed) > 0
+    request = {"measure": "down"}
+    sock = handshake.connect("127.0.0.1", port, Token(TOKEN, None), handshake.INQUIRY, request, DEADLINE_SECONDS)
+    with sock, sock.makefile("rb") as reply:
+        assert len(reply.read()) == 8 * len(speed_test._BLOCK)
+
+
+class Proxy:
+    """Forwards connections to the syncer. It can stall or reset one of them."""
+
+    def __init__(self, address, port):
+        self._listener = socket.create_server((address, 0))
+        self._target = (address, port)
+        self.port = self._listener.getsockname()[1]
+        self.pairs = []
+        self.stalled = set()
+        self._threads = [threading.Thread(target=self._accept)]
+        self._threads[0].start()
+
+    def _accept(self):
+        with contextlib.suppress(OSError):
+            while True:
+                pair = (self._listener.accept()[0], socket.create_connection(self._target))
+                self.pairs.append(pair)
+                for source, sink in (pair, pair[::-1]):
+                    self._threads.append(threading.Thread(target=self._forward, args=(source, sink)))
+                    self._threads[-1].start()
+
+    def _forward(self, source, sink):
+        with contextlib.suppress(OSError):
+            while data := source.recv(1 << 20):
+                if source not in self.stalled:
+                    sink.sendall(data)
+        if source not in self.stalled:
+            shut_down(sink)
+
+    def close(self):
+        shut_down(self._listener)
+        self._threads[0].join()
+        socks = [self._listener, *(sock for pair in self.pairs for sock in pair)]
+        for sock in socks:
+            shut_down(sock)
+        for thread in self._threads:
+            thread.join()
+        for sock in socks:
+            sock.close()
+
+
+@pytest.mark.parametrize("fault", ["dies", pytest.param("stalls", marks=pytest.mark.long)])
+@pytest.mark.parametrize("transport", ["direct", pytest.param("rpc", marks=pytest.mark.long)])
+def test_connection_is_replaced_if_one_stream_fails(stack, tmp_path, transport, fault):
+    network = stack.enter_context(closing(Network()))
+    syncer, token = syncer_with_tls(tmp_path, 6.0, transport)
+    opened(stack, syncer)
+    proxy = stack.enter_context(closing(Proxy(network.address, port_of(syncer))))
+    link = DistantLearnerLink(network.address, proxy.port, token, 0, "a", transport=transport, round_trip_seconds=0.05)
+    link.network = network
+    check_round_trip(syncer, opened(stack, link))
+    # With the control connection: four streams, or RPC's nine connections of which two have four streams.
+    num_sockets = {"direct": 1 + 4, "rpc": 1 + 9 + 2 * 3}[transport]
+    wait_until(lambda: len(proxy.pairs) >= num_sockets, "all streams")
+    assert len(proxy.pairs) == num_sockets
+    if fault == "dies":
+        for sock in proxy.pairs[-1]:
+            shut_down(sock)
+    else:
+        proxy.stalled.update(proxy.pairs[-1])
+    payload = payload_of(8 << 20)
+    link.send(signed(payload), payload)
+    events = collect(syncer, LinkDown)
+    assert all(is_whole(event) for event in events[:-1])
+    assert {"dies": "stream", "stalls": "stalled for 12 s"}[fault] in events[-1].reason + until(link, LinkDown).reason
+    check_round_trip(syncer, link)
