@@ -246,9 +246,15 @@ def compare(kind: str, group: dist.ProcessGroup) -> None:
     constants = list(ours.parameters.constants())
     if rank == 0:
         assert digest == single.parameters.constants_digest()
+        assert ours.parameters.shared_digests() == single.parameters.shared_digests()
         expected = list(single.parameters.constants())
         assert [name for name, _ in constants] == [name for name, _ in expected]
         assert all(torch.equal(a, b) and a.dtype == b.dtype for (_, a), (_, b) in zip(constants, expected, strict=True))
+    adopted = [(name, (tensor + 0.25).to(tensor.dtype)) for name, tensor in single.parameters.constants()]
+    for trained in (ours, single):
+        trained.parameters.load_constants(adopted)
+    constants = dict(ours.parameters.constants())
+    torch.testing.assert_close(constants, {} if rank else dict(adopted), rtol=0, atol=0)
     before, is_exact = None, "schedule-free" not in kind  # its lerp_ rounds differently at the end of a shard
     for stage, _ in zip(stages(ours), stages(single), strict=True):
         values, expected = ours.values(rank), single.values(0)

@@ -346,16 +346,20 @@ def test_digest_detects_base_model_but_not_training():
         model[0].weight.data = model[0].weight.data.to(dtype)
         return model
 
-    digest = ModelParameters(make()).constants_digest()
+    def digests(model):
+        parameters = ModelParameters(model)
+        return parameters.constants_digest(), parameters.shared_digests()
+
+    digest = digests(make())
     trained = make()
     trained[0].bias.data += 1
     trained.double()(torch.randn(4, 2).double())
     trained.float()
     assert trained[1].num_batches_tracked == 1
-    assert ModelParameters(trained).constants_digest() == digest
-    assert ModelParameters(make(fill=2.0)).constants_digest() != digest
-    assert len(digest.removeprefix("xxh3:")) == 32
+    assert digests(trained) == digest
+    assert digests(make(fill=2.0)) != digest
+    assert len(digest[0].removeprefix("xxh3:")) == 32
     # FSDP2 may hold a bf16 checkpoint in fp32. Values that bf16 has rounded are a different model.
-    assert ModelParameters(make(dtype=torch.bfloat16)).constants_digest() == digest
-    tenth = ModelParameters(make(fill=0.1)).constants_digest()
-    assert ModelParameters(make(fill=0.1, dtype=torch.bfloat16)).constants_digest() != tenth
+    assert digests(make(dtype=torch.bfloat16)) == digest
+    tenth = digests(make(fill=0.1))
+    assert digests(make(fill=0.1, dtype=torch.bfloat16)) != tenth

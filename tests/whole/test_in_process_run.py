@@ -222,11 +222,17 @@ def test_leaving_times_out_without_a_syncer(tmp_path: Path) -> None:
     world.join()
 
 
+def with_extra_buffer() -> torch.nn.Module:
+    model = make_model()
+    model.register_buffer("extra", torch.zeros(1))
+    return model
+
+
 @pytest.mark.parametrize(
     ("change", "says"),
     [
         ({"model": lambda: make_model(width=9)}, r"'0\.bias' has shape \(8,\) in the run and \(9,\)"),
-        ({"model": lambda: make_model(frozen=1.0)}, "frozen parameters or persistent buffers differ"),
+        ({"model": with_extra_buffer}, "frozen parameters or persistent buffers differ"),
         ({"steps": 99}, r"set to train 99 steps, but the run has 60.*max_steps=60"),
     ],
 )

@@ -146,6 +146,13 @@ class NeedFull:
 
 
 @dataclass(frozen=True, kw_only=True)
+class NeedConstants:
+    """Requests the constants whose hashes differ: a :class:`SupplyConstant` for each, and then :class:`Supplied`."""
+
+    digests: tuple[tuple[str, str], ...]  # name and hash of each constant that the learner would replace
+
+
+@dataclass(frozen=True, kw_only=True)
 class Evaluated:
     """The learner's answer to :class:`Evaluate`."""
 
@@ -210,6 +217,7 @@ class Welcome:
     save_every: int | None = None
     data: DataPlan | None = None  # None: the learner samples its data itself
     syncer_shards: int = 1
+    shares_constants: bool = False  # the syncer answers NeedConstants
     legacy_digest: str = ""  # of a run that an earlier release started; the learner checks its frozen tensors itself
 
 
@@ -371,7 +379,7 @@ class ShardControl:
 
 Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | NeedFull
-    | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease
+    | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease
     | Welcome | SendValues | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice
     | ShardRoutes | Attach | Attached | ShardControl

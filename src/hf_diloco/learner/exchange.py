@@ -28,6 +28,7 @@ from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, Operation, Progress
 from hf_diloco.errors import DiLoCoError, LearnerRefusedError, MessageError
 from hf_diloco.kernels import arithmetic_for, check_environment
+from hf_diloco.learner.constants import ConstantsClient
 from hf_diloco.learner.data_client import DataClient
 from hf_diloco.links.base import LearnerLink, LinkEvent, LinkUp, Received
 from hf_diloco.model.snapshots import Snapshot
@@ -83,6 +84,7 @@ class Exchange:
         self.progress = Progress(learner_id, hello, clock)  # read-only for callers
         self.fragments: Sequence[Fragment] = ()  # set on admission
         self.final_buffers = b""
+        self.constants = ConstantsClient({})
         self.data: DataClient | None = None  # set when training begins, if the run distributes data
         self.fatal: Exception | None = None
         self._learner_id = learner_id
@@ -267,6 +269,8 @@ class Exchange:
             self._changed.notify_all()
 
     def _on_message(self, message: ms.Message, payload: Tensor | None) -> None:
+        if request := self.constants.handle(message, payload):
+            self.send(request)
         if isinstance(message, ms.Notice):
             self._notices.put(message.text)
         elif isinstance(message, ms.Released) and payload is not None:

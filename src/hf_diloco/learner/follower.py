@@ -15,6 +15,7 @@ from hf_diloco.core.message_json import from_wire
 from hf_diloco.core.progress import Operation
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.learner.agreement import Plan, Word
+from hf_diloco.learner.constants import adopt_constants
 from hf_diloco.learner.rank import Rank, never
 from hf_diloco.model.snapshots import Snapshot
 
@@ -29,6 +30,7 @@ class Follower(Rank):
         self._interrupted = interrupted
         if self._follow() is Word.GIVE_UP:
             return False
+        adopt_constants({}, self._parameters, self._ranks)
         if json.loads(self._ranks.share(None)):
             self._begin_midway()
         return not self.interrupted

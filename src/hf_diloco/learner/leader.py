@@ -27,6 +27,7 @@ from hf_diloco.core.message_json import to_wire
 from hf_diloco.core.progress import Operation
 from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.learner.agreement import OneRank, Plan, Ranks, Word
+from hf_diloco.learner.constants import ConstantsClient, adopt_constants
 from hf_diloco.learner.data_client import DataClient
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import Patience, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
@@ -101,6 +102,8 @@ class Leader(Rank):
         )
         link = link or rpc_link(plugin, self._incarnation)
         self._exchange = Exchange(self.learner_id, link, hello, self.clock, pins=parameters.is_on_accelerator)
+        # A checkpoint's buffers are newer than the initial ones that the run stores.
+        self._exchange.constants = ConstantsClient(parameters.shared_digests(with_buffers=not resumed_at))
         self._overwrite_check = Undone(parameters.trainable)
         self._patience: Patience
         self._final_wait = WaitLog(self.learner_id)
@@ -132,6 +135,15 @@ class Leader(Rank):
         exchange.open()
         if self._until(self._joining) is Word.GIVE_UP:
             return False
+        if names := list(exchange.constants.values):
+            logger.warning(
+                "[learner %d] %d frozen parameters or buffers differ from the first learner's and take its values (the "
+                "first: %r). This is expected if they are initialized at random.",
+                self.learner_id,
+                len(names),
+                names[0],
+            )
+        adopt_constants(exchange.constants.values, self._parameters, self._ranks)
         begins_midway = bool(exchange.progress.started_at)
         self._ranks.share(json.dumps(begins_midway).encode())
         if begins_midway:
@@ -148,7 +160,7 @@ class Leader(Rank):
         self._show_notices()
         if self.interrupted:
             return Word.GIVE_UP
-        if self._exchange.progress.has_begun and self._ranks.is_idle:
+        if self._exchange.progress.has_begun and self._exchange.constants.is_complete and self._ranks.is_idle:
             return Word.DONE
         self._patience.check()
         return Word.GO_ON

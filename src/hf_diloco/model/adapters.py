@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 import sys
 from typing import Any
 
 from torch import nn
 
 from hf_diloco.errors import UnsupportedError
+
+_MAX_HEAD_PARAMETERS = 1 << 24  # in total, because the first learner uploads them
 
 
 def adapter_name(model: nn.Module) -> str | None:
@@ -59,6 +63,27 @@ def submodule_adapter_names(model: nn.Module) -> dict[str, str] | None:
     if adapter := injected_adapter(model):
         return {f"base_model.model.{in_file}": name for in_file, name in _file_names(model, adapter).items()}
     return adapter_file_names(model)
+
+
+def head_names(model: Any) -> list[str]:
+    """Return the frozen parameters of a PEFT model that ``from_pretrained`` may have initialized at random.
+
+    These are the small linear layers outside the repeated blocks, such as poolers and the original of a classifier.
+    The language-modeling head is left out. If it was resized, it is part of the adapter's file.
+    """
+    blocks = [module for module in model.modules() if isinstance(module, nn.ModuleList)]
+    output = getattr(model, "get_output_embeddings", lambda: None)()
+    excluded = {id(tensor) for module in (*blocks, output) if module is not None for tensor in module.parameters()}
+    layers = [module for module in model.modules() if isinstance(module, nn.Linear)]
+    heads = {id(tensor) for module in layers for tensor in module.parameters()} - excluded
+    sizes = {
+        name: math.prod(getattr(tensor, "ds_shape", tensor.shape))
+        for name, tensor in model.named_parameters()
+        if id(tensor) in heads and tensor.is_floating_point() and not tensor.requires_grad
+    }
+    names = sorted(sizes, key=lambda name: (sizes[name], name))
+    totals = itertools.accumulate(sizes[name] for name in names)
+    return [name for name, total in zip(names, totals, strict=True) if total <= _MAX_HEAD_PARAMETERS]
 
 
 def _file_names(model: nn.Module, adapter: str) -> dict[str, str]:

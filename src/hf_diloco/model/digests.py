@@ -8,8 +8,6 @@ import torch
 import xxhash
 from torch import Tensor
 
-from hf_diloco.model.stored import LOW_PRECISION
-
 _DOWNLOAD_SIZE = 1 << 22  # values
 _CONVERSION_SIZE = 1 << 16  # values; small enough for the processor's cache
 
@@ -22,7 +20,7 @@ def hash_tensor(tensor: Tensor, shape: tuple[int, ...], *, is_legacy: bool = Fal
         shape: Their logical shape.
         is_legacy: Use BLAKE2b, as runs of earlier releases do, instead of the much faster XXH3.
     """
-    dtype = torch.float32 if tensor.dtype in LOW_PRECISION else tensor.dtype
+    dtype = torch.float32 if tensor.dtype in (torch.bfloat16, torch.float16) else tensor.dtype
     digest = hashlib.blake2b(digest_size=16) if is_legacy else xxhash.xxh3_128()
     digest.update(f"{dtype}\0{shape}\0".encode())
     scratch = torch.empty(min(tensor.numel(), _CONVERSION_SIZE), dtype=dtype, device="cpu")

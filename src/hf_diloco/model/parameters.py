@@ -21,7 +21,7 @@ from hf_diloco.core.fragments import Fragment, FragmentSlice
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.messages import DIGEST_PREFIX
 from hf_diloco.errors import DiLoCoWarning, NoTrainableParametersError, UnsupportedError
-from hf_diloco.model.adapters import adapter_file_names
+from hf_diloco.model.adapters import adapter_file_names, head_names
 from hf_diloco.model.copies import CopiedTensor, Copies
 from hf_diloco.model.digests import hash_tensor
 from hf_diloco.model.gathering import Gathering
@@ -72,6 +72,8 @@ class ModelParameters:
                 "requires_grad=True. Unfreeze some of them, or attach an adapter, before training starts."
             )
         self.adapter_names = self._adapter_names()  # PEFT only: saved name -> canonical name
+        self._head_names = [_canonical(name) for name in head_names(self._model)] if self.adapter_names else []
+        self._shared_digests: dict[str, str] = {}
         self._snapshots = Snapshots()
         self._buffers_at_start: dict[str, tuple[tuple[int, ...], bytes]] = {}  # shape and hash, by constants_digest()
         self._warn_of_low_precision()
@@ -221,7 +223,7 @@ class ModelParameters:
     # --------------------------------------------------------------------------------------------------- constants
 
     def constants(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield CPU copies of the frozen parameters and persistent buffers; for PEFT, only those of the adapter.
+        """Yield CPU copies of the frozen parameters and persistent buffers; for PEFT, only the adapter and heads.
 
         All ranks must exhaust the iterator, but it yields only on rank 0.
         """
@@ -268,30 +270,50 @@ class ModelParameters:
             )
 
     def _saved_constants(self) -> Iterator[tuple[str, Stored, bool]]:
-        wanted = None if self.adapter_names is None else set(self.adapter_names.values())
+        wanted = None if self.adapter_names is None else {*self.adapter_names.values(), *self._head_names}
         return (found for found in self._constants() if wanted is None or found[0] in wanted)
 
     def constants_digest(self, *, is_legacy: bool = False) -> str:
-        """Hash the names, shapes and values of the constants, on rank 0. Other ranks return "".
+        """Hash the constants that every learner must load itself, on rank 0. Other ranks return "".
 
+        For those that the run stores, only names and shapes count. Their values are hashed into :meth:`shared_digests`.
         Floating-point dtypes are ignored, because FSDP2 and DeepSpeed may hold a bf16 checkpoint in fp32. Running
         statistics are skipped, because they differ in a learner that resumes from its own checkpoint.
 
         Args:
-            is_legacy: Use the slow hash of runs that earlier releases started.
+            is_legacy: Hash all values, with the slow hash of runs that earlier releases started.
         """
         digest = hashlib.blake2b(digest_size=16)
+        shared = {name for name, _, _ in self._saved_constants()}
         for name, stored, is_running in self._constants():
             whole = None if is_running else self._to_hash(stored)
             if whole is None:
                 continue
             hashed = hash_tensor(whole, stored.shape, is_legacy=is_legacy)
-            digest.update(name.encode() + b"\0" + hashed)
             if name not in self._frozen and not is_legacy:
                 self._buffers_at_start[name] = stored.shape, hashed
+            if name in shared and not is_legacy:
+                self._shared_digests[name] = hashed.hex()
+                hashed = repr(stored.shape).encode()
+            digest.update(name.encode() + b"\0" + hashed)
         if self._gathering.rank:
             return ""
         return digest.hexdigest() if is_legacy else DIGEST_PREFIX + digest.hexdigest()
+
+    def shared_digests(self, *, with_buffers: bool = True) -> dict[str, str]:
+        """Return the hash of each constant that the run stores, as of :meth:`constants_digest`."""
+        return {name: one for name, one in self._shared_digests.items() if with_buffers or name in self._frozen}
+
+    def load_constants(self, values: Iterable[tuple[str, Tensor]]) -> None:
+        """Overwrite frozen parameters and buffers by name. All ranks must pass the same whole tensors."""
+        self._reshard()
+        constants = {name: stored for name, stored, _ in self._constants()}
+        for name, value in values:
+            with torch.no_grad():
+                constants[name].load(value)
+            if name in self._buffers_at_start:
+                shape = constants[name].shape
+                self._buffers_at_start[name] = shape, hash_tensor(value.to(constants[name].tensor.dtype), shape)
 
     def _to_hash(self, stored: Stored) -> Tensor | None:
         """Return the whole tensor on rank 0, without a copy if it is an ordinary one."""

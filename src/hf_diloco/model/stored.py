@@ -76,6 +76,11 @@ class Stored(ABC):
         with self.changing(rows) as live:
             live.copy_(values)
 
+    def load(self, whole: Tensor) -> None:
+        """Set this rank's part of a frozen tensor or buffer from the whole value."""
+        for rows in self.held_rows(*all_rows(self.shape)):
+            self.rows(rows).copy_(self.held.select(rows_of(whole, rows)))
+
     def held_rows(self, first: int, last: int) -> list[Rows]:
         """Return the runs of rows from ``first`` to ``last`` in which this rank holds values."""
         return [Rows(*span) for span in self.held.rows_within(first, last)] if self.held.row_size else []

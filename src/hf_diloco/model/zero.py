@@ -84,6 +84,12 @@ class ZeroTensor(Stored):
         wanted = values.reshape(-1)[here.first - first : here.last - first] if here.num_rows else values.new_empty(0)
         return torch.equal(local[here.first - first_here :][: here.num_rows], wanted.to(local.device))
 
+    def load(self, whole: Tensor) -> None:
+        from deepspeed.runtime.zero import GatheredParameters
+
+        with GatheredParameters([self.tensor], modifier_rank=0):
+            self.tensor.copy_(whole)
+
     def whole(self) -> Tensor | None:
         from deepspeed.runtime.zero import GatheredParameters
 

@@ -121,7 +121,8 @@ class Terms:
             return (
                 f"this learner's frozen parameters or persistent buffers differ from those of {who} (digest "
                 f"{hello.constants_digest[-12:]} instead of {first.constants_digest[-12:]}). Load the same base model "
-                "and revision."
+                "and revision. If the script initializes some of them at random, call set_seed() with the same seed on "
+                "every learner before it creates the model."
             )
         is_by_steps = not hello.steps_from_epochs and self.num_epochs is None
         if is_by_steps and hello.total_steps not in (None, self.config.total_steps):

@@ -26,6 +26,7 @@ from hf_diloco.links.base import SyncerLinks
 from hf_diloco.syncer.accounting import Ledger
 from hf_diloco.syncer.admission import Terms, undivided_data
 from hf_diloco.syncer.checkpointing import Checkpointer
+from hf_diloco.syncer.constants import ConstantsService
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.fragment_files import write_initial
 from hf_diloco.syncer.disk.journal import Journal
@@ -75,6 +76,7 @@ class Run:
             store_remote=partial(write_initial, self._shards.incoming),
         )
         self.supply = Supply()
+        self._constants = ConstantsService(self.supply, links)
         self.saved = False
         self.ledger = Ledger(terms.layout.num_fragments)
         self.data = Distribution(terms, links, tape)
@@ -148,7 +150,9 @@ class Run:
         if self.rounds.phase == "training" and self.terms.lengthen(learner_id, hello):
             logger.info("[syncer · step %d] Extended the run to %d steps.", self.outer_step, hello.total_steps)
             to_welcome += [who for who, member in self.rounds.members.items() if member.linked and who != learner_id]
-        self._links.send(to_welcome, self.terms.welcome(self.rounds.incarnation, self.outer_step, plan))
+        self._constants.forget(learner_id)
+        welcome = self.terms.welcome(self.rounds.incarnation, self.outer_step, plan)
+        self._links.send(to_welcome, replace(welcome, shares_constants=not welcome.legacy_digest))
         if plan is None and hello.num_shards is None and learner_id not in self._unsharded:
             self._unsharded.add(learner_id)
             if len(self._unsharded) == 2:
@@ -171,6 +175,7 @@ class Run:
             events.Leave(learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good, preempted=preempted)
         )
         self._evaluations.forget(learner_id)
+        self._constants.forget(learner_id)
         self._shards.close_session(learner_id)
         self._handle(learner_id, goodbye)
         waits_for = self.rounds.waits_for(time.monotonic())
@@ -205,6 +210,8 @@ class Run:
                 if 0 <= index < len(self.rounds.current) and self.rounds.members[learner_id].fragments[index].version:
                     self._tape.record(events.Refusal(learner_id=learner_id, fragment_index=index, reason="misfit"))
                 self._handle(learner_id, message)
+            case ms.NeedConstants():
+                self._constants.request(learner_id, message)
             case ms.Leaving(reason=reason):
                 logger.info("[syncer · step %d] Learner %d is leaving: %s", self.outer_step, learner_id, reason)
                 self._handle(learner_id, message)
@@ -220,6 +227,7 @@ class Run:
     def _on_supply(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
         if self.supply.take(learner_id, message, payload, self.state):
             self._tape.record(events.Values(learner_id=learner_id, digests=self.state.digests))
+            self._constants.answer_all(supplier=learner_id)
             self._handle(learner_id, message)
             self.checkpointer.begin()  # training starts only when the run can be resumed
 

@@ -1,0 +1,49 @@
+"""Send a joining learner the frozen parameters and buffers in which it differs from the first learner."""
+
+from __future__ import annotations
+
+import torch
+
+from hf_diloco.core import messages as ms
+from hf_diloco.links.base import SyncerLinks
+from hf_diloco.model.digests import hash_tensor
+from hf_diloco.syncer.initialization import Supply
+
+
+class ConstantsService:
+    """Answers :class:`~hf_diloco.core.messages.NeedConstants` as soon as the initial values are complete."""
+
+    def __init__(self, supply: Supply, links: SyncerLinks) -> None:
+        self._supply = supply
+        self._links = links
+        self._requests: dict[int, ms.NeedConstants] = {}
+        self._digests: dict[str, str] = {}
+
+    def request(self, learner_id: int, message: ms.NeedConstants) -> None:
+        """Answer a request, or keep it until :meth:`answer_all` can."""
+        self._requests[learner_id] = message
+        self.answer_all()
+
+    def forget(self, learner_id: int) -> None:
+        """Drop the request of a connection that has ended."""
+        self._requests.pop(learner_id, None)
+
+    def answer_all(self, supplier: int | None = None) -> None:
+        """Answer the pending requests if possible. ``supplier`` has just sent the constants, so it needs none."""
+        while self._supply.complete and self._requests:
+            learner_id, message = self._requests.popitem()
+            for name, digest in message.digests:
+                if learner_id != supplier and name in self._supply.constants and digest != self._digest(name):
+                    self._send(learner_id, name)
+            self._links.send([learner_id], ms.Supplied(), torch.empty(0, dtype=torch.uint8))
+
+    def _digest(self, name: str) -> str:
+        if name not in self._digests:
+            tensor = self._supply.constants[name]
+            self._digests[name] = hash_tensor(tensor, tuple(tensor.shape)).hex()
+        return self._digests[name]
+
+    def _send(self, learner_id: int, name: str) -> None:
+        tensor = self._supply.constants[name]
+        message = ms.SupplyConstant(name=name, dtype=str(tensor.dtype).removeprefix("torch."), shape=(*tensor.shape,))
+        self._links.send([learner_id], message, tensor.reshape(-1).view(torch.uint8))
