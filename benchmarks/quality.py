@@ -45,6 +45,10 @@ TABLES = {
         "distilgpt2, LoRA, 2 learners": Setup("lora", 2),
         "MiniLM classifier, 2 learners": CLASSIFIER,
     },
+    "batch": {  # without --merge rda
+        "AdamW": Setup("large-batch"),
+        "Muon": Setup("large-batch", muon=True),
+    },
     "faults": {
         "Step times 1:1:2:4": replace(SMALL, step_seconds=(1, 1, 2, 4)),
         "`--wire-format int4`": replace(SMALL, settings={"wire_format": "int4"}),
@@ -116,6 +120,8 @@ class Results:
 
 def columns(table: str, setup: Setup) -> dict[str, Setup]:
     """Return the setups of a table row by heading. The first is the baseline."""
+    if table == "batch":
+        return {"Data-parallel": replace(setup, data_parallel=True), "Default": setup}
     baseline = {"Data-parallel": replace(setup, data_parallel=True)} if table == "tasks" else {}
     rda = replace(setup, settings=setup.settings | RDA)
     default = rda if setup == CLASSIFIER else setup  # --merge auto selects rda for it
@@ -137,10 +143,15 @@ def loss_cell(results: Results, setup: Setup) -> str:
 
 
 def change_cell(results: Results, setup: Setup, baseline: Setup) -> str:
-    """Format the relative change in loss, over the seeds that both setups have."""
+    """Format the relative change in loss over the seeds that both have. Give the baseline if its cell has others."""
     ours, theirs = ({run.seed: run.loss for run in results.best(one)} for one in (setup, baseline))
-    changes = [ours[seed] / theirs[seed] - 1 for seed in ours if seed in theirs]
-    return f"{100 * statistics.mean(changes):+.1f} %" if changes and setup != baseline else ""
+    seeds = sorted(ours.keys() & theirs.keys())
+    if not seeds or setup == baseline:
+        return ""
+    text = f"{100 * statistics.mean(ours[seed] / theirs[seed] - 1 for seed in seeds):+.1f} %"
+    if len(seeds) < len(theirs):
+        text += f" (from {statistics.mean(theirs[seed] for seed in seeds):.3f})"
+    return text
 
 
 def flags(setup: Setup) -> str:
@@ -192,14 +203,14 @@ def tables(results: Results) -> dict[str, str]:
 
 
 def plot(results: Results, path: Path) -> None:
-    """Draw held-out loss against traffic."""
+    """Draw held-out loss against traffic. The untuned paper preset is left out, because it would dwarf the rest."""
     import matplotlib.pyplot as plt
 
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "quality"})
     figure, axis = plt.subplots(figsize=(8, 4.6), layout="constrained")
-    for setup, marker in zip(TRAFFIC, "so^xDv+<", strict=True):
-        if runs := results.best(setup):
-            axis.plot(megabytes(runs[0]), runs[0].loss, marker, label=flags(setup) or "default")
+    for setup, marker in zip(TRAFFIC, "so^xD+v<", strict=True):
+        if (runs := results.best(setup)) and setup.settings.get("preset") != "paper":
+            axis.plot(megabytes(runs[0]), runs[0].loss, marker, fillstyle="none", label=flags(setup) or "default")
     if runs := results.best(replace(TRAFFIC[0], settings={}, data_parallel=True)):
         axis.axhline(runs[0].loss, color="gray", ls="--", label="data-parallel AdamW")
     axis.set(xscale="log", xlabel="Total traffic (MB)", ylabel="Held-out loss", title="Llama 0.9 M, 4 learners, seed 0")

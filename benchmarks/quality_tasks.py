@@ -47,6 +47,7 @@ class Task:
 
 TASKS = {
     "llama-0.1m": Task(llama=(2, 64, 192), num_steps=500, batch_size=4, num_held_out=2048, first_lr=2e-3),
+    "large-batch": Task(llama=(2, 64, 192), num_steps=500, batch_size=32, num_held_out=2048, first_lr=4e-3),
     "prose": Task(
         llama=(2, 64, 192),
         base="llama-0.1m",
