@@ -32,7 +32,7 @@ def launch(
     ] = None,
     run_dir: options.RunDir = None,
     resume: Annotated[
-        bool, typer.Option("--resume", help="Resume the run in --run-dir with its stored settings.")
+        bool, typer.Option("--resume", help="Resume the run in --run-dir with its stored settings, or extend it.")
     ] = False,
     rollback_to: Annotated[
         int | None,

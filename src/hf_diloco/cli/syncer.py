@@ -48,6 +48,9 @@ def syncer(
         bool,
         typer.Option("--no-tls", help="Disable TLS. Use this only on an encrypted network.", rich_help_panel=NETWORK),
     ] = False,
+    extend: Annotated[
+        bool, typer.Option("--extend", help="If the run has finished, continue it when a learner asks for more.")
+    ] = False,
 ) -> None:
     """Start only the syncer, and print the command that adds a learner.
 
@@ -81,7 +84,7 @@ def syncer(
                 serve(host, metrics_port, directory.load_status)
             tracking = Tracking(report_to, directory.path) if report_to else None
             certificate = None if no_tls else directory.certificate
-            finished = _serve(config, host, port, token, certificate, directory, display, tracking, go_back_to)
+            finished = _serve(config, host, port, token, certificate, directory, display, tracking, go_back_to, extend)
     if not finished:
         raise typer.Exit(1)
 
@@ -96,6 +99,7 @@ def _serve(
     display: Display,
     tracking: Tracking | None = None,
     go_back_to: int | None = None,
+    extend: bool = False,
 ) -> bool:
     """Run the syncer and export the model. Return whether the run finished."""
     from hf_diloco.links.syncer_end import NetworkSyncerLinks  # these load torch, which takes seconds
@@ -105,9 +109,10 @@ def _serve(
     links = NetworkSyncerLinks(
         host, port, token, certificate=certificate, status=directory.status, link_timeout_seconds=timeout
     )
-    service = Syncer(config, links, directory, go_back_to=go_back_to)
-    if service.has_ended and not config.linger_seconds:
+    service = Syncer(config, links, directory, go_back_to=go_back_to, may_extend=extend)
+    if service.has_ended and not config.linger_seconds and not extend:
         display.message(f"The run in {directory.path} has ended; its global model is in {directory.model}")
+        display.message("To train it further, pass --extend and start learners with more epochs or steps.")
         return True
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: service.stop())
@@ -125,7 +130,7 @@ def _serve(
         tracking.end(status)
     finished = status.state == "finished"
     display.end(status)
-    if service.has_model:
+    if service.has_model or finished:
         display.message(f"The global model is in {directory.model}")
     elif directory.has_checkpoints:
         display.message(f"No new model was written. The checkpoints are in {directory.checkpoints}", style="yellow")

@@ -53,7 +53,7 @@ class Run:
         config: A `SyncerConfig`, of which the non-default fields are used, or a dict of its fields.
             `expected_learners` and `num_shards` default to `num_learners`.
         epochs: Passes over the data by all learners together. Overrides the script's epochs and `max_steps`.
-        resume: Resume the run in `run_dir` with its stored settings.
+        resume: Resume the run in `run_dir` with its stored settings. A finished run continues if it is now longer.
         rollback_to: With `resume`, continue from the checkpoint of this global step and discard later progress.
         backend: A `RayBackend` to train on a Ray cluster. By default, all processes run on this machine.
         accelerate_config: An Accelerate config file, or one per learner. The last applies to the remaining learners.
@@ -134,6 +134,7 @@ class Run:
             "report_to": report_to,
             "metrics_port": metrics_port,
             "rollback_to": rollback_to,
+            "extend": resume or None,
         }
         if not resume:
             self._new_settings(num_learners)

@@ -26,9 +26,11 @@ from hf_diloco.monitoring.formatting import count, shorter, start_gate
 from hf_diloco.monitoring.notices import Notices
 from hf_diloco.processes.child import Child, Leash, meaning
 from hf_diloco.processes.guard import stop_signals
-from hf_diloco.processes.output import LogFollower
+from hf_diloco.processes.output import LogFollower, size_of
 from hf_diloco.processes.target import ATTACHED
+from hf_diloco.syncer.disk.events import Join
 from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.tape import read_events
 
 SYNCER_GRACE_SECONDS = 300.0  # to write a checkpoint and the model
 _SYNCER_START_SECONDS = 180.0  # importing torch from a cold disk is slow
@@ -93,6 +95,7 @@ class Supervisor(abc.ABC):
         self._num_stop_requests = 0
         self._startup_logs: list[LogFollower] = []
         self._runner_messages: set[str] = set()
+        self._earlier_tape_bytes = 0  # before the learners were started
         self._earlier_model = self._model_files()
 
     @abc.abstractmethod
@@ -151,7 +154,8 @@ class Supervisor(abc.ABC):
         last_written = self.directory.load_status().time  # by the syncer of an earlier launch
         settings = dict(options)
         rollback_to = settings.pop("rollback_to", None)
-        flags = as_flags(settings)
+        extend = ["--extend"] if settings.pop("extend", False) else []
+        flags = [*as_flags(settings), *extend]
         command = [sys.executable, *CLI, "syncer", "--listen", self._listen]
         child = Child(
             "The syncer",
@@ -203,6 +207,7 @@ class Supervisor(abc.ABC):
         logs = shorter(self.directory.logs)
         self.reporter.message(f"The syncer is listening on {address}. Logs: {logs}\n{self.describe_learners()}")
         shown_errors: set[str] = set()
+        self._earlier_tape_bytes = size_of(self.directory.tape)
         for learner_id in range(self._num_learners):
             log = self.directory.logs / f"learner-{learner_id}.log"
             self._startup_logs.append(LogFollower(log))
@@ -303,9 +308,11 @@ class Supervisor(abc.ABC):
         """Cancel the learners that are still starting, which would wait for a syncer that is gone."""
         status = self.directory.load_status()
         states = {row.learner_id: row.state for row in status.learners}
+        recorded = read_events(self.directory.tape, self._earlier_tape_bytes) if self.directory.has_tape else ()
+        joined = {event.learner_id for event in recorded if isinstance(event, Join)}
         for learner_id, learner in enumerate(self.learners):
             is_restarting = learner.awaits_restart or (learner.num_restarts and states.get(learner_id) == "absent")
-            never_connected = status.state == "finished" and learner_id not in states
+            never_connected = status.state == "finished" and learner_id not in joined
             if learner.exit_code is None and (is_restarting or never_connected):
                 learner.cancel()
                 self.reporter.message(f"{learner.name} was cancelled: the run finished before it connected.")

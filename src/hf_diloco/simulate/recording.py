@@ -120,6 +120,10 @@ class Recording:
             if isinstance(event, events.Recovered) and self._is_rollback(event):
                 self.ends = f"the run was rolled back (line {number})"
                 break
+            if isinstance(event, events.Extended):
+                self.ends = f"the run was extended (line {number})"
+                self.is_complete = False
+                break
             seen.add(type(event))
             try:
                 if handle := handlers.get(type(event)):

@@ -55,6 +55,9 @@ class Distribution:
                     self.record_merge(event)
                 case events.Round():  # lost or rolled back, which also voids this syncer's later data events
                     is_void = True
+                case events.Extended():  # only seen when the whole tape is read again
+                    for dataset in ledger.state.datasets.values():
+                        dataset.spec = dataset.spec._replace(num_epochs=event.num_epochs)
                 case events.DataJoin():
                     ledger.join(event.learner_id, event.incarnation, event.spec)
                 case events.Data() if not is_void and event.learner_id in ledger.state.readers:

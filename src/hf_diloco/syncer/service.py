@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
 from torch import Tensor
 
 import hf_diloco
@@ -37,6 +38,7 @@ from hf_diloco.syncer.disk.saved_run import (
 from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
+from hf_diloco.syncer.extension import extend, longer_terms
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import Run
 from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
@@ -56,6 +58,7 @@ class Syncer:
         links: The connections to learners and shards. :meth:`run` opens and closes them.
         run_directory: Holds the tape, the checkpoints and the model. A run that exists there is resumed.
         go_back_to: The step of a checkpoint to roll back to.
+        may_extend: If the run has finished, wait for a learner, and continue if it asks for a longer run.
 
     Raises:
         ConfigError: That checkpoint does not exist, the number of shards cannot change, or memory is too small.
@@ -63,7 +66,13 @@ class Syncer:
     """
 
     def __init__(
-        self, config: SyncerConfig, links: SyncerLinks, run_directory: RunDirectory, *, go_back_to: int | None = None
+        self,
+        config: SyncerConfig,
+        links: SyncerLinks,
+        run_directory: RunDirectory,
+        *,
+        go_back_to: int | None = None,
+        may_extend: bool = False,
     ) -> None:
         self.config = config
         check_environment()
@@ -96,9 +105,11 @@ class Syncer:
                 self._history.forget()
             before = self._history.incarnation
             self.has_ended = self._history.finished
-            if not self.has_ended:
+            if may_extend or not self.has_ended:
                 check_resharding(config, run_directory, self._saved, self._history)
                 check_capacity(self._saved.terms.layout, config, COORDINATOR, None)
+        self._awaits_extension = may_extend and self.has_ended
+        self._final_status = run_directory.load_status() if self._awaits_extension else None
         self._incarnation = before + 1
         self._tape: Tape  # set by `run`
         self._pump: EventPump  # set by `run`
@@ -138,10 +149,10 @@ class Syncer:
                 self._tape.warn(f"Upgraded the run directory. The original is in {backup}; delete it to free space.")
             if self._missing_files_warning:
                 self._tape.warn(self._missing_files_warning)
-            if self._saved is not None and self._history is not None:
+            if self._saved is not None and self._history is not None and not self._awaits_extension:
                 self._run = self._resume(self._saved, self._history)
             self._serve()
-            has_ended = self._is_over()
+            has_ended = self._is_over() or self._awaits_extension
             if self._run is not None:
                 self._run.save()
             self._write_status()
@@ -155,6 +166,8 @@ class Syncer:
                 self._write_status()
             num_merges = self._run.ledger.num_merges if self._run is not None else 0
             coverage = self._run.data.coverage() if self._run is not None else ()
+            if self._awaits_extension and self._saved is not None:
+                num_merges, coverage = self._saved.facts.num_merges, self._saved.facts.coverage
             self._tape.record(events.Finish(merges=num_merges, stopped=not has_ended, coverage=coverage), durable=True)
             if has_ended:
                 self._shards.dismiss()
@@ -242,6 +255,8 @@ class Syncer:
                 self._run = None  # the next learner defines the run
 
     def _on_hello(self, learner_id: int, hello: ms.Hello) -> None:
+        if self._awaits_extension:
+            self._run = self._reopen(hello)
         if self._run is None:
             if any(version.incarnation for version in hello.held):
                 self._reject(
@@ -301,6 +316,26 @@ class Syncer:
         )
         return Run(terms, self._links, self._tape, self._directory, self._pump, self._incarnation)
 
+    def _reopen(self, hello: ms.Hello) -> Run:
+        """Extend the finished run if the first learner asks for that. Otherwise learners get its final parameters."""
+        saved, history = self._saved, self._history
+        assert saved is not None
+        assert history is not None
+        if terms := longer_terms(saved, hello, self.config.total_steps):
+            self._tape.record(
+                events.Extended(total_steps=terms.config.total_steps, num_epochs=terms.num_epochs), durable=True
+            )
+            saved = self._saved = extend(saved, terms, incarnation=self._incarnation, tape_bytes=self._tape.size_bytes)
+            history = self._history = saved.history(self._directory.tape)
+            logger.info("[syncer] Extended the run to %s.", _length(terms))
+        else:
+            self._tape.warn(
+                f"The run in {self._directory.path} has ended; its global model is in {self._directory.model}. To "
+                f"train more than its {_length(saved.terms)}, raise the script's length, --epochs or --total-steps."
+            )
+        self._awaits_extension = False
+        return self._resume(saved, history)
+
     def _resume(self, saved: SavedRun, history: History) -> Run:
         if history.is_forgotten:
             # If this process ends while it waits for a shard, the next one must not accept that shard's newer merges.
@@ -330,6 +365,8 @@ class Syncer:
     def status(self) -> dict[str, Any]:
         """Return the run's status, as written to ``status.json`` every second."""
         now = time.monotonic()
+        if self._awaits_extension and self._stopping.is_set() and self._final_status:
+            return msgspec.structs.replace(self._final_status, state="finished").to_dict()
         if self._run is None:
             config = self.config
             status = Status(total_steps=config.total_steps)
@@ -364,6 +401,12 @@ class Syncer:
             write_status(self._directory.status, self.status())
         except OSError as error:
             logger.warning("[syncer] %s cannot be written: %s", self._directory.status, error)
+
+
+def _length(terms: Terms) -> str:
+    if terms.num_epochs is None:
+        return f"{terms.config.total_steps:,} steps"
+    return f"{terms.num_epochs:g} epoch{'s' * (terms.num_epochs != 1)}"
 
 
 def _stored_status(saved: SavedRun, history: History, now: float) -> Status:

@@ -18,7 +18,7 @@ import re
 import shutil
 import warnings
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -118,6 +118,21 @@ def save_checkpoint(
             "Free disk space or check the permissions."
         ) from error
     return target
+
+
+def replace_meta(checkpoint: Checkpoint, meta: dict[str, Any]) -> Checkpoint:
+    """Replace a checkpoint's metadata atomically. Raise ``DiLoCoError`` if it cannot be written."""
+    outer_step, checksums, _ = _read_index(checkpoint.path)
+    index = {"format": _FORMAT, "outer_step": outer_step, "meta": meta, "files": checksums}
+    temporary = checkpoint.path / f".{_INDEX}"
+    try:
+        temporary.write_text(json.dumps(index, indent=2, default=msgspec.to_builtins) + "\n", encoding="utf-8")
+        flush(temporary)
+        temporary.replace(checkpoint.path / _INDEX)
+        flush(checkpoint.path)
+    except OSError as error:
+        raise DiLoCoError(f"The checkpoint {checkpoint.path} could not be updated and is intact: {error}") from error
+    return replace(checkpoint, meta=meta)
 
 
 def _link(source: Path, target: Path) -> None:

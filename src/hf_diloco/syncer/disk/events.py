@@ -234,6 +234,13 @@ class Finish(Event, kw_only=True, tag="finish"):
     coverage: tuple[Coverage, ...] = ()  # per dataset; empty if not tracked
 
 
+class Extended(Event, kw_only=True, tag="extended"):
+    """A finished run was made longer."""
+
+    total_steps: int | None = None  # an estimate in a run by epochs
+    num_epochs: float | None = None
+
+
 class Fault(Event, kw_only=True, tag="fault"):
     """``hf-diloco chaos`` injected a fault. Stored in ``faults.jsonl``, next to the tape."""
 

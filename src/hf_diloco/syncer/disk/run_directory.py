@@ -245,7 +245,8 @@ class RunDirectory:
             if settings[name] is None:
                 settings[name] = value
         for name, value in given.items():
-            if name in MAY_CHANGE:
+            is_longer = name == "total_steps" and value > (settings[name] or value)
+            if name in MAY_CHANGE or (is_longer and self.load_status().state == "finished"):
                 settings[name] = value
             elif value != settings[name]:
                 stored_value = (

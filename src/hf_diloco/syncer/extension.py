@@ -1,0 +1,65 @@
+"""Extends a finished run, by turning its final checkpoint into that of a longer run that was interrupted there."""
+
+from __future__ import annotations
+
+import copy
+import math
+from dataclasses import replace
+
+import msgspec
+
+from hf_diloco.core.messages import Hello
+from hf_diloco.syncer.admission import Terms
+from hf_diloco.syncer.disk.checkpoint import replace_meta
+from hf_diloco.syncer.disk.saved_run import SavedRun
+
+_MIN_GROWTH = 1.05  # the same epochs take slightly different numbers of steps on different shards
+
+
+def longer_terms(saved: SavedRun, hello: Hello, total_steps: int | None) -> Terms | None:
+    """Return the terms of the longer run that a learner or ``--total-steps`` asks for, or None if neither does."""
+    terms = saved.terms
+    first, length = terms.hello, terms.config.total_steps
+    assert length is not None
+    if terms.num_epochs is not None:
+        known = saved.facts.data.datasets
+        if first.data is None or hello.data is None or not {hello.data.dataset, hello.data.alias} & known.keys():
+            return None
+        if (num_epochs := hello.data.num_epochs or 0) <= terms.num_epochs:
+            return None
+        first = replace(first, data=first.data._replace(num_epochs=num_epochs))
+        steps = math.ceil(length * num_epochs / terms.num_epochs)  # an estimate
+    else:
+        steps = max(total_steps or 0, length)
+        is_comparable = hello.steps_from_epochs == first.steps_from_epochs
+        if is_comparable and (hello.total_steps or 0) > length * (_MIN_GROWTH if hello.steps_from_epochs else 1):
+            steps = hello.total_steps or steps
+        if steps == length:
+            return None
+        first = replace(first, total_steps=steps)
+    longer = replace(terms, config=replace(terms.config, total_steps=steps), hello=first)
+    return None if longer.objection(hello) else longer
+
+
+def extend(saved: SavedRun, terms: Terms, *, incarnation: int, tape_bytes: int) -> SavedRun:
+    """Store new terms in the final checkpoint with one atomic write, and return that checkpoint.
+
+    Args:
+        saved: The final checkpoint.
+        terms: The result of :func:`longer_terms`.
+        incarnation: The number of this syncer process.
+        tape_bytes: The durable size of the event tape. The events that ended the run lie before it.
+    """
+    data = copy.deepcopy(saved.facts.data)
+    for dataset in data.datasets.values():
+        dataset.spec = dataset.spec._replace(num_epochs=terms.num_epochs)
+    facts = replace(
+        saved.facts,
+        final=False,
+        data=data,
+        incarnation=incarnation,
+        tape_bytes=tape_bytes,
+        known_learners=sorted(account["learner_id"] for account in saved.facts.accounts),
+    )
+    meta = {**saved.checkpoint.meta, "terms": terms.to_dict(), "facts": msgspec.to_builtins(facts)}
+    return SavedRun(replace_meta(saved.checkpoint, meta), terms, facts)

@@ -1,0 +1,67 @@
+"""`--epochs`, and extending a finished run."""
+
+import dataclasses
+from collections import Counter
+
+import pytest
+import torch
+from test_distributed_data import batches, connection, coverage, learner, reads, stream, table
+
+from hf_diloco import DiLoCoCallback
+from hf_diloco.errors import ConfigError
+from hf_diloco.syncer.disk.saved_run import latest_run
+
+pytestmark = pytest.mark.fast
+
+
+def with_epochs(run, learner_id, data, epochs):
+    trainer, options = learner(run, None, data, max_steps=10), connection(run, learner_id)
+    DiLoCoCallback(dataclasses.replace(options["plugin"], epochs=epochs), link=options["link"]).attach(trainer)
+    return trainer
+
+
+def test_epochs_override_max_steps(run):
+    run = run(expected_learners=2, min_quorum=2)
+    trainers = [with_epochs(run, who, table(40), 1) for who in range(2)]
+    run.train(*trainers)
+    assert reads(*trainers) == dict.fromkeys(range(40), 1)
+    assert not run.lines("warning")
+
+
+def test_epochs_need_a_length(run):
+    with pytest.raises(ConfigError, match="--epochs 1 needs a training set with a length"):
+        with_epochs(run(), 0, stream(8), 1).train()
+
+
+@pytest.mark.parametrize("name", ["num_train_epochs", "max_steps"])
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_finished_run_is_extended(run, name, has_checkpoint):
+    unit = 1 if name == "num_train_epochs" else 10
+    seen = Counter()
+    for epochs in (1, 2, 3):
+        part = run(may_extend=True)
+        trainer = learner(part, 0, table(40), save_strategy="epoch", **{name: epochs * unit})
+        part.train(trainer, resume_from_checkpoint=has_checkpoint and epochs > 1)
+        seen += reads(trainer)
+        # A run by steps continues at the step of its final merges, which can differ from its length.
+        num_steps = 10 if name == "num_train_epochs" else 10 * epochs - part.lines("begin")[-1]["outer_step"]
+        assert len(batches(trainer)) == num_steps > 0
+        assert max(seen.values()) - min(seen.values()) <= 1
+        assert coverage(part) == [(seen.total(), 0, 0)]
+        assert trainer.recorder.rates[0] == pytest.approx(1e-3 * (num_steps - 1) / (10 * epochs))
+        torch.testing.assert_close(trainer.model.state_dict(), part.syncer.model()[0], atol=0, rtol=0)
+        assert latest_run(part.directory).history(part.directory.tape).finished
+
+
+def test_finished_run_of_the_same_length_stays_finished(run):
+    first = run()
+    first.train(learner(first, 0, table(8)))
+    unused = run(may_extend=True)
+    unused.syncer.stop()
+    unused.syncer.run()
+    assert unused.directory.load_status().state == "finished"
+    again = run(may_extend=True)
+    again.train(trainer := learner(again, 0, table(8)))
+    assert not reads(trainer)
+    assert "To train more than its 2 epochs" in again.lines("warning")[-1]["text"]
+    torch.testing.assert_close(trainer.model.state_dict(), first.syncer.model()[0], atol=0, rtol=0)
