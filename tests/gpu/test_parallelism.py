@@ -1,6 +1,7 @@
 """Tensor- and expert-parallel learners in real runs: mixed layouts, data distribution, export and preemption."""
 
 import json
+import shutil
 import sys
 from pathlib import Path
 
@@ -9,8 +10,8 @@ import torch
 import train_parallel
 from safetensors.torch import load_file
 from train_parallel import LENGTH, NUM_EXAMPLES
-from trainers import make_model, mixtral
-from transformers import AutoModelForCausalLM
+from trainers import make_model
+from transformers import AutoModelForCausalLM, MixtralConfig, MixtralForCausalLM
 
 sys.path.append(str(Path(__file__).parents[1] / "distributed"))
 from processes import TWO_RANKS, Run
@@ -32,6 +33,13 @@ def start_run(tmp_path, monkeypatch):
     yield start
     for run in runs:
         run.end()
+
+
+def mixtral():
+    """Create a model with an expert for each of four ranks. Transformers cannot load one with fewer."""
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1}
+    return MixtralForCausalLM(MixtralConfig(**sizes, num_attention_heads=2, num_key_value_heads=2, num_local_experts=4))
 
 
 def start_learner(run, learner_id, num_ranks, sizes, **options):
@@ -56,7 +64,7 @@ def assert_same_model(directory, export):
     ],
 )
 def test_parallel_and_plain_learner_share_a_run(start_run, num_ranks, sizes):
-    run = start_run(mixtral(0), expected_learners=2, min_quorum=2)
+    run = start_run(mixtral(), expected_learners=2, min_quorum=2)
     learners = [start_learner(run, 0, num_ranks, sizes), start_learner(run, 1, 1, {})]
     for process in (*learners, run.syncer):
         assert process.wait() == 0, process.tail()
@@ -75,20 +83,30 @@ def test_parallel_and_plain_learner_share_a_run(start_run, num_ranks, sizes):
         assert account["tokens_merged"] == account["tokens_trained"] == len(own) * LENGTH
 
 
-def test_preemption_saves_no_optimizer_state(start_run):
+@pytest.mark.parametrize("keeps_run", [True, False], ids=["same run", "new run"])
+def test_preempted_learner_resumes_without_optimizer_state(start_run, keeps_run):
     run = start_run(make_model())
     first = start_learner(run, 0, 2, {"tp_size": 2}, name="first", preempt_at=3)
     assert first.wait() == 0, first.tail()
     (checkpoint,) = (run.path / "out" / "learner-0").glob("checkpoint-*")
     assert not list(checkpoint.glob("optimizer*"))
-    assert AutoModelForCausalLM.from_pretrained(checkpoint).num_parameters() == make_model().num_parameters()
+    if not keeps_run:
+        run.end()
+        shutil.rmtree(run.directory)
+        run.start_syncer()
 
     second = start_learner(run, 0, 2, {"tp_size": 2}, name="second")
     for process in (second, run.syncer):
         assert process.wait() == 0, process.tail()
-    assert sorted(examples(run, "first", 0) + examples(run, "second", 0)) == list(range(NUM_EXAMPLES))
-    assert (run.accounts()[0]["tokens_merged"], run.accounts()[0]["tokens_lost"]) == (NUM_EXAMPLES * LENGTH, 0)
+    before, after = examples(run, "first", 0), examples(run, "second", 0)
+    assert sorted(before + after) == list(range(NUM_EXAMPLES))
+    account = run.accounts()[0]
+    assert (account["tokens_merged"], account["tokens_lost"]) == (len(before * keeps_run + after) * LENGTH, 0)
     assert_same_model(run.path / "second.saved", run.directory / "model")
+    if not keeps_run:
+        weights = AutoModelForCausalLM.from_pretrained(checkpoint).state_dict()
+        loaded = json.loads((run.path / "second.json").read_text())
+        assert loaded == {name: tensor.flatten().tolist() for name, tensor in weights.items()}
 
 
 def test_pipeline_is_refused_before_joining(start_run):

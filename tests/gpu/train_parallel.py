@@ -11,16 +11,24 @@ import torch.distributed as dist
 from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments, default_data_collator
 from transformers.distributed import DistributedConfig
 
-from hf_diloco import DiLoCoCallback
+from hf_diloco import DiLoCoCallback, last_checkpoint
 
 NUM_EXAMPLES = 32
 LENGTH = 8
 RANK = int(os.environ.get("RANK", "0"))
 
 
-class Preempt(TrainerCallback):
-    def __init__(self, step):
+class Probe(TrainerCallback):
+    """Records the initial weights, and sends SIGTERM to rank 1 during a step."""
+
+    def __init__(self, step, path):
         self._step = step
+        self._path = path
+
+    def on_train_begin(self, args, state, control, model=None, **kwargs):
+        whole = {name: getattr(value, "full_tensor", value.clone)() for name, value in model.state_dict().items()}
+        if RANK == 0:
+            self._path.write_text(json.dumps({name: value.cpu().flatten().tolist() for name, value in whole.items()}))
 
     def on_step_begin(self, args, state, control, **kwargs):
         if state.global_step + 1 == self._step and RANK == 1:
@@ -51,10 +59,10 @@ def main():
         arguments,
         default_data_collator,
         train_dataset=[{"input_ids": row, "labels": row} for row in rows],
-        callbacks=[DiLoCoCallback(), Preempt(options.preempt_at)],
+        callbacks=[DiLoCoCallback(), Probe(options.preempt_at, options.result)],
     )
     try:
-        trainer.train()
+        trainer.train(resume_from_checkpoint=last_checkpoint(options.output_dir))
         model.save_pretrained(options.result.with_suffix(".saved"))
     except SystemExit as preempted:
         if preempted.code:

@@ -25,6 +25,13 @@ def repeats_batch(model: nn.Module) -> bool:
     return dist.is_initialized() and dist.get_rank() % _parallel_size(model, "tp_size") > 0
 
 
+def check_parallel_sizes(model: nn.Module) -> None:
+    """Raise ``UnsupportedError`` if pipeline, context or sequence parallelism is configured. Does not communicate."""
+    for setting, kind in (("pp_size", "Pipeline"), ("cp_size", "Context"), ("sp_size", "Sequence")):
+        if (size := _parallel_size(model, setting)) > 1:
+            raise UnsupportedError(f"{kind} parallelism ({setting}={size}) is not supported. {SUPPORTED_LAYOUTS}")
+
+
 def check_parallelism(model: nn.Module, parameters: Mapping[str, Tensor], group: dist.ProcessGroup | None) -> None:
     """Refuse layouts in which the ranks' tensors do not describe one whole model. All ranks must call this together.
 
@@ -38,9 +45,7 @@ def check_parallelism(model: nn.Module, parameters: Mapping[str, Tensor], group:
     """
     if group is None:
         return
-    for setting, kind in (("pp_size", "Pipeline"), ("cp_size", "Context"), ("sp_size", "Sequence")):
-        if (size := _parallel_size(model, setting)) > 1:
-            raise UnsupportedError(f"{kind} parallelism ({setting}={size}) is not supported. {SUPPORTED_LAYOUTS}")
+    check_parallel_sizes(model)
     has_dtensors = any(isinstance(parameter, DTensor) for parameter in parameters.values())
     if (size := _parallel_size(model, "tp_size")) > 1 and not has_dtensors:
         raise UnsupportedError(

@@ -19,7 +19,7 @@ from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.integrations.shared.membership import Membership, reseed
 from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
-from hf_diloco.integrations.trainer.checkpoints import load_all
+from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_all
 from hf_diloco.integrations.trainer.data import OpenEpochs, TrainerData, trainer_source
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.integrations.trainer.epochs import RunEpochs
@@ -29,6 +29,7 @@ from hf_diloco.integrations.trainer.loss import RecentLoss
 from hf_diloco.integrations.trainer.outputs import Outputs
 from hf_diloco.integrations.trainer.stack import serves
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.model.parallelism import check_parallel_sizes
 
 logger = logging.getLogger(__name__)
 
@@ -208,6 +209,8 @@ class TrainerAdapter:
 
     def _prepare_arguments(self) -> None:
         trainer = self.trainer
+        if trainer.model is not None:
+            check_parallel_sizes(trainer.model)
         use_learner_directory(trainer.args, self._plugin.learner_id)
         apply_epochs(trainer, self._plugin.epochs)
         if getattr(trainer, "is_distributed_loading_by_transformers", False):
@@ -218,7 +221,8 @@ class TrainerAdapter:
         return original(*args, **kwargs)
 
     def _load_from_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        original(*args, **kwargs)
+        if not is_split_at_load(self.trainer.model):
+            original(*args, **kwargs)
         load_all(self.trainer, args[0] if args else kwargs["resume_from_checkpoint"])  # a new run starts from it
 
     def _maybe_log_save_evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
@@ -238,7 +242,8 @@ class TrainerAdapter:
             self._end_loop(self.member)  # the unmerged steps are in the model that is about to be replaced
             if self.member.told_to_stop:
                 return
-        original(*args, **kwargs)
+        if not is_split_at_load(self.trainer.model):
+            original(*args, **kwargs)
         load_all(self.trainer, str(self.trainer.state.best_model_checkpoint))
         self._has_loaded_best = True
 

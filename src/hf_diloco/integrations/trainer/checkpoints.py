@@ -11,6 +11,8 @@ from typing import Any
 
 import torch
 from safetensors import safe_open
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel, Trainer, trainer_utils
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
@@ -71,11 +73,17 @@ def keep_best(trainer: Trainer) -> None:
         )
 
 
+def is_split_at_load(model: Any) -> bool:
+    """Return whether ``from_pretrained(distributed_config=...)`` sharded a model, which Trainer then cannot load."""
+    return isinstance(model, PreTrainedModel) and getattr(model, "is_distributed_loading_by_transformers", False)
+
+
 def load_all(trainer: Trainer, checkpoint: str) -> None:
     """Complete Trainer's load of a checkpoint.
 
     Trainer skips tensors whose names differ between files and memory, such as experts and vision towers. Such a model
-    is loaded again with ``from_pretrained`` and copied from host memory.
+    is loaded again with ``from_pretrained`` and copied from host memory. A model that was sharded at load time is
+    loaded in the same layout, so that each rank reads only its shards.
 
     Raises:
         DiLoCoError: The checkpoint does not hold the whole model.
@@ -83,10 +91,14 @@ def load_all(trainer: Trainer, checkpoint: str) -> None:
     model = trainer.model
     names = _names_in(Path(checkpoint))
     is_sharded = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled  # saved and loaded under the names in memory
-    if is_sharded or not names or not isinstance(model, PreTrainedModel) or names <= model.state_dict().keys():
+    if not isinstance(model, PreTrainedModel):
         return
-    logger.info("Reloading %s with from_pretrained, because its tensor names differ from the model's.", checkpoint)
-    loaded: Any = type(model).from_pretrained(checkpoint, output_loading_info=True)
+    layout = {"distributed_config": model.config.distributed_config} if is_split_at_load(model) else {}
+    if not layout and (is_sharded or names <= model.state_dict().keys()):
+        return
+    logger.info("Loading %s with from_pretrained, because Trainer cannot load all of its tensors.", checkpoint)
+    kind: Any = next(kind for kind in type(model).__mro__ if not issubclass(kind, FSDPModule))
+    loaded = kind.from_pretrained(checkpoint, output_loading_info=True, **layout)
     whole, found = loaded
     if missing := sorted(found["missing_keys"]):
         raise DiLoCoError(
@@ -97,7 +109,11 @@ def load_all(trainer: Trainer, checkpoint: str) -> None:
     with torch.no_grad():
         values = whole.state_dict()
         for name, live in model.state_dict().items():
-            live.copy_(values[name])
+            _local(live).copy_(_local(values[name]))
+
+
+def _local(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
 def _names_in(checkpoint: Path) -> set[str]:
