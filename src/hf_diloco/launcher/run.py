@@ -134,7 +134,7 @@ class Run:
             "report_to": report_to,
             "metrics_port": metrics_port,
             "rollback_to": rollback_to,
-            "extend": resume or None,
+            "extend": (resume and rollback_to is None) or None,
         }
         if not resume:
             self._new_settings(num_learners)
