@@ -31,6 +31,7 @@ _OUTER_JOB = (
 _OUTER_PREFIXES = (
     "TORCHELASTIC_", "PET_", "OMPI_COMM_WORLD_", "MV2_COMM_WORLD_", "PMI_", "PMIX_", "PALS_", "HF_DILOCO_",
 )  # fmt: skip
+_INHERITED = ("HF_DILOCO_KERNELS", "HF_DILOCO_SYNCER_THREADS", "HF_DILOCO_LEARNER_THREADS")  # they describe the host
 
 
 class AccelerateConfig(msgspec.Struct, frozen=True):
@@ -208,7 +209,7 @@ def clean_environment() -> dict[str, str]:
     return {
         name: value
         for name, value in os.environ.items()
-        if name not in _OUTER_JOB and not name.startswith(_OUTER_PREFIXES)
+        if name not in _OUTER_JOB and (name in _INHERITED or not name.startswith(_OUTER_PREFIXES))
     }
 
 
