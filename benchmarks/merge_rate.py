@@ -1,151 +1,182 @@
-"""Measure the CPU time of a merge, in units of one copy of the fragment in memory.
+"""Measure the time of a merge, in units of one copy of the fp32 fragment in memory.
 
-    python benchmarks/merge_rate.py [--against 2546aff] [--millions 9.1] [--width 4096] [--wire-format bf16]
+    python benchmarks/merge_rate.py [--against 58eaa23] [--wire-format bf16 int4 int2] [--millions 21]
 
 The syncer decodes, checks and accumulates the updates, takes the outer step, then encodes and hashes the result. A
-learner encodes one update, then decodes and verifies the result. Network and disk are not included. Each variant runs
-in its own process, and the processes take turns, so that all see the same machine load. Figures are medians.
+learner encodes one update, then decodes and verifies the result and computes its correction, on one thread. Network and
+disk are not included. Each commit runs in its own process, and they take turns, so that both see the same machine load.
+Figures are medians of elapsed time, and need two idle cores. The copy runs on one thread.
+
+The lower bound is the memory traffic of reading each input once and writing each output once.
 """
 
 from __future__ import annotations
 
 import argparse
 import inspect
+import json
 import os
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
+from types import SimpleNamespace
 
 import torch
+from baseline import environments
 
 from hf_diloco import SyncerConfig
-from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import decode, decoded_slabs, digest, encode
+from hf_diloco.core import codec
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.local_fragment import Arrival, Shipped
+from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.merge import MergeAccumulator
-from hf_diloco.learner.exchange import decoded
+from hf_diloco.core.messages import Version
+from hf_diloco.learner import exchange
 from hf_diloco.syncer.state import GlobalState
 
-ROOT = Path(__file__).resolve().parents[1]
+HAS_KERNELS = hasattr(exchange, "arithmetic_for")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--millions", type=float, default=9.1, help="parameters in the fragment")
-    parser.add_argument("--width", type=int, default=4096, help="columns of each matrix")
-    parser.add_argument("--learners", type=int, default=4)
-    parser.add_argument("--wire-format", default="bf16")
-    parser.add_argument("--threads", type=int, default=1)
-    parser.add_argument("--merges", type=int, default=15)
-    parser.add_argument("--against", metavar="COMMIT", help="also measure this commit, with the rda rule")
-    parser.add_argument("--worker", metavar="RULE", help=argparse.SUPPRESS)
+    parser.add_argument("--millions", type=float, default=21, help="parameters in the fragment")
+    parser.add_argument("--width", type=int, default=2048, help="the hidden size, which each matrix has as one side")
+    parser.add_argument("--learners", type=int, default=8)
+    parser.add_argument("--wire-format", nargs="+", default=["bf16", "int4", "int2"])
+    parser.add_argument("--merge", default="auto", help="the merge rule")
+    parser.add_argument("--threads", type=int, default=2, help="the thread count to compare with one thread")
+    parser.add_argument("--merges", type=int, default=5)
+    parser.add_argument("--against", metavar="COMMIT", help="also measure this commit")
+    parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
         serve(options)
         return
-    variants = {rule: (ROOT, rule) for rule in ("rda", "orthogonal")}
-    with tempfile.TemporaryDirectory() as directory:
-        if options.against:
-            archive = subprocess.check_output(["git", "archive", options.against, "src"], cwd=ROOT)
-            subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
-            variants = {options.against: (Path(directory), "rda"), **variants}
-        seconds = measure(variants, options.merges)
-    copy = statistics.median(copied for _, _, copied in seconds.values())
-    first = next(iter(seconds))
-    print(f"{options.millions} M parameters, {options.learners} learners, one copy takes {1e3 * copy:.1f} ms")
-    for name, (merged, learner, _) in seconds.items():
+    size = layout_of(options).num_parameters
+    print(f"{size / 1e6:.1f} M parameters, {options.learners} learners")
+    for wire_format, results in measure(options).items():
+        copy = statistics.median(seconds["copy"] for seconds in results.values())
+        payload = codec.encoded_size(size, wire_format) / size
+        # In bytes per parameter, a copy moves 8. A merge reads and writes the value, the published value and momentum.
         print(
-            f"{name:>10}: merge {1e3 * merged:.0f} ms, {merged / copy:.1f} copies, "
-            f"{merged / seconds[first][0]:.2f} times {first}; learner {learner / copy:.1f} copies"
+            f"{wire_format}: one copy takes {1e3 * copy:.1f} ms; lower bounds: "
+            f"merge {((options.learners + 1) * payload + 24) / 8:.1f} copies, "
+            f"learner {(3 * payload + 20) / 8:.1f} copies"
         )
+        for name, seconds in results.items():
+            print(
+                f"{name:>10}: merge {1e3 * seconds['merge']:.1f} ms, {seconds['merge'] / copy:.1f} copies "
+                f"({seconds['add'] / options.learners / size * 1e9:.2f} ns per parameter of an update); "
+                f"{options.threads} threads {seconds['merge'] / seconds['threaded']:.2f} times as fast; "
+                f"learner {seconds['learner'] / copy:.1f} copies",
+                flush=True,
+            )
 
 
-def measure(variants: dict[str, tuple[Path, str]], num_merges: int) -> dict[str, list[float]]:
-    """Return each variant's CPU seconds for a merge, for a learner's work and for a copy."""
-    samples: dict[str, list[list[float]]] = {name: [] for name in variants}
+def measure(options: argparse.Namespace) -> dict[str, dict[str, dict[str, float]]]:
+    """Return the median seconds by wire format, commit and action."""
     with ExitStack() as stack:
-        workers = {}
-        for name, (tree, rule) in variants.items():
-            command = [sys.executable, __file__, *sys.argv[1:], "--worker", rule]
-            env = os.environ | {"PYTHONPATH": str(tree / "src")}
-            worker = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-            workers[name] = stack.enter_context(worker)
-        for _ in range(1 + num_merges):  # the first merge allocates buffers
-            for name, worker in workers.items():
-                print(file=worker.stdin, flush=True)
-                if not (line := worker.stdout.readline()):
-                    raise SystemExit(f"The process that measures {name} failed.")
-                samples[name].append([float(word) for word in line.split()])
-    return {name: [*map(statistics.median, zip(*rows[1:], strict=True))] for name, rows in samples.items()}
+        command = [sys.executable, __file__, *sys.argv[1:], "--worker"]
+        start = partial(subprocess.Popen, command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        trees = stack.enter_context(environments(options.against))
+        workers = {name: stack.enter_context(start(env=environment)) for name, environment in trees.items()}
+        samples = {wire_format: defaultdict(list) for wire_format in options.wire_format}
+        for wire_format in options.wire_format:
+            for _ in range(1 + options.merges):  # the first merge allocates buffers and compiles kernels
+                for name, worker in workers.items():
+                    print(wire_format, file=worker.stdin, flush=True)
+                    if not (line := worker.stdout.readline()):
+                        raise SystemExit(f"The process that measures {name} failed.")
+                    samples[wire_format][name].append(json.loads(line))
+    return {
+        wire_format: {
+            name: {action: statistics.median(row[action] for row in rows[1:]) for action in rows[0]}
+            for name, rows in by_name.items()
+        }
+        for wire_format, by_name in samples.items()
+    }
+
+
+def layout_of(options: argparse.Namespace) -> FragmentLayout:
+    """Return one fragment with a tall, a wide and a square matrix at the default size, as in a transformer."""
+    side = max(1, round(options.millions * 1e6 / options.width / 5 / 32) * 32)
+    shapes = {"up": (2 * side, options.width), "down": (options.width, 2 * side), "out": (side, options.width)}
+    return FragmentLayout.build(shapes, 1)
 
 
 def serve(options: argparse.Namespace) -> None:
-    """Print one measurement for each line of standard input."""
-    torch.set_num_threads(options.threads)
-    shape = (max(1, round(options.millions * 1e6 / options.width / 2)), options.width)
-    layout = FragmentLayout.build({"first": shape, "second": shape}, 1)
-    size, wire_format = layout.num_parameters, options.wire_format
-    state = GlobalState(layout, SyncerConfig(wire_format=wire_format, merge=options.worker))
-    payloads = [encode(torch.randn(size) * 1e-3, wire_format) for _ in range(options.learners)]
-    source, room = torch.randn(size), torch.empty(size)
-    state.set_initial(0, source)
-    # The syncer passes this option, which older commits lack.
-    in_place = {"in_place": True} if "in_place" in inspect.signature(MergeAccumulator.add).parameters else {}
-
-    def merge() -> None:
-        accumulator = state.new_accumulator(0, room)
-        for payload in payloads:
-            accumulator.add(partial(decoded_slabs, payload, wire_format, size), 1.0, **in_place)
-        state.merge(0, accumulator.result(), ms.Version(1, 1), dict.fromkeys(range(options.learners), "update"))
-
-    actions = (merge, background(source, wire_format), partial(room.copy_, source))
-    for _ in sys.stdin:
-        print(*map(cpu_seconds, actions), flush=True)
+    """Print one measurement for each wire format on standard input."""
+    os.environ["HF_DILOCO_LEARNER_THREADS"] = "1"
+    current = None
+    for wire_format in map(str.strip, sys.stdin):
+        if wire_format != current:
+            current = wire_format
+            work = Work(options, wire_format)
+        work.set_threads(options.threads)
+        seconds = {"threaded": elapsed(work.merge)}
+        work.set_threads(1)
+        seconds |= {name: elapsed(getattr(work, name)) for name in ("copy", "merge", "learner")}
+        print(json.dumps(seconds | {"add": work.add_seconds}), flush=True)
 
 
-def cpu_seconds(action: Callable[[], object]) -> float:
-    started = time.process_time()
-    action()
-    return time.process_time() - started
+class Work:
+    """The measured actions. They use the interfaces of whichever commit is imported."""
 
+    def __init__(self, options: argparse.Namespace, wire_format: str) -> None:
+        layout = layout_of(options)
+        self.size = layout.num_parameters
+        self.wire_format = wire_format
+        self.anchor = new_buffer(self.size).normal_(std=0.02)
+        self.live = new_buffer(self.size).normal_(std=1e-3)
+        self.payloads = [codec.encode(self.live.roll(1 + shift), wire_format) for shift in range(options.learners)]
+        self.live += self.anchor
+        self.room = new_buffer(self.size)
+        self.state = GlobalState(layout, SyncerConfig(wire_format=wire_format, merge=options.merge))
+        self.state.set_initial(0, self.anchor)
+        self.digest = codec.digest(codec.decode(self.payloads[0], wire_format, (self.size,)).add_(self.anchor))
+        self.add_seconds = 0.0
 
-def background(anchor: torch.Tensor, wire_format: str) -> Callable[[], object]:
-    """What a learner does besides training for one update and one publication."""
-    live, first = anchor * 1.001, ms.Version(1, 0)
-    update = ms.Update(
-        round=ms.RoundId(1, 1),
-        fragment_index=0,
-        update_id="a/1.1",
-        steps=24,
-        tokens=24_000,
-        anchor=first,
-        wire_format=wire_format,
-        held_seconds=0.0,
-    )
-    payload = encode(anchor, wire_format, minus=live)
-    publication = ms.Publication(
-        fragment_index=0,
-        version=ms.Version(1, 1),
-        base=first,
-        merged_updates=(),
-        closed_round=None,
-        wire_format=wire_format,
-        digest=digest(decode(payload, wire_format, anchor.shape).add_(anchor)),
-    )
+    def set_threads(self, num_threads: int) -> None:
+        torch.set_num_threads(num_threads)
+        if HAS_KERNELS:
+            os.environ["HF_DILOCO_SYNCER_THREADS"] = str(num_threads)
+            self.state.arithmetic = exchange.arithmetic_for("syncer", self.size)
 
-    def work() -> None:
-        encode(anchor, wire_format, minus=live)
-        value, _ = decoded(Arrival(publication, anchor, Shipped(update, payload)), payload, len(anchor), carries=True)
+    def copy(self) -> None:
+        self.room.copy_(self.live)
+
+    def merge(self) -> None:
+        accumulator = self.state.new_accumulator(0, self.room)
+        wrap = codec.Encoded if HAS_KERNELS else partial(partial, codec.decoded_slabs)
+        in_place = {"in_place": True} if "in_place" in inspect.signature(MergeAccumulator.add).parameters else {}
+        updates = [wrap(payload, self.wire_format, self.size) for payload in self.payloads]
+        self.add_seconds = elapsed(lambda: [accumulator.add(update, 1.0, **in_place) for update in updates])
+        self.state.merge(0, accumulator.result(), Version(1, 1), dict.fromkeys(range(len(updates)), "update"))
+
+    def learner(self) -> None:
+        if HAS_KERNELS:
+            own = exchange.arithmetic_for("learner", self.size).encode_difference(
+                self.anchor, self.live, self.wire_format
+            )
+        else:
+            own = codec.encode(self.anchor, self.wire_format, minus=self.live)
+        arrival = SimpleNamespace(
+            publication=SimpleNamespace(base=Version(1, 0), wire_format=self.wire_format, digest=self.digest),
+            anchor=self.anchor,
+            merged=SimpleNamespace(payload=own, update=SimpleNamespace(wire_format=self.wire_format)),
+        )
+        value, _ = exchange.decoded(arrival, self.payloads[0], self.size, carries=True)
         assert value is not None
 
-    return work
+
+def elapsed(action: Callable[[], object]) -> float:
+    started_at = time.perf_counter()
+    action()
+    return time.perf_counter() - started_at
 
 
 if __name__ == "__main__":

@@ -60,6 +60,10 @@ def plan(
         ),
     ] = None,
     syncer_memory_gb: Annotated[float, typer.Option(callback=_positive, help="Memory of each syncer host.")] = 128.0,
+    syncer_cores: Annotated[
+        int | None,
+        typer.Option(min=1, show_default="measure this machine", help="CPU cores of each syncer host."),
+    ] = None,
     nproc_per_learner: Annotated[int, typer.Option(min=1, help="Processes per learner.")] = 1,
     spot: Annotated[bool, typer.Option("--spot", help="Assume that learners run on spot instances.")] = False,
     lora_rank: Annotated[
@@ -67,13 +71,14 @@ def plan(
         typer.Option(min=1, show_default=False, help="Train LoRA adapters of this rank, on all linear layers."),
     ] = None,
 ) -> None:
-    """Estimate a run's bandwidth, memory, disk use and goodput.
+    """Estimate a run's bandwidth, CPU, memory, disk use and goodput.
 
     The wire format, the number of syncer shards and the merge interval are chosen to fit the hardware, unless you set
     them. Pass --total-steps for the totals of your run.
     """
     from hf_diloco.model.shapes import trained_shapes  # these load torch, which takes seconds
     from hf_diloco.simulate.cluster import DECOUPLED, ELASTIC
+    from hf_diloco.simulate.merge_cost import SyncerCpu
     from hf_diloco.simulate.plan import OWNED, SPOT, Needs, Site, goodput, recommended
 
     site = Site(
@@ -83,6 +88,7 @@ def plan(
         syncer_mbit=syncer_line_mbit or line_mbit,
         machines=SPOT if spot else OWNED,
         syncer_memory_bytes=syncer_memory_gb * 1e9,
+        syncer_cpu=SyncerCpu(syncer_cores),
     )
     shapes = trained_shapes(model, lora_rank)
     needs = Needs(shapes, recommended(shapes, settings, site, nproc_per_learner), num_learners, nproc_per_learner)
@@ -114,6 +120,12 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
     total = needs.traffic(needs.num_merges(site, num_steps))
     yield f"traffic of {num_steps:,} steps", f"up to {_size(total)} per learner each way"
     yield "joining", f"{_size(needs.join)} for the first learner and each late one"
+    if cpu := site.syncer_cpu:
+        source = "measured here" if cpu.num_cores is None else "estimated"
+        yield f"CPU of {syncer}", f"{needs.cpu_load(site):.0%} busy with {cpu.cores} cores, {source}"
+        rates = (_figures(rate(site)) for rate in (needs.merges_per_second, needs.max_merges_per_second))
+        yield "  merges per second", "{} needed, {} possible".format(*rates)
+        yield "CPU of a learner", f"{_learner_load(needs, site):.0%} busy in the background of rank 0"
     yield "memory of a learner", f"about {_size(needs.learner_memory)} of extra host memory on rank 0"
     if needs.paused_learner_memory > needs.learner_memory:
         yield "  while paused", f"up to {_size(needs.paused_learner_memory)}, as during an evaluation"
@@ -128,8 +140,13 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
     yield "  steady write rate", f"{_size(journal)}/s journal, up to {_size(checkpoints)}/s checkpoints"
     yield "  event tape", f"{_size(needs.tape(site, num_steps))} more after {num_steps:,} steps"
     yield "first merge", f"after at least {_figures(needs.seconds_to_first_merge(site))} s"
+    yield "  from a bf16 checkpoint", f"after at least {_figures(needs.seconds_to_first_merge(site, is_bf16=True))} s"
     yield "goodput", f"{goodputs[0]:.1%}, simulated with published failure rates"
     yield "  elastic data-parallel", f"{goodputs[1]:.1%}"
+
+
+def _learner_load(needs: Needs, site: Site) -> float:
+    return needs.cpu_seconds(site.syncer_cpu).learner * needs.merges_per_second(site) if site.syncer_cpu else 0.0
 
 
 def _figures(value: float) -> str:
@@ -173,6 +190,18 @@ def _notes(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[
         yield (
             f"With {_figures(needs.available_mbit(site))} Mbit/s per learner, merges will be {_figures(excess)} times "
             "less frequent than requested. Omit --sync-every and --preset to get an interval that fits."
+        )
+    if (load := needs.cpu_load(site)) > 1:
+        yield (
+            f"The syncer's CPU will make merges {_figures(load)} times less frequent than requested. Use more "
+            "--syncer-cores, or omit --sync-every, --syncer-shards and --preset to get settings that fit."
+        )
+    elif site.syncer_cpu and site.syncer_cpu.num_cores is None and load > needs.shard_fraction / 2:
+        yield "The CPU estimates assume a syncer on this machine. For another host, pass --syncer-cores."
+    if (load := _learner_load(needs, site)) > 1:
+        yield (
+            f"Encoding on the learners will make merges {_figures(load)} times less frequent than requested. Raise "
+            "HF_DILOCO_LEARNER_THREADS or --sync-every."
         )
     if config.sync_every > _LONG_SYNC_EVERY:
         yield (

@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 Role = Literal["syncer", "learner"]
 MIN_FUSED_VALUES = 1 << 18  # smaller fragments merge in a few milliseconds without kernels
 MAX_SYNCER_THREADS = 16  # by default; memory bandwidth limits the gain from more
-_MAX_LEARNER_THREADS = 4  # by default; data loaders need the other cores
+MAX_LEARNER_THREADS = 4  # by default; data loaders need the other cores
 _THREAD_VARIABLES = {"syncer": "HF_DILOCO_SYNCER_THREADS", "learner": "HF_DILOCO_LEARNER_THREADS"}
 _CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 
@@ -78,7 +78,7 @@ def num_threads(role: Role) -> int:
     """
     variable = _THREAD_VARIABLES[role]
     if not (given := os.environ.get(variable)):
-        return min(num_cores(), MAX_SYNCER_THREADS if role == "syncer" else _MAX_LEARNER_THREADS)
+        return min(num_cores(), MAX_SYNCER_THREADS if role == "syncer" else MAX_LEARNER_THREADS)
     if not given.isdecimal() or int(given) < 1:
         raise ConfigError(f"{variable} must be a positive integer, not {given!r}.")
     return int(given)

@@ -1,4 +1,4 @@
-"""Estimates of a run's bandwidth, memory, disk use and goodput, and the settings that fit a site.
+"""Estimates of a run's bandwidth, CPU, memory, disk use and goodput, and the settings that fit a site.
 
 The fragment layout, merge schedule and flow control are those of a real run. `benchmarks/plan.py` compares the
 estimates with measurements.
@@ -9,24 +9,27 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from hf_diloco.core.codec import encoded_size
 from hf_diloco.core.flow import Flow
 from hf_diloco.core.members import Member, Members
 from hf_diloco.core.memory import MAX_HELD_BYTES, MAX_QUEUED_BYTES, MERGE_CACHE_BYTES, SHARD_CHUNK_BYTES
 from hf_diloco.core.open_rounds import DueFragments
+from hf_diloco.core.orthogonalize import is_orthogonalized
 from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_implied_settings
 from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import ConfigError
 from hf_diloco.simulate.cluster import ELASTIC, Cluster
 from hf_diloco.simulate.cluster_run import measure
+from hf_diloco.simulate.merge_cost import SyncerCpu
 from hf_diloco.syncer.admission import layout_of
 from hf_diloco.syncer.disk.saver import JOURNAL_BYTES_A_PARAMETER
 from hf_diloco.syncer.shards.capacity import checkpoint_bytes_per_parameter, state_bytes_per_parameter
 
 _FORMATS = ("bf16", "int8", "int4")  # in order of preference
 _BANDWIDTH_FRACTION = 0.5  # the rest is left for joining learners and other traffic
+_CPU_FRACTION = 0.75  # the rest is left for checkpoints and joining learners
 _RECONFIGURE_SECONDS = 12.0  # of elastic data-parallel training; fitted to arXiv 2604.21428, Table 1
 _NUM_SIMULATED_FAILURES = 1000
 _NUM_JOURNALS = 2  # those of the last two checkpoints
@@ -37,6 +40,8 @@ _CONNECTION_BYTES = 5 * 10**6  # the RPC process at one end
 _SCRATCH_BYTES = 24 * 10**6  # for encoding and merging
 _NUM_SEND_BUFFERS = 2  # published differences on their way to the learners
 _NUM_UPLOAD_BUFFERS = 4  # fp32 fragments, kept for reuse after the initial upload
+_JOURNAL_SECONDS_PER_BYTE = 0.7e-9  # to copy a difference to the page cache
+_TRANSFER_SECONDS_PER_BYTE = 1.5e-9  # of one core, for TLS and the copies of a payload
 _TAPE_BYTES_PER_MERGE = 350
 _TAPE_BYTES_PER_DOWNLOAD = 160
 _TAPE_BYTES_PER_UPDATE = 390
@@ -54,7 +59,7 @@ class Machines:
 # Llama 3 on 16,384 GPUs (arXiv 2407.21783): 3.8 interruptions in 1,000 days of a machine; restarts take 5 to 20 minutes
 # (arXiv 2410.21680).
 OWNED = Machines(up_seconds=1000 / 3.8 * 86400, away_seconds=12 * 60)
-# One V100 at AWS (github.com/skypilot-org/spot-traces): there for 1.4 to 3.1 hours, then away for 0.8 to 2.9.
+# One V100 at AWS (github.com/skypilot-org/spot-traces): up for 1.4 to 3.1 hours, then down for 0.8 to 2.9.
 SPOT = Machines(up_seconds=2.2 * 3600, away_seconds=1.8 * 3600)
 
 
@@ -68,6 +73,7 @@ class Site:
     syncer_mbit: float
     machines: Machines = OWNED
     syncer_memory_bytes: float = math.inf  # per host
+    syncer_cpu: SyncerCpu | None = None  # None: never the limit
 
     @property
     def mbit_for_each(self) -> float:
@@ -77,6 +83,19 @@ class Site:
     def seconds(self, size_bytes: float) -> float:
         """Return the time that every learner needs to exchange this much with one syncer host."""
         return size_bytes * 8 / (self.mbit_for_each * 1e6)
+
+
+class CpuSeconds(NamedTuple):
+    """The elapsed time that one fragment's merge takes from the processors."""
+
+    merging: float  # on its syncer shard
+    transfer: float  # on that shard, if the connections are spread over all cores
+    learner: float  # in the background of each learner
+
+    @property
+    def syncer(self) -> float:
+        """The total on the syncer shard."""
+        return self.merging + self.transfer
 
 
 class Needs:
@@ -177,6 +196,31 @@ class Needs:
         """Return the bandwidth per learner if each syncer shard has its own host."""
         return replace(site, syncer_mbit=site.syncer_mbit / self.shard_fraction).mbit_for_each
 
+    def cpu_seconds(self, cpu: SyncerCpu) -> CpuSeconds:
+        """Return the cost of merging one fragment from all learners."""
+        orthogonalizes = self.num_learners > 1 and is_orthogonalized(self.config.merge, self.layout.shapes)
+        cost = cpu.cost(self.config.wire_format, orthogonalizes=orthogonalizes)
+        size = self.layout.num_parameters / self._num_fragments
+        return CpuSeconds(
+            merging=size * (self.num_learners * cost.update + cost.step) + self.traffic(1) * _JOURNAL_SECONDS_PER_BYTE,
+            transfer=self.traffic(2 * self.num_learners) * _TRANSFER_SECONDS_PER_BYTE / cpu.cores,
+            learner=size * cost.learner,
+        )
+
+    def cpu_load(self, site: Site) -> float:
+        """Return the fraction of time that the largest shard is busy after the early merges. It may exceed 1."""
+        return self.merges_per_second(site) / self.max_merges_per_second(site)
+
+    def merges_per_second(self, site: Site) -> float:
+        """Return the configured rate of fragment merges after the early ones."""
+        return self._num_fragments / self.config.sync_every / site.step_seconds
+
+    def max_merges_per_second(self, site: Site) -> float:
+        """Return the rate of fragment merges that the processors of all shards can sustain."""
+        if site.syncer_cpu is None:
+            return math.inf
+        return 1 / (self.shard_fraction * self.cpu_seconds(site.syncer_cpu).syncer)
+
     def early_merges(self, site: Site) -> list[float]:
         """Return the number of fragment merges in each of the first steps, until the interval reaches H."""
         due = DueFragments(self._resolved)
@@ -196,7 +240,8 @@ class Needs:
 
     def _max_merges_per_step(self, site: Site) -> float:
         bytes_per_step = self.available_mbit(site) * 1e6 / 8 * site.step_seconds
-        return min(self._protocol_merges_per_step, bytes_per_step / self.traffic(1))
+        cpu_limit = self.max_merges_per_second(site) * site.step_seconds
+        return min(self._protocol_merges_per_step, bytes_per_step / self.traffic(1), cpu_limit)
 
     def traffic(self, num_merges: float) -> float:
         """Return the traffic of this many fragment merges."""
@@ -252,9 +297,12 @@ class Needs:
         until_journal_is_full = JOURNAL_BYTES_A_PARAMETER * self.layout.num_parameters / self.per_step
         return min(self.config.checkpoint_every_seconds / step_seconds, until_journal_is_full)
 
-    def seconds_to_first_merge(self, site: Site) -> float:
-        """Return the time for the initial upload, one step and the round trip of one fragment."""
-        upload = self.join * 8 / (min(site.learner_mbit, site.syncer_mbit) * 1e6)
+    def seconds_to_first_merge(self, site: Site, *, is_bf16: bool = False) -> float:
+        """Return the time for the initial upload, one step and the round trip of one fragment.
+
+        ``is_bf16`` says that the initial parameters are exact in bf16, which halves the upload.
+        """
+        upload = self.join * (4 if is_bf16 else 8) / (min(site.learner_mbit, site.syncer_mbit) * 1e6)
         return upload + site.step_seconds + 2 * site.seconds(self.traffic(1))
 
 
@@ -263,8 +311,8 @@ def recommended(
 ) -> SyncerConfig:
     """Choose the settings that are not given.
 
-    The syncer gets enough shards to fit in memory. To fit the network, updates are compressed first. Then shards are
-    added until the learners' own bandwidth is the limit, and finally H grows.
+    The syncer gets enough shards to fit in memory. To fit the network and the syncer's CPU, updates are compressed
+    first. Then shards are added until the learners' own bandwidth is the limit, and finally H grows.
 
     Raises:
         ConfigError: A setting is invalid, or the syncer does not fit in memory with any number of shards.
@@ -280,18 +328,26 @@ def recommended(
             chosen["num_fragments"] = num_fragments
         return Needs(shapes, SyncerConfig(**{**chosen, **given}), site.num_learners, num_ranks)
 
-    is_fixed = "syncer_shards" in given
-    for num_shards in [base.syncer_shards] if is_fixed else range(1, most_shards + 1):
+    def fit(num_shards: int) -> tuple[Needs, float, float]:
+        """Return the first format that fits, or else the closest, with the network's and the CPU's excess load."""
+        candidates = []
         for wire_format in _FORMATS:
             needs = needs_with(syncer_shards=num_shards, wire_format=wire_format)
-            excess = needs.mbit(site.step_seconds) / (_BANDWIDTH_FRACTION * needs.available_mbit(site))
-            if excess <= 1:
-                break
-        if excess > 1:
-            if not is_fixed and num_shards < useful_shards:
+            network = needs.mbit(site.step_seconds) / (_BANDWIDTH_FRACTION * needs.available_mbit(site))
+            if network <= 1 or wire_format == _FORMATS[-1]:  # measuring the CPU takes time
+                candidates.append((needs, network, needs.cpu_load(site) / _CPU_FRACTION))
+                if max(candidates[-1][1:]) <= 1:
+                    break
+        return min(candidates, key=lambda candidate: max(candidate[1:]))
+
+    is_fixed = "syncer_shards" in given
+    for num_shards in [base.syncer_shards] if is_fixed else range(1, most_shards + 1):
+        needs, network, cpu = fit(num_shards)
+        if (excess := max(network, cpu)) > 1:
+            if not is_fixed and num_shards < (most_shards if cpu > network else useful_shards):
                 continue
             sync_every = math.ceil(base.sync_every * excess)
-            needs = needs_with(syncer_shards=num_shards, wire_format=wire_format, sync_every=sync_every)
+            needs = needs_with(syncer_shards=num_shards, wire_format=needs.config.wire_format, sync_every=sync_every)
         if is_fixed or needs.memory <= site.syncer_memory_bytes:
             return needs.config
     raise ConfigError(

@@ -1,0 +1,24 @@
+"""Runs benchmark workers on the source of an earlier commit."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+
+
+@contextmanager
+def environments(against: str | None) -> Iterator[dict[str, dict[str, str]]]:
+    """Yield the environment that imports each tree, by name: the commit ``against``, if given, and "current"."""
+    with tempfile.TemporaryDirectory() as directory:
+        trees = {"current": ROOT}
+        if against:
+            archive = subprocess.check_output(["git", "archive", against, "src"], cwd=ROOT)
+            subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
+            trees = {against: Path(directory), **trees}
+        yield {name: os.environ | {"PYTHONPATH": str(tree / "src")} for name, tree in trees.items()}

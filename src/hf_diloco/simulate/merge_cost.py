@@ -1,0 +1,101 @@
+"""The CPU time of merges, for `hf-diloco plan`: measured on this machine, or scaled from a reference machine."""
+
+from __future__ import annotations
+
+import functools
+import statistics
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple, TypeVar
+
+import torch
+
+from hf_diloco import kernels
+from hf_diloco.core.codec import Encoded
+from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.memory import new_buffer
+from hf_diloco.core.messages import Version
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.syncer.state import GlobalState
+
+_SHAPES = {"up": (3072, 1024), "down": (1024, 3072), "attention": (2048, 1024)}  # 34 MB, more than most caches hold
+_NUM_UPDATES = 3
+_NUM_REPEATS = 3
+_Result = TypeVar("_Result")
+
+
+class MergeCost(NamedTuple):
+    """Elapsed seconds per parameter."""
+
+    update: float  # to check and add one update
+    step: float  # for the rest of a merge
+    learner: float  # to encode an update and decode a publication
+
+
+# From benchmarks/merge_rate.py on one core, in nanoseconds. docs/benchmarks.md describes the machine.
+_REFERENCE = {
+    "fp32": MergeCost(0.8, 3.3, 3.4),
+    "bf16": MergeCost(0.7, 3.2, 3.0),
+    "int8": MergeCost(0.7, 3.2, 3.0),
+    "int4": MergeCost(0.7, 3.2, 3.0),
+    "int2": MergeCost(0.7, 3.8, 3.3),
+}
+_REFERENCE_ORTHOGONALIZATION = 2.5
+_SERIAL_FRACTION = 0.15  # in Amdahl's law, fitted to two threads
+
+
+@dataclass(frozen=True)
+class SyncerCpu:
+    """The processor of each syncer host. Without ``num_cores`` it is this machine's, whose speed is measured."""
+
+    num_cores: int | None = None
+
+    @property
+    def cores(self) -> int:
+        """The number of cores."""
+        return self.num_cores or kernels.num_cores()
+
+    def cost(self, wire_format: str, *, orthogonalizes: bool) -> MergeCost:
+        """Return the cost of merges with the default number of threads."""
+        if self.num_cores is None:
+            return _measure(wire_format, orthogonalizes)
+        update, step, learner = _REFERENCE[wire_format]
+        step += _REFERENCE_ORTHOGONALIZATION if orthogonalizes else 0.0
+        scale = _parallel_time(min(self.num_cores, kernels.MAX_SYNCER_THREADS)) / 1e9
+        return MergeCost(update * scale, step * scale, learner * _parallel_time(kernels.MAX_LEARNER_THREADS) / 1e9)
+
+
+def _parallel_time(num_threads: int) -> float:
+    return _SERIAL_FRACTION + (1 - _SERIAL_FRACTION) / num_threads
+
+
+@functools.cache
+def _measure(wire_format: str, orthogonalizes: bool) -> MergeCost:
+    layout = FragmentLayout.build(_SHAPES, 1)
+    size = layout.num_parameters
+    state = GlobalState(layout, SyncerConfig(wire_format=wire_format, merge="orthogonal" if orthogonalizes else "rda"))
+    learner = kernels.arithmetic_for("learner", size)
+    live = new_buffer(size).uniform_(-1, 1, generator=torch.Generator())
+    room = new_buffer(size)
+
+    def exchange() -> Encoded:
+        update = Encoded(learner.encode_difference(state.published[0], live, wire_format), wire_format, size)
+        learner.advance(live, update, update, new_buffer(size), new_buffer(size))
+        return update
+
+    def merge() -> MergeCost:
+        update, learner_seconds = _timed(exchange)
+        accumulator = state.new_accumulator(0, room)
+        _, add_seconds = _timed(lambda: [accumulator.add(update, 1.0) for _ in range(_NUM_UPDATES)])
+        updates = dict.fromkeys(range(_NUM_UPDATES), "")
+        _, step_seconds = _timed(lambda: state.merge(0, accumulator.result(), Version(1, 1), updates))
+        return MergeCost(add_seconds / _NUM_UPDATES / size, step_seconds / size, learner_seconds / size)
+
+    merge()  # compiles the kernels and touches the memory
+    return MergeCost(*map(statistics.median, zip(*(merge() for _ in range(_NUM_REPEATS)), strict=True)))
+
+
+def _timed(action: Callable[[], _Result]) -> tuple[_Result, float]:
+    started_at = time.perf_counter()
+    return action(), time.perf_counter() - started_at
