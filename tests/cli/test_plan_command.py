@@ -14,6 +14,7 @@ LLAMA = {
     "architectures": ["LlamaForCausalLM"], "model_type": "llama", "vocab_size": 1000, "hidden_size": 64,
     "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 4, "tie_word_embeddings": True,
 }  # fmt: skip
+CORES = "--syncer-cores", 16  # without it, the result for a large model depends on this machine
 
 
 @pytest.fixture
@@ -36,7 +37,7 @@ def test_plan_counts_only_adapters(hf_diloco, model):
 
 
 def test_low_bandwidth_gets_settings_that_fit(hf_diloco):
-    code, out, _ = hf_diloco("plan", "7B", "--learners", 4, "--line-mbit", 1000, "--spot", "--min-quorum", 2)
+    code, out, _ = hf_diloco("plan", "7B", "--learners", 4, "--line-mbit", 1000, "--spot", "--min-quorum", 2, *CORES)
     assert code == 0
     assert "7,000,000,000 trained parameters" in out
     assert "--num-learners 4 --sync-every" in out
@@ -44,9 +45,23 @@ def test_low_bandwidth_gets_settings_that_fit(hf_diloco):
 
 
 def test_interval_that_exceeds_the_bandwidth_is_flagged(hf_diloco):
-    code, out, _ = hf_diloco("plan", "7B", "--line-mbit", 1, "--sync-every", 24)
+    code, out, _ = hf_diloco("plan", "7B", "--line-mbit", 1, "--sync-every", 24, *CORES)
     assert code == 0
     assert "times less frequent than requested" in out
+
+
+def test_slow_cpu_is_flagged(hf_diloco):
+    site = "--learners", 8, "--step-seconds", 0.1, "--bandwidth-mbps", 10**6, "--syncer-cores", 1
+    out = hf_diloco("plan", "7B", *site, "--syncer-shards", 1, "--sync-every", 24)[1]
+    assert "busy with 1 core, estimated" in out
+    assert "The syncer's CPU will make merges" in out
+    assert "Encoding on the learners will make merges" in out
+
+
+def test_cpu_is_measured_by_default(hf_diloco):
+    out = hf_diloco("plan", "200M", "--wire-format", "int4")[1]
+    assert "measured here" in out
+    assert float(re.search(r"1 needed, ([\d.]+) possible", out)[1]) > 0
 
 
 def test_a_short_run_shows_its_early_merges(hf_diloco):
@@ -83,7 +98,7 @@ def test_an_unusable_config_is_a_usage_error(hf_diloco, model, config):
         (("./no-such-place",), "./no-such-place does not exist"),
         (("7B", "--lora-rank", 8), "config.json"),
         (("7B", "--step-seconds", "nan"), "finite"),
-        (("7B", "--syncer-memory-gb", 1), "Even with 29 syncer shards"),
+        (("7B", "--syncer-memory-gb", 1, *CORES), "Even with 29 syncer shards"),
         (("7B", "--wire-format", "int3"), "int4"),
     ],
 )

@@ -10,6 +10,7 @@ import torch
 from hf_diloco import SyncerConfig
 from hf_diloco.core.messages import Version
 from hf_diloco.simulate.cluster import ELASTIC
+from hf_diloco.simulate.merge_cost import SyncerCpu
 from hf_diloco.simulate.plan import Machines, Needs, Site, goodput, recommended
 from hf_diloco.simulate.taped_run import TokenCounter
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
@@ -115,6 +116,26 @@ def test_shards_relieve_the_network_of_the_syncer():
     sharded, single = recommended(shapes, {}, site), recommended(shapes, {"syncer_shards": 1}, site)
     assert (sharded.syncer_shards, sharded.sync_every) == (8, 32)
     assert (single.syncer_shards, single.sync_every) == (1, 232)
+
+
+def test_recommendation_fits_the_cpu():
+    shapes = {"all": (10**9,)}
+    site = Site(num_learners=8, step_seconds=0.5, learner_mbit=1e6, syncer_mbit=1e6)
+    many, few = (replace(site, syncer_cpu=SyncerCpu(num_cores)) for num_cores in (32, 1))
+    assert recommended(shapes, {}, many) == recommended(shapes, {}, site)
+    sharded = recommended(shapes, {}, few)
+    assert (sharded.wire_format, sharded.sync_every) == ("int4", 24)
+    fewer = replace(sharded, syncer_shards=sharded.syncer_shards - 1)
+    assert Needs(shapes, sharded, 8).cpu_load(few) <= 0.75 < Needs(shapes, fewer, 8).cpu_load(few)
+    single = recommended(shapes, {"syncer_shards": 1}, few)
+    assert single.sync_every > 24
+    assert Needs(shapes, single, 8).cpu_load(few) == pytest.approx(0.74, abs=0.01)
+
+
+def test_early_merges_stay_within_the_cpu():
+    needs = Needs({"all": (10**9,)}, SyncerConfig(), 8)
+    site = Site(num_learners=8, step_seconds=1, learner_mbit=1e6, syncer_mbit=1e6, syncer_cpu=SyncerCpu(1))
+    assert max(needs.early_merges(site)) == pytest.approx(1 / needs.cpu_seconds(SyncerCpu(1)).syncer)
 
 
 # Millions of chips, and the goodput of one learner of 1,024-chip slices: table 1 of arXiv 2604.21428.

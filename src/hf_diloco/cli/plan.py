@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 _LONG_SYNC_EVERY = 240
 _COMPARABLE_GOODPUT = 0.95
 _EXAMPLE_NUM_STEPS = 10_000
+_MEASURE_FROM_VALUES_PER_SECOND = 1e8  # less keeps any core nearly idle
 
 
 def _positive(param: typer.CallbackParam, value: float | None) -> float | None:
@@ -76,11 +77,15 @@ def plan(
     The wire format, the number of syncer shards and the merge interval are chosen to fit the hardware, unless you set
     them. Pass --total-steps for the totals of your run.
     """
-    from hf_diloco.model.shapes import trained_shapes  # these load torch, which takes seconds
+    from hf_diloco.kernels import num_cores  # these load torch, which takes seconds
+    from hf_diloco.model.shapes import trained_shapes
     from hf_diloco.simulate.cluster import DECOUPLED, ELASTIC
     from hf_diloco.simulate.merge_cost import SyncerCpu
     from hf_diloco.simulate.plan import OWNED, SPOT, Needs, Site, goodput, recommended
 
+    shapes = trained_shapes(model, lora_rank)
+    if num_learners * sum(map(math.prod, shapes.values())) / step_seconds < _MEASURE_FROM_VALUES_PER_SECOND:
+        syncer_cores = syncer_cores or num_cores()
     site = Site(
         num_learners=num_learners,
         step_seconds=step_seconds,
@@ -90,7 +95,6 @@ def plan(
         syncer_memory_bytes=syncer_memory_gb * 1e9,
         syncer_cpu=SyncerCpu(syncer_cores),
     )
-    shapes = trained_shapes(model, lora_rank)
     needs = Needs(shapes, recommended(shapes, settings, site, nproc_per_learner), num_learners, nproc_per_learner)
     goodputs = goodput(needs, site, DECOUPLED), goodput(needs, site, ELASTIC)
     table = Table(box=None, pad_edge=False, show_header=False)
@@ -122,7 +126,10 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
     yield "joining", f"{_size(needs.join)} for the first learner and each late one"
     if cpu := site.syncer_cpu:
         source = "measured here" if cpu.num_cores is None else "estimated"
-        yield f"CPU of {syncer}", f"{needs.cpu_load(site):.0%} busy with {cpu.cores} cores, {source}"
+        yield (
+            f"CPU of {syncer}",
+            f"{needs.cpu_load(site):.0%} busy with {cpu.cores} core{'s' * (cpu.cores > 1)}, {source}",
+        )
         rates = (_figures(rate(site)) for rate in (needs.merges_per_second, needs.max_merges_per_second))
         yield "  merges per second", "{} needed, {} possible".format(*rates)
         yield "CPU of a learner", f"{_learner_load(needs, site):.0%} busy in the background of rank 0"
