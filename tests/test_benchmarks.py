@@ -42,9 +42,13 @@ def test_link_rate(tmp_path):
 
 
 def test_merge_rate(tmp_path):
-    output = run_benchmark("merge_rate.py --millions 0.5 --width 256 --merges 3", tmp_path)
-    for rule in ("rda", "orthogonal"):
-        assert figures(output, f"{rule}: merge # ms, # copies")[1] > 4  # it reads four updates
+    output = run_benchmark("merge_rate.py --millions 0.5 --width 256 --merges 3 --wire-format int4", tmp_path)
+    assert figures(output, "current: merge # ms, # copies")[1] > figures(output, "lower bounds: merge # copies")[0] > 3
+
+
+def test_syncer_rate(tmp_path):
+    output = run_benchmark("syncer_rate.py --layers 2 --width 64 --learners 2 --merges 5", tmp_path)
+    assert min(figures(output, f"{name}: # merges per second")[0] for name in ("current", "plan")) > 0
 
 
 def test_large_model(tmp_path):
