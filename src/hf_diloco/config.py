@@ -5,9 +5,12 @@ from __future__ import annotations
 import codecs
 import contextlib
 import ipaddress
+import math
 import os
+import pkgutil
 import shlex
 import stat
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -41,7 +44,7 @@ _BYTE_ORDER_MARK = "\ufeff"
 
 @dataclass(frozen=True)
 class _NotGiven:
-    """Stands for a default until it is known that the environment has nothing else."""
+    """Marks a default that an environment variable may replace."""
 
     default: Any
 
@@ -49,7 +52,7 @@ class _NotGiven:
         return repr(self.default)
 
 
-def _fillable(default: Any, help: str, *, repr: bool = True) -> Any:
+def _setting(default: Any, help: str, *, repr: bool = True) -> Any:
     return field(default=_NotGiven(default), repr=repr, metadata={"help": help})
 
 
@@ -67,20 +70,20 @@ class DiLoCoPlugin:
         >>> plugin = DiLoCoPlugin(syncer="10.0.0.5:29600", learner_id=0, token_file="run/token")
     """
 
-    syncer: str | None = _fillable(None, "Address of the syncer, host:port.")
-    learner_id: int | None = _fillable(None, "Id of this learner, unique in the run. Keep it across restarts.")
-    token_file: str | None = _fillable(None, "Path to a copy of the run's auth token file, RUN_DIR/token.")
-    token: str | None = _fillable(None, "The auth token as a string. Prefer token_file.", repr=False)
-    num_shards: int | None = _fillable(None, "Number of shards for shard_dataset. Not needed otherwise.")
-    join_timeout_seconds: float = _fillable(60.0, "How long to retry the first connection to the syncer.")
-    lost_timeout_seconds: float = _fillable(600.0, "How long a finished learner waits for an unreachable syncer.")
-    drain_seconds: float = _fillable(
+    syncer: str | None = _setting(None, "Address of the syncer, host:port.")
+    learner_id: int | None = _setting(None, "Id of this learner, unique in the run. Keep it across restarts.")
+    token_file: str | None = _setting(None, "Path to a copy of the run's auth token file, RUN_DIR/token.")
+    token: str | None = _setting(None, "The auth token as a string. Prefer token_file.", repr=False)
+    num_shards: int | None = _setting(None, "Number of shards for shard_dataset. Not needed otherwise.")
+    join_timeout_seconds: float = _setting(60.0, "How long to retry the first connection to the syncer.")
+    lost_timeout_seconds: float = _setting(600.0, "How long a finished learner waits for an unreachable syncer.")
+    drain_seconds: float = _setting(
         10.0, "How long a learner that leaves early (SIGTERM, early stopping) waits for its updates to be merged."
     )
-    transport: str = _fillable(
-        "auto", "How messages travel: rpc, direct, or auto, which uses RPC if both ends have it."
-    )
-    epochs: float | None = _fillable(None, "Length of the run in epochs. Overrides the length that the script sets.")
+    transport: str = _setting("auto", "How messages travel: rpc, direct, or auto, which uses RPC if both ends have it.")
+    epochs: float | None = _setting(None, "Length of the run in epochs. Overrides the length that the script sets.")
+    num_epochs: float | None = _setting(None, "Number of epochs that an Accelerate loop trains.")
+    total_steps: int | None = _setting(None, "Number of optimizer steps that an Accelerate loop trains.")
 
     def __post_init__(self) -> None:
         for name, annotation in annotations_of(self).items():
@@ -93,7 +96,11 @@ class DiLoCoPlugin:
         require_types(self)
         for name in ("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds"):
             require(self, name, getattr(self, name) >= 0, "at least 0")
-        require(self, "epochs", self.epochs is None or 0 < self.epochs < float("inf"), "a finite number above 0")
+        for name in ("epochs", "num_epochs", "total_steps"):
+            value = getattr(self, name)
+            require(self, name, value is None or 0 < value < math.inf, "a finite number above 0")
+        if self.num_epochs and self.total_steps:
+            raise ConfigError(f"Both num_epochs={self.num_epochs} and total_steps={self.total_steps} are set. Use one.")
         self.transport = choose_transport(self.transport)
         if not self.syncer:
             return
@@ -108,6 +115,40 @@ class DiLoCoPlugin:
             raise ConfigError(f"learner_id={self.learner_id} is out of range; it must be at least 0.")
         if self.num_shards is not None and self.num_shards < 1:
             raise ConfigError(f"num_shards={self.num_shards} is out of range; it must be at least 1.")
+
+    def attach(
+        self,
+        accelerator: Any,
+        *,
+        distribute_data: bool | None = None,
+        processing_class: Any = None,
+        evaluate: Callable[[], float] | None = None,
+    ) -> None:
+        """Make the accelerator's training loop a learner, as ``hf-diloco launch`` does. Does nothing without a syncer.
+
+        Call it anywhere between ``Accelerator()`` and the first ``load_state`` or training loop. The learner joins the
+        run when the loop asks for its first batch. When the last epoch ends, the model holds the global parameters.
+
+        Args:
+            accelerator: The script's ``Accelerator``.
+            distribute_data: Whether the syncer distributes the training data. If False, each learner reads all of its
+                own dataset. Defaults to ``HF_DILOCO_DISTRIBUTE_DATA``, or True.
+            processing_class: The tokenizer or processor to save with the global model, if the script has several.
+            evaluate: Returns the evaluation loss of the model, for ``--eval-every``.
+
+        Raises:
+            TypeError: ``accelerator`` is not an ``Accelerator``.
+            ConfigError: The auth token is missing or unreadable.
+
+        Example:
+            >>> DiLoCoPlugin(num_epochs=3).attach(accelerator)
+        """
+        if self.syncer:
+            # Resolved on use: the command line loads this module without torch, and the integrations build on it.
+            attach = pkgutil.resolve_name("hf_diloco.integrations.loop.attached:attach")
+            attach(
+                accelerator, self, distribute_data=distribute_data, processing_class=processing_class, evaluate=evaluate
+            )
 
     def read_token(self) -> str:
         """Return the run's auth token, from ``token`` or ``token_file``.

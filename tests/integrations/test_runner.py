@@ -22,7 +22,7 @@ from hf_diloco.integrations.shared import membership
 membership.Leader = ScriptedLearner
 """
 REPORT = "\nprint('joined for', [learner.total_steps for learner in ScriptedLearner.instances])"
-STEP = "torch.optim.SGD([torch.zeros(1)]).step()\n"
+STEP = "weight = torch.ones(1, requires_grad=True)\nweight.sum().backward()\ntorch.optim.SGD([weight]).step()\n"
 LEARNER = {"HF_DILOCO_SYNCER": "127.0.0.1:29600", "HF_DILOCO_LEARNER_ID": "1"}
 
 
@@ -96,7 +96,7 @@ def test_an_optimizer_may_run_before_the_trainer(start):
 @pytest.mark.parametrize(
     ("body", "words", "remedy"),
     [
-        (STEP, ["train.py"], "with DiLoCo("),
+        (STEP, ["train.py"], "accelerator.prepare("),
         ("make_trainer(Path()).train(trial={})", ["train.py"], "one run per trial"),
         ("", ["accelerate-launch", "--num_processes", "2", "train.py"], "passes --num_processes to"),
     ],

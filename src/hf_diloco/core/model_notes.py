@@ -25,6 +25,8 @@ class ModelPart:
     prefix: str = ""  # of the submodule's tensor names, including the final dot
     is_pretrained: bool = True  # a config.json in the directory is a Transformers configuration
     adapter_names: Mapping[str, str] | None = None  # name in the adapter's file -> name in the submodule
+    weights_name: str | None = None  # of the weight file, if it is not that of Transformers or PEFT
+    metadata: Mapping[str, str] = field(default_factory=dict)  # for the header of the weight file
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,7 +35,7 @@ class ModelNotes:
 
     base_model: str | None = None  # the Hub model that training started from
     adapter_names: Mapping[str, str] | None = None  # of a PEFT model: name in the adapter's file -> name in memory
-    parts: tuple[ModelPart, ...] = ()  # of a Sentence Transformers model
+    parts: tuple[ModelPart, ...] = ()  # of a Sentence Transformers or diffusers model, or of several models
     paths: Mapping[str, str] = field(default_factory=dict)  # of files in subdirectories: name in the run -> path
 
     def to_bytes(self) -> bytes:
@@ -56,7 +58,8 @@ class ModelNotes:
             raise MessageError(f"{NOTES_FILE} is invalid: {error}") from error
         if missing := {"base_model", "adapter_names"} - values.keys():
             raise MessageError(f"{NOTES_FILE} has no field {min(missing)!r}")
-        for path in (*notes.paths.values(), *(part.directory for part in notes.parts if part.directory)):
+        in_parts = [path for part in notes.parts for path in (part.directory, part.weights_name) if path]
+        for path in (*notes.paths.values(), *in_parts):
             if not _RELATIVE_PATH.fullmatch(path):
                 raise MessageError(f"{NOTES_FILE} names {path[:80]!r}, which is not inside the model's directory")
         return notes

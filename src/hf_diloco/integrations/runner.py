@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from hf_diloco.errors import ConfigError
-from hf_diloco.integrations.autoattach.hooks import install, reject
+from hf_diloco.integrations.autoattach.hooks import install, program, reject
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.autoattach.processes import begin_rank
 from hf_diloco.processes.target import Target
@@ -25,13 +25,14 @@ def find_target(words: Sequence[str]) -> Target:
 
 
 def run(target: Target) -> None:
-    """Run the program with the callback attached, unless attaching is turned off."""
+    """Run the program as a learner. Its Trainer or Accelerate loop is attached, unless that is turned off."""
     begin_rank(target)
     if target.attaches:
         install()
         if target.kind != "script":
             when_imported("accelerate.commands.launch", _launch_in_process)
-    target.run()
+    with program():
+        target.run()
 
 
 def _launch_in_process(module: Any) -> None:

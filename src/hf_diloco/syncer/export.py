@@ -130,8 +130,9 @@ def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tenso
             skeleton.save_pretrained(scratch, state_dict=state)
 
     directory.mkdir(parents=True, exist_ok=True)
-    target = directory / ("model.safetensors" if part.adapter_names is None else "adapter_model.safetensors")
-    write_weights(shapes, save, target, may_shard=is_pretrained)
+    default_name = "model.safetensors" if part.adapter_names is None else "adapter_model.safetensors"
+    target = directory / (part.weights_name or default_name)
+    write_weights(shapes, save, target, may_shard=is_pretrained, metadata=part.metadata)
     return notice
 
 

@@ -37,6 +37,7 @@ def write_weights(
     target: Path,
     *,
     may_shard: bool = True,
+    metadata: Mapping[str, str] | None = None,
 ) -> None:
     """Write ``target``, or its shards and their index if the model exceeds 5 GB.
 
@@ -46,6 +47,7 @@ def write_weights(
             The tensors of one layer are always in the same call.
         target: Path of the unsharded file, such as ``model.safetensors``.
         may_shard: Whether the loader supports shards.
+        metadata: Entries for the header of each file.
     """
     layers: dict[str, list[str]] = {}
     for name in sorted(shapes):
@@ -61,13 +63,13 @@ def write_weights(
             files += sorted(directory.glob("*.safetensors"))
         shards = list(_pack(files, lambda path: path.stat().st_size, _SHARD_BYTES if may_shard else math.inf))
         if len(shards) <= 1:
-            _concatenate(files, target)
+            _concatenate(files, target, metadata or {})
             return
         weight_map = {}
         total_bytes = 0
         for number, shard in enumerate(shards, start=1):
             path = target.with_stem(f"{target.stem}-{number:05d}-of-{len(shards):05d}")
-            for entry in _concatenate(shard, path):
+            for entry in _concatenate(shard, path, metadata or {}):
                 weight_map[entry.name] = path.name
                 total_bytes += entry.size_bytes
     index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
@@ -99,11 +101,11 @@ def _entries(path: Path) -> Iterator[_Entry]:
         yield _Entry(name, fields["dtype"], fields["shape"], path, data_offset + start, end - start)
 
 
-def _concatenate(sources: Sequence[Path], target: Path) -> list[_Entry]:
+def _concatenate(sources: Sequence[Path], target: Path, metadata: Mapping[str, str]) -> list[_Entry]:
     """Move the tensors of several safetensors files into one. The safetensors library cannot append to a file."""
     entries = [entry for path in sources for entry in _entries(path)]
     entries.sort(key=lambda entry: (-math.gcd(entry.size_bytes, 8), entry.name))  # keeps every dtype aligned
-    header: dict[str, object] = {"__metadata__": {"format": "pt"}}
+    header: dict[str, object] = {"__metadata__": {"format": "pt", **metadata}}
     end = 0
     for entry in entries:
         start = end

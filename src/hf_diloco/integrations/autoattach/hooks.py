@@ -1,18 +1,27 @@
-"""Adds ``DiLoCoCallback`` to a script's Trainer, and stops a script that trains without joining the run."""
+"""Attaches to a script's Trainer or Accelerate loop, and stops a script that trains without joining the run."""
 
 from __future__ import annotations
 
 import functools
 import os
 import sys
-from contextlib import ExitStack
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
-from hf_diloco.integrations.autoattach import source
 from hf_diloco.integrations.autoattach.imports import when_imported
+from hf_diloco.integrations.shared import refusals
+from hf_diloco.integrations.shared.joined import has_joined, until_joined
+from hf_diloco.integrations.shared.joined import mark_joined as mark_joined
+from hf_diloco.integrations.shared.lookahead import joins_later
+from hf_diloco.integrations.shared.refusals import reject as reject
 from hf_diloco.integrations.trainer.directories import redirect_get_last_checkpoint, use_learner_directory
-from hf_diloco.processes.target import ATTACHED, NO_ATTACH, NOT_ATTACHABLE
+from hf_diloco.processes.target import ATTACHED
+
+if TYPE_CHECKING:
+    from hf_diloco.integrations.loop.attached import AttachedLoop
 
 _STARTUP = str(Path(__file__).with_name("startup"))
 
@@ -21,10 +30,10 @@ class _Hooks:
     """The patches of one process."""
 
     def __init__(self) -> None:
-        self.until_joined = ExitStack()
-        self.has_joined = False
-        self._has_attached = False
-        self._has_checked_loop = False
+        self.loops: weakref.WeakSet[AttachedLoop] = weakref.WeakSet()
+        self._has_attached = False  # to a Trainer
+        self._num_trainer_calls = 0  # on the stack
+        self._earlier_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 
     def patch_trainer(self, module: Any) -> None:
         """Attach in ``train()``, because the script can add its own callback until then."""
@@ -33,26 +42,40 @@ class _Hooks:
 
         @functools.wraps(original_init)
         def init(trainer: Any, *args: Any, **kwargs: Any) -> None:
-            original_init(trainer, *args, **kwargs)
+            with self._inside_trainer():
+                original_init(trainer, *args, **kwargs)
             # Scripts search args.output_dir for checkpoints before they call train().
-            if trainer.train_dataset is not None and self._needs_callback(trainer) and not source.uses_hf_diloco():
+            if trainer.train_dataset is not None and self._needs_callback(trainer) and not joins_later():
                 from hf_diloco.config import DiLoCoPlugin
 
                 use_learner_directory(trainer.args, DiLoCoPlugin().learner_id)
 
         @functools.wraps(original_train)
         def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-            if self._needs_callback(trainer) and not source.joins_later():
-                self._attach(trainer, is_search=kwargs.get("trial") is not None)
-            return original_train(trainer, *args, **kwargs)
+            if self._needs_callback(trainer):
+                if joins_later():
+                    refusals.announce_earlier_stage()
+                else:
+                    self._attach(trainer, is_search=kwargs.get("trial") is not None)
+            self._detach_idle_loops()
+            with self._inside_trainer():
+                return original_train(trainer, *args, **kwargs)
 
         module.Trainer.__init__ = init
         module.Trainer.train = train
 
+    @contextmanager
+    def _inside_trainer(self) -> Iterator[None]:
+        self._num_trainer_calls += 1
+        try:
+            yield
+        finally:
+            self._num_trainer_calls -= 1
+
     def _needs_callback(self, trainer: Any) -> bool:
         from hf_diloco.integrations.transformers import DiLoCoCallback
 
-        if not os.environ.get("HF_DILOCO_SYNCER") or (self.has_joined and not self._has_attached):
+        if not os.environ.get("HF_DILOCO_SYNCER") or (has_joined() and not self._has_attached):
             return False
         return not any(isinstance(callback, DiLoCoCallback) for callback in trainer.callback_handler.callbacks)
 
@@ -66,27 +89,39 @@ class _Hooks:
         if trainer.is_world_process_zero():
             print(f"{ATTACHED} to {type(trainer).__name__}.", file=sys.stderr, flush=True)
 
-    def watch_optimizers(self, module: Any) -> None:
-        """Check the first optimizer step that is taken before the process joins the run."""
-        self.until_joined.enter_context(module.register_optimizer_step_pre_hook(self._check_loop))
+    def patch_accelerator(self, module: Any) -> None:
+        """Watch each accelerator that the script creates. It joins the run only if the script trains with it."""
+        original_init = module.Accelerator.__init__
 
-    def _check_loop(self, *_: object) -> None:
-        if self._has_checked_loop or not os.environ.get("HF_DILOCO_SYNCER"):
+        @functools.wraps(original_init)
+        def init(accelerator: Any, *args: Any, **kwargs: Any) -> None:
+            original_init(accelerator, *args, **kwargs)
+            if os.environ.get("HF_DILOCO_SYNCER") and not has_joined() and not self._num_trainer_calls:
+                from hf_diloco.config import DiLoCoPlugin
+                from hf_diloco.integrations.loop.attached import attach
+
+                self.loops.add(attach(accelerator, DiLoCoPlugin(), is_automatic=True))
+
+        module.Accelerator.__init__ = init
+        until_joined.callback(self._detach_idle_loops)
+
+    def _detach_idle_loops(self) -> None:
+        for loop in list(self.loops):
+            loop.detach_if_idle()
+
+    def watch_optimizers(self, module: Any) -> None:
+        """Check the optimizer steps that are taken before the process joins the run."""
+        until_joined.enter_context(module.register_optimizer_step_pre_hook(self._check_step))
+
+    def _check_step(self, optimizer: Any, *_: object) -> None:
+        is_watched = self._num_trainer_calls or any(loop.is_attached for loop in self.loops)
+        if is_watched or optimizer in self._earlier_optimizers or not os.environ.get("HF_DILOCO_SYNCER"):
             return
-        self._has_checked_loop = True
-        if source.uses_hf_diloco() or (source.uses_trainer() and not _is_inside_trainer()):
-            print(
-                "hf-diloco: this training stage is not synchronized, because the script may join the run later. "
-                "To synchronize it, give its Trainer a DiLoCoCallback or wrap its loop in DiLoCo.",
-                file=sys.stderr,
-                flush=True,
-            )
+        if not refusals.is_training_step(optimizer):
             return
-        reject(
-            "cannot attach DiLoCoCallback, because the script trains in its own loop instead of Trainer.train(). Wrap "
-            "the loop in `with DiLoCo(accelerator, model, optimizer, scheduler) as diloco:` and call `diloco.step()` "
-            f"after each batch. If the script joins the run later, pass {NO_ATTACH}."
-        )
+        if not refusals.is_earlier_stage():
+            refusals.reject_loop("the script trains without Trainer.train() or an Accelerator")
+        self._earlier_optimizers.add(optimizer)
 
 
 _hooks = _Hooks()
@@ -97,21 +132,29 @@ def install() -> None:
     """Install the hooks in this process, and in the Python processes that it starts before it joins the run."""
     when_imported("transformers.trainer_utils", redirect_get_last_checkpoint)
     when_imported("transformers.trainer", _hooks.patch_trainer)
+    when_imported("accelerate.accelerator", _hooks.patch_accelerator)
     when_imported("torch.optim.optimizer", _hooks.watch_optimizers)
     _set_python_path(_STARTUP)
-    _hooks.until_joined.callback(_set_python_path)
+    until_joined.callback(_set_python_path)
 
 
-def mark_joined() -> None:
-    """Record that this process is a learner, so its optimizers and child processes need no hooks."""
-    _hooks.has_joined = True
-    _hooks.until_joined.close()
+@contextmanager
+def program() -> Iterator[None]:
+    """Run the program in this block. If it succeeds, a loop that stopped early leaves the run permanently."""
+    try:
+        yield
+    except SystemExit as error:
+        if not error.code:
+            _after_success()
+        raise
+    _after_success()
 
 
-def reject(reason: str) -> NoReturn:
-    """Print why the program cannot be a learner, and exit with the code that prevents restarts."""
-    print(f"hf-diloco: {reason}", file=sys.stderr, flush=True)
-    raise SystemExit(NOT_ATTACHABLE)
+def _after_success() -> None:
+    for loop in list(_hooks.loops):
+        loop.leave(for_good=True)
+    if refusals.has_earlier_stage() and not has_joined():
+        reject("the script ended without joining the run, so nothing that it trained was synchronized.")
 
 
 def _set_python_path(*first: str) -> None:
@@ -119,10 +162,3 @@ def _set_python_path(*first: str) -> None:
     others = [entry for entry in current.split(os.pathsep) if entry != _STARTUP] if current else []
     if entries := [*first, *others]:
         os.environ["PYTHONPATH"] = os.pathsep.join(entries)
-
-
-def _is_inside_trainer() -> bool:
-    """Whether a Trainer subclass has replaced ``train()`` with a loop of its own."""
-    from hf_diloco.integrations.trainer.stack import trainer_above
-
-    return trainer_above() is not None

@@ -1,111 +1,133 @@
-"""Makes the dataloader of an Accelerate loop yield distributed data."""
+"""Supplies an Accelerate loop with distributed data."""
 
 from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Iterator
-from itertools import count, cycle, islice
+from collections import deque
+from collections.abc import Generator
+from itertools import count
 from typing import Any
-
-import torch
-from accelerate import skip_first_batches
 
 from hf_diloco.data.readers import Batch
 from hf_diloco.integrations.shared.membership import Membership
 
 logger = logging.getLogger(__name__)
 
-# Accelerate's dataloaders hide their class behind a read-only property.
-_set_class = vars(object)["__class__"].__set__
-
 
 class LoopData:
-    """Redirects ``for batch in dataloader`` to the learner's feed until it is closed.
+    """Divides the learner's feed into passes, one for each ``for batch in dataloader``.
 
-    In a run by epochs, one loop over the dataloader yields this learner's part of one epoch of the run. In a run by
-    steps it yields as many batches as it does without a run, so that the script reaches the steps it planned.
+    In a run by epochs, a pass is this learner's part of one epoch of the run. In a run by steps it has as many batches
+    as it does without a run, so that the script reaches the steps it planned.
 
-    The feed resumes in place, so a script that skips batches on resume must not move it. ``skip_first_batches`` only
-    shortens the next loop. Until its first step, a resumed loop receives the batches of that step over and over.
+    Batches at the start of a pass that the loop does not train on are served again. A script may therefore look at a
+    batch, or skip batches on resume, although the feed resumes in place.
 
     Args:
         accelerator: The learner's accelerator.
         dataloader: The prepared training dataloader.
         member: The learner's membership in a run that distributes data.
+
+    Attributes:
+        may_skip: Whether the script may skip batches. It then receives the batches of its first step repeatedly.
+        counts_passes: Whether the script is known to start at the run's first epoch. If this learner gets no data of
+            an epoch, that pass then takes one step from the next epoch, which keeps the script's count of epochs right.
     """
 
     def __init__(self, accelerator: Any, dataloader: Any, member: Membership) -> None:
         assert member.feed is not None
+        self.may_skip = member.learner.global_step > 0
+        self.counts_passes = False
+        self._epoch = 0  # of the current pass
+        self._accelerator = accelerator
         self._loader = dataloader
         self._member = member
         self._feed = member.feed
-        self._kind = type(dataloader)
-        self._epoch = 0
-        self._accelerator = accelerator
-        self._num_skipped = 0
-        accelerator.skip_first_batches = self._skip_first_batches
-        self._first_step: Iterator[Batch] | None = None
-        self._num_trained = 0  # batches
-        if member.learner.global_step and not member.is_by_epochs:
-            self._first_step = cycle(islice(iter(member.next_batch, None), accelerator.gradient_accumulation_steps))
+        self._untrained: list[Batch] = []  # served in a pass that has not trained yet
+        self._returned: deque[Batch] = deque()  # to serve again
+        self._is_probing = True  # the loop has not trained in the current pass
+        self._is_reading_ahead = False  # the loop has not trained on the last batch
+        self._has_stepped = False  # since the last batch
+        self._has_checked_reads = False
 
-        def iterate(loader: Any) -> Iterator[Any]:
-            is_training = torch.is_grad_enabled()  # else the script evaluates on its training set
-            return self._batches() if is_training else self._kind.__iter__(loader)
+    @property
+    def num_untrained(self) -> int:
+        """The number of batches in the current pass, or 0 once the loop has trained in it."""
+        return len(self._untrained)
 
-        _set_class(dataloader, type(self._kind.__name__, (self._kind,), {"__iter__": iterate}))
+    @property
+    def is_at_break(self) -> bool:
+        """Whether the last batch ended an epoch or the leased data."""
+        return self._feed.is_at_break and not self._returned
+
+    def mark_trained(self) -> None:
+        """Record that the loop has computed gradients."""
+        self._untrained.clear()
+        self._is_probing = self._is_reading_ahead = False
 
     def after_batch(self, *, has_stepped: bool) -> None:
-        """Note that the loop has trained on a batch. Warns if the first one did not come from the dataloader."""
-        self._num_trained += 1
-        if has_stepped or self._num_trained >= self._accelerator.gradient_accumulation_steps:
-            self._first_step = None
-        if self._num_trained == 1 and not self._feed.has_read:
+        """Record the end of a training batch. Warns if the first one did not come from the dataloader."""
+        self.mark_trained()
+        self._has_stepped |= has_stepped
+        self.may_skip = False
+        if not self._has_checked_reads and not self._feed.has_read:
             logger.warning(
                 "%s The loop is not reading the dataloader given to DiLoCo, so its batches are not distributed or "
                 "counted. Iterate over that dataloader inside the `with` block.",
                 self._member,
             )
+        self._has_checked_reads = True
 
-    def close(self) -> None:
-        """Give the dataloader its own batches again."""
-        _set_class(self._loader, self._kind)
-        vars(self._accelerator).pop("skip_first_batches", None)
-
-    def _skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
-        if dataloader is not self._loader:
-            return skip_first_batches(dataloader, num_batches)
-        self._num_skipped = num_batches
-        return dataloader
-
-    def _next_batch(self) -> Batch | None:
-        if self._first_step is None or self._member.has_ended:
-            return self._member.next_batch()
-        batch = next(self._first_step, None)
-        return batch and batch._replace(inputs=copy.copy(batch.inputs))  # the loop may pop its labels
-
-    def _batches(self) -> Iterator[Any]:
-        loader = self._loader
-        feed = self._feed
-        is_by_epochs = self._member.is_by_epochs
-        self._epoch = max(self._epoch, feed.next_epoch)
-        first = self._num_skipped + 1
-        self._num_skipped = 0
-        loader.begin()
+    def batches(self, num_skipped: int = 0) -> Generator[Any, None, None]:
+        """Yield the batches of one pass. In a run by steps, ``num_skipped`` shortens it."""
+        if not self.counts_passes:
+            self._epoch = max(self._epoch, self._feed.next_epoch)
+        elif not self._is_probing:
+            self._epoch += 1
+        self._put_back()
+        self._is_probing = True
+        self._loader.begin()
         try:
-            for number in count(first):
+            for number in count(num_skipped + 1):
                 if (batch := self._next_batch()) is None:
                     return
-                if is_by_epochs:
-                    is_last = feed.is_at_break
-                elif feed.spec.order == "stream":
-                    is_last = feed.is_at_break and (number + 1) * feed.source.batch_size > feed.epoch_size(batch)
-                else:
-                    is_last = number >= len(loader)
-                loader.end_of_dataloader = is_last  # accelerator.accumulate then completes the step
-                yield batch.inputs
-                if feed.next_epoch > self._epoch if is_by_epochs else is_last:
+                is_last = self._is_last(batch, number)
+                self._loader.end_of_dataloader = is_last  # accelerator.accumulate then completes the step
+                self._has_stepped = False
+                self._is_reading_ahead = True
+                if self._is_probing:
+                    self._untrained.append(batch)
+                yield copy.copy(batch.inputs) if self._is_probing else batch.inputs  # the loop may pop its labels
+                if self._ends_pass(is_last, number):
                     return
         finally:
-            loader.end()
+            self._loader.end()
+
+    def _put_back(self) -> None:
+        self._returned.extendleft(reversed(self._untrained))
+        self._untrained.clear()
+
+    def _next_batch(self) -> Batch | None:
+        if self.may_skip and self.num_untrained >= self._accelerator.gradient_accumulation_steps:
+            self._put_back()
+        if self._returned and not self._member.has_ended:
+            return self._returned.popleft()
+        return self._member.next_batch()
+
+    def _is_last(self, batch: Batch, number: int) -> bool:
+        feed = self._feed
+        if self._member.is_by_epochs:
+            return self.is_at_break
+        if feed.spec.order == "stream":
+            return self.is_at_break and (number + 1) * feed.source.batch_size > feed.epoch_size(batch)
+        return number >= len(self._loader)
+
+    def _ends_pass(self, is_last: bool, number: int) -> bool:
+        if not self._member.is_by_epochs:
+            return is_last
+        if self.may_skip and self._is_probing:
+            return number >= len(self._loader)
+        if is_last and self._is_reading_ahead and self._feed.has_read and self._feed.next_epoch < 0:
+            return True  # waiting for more data would end the run before the loop trains on what it has collected
+        return self._feed.next_epoch > self._epoch and (is_last or self._has_stepped)

@@ -23,9 +23,9 @@ from hf_diloco.data.readers import Batch, Source
 from hf_diloco.data.sharding import num_shards_of
 from hf_diloco.data.tokens import Count, TokenCounter
 from hf_diloco.errors import ConfigError, DiLoCoError, DiLoCoWarning, UnsupportedError
-from hf_diloco.integrations.autoattach.hooks import mark_joined
 from hf_diloco.integrations.shared.arguments import check_optimizer, refuse_pruning
 from hf_diloco.integrations.shared.distribution import agree_on_source
+from hf_diloco.integrations.shared.joined import mark_joined
 from hf_diloco.integrations.shared.model_files import changed_files, model_files
 from hf_diloco.integrations.shared.progress import RunProgress
 from hf_diloco.integrations.shared.results import Result

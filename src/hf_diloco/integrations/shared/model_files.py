@@ -16,9 +16,11 @@ from transformers import PreTrainedModel
 from transformers.dynamic_module_utils import custom_object_save
 
 from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
+from hf_diloco.integrations.shared.diffusers_model import is_diffusers_model, save_diffusers_config
+from hf_diloco.integrations.shared.model_group import ModelGroup
 from hf_diloco.integrations.shared.preprocessors import find_preprocessors
 from hf_diloco.integrations.shared.sentence_model import is_sentence_model, save_without_weights
-from hf_diloco.model.adapters import adapter_name, injected_adapter
+from hf_diloco.model.adapters import adapter_name, injected_adapter, submodule_adapter_names
 from hf_diloco.model.parameters import ModelParameters
 
 logger = logging.getLogger(__name__)
@@ -36,7 +38,8 @@ def model_files(parameters: ModelParameters, processing_class: Any = None) -> di
     Returns:
         The content of each file by name.
     """
-    if is_sentence_model(parameters.model):  # saves its own tokenizers
+    # The first saves its own tokenizers, and the second shares no directory with the tokenizer of its pipeline.
+    if is_sentence_model(parameters.model) or is_diffusers_model(parameters.model):
         return _collect(parameters, [])
     given = [processing_class] if hasattr(processing_class, "save_pretrained") else []
     return _collect(parameters, find_preprocessors(parameters.model) if processing_class is None else given)
@@ -62,6 +65,10 @@ def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[
         if is_sentence_model(model):
             parts = save_without_weights(model, root, _save_config)
             model = next((module for module in model.modules() if isinstance(module, PreTrainedModel)), model)
+        elif isinstance(model, ModelGroup):
+            parts = tuple(_save_part(one, root, name, f"{name}.") for name, one in model.items())
+        elif is_diffusers_model(model):
+            parts = (_save_part(model, root, "", ""),)
         else:
             _save_config(model, root)
         for preprocessor in preprocessors:
@@ -74,6 +81,15 @@ def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[
                 paths[name] = path
     notes = ModelNotes(base_model=_base_model(model), adapter_names=parameters.adapter_names, parts=parts, paths=paths)
     return {**files, NOTES_FILE: notes.to_bytes()}
+
+
+def _save_part(model: nn.Module, root: Path, directory: str, prefix: str) -> ModelPart:
+    """Write the configuration of a model in ``root / directory``, and return where its weights belong."""
+    (root / directory).mkdir(exist_ok=True)
+    if is_diffusers_model(model):
+        return save_diffusers_config(model, _class(model), root, ModelPart(directory=directory, prefix=prefix))
+    _save_config(model, root / directory)
+    return ModelPart(directory=directory, prefix=prefix, adapter_names=submodule_adapter_names(model))
 
 
 def _save_config(model: Any, directory: Path) -> None:

@@ -1,0 +1,61 @@
+"""Lets a script finish its loop after the run has ended, without changing the model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any
+
+from accelerate.utils import DistributedType
+
+from hf_diloco.integrations.loop.loaders import OwnBatches
+from hf_diloco.integrations.loop.session import LoopSetup
+from hf_diloco.integrations.shared.membership import inner_optimizer
+from hf_diloco.integrations.shared.refusals import say_once
+
+
+class AfterRun:
+    """Supplies the passes that the script still makes, and discards their updates.
+
+    A script counts its own steps and epochs, so after a restart it has passes left when the run ends. Empty passes
+    would break the usual bookkeeping (``total_loss / num_batches``) and make ``while step < max_steps`` spin forever.
+
+    Args:
+        setup: The loop whose model holds its final parameters.
+    """
+
+    def __init__(self, setup: LoopSetup) -> None:
+        self.inner = inner_optimizer(setup.optimizer)
+        self._setup = setup
+        self._buffers = [(buffer, buffer.clone()) for buffer in setup.model.buffers()]
+        self._is_deepspeed = setup.accelerator.distributed_type == DistributedType.DEEPSPEED
+        register = getattr(self.inner, "register_step_pre_hook", None)
+        self._hook = register(self._drop_gradients) if register and not self._is_deepspeed else None
+
+    def batches(self, own_batches: OwnBatches, num_extra_passes: int) -> Iterator[Any]:
+        """Yield the batches of one step. Passes beyond the planned ones double, because the script counts steps."""
+        num_batches = self._setup.accelerator.gradient_accumulation_steps << min(max(num_extra_passes - 2, 0), 30)
+        yield from islice(own_batches(), num_batches)
+        self._setup.dataloader.end()
+
+    def backward(self, backward: Callable[[], Any]) -> Any:
+        """Run a backward pass, and undo what the forward pass did to buffers such as BatchNorm statistics."""
+        say_once("the run has ended, so the remaining steps of this loop do not change the model.")
+        result = None if self._is_deepspeed else backward()  # DeepSpeed updates the model in its backward pass
+        self._restore_buffers()
+        return result
+
+    def close(self) -> None:
+        """Let the optimizer update the model again."""
+        if self._hook is not None:
+            self._hook.remove()
+
+    def _restore_buffers(self) -> None:
+        for buffer, value in self._buffers:
+            buffer.data.copy_(value)
+
+    def _drop_gradients(self, *_: object) -> None:
+        self._restore_buffers()
+        for group in self.inner.param_groups:
+            for parameter in group["params"]:
+                parameter.grad = None

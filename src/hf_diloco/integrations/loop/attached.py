@@ -1,0 +1,327 @@
+"""Makes an unedited Accelerate loop a learner, by watching its dataloaders, backward passes and optimizer steps."""
+
+from __future__ import annotations
+
+import atexit
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, closing, nullcontext
+from functools import partial
+from itertools import islice
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from accelerate import Accelerator
+from accelerate.utils import DistributedType
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.integrations.loop import state_directories
+from hf_diloco.integrations.loop.checkpoints import LoopCheckpoints
+from hf_diloco.integrations.loop.loaders import OwnBatches, find_original, intercept, likely_training_loader
+from hf_diloco.integrations.loop.training import AttachedTraining
+from hf_diloco.integrations.shared.membership import check_token, inner_optimizer
+from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.refusals import is_earlier_stage, is_training_step, reject_loop, say_once
+from hf_diloco.links.base import LearnerLink
+
+_ATTRIBUTE = "_hf_diloco_loop"  # of the accelerator, which keeps the loop alive
+_MAX_STEPS_BEFORE_JOINING = 2
+
+
+def attach(
+    accelerator: Accelerator,
+    plugin: DiLoCoPlugin,
+    *,
+    is_automatic: bool = False,
+    link: Callable[[], LearnerLink] | None = None,
+    **options: Any,
+) -> AttachedLoop:
+    """Attach to an accelerator, in place of an earlier attachment. ``DiLoCoPlugin.attach`` documents the options."""
+    if not isinstance(accelerator, Accelerator):
+        raise TypeError(f"attach() takes an accelerate.Accelerator, not a {type(accelerator).__name__}.")
+    if link is None and not is_automatic:
+        check_token(plugin)
+    earlier = loop_of(accelerator)
+    loop = earlier or AttachedLoop(accelerator, plugin)
+    loop.configure(plugin, {"link": link, **options}, is_automatic=is_automatic)
+    setattr(accelerator, _ATTRIBUTE, loop)
+    return loop
+
+
+def loop_of(accelerator: Accelerator) -> AttachedLoop | None:
+    """Return the loop that is attached to an accelerator, if any."""
+    return vars(accelerator).get(_ATTRIBUTE)
+
+
+def detach(accelerator: Accelerator) -> None:
+    """Remove the accelerator's attachment, unless it has joined the run."""
+    if loop := loop_of(accelerator):
+        loop.detach_if_idle()
+
+
+class AttachedLoop:
+    """Decides which loops over the accelerator's dataloaders train, and joins the run at the first of them.
+
+    A loop's first batch is drawn before its body shows whether it trains. The decision is therefore a prediction,
+    which is corrected if the body does otherwise.
+
+    Args:
+        accelerator: The script's accelerator.
+        plugin: The learner's settings.
+    """
+
+    def __init__(self, accelerator: Accelerator, plugin: DiLoCoPlugin) -> None:
+        self.training: AttachedTraining | None = None
+        self.configure(plugin, {}, is_automatic=False)
+        self._accelerator = accelerator
+        self._thread = threading.get_ident()
+        self._loaded: dict[str, int] | None = None  # from load_state, for the next join
+        self._is_joining = False
+        self._is_reading = False  # a loop over a prepared dataloader is running
+        self._has_trained = False  # on the last batch
+        self._num_local_steps = 0  # before joining
+        self._was_in_training_mode = False
+        self._trusts_mode = True
+        self._max_lookahead: int | None = accelerator.gradient_accumulation_steps + 1  # batches
+        self._hooks = ExitStack()
+        self._hooks.callback(intercept(self._intercept))
+        for name in ("prepare", "backward", "save_state", "load_state", "free_memory", "end_training", "log"):
+            self._hooks.callback(Override(accelerator, name, getattr(self, f"_{name}")).remove)
+        check_step = weakref.WeakMethod(self._check_step)
+        handle = register_optimizer_step_pre_hook(lambda optimizer, *_: (check := check_step()) and check(optimizer))
+        self._hooks.callback(weakref.finalize(self, handle.remove))
+        self._hooks.callback(state_directories.show_only, None)
+        self._in_training_mode()
+
+    def configure(self, plugin: DiLoCoPlugin, options: dict[str, Any], *, is_automatic: bool) -> None:
+        """Set the learner's settings. The script's own call to ``attach`` replaces those of the launcher."""
+        if self.training is not None:
+            raise DiLoCoError("attach() was called after training had started. Call it before the training loop.")
+        self._plugin = plugin
+        self._options = options
+        self._is_automatic = is_automatic
+        self._checkpoints = LoopCheckpoints(plugin.learner_id)
+        state_directories.show_only(plugin.learner_id)
+
+    def detach_if_idle(self) -> None:
+        """Remove all hooks, unless this loop is the process's learner."""
+        if self.training is None and not self._is_joining and self.is_attached:
+            self.detach()
+
+    def detach(self) -> None:
+        """Disconnect and remove all hooks."""
+        self._reset()
+        self._hooks.close()
+        vars(self._accelerator).pop(_ATTRIBUTE, None)
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether the hooks are in place."""
+        return loop_of(self._accelerator) is self
+
+    def _intercept(self, loader: Any, own_batches: OwnBatches) -> Iterator[Any] | None:
+        original, num_skipped = find_original(self._accelerator, loader)
+        if not any(original is known for known in self._accelerator._dataloaders):
+            return None
+        return self._batches(original, num_skipped, own_batches)
+
+    def _batches(self, loader: Any, num_skipped: int, own_batches: OwnBatches) -> Generator[Any, None, None]:
+        """Yield the run's batches while the loop trains on the training dataloader, and its own batches otherwise."""
+        if self.training is not None:
+            self.training.end_batch()
+        is_fed = self._expects_training(loader) and self._join(loader)
+        number = 0
+        was_reading = self._is_reading
+        try:
+            while True:
+                source = self._source(is_fed, own_batches, num_skipped, number)
+                with closing(source):
+                    for batch in source:
+                        number += 1
+                        self._is_reading = True
+                        self._has_trained = False
+                        yield batch
+                        if self.training is not None:
+                            self.training.end_batch(is_fed=is_fed)
+                        if self._only_reads() if is_fed else self._starts_training(loader):
+                            break
+                    else:
+                        return
+                if not is_fed:
+                    loader.end()  # Accelerate does this only after the last batch
+                is_fed = not is_fed
+        except GeneratorExit:
+            if is_fed and self.training is not None:
+                self.training.after_break()
+            raise
+        finally:
+            self._is_reading = was_reading
+
+    def _source(self, is_fed: bool, own: OwnBatches, num_skipped: int, number: int) -> Generator[Any, None, None]:
+        if is_fed and self.training is not None:
+            yield from self.training.batches(own, num_skipped, number)
+        else:
+            yield from islice(own(), number, None)
+
+    def _in_training_mode(self) -> bool:
+        accelerator = self._accelerator
+        models = [self.training.model] if self.training else map(accelerator.unwrap_model, accelerator._models)
+        is_training = any(part.training for model in models for part in list(model.children()) or [model])
+        self._was_in_training_mode |= is_training
+        return is_training
+
+    def _expects_training(self, loader: Any) -> bool:
+        accelerator = self._accelerator
+        expected = self.training.dataloader if self.training else likely_training_loader(accelerator._dataloaders)
+        # from_pretrained returns a model in evaluation mode, and some scripts train it that way.
+        evaluates = not self._in_training_mode() and self._was_in_training_mode and self._trusts_mode
+        return loader is expected and torch.is_grad_enabled() and bool(accelerator._optimizers) and not evaluates
+
+    def _only_reads(self) -> bool:
+        """Return whether a loop that was expected to train has read too many batches without doing so."""
+        limit = self._max_lookahead
+        return limit is not None and self.training is not None and self.training.num_untrained > limit
+
+    def _starts_training(self, loader: Any) -> bool:
+        """Return whether a loop that was not expected to train does, and has to continue with the run's batches."""
+        training = self.training
+        if training is None:
+            return self._num_local_steps > 0 and self._join(loader)
+        if not self._has_trained:
+            return False
+        if loader is not training.dataloader:
+            say_once(
+                "the loop trains on several dataloaders. Only the first is distributed and counts towards the epochs. "
+                "Each learner reads the others in an order of its own."
+            )
+            return False
+        self._trusts_mode = False
+        self._max_lookahead = None
+        return True
+
+    def _join(self, loader: Any) -> bool:
+        """Join the run, unless that has happened. Returns False if this training is not meant to be part of it."""
+        if self.training is not None:
+            return True
+        if not self.is_attached or (self._is_automatic and is_earlier_stage()):
+            self.detach()
+            return False
+        self._is_joining = True
+        try:
+            self.training = AttachedTraining(
+                self._accelerator,
+                self._plugin,
+                loader,
+                loaded=self._loaded,
+                num_updates=min(self._num_local_steps, 1),
+                save_checkpoint=self._save_unasked,
+                **self._options,
+            )
+        finally:
+            self._is_joining = False
+        state_directories.show_only(self._plugin.learner_id)  # an idle loop that was detached has undone this
+        atexit.register(self._at_exit)
+        return True
+
+    def _check_step(self, optimizer: Any) -> None:
+        """Stop the program if an optimizer trains outside the run."""
+        training = self.training
+        if threading.get_ident() != self._thread or (training is not None and training.owns_step(optimizer)):
+            return
+        if training is not None and not training.is_open:
+            return  # the script has its result, and AttachedTraining tells the user
+        if not is_training_step(optimizer):
+            return
+        if training is not None:
+            reject_loop(f"a second optimizer ({type(optimizer).__name__}) trains outside the run")
+        is_deepspeed = self._accelerator.distributed_type == DistributedType.DEEPSPEED
+        is_prepared = is_deepspeed or any(inner_optimizer(one) is optimizer for one in self._accelerator._optimizers)
+        if is_prepared and self._is_reading and (is_deepspeed or self._num_local_steps < _MAX_STEPS_BEFORE_JOINING):
+            self._num_local_steps += 1  # the loop joins when it asks for its next batch
+        elif self._is_automatic and is_earlier_stage():
+            self.detach()
+        elif is_prepared:
+            reject_loop("its batches do not come from a dataloader that accelerator.prepare returned")
+        else:
+            reject_loop(f"its optimizer ({type(optimizer).__name__}) was not passed to accelerator.prepare")
+
+    def _prepare(self, prepare: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        prepared = prepare(*args, **kwargs)
+        self._in_training_mode()
+        return prepared
+
+    def _backward(self, backward: Callable[..., Any], loss: Any, **kwargs: Any) -> Any:
+        self._has_trained = True
+        run = partial(backward, loss, **kwargs)
+        return run() if self.training is None else self.training.backward(run, loss)
+
+    def _save_state(self, save_state: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+        training = self.training
+        state = training.state_dict() if training else self._loaded or {"num_updates": 0}
+        with training.outputs.unguarded() if training else nullcontext():
+            return self._checkpoints.save(
+                self._accelerator, lambda path: save_state(path, *args, **kwargs), output_dir, state
+            )
+
+    def _save_unasked(self) -> str | None:
+        """Save on preemption or for ``--save-every``, where the script will look for the checkpoint."""
+        assert self.training is not None
+        path = [self._checkpoints.path_for(self._accelerator, self.training.num_updates)]
+        if self._accelerator.num_processes > 1:  # scripts may save on rank 0 alone
+            dist.broadcast_object_list(path, src=0)
+        return None if path[0] is None else str(self._accelerator.save_state(str(path[0])))
+
+    def _load_state(self, load_state: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+        training = self.training
+        if training is not None and training.is_open:
+            if not training.can_restart:
+                raise DiLoCoError(
+                    "accelerator.load_state would overwrite the global parameters, because this learner has joined "
+                    "the run. Call it before the first loop over the training dataloader."
+                )
+            self._reset()
+        self._loaded = self._checkpoints.load(
+            self._accelerator, lambda path: load_state(path, *args, **kwargs), input_dir
+        )
+
+    def _free_memory(self, free_memory: Callable[..., Any], *objects: Any) -> Any:
+        """Start over with the objects that the script prepares next, as after an out-of-memory error."""
+        if self.training is not None and self.training.is_open:
+            self._reset()
+        elif self.training is not None:
+            self.detach()
+        return free_memory(*objects)
+
+    def _log(self, log: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        return log({**(self.training.metrics() if self.training else {}), **values}, *args, **kwargs)
+
+    def _end_training(self, end_training: Callable[[], None]) -> None:
+        if sys.exc_info()[0] is None:
+            self.leave(for_good=True)
+        elif self.training is not None:
+            self.training.close()
+        end_training()
+
+    def leave(self, *, for_good: bool) -> None:
+        """Send the unmerged steps and disconnect, if the script stops training before the run has ended."""
+        if self.training is not None and (self.training.num_ranks == 1 or dist.is_initialized()):
+            self.training.leave(for_good=for_good)
+
+    def _at_exit(self) -> None:
+        # The exit code is not known here, so the run has to expect a restart. After an exception, the other ranks may
+        # be anywhere.
+        if not hasattr(sys, "last_value"):
+            self.leave(for_good=False)
+
+    def _reset(self) -> None:
+        atexit.unregister(self._at_exit)
+        if self.training is not None:
+            self.training.remove()
+        self.training = None
+        self._loaded = None
+        self._num_local_steps = 0

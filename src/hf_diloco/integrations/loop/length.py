@@ -1,0 +1,120 @@
+"""The length of a run, as given by the user or implied by a loop's learning rate scheduler."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from numbers import Integral
+from typing import Any
+
+from accelerate import Accelerator
+from accelerate.scheduler import AcceleratedScheduler
+from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
+from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, PolynomialLR
+
+from hf_diloco.errors import ConfigError
+
+
+@dataclass(frozen=True)
+class Length:
+    """The length of a run. Without either number, the syncer must supply it.
+
+    Attributes:
+        total_steps: Optimizer steps. With ``num_epochs``, those that a single learner would take.
+        num_epochs: Passes over the training set by all learners together.
+        is_inferred: Whether it comes from the scheduler, so that the syncer's setting takes precedence.
+    """
+
+    total_steps: int | None = None
+    num_epochs: float | None = None
+    is_inferred: bool = False
+
+
+def steps_per_epoch(accelerator: Accelerator, dataloader: Any) -> int | None:
+    """Return the optimizer steps in one pass over a prepared dataloader, or None for a stream without a length."""
+    try:
+        return math.ceil(len(dataloader) / int(accelerator.gradient_accumulation_steps))
+    except TypeError:
+        return None
+
+
+def given_length(accelerator: Accelerator, dataloader: Any, num_epochs: float | None, steps: int | None) -> Length:
+    """Return the length that the user has set, preferring epochs.
+
+    Raises:
+        ConfigError: Epochs are given for a dataloader without a length.
+    """
+    if num_epochs is None:
+        return Length(steps)
+    per_epoch = steps_per_epoch(accelerator, dataloader)
+    if per_epoch is None:
+        raise ConfigError(
+            f"A run of {num_epochs:g} epochs needs a training dataloader with a length. For a stream, set the length "
+            "with --total-steps or total_steps."
+        )
+    return Length(math.ceil(num_epochs * per_epoch), num_epochs)
+
+
+def inferred_length(accelerator: Accelerator, dataloader: Any, schedulers: Sequence[Any]) -> Length:
+    """Return the length that the schedulers agree on. It is in epochs if it amounts to whole epochs."""
+    lengths = {_length_of(accelerator, dataloader, scheduler) for scheduler in schedulers} - {Length()}
+    return lengths.pop() if len(lengths) == 1 else Length()
+
+
+def steps_per_update(accelerator: Accelerator, scheduler: Any) -> int:
+    """Return how often a scheduler steps in one update. A prepared one steps once for each rank."""
+    if not isinstance(scheduler, AcceleratedScheduler) or isinstance(scheduler, DeepSpeedSchedulerWrapper):
+        return 1
+    return accelerator.num_processes if scheduler.step_with_optimizer and not scheduler.split_batches else 1
+
+
+def _length_of(accelerator: Accelerator, dataloader: Any, scheduler: Any) -> Length:
+    per_update = steps_per_update(accelerator, scheduler)
+    scheduler = scheduler.scheduler if isinstance(scheduler, AcceleratedScheduler) else scheduler
+    declared = _declared_steps(scheduler)
+    steps = declared or _decay_steps(scheduler)
+    if not steps:
+        return Length()
+    if num_epochs := _whole_epochs(accelerator, dataloader, steps, per_update):
+        return Length(given_length(accelerator, dataloader, num_epochs, None).total_steps, num_epochs, is_inferred=True)
+    if declared and steps % per_update == 0:
+        return Length(steps // per_update, is_inferred=True)
+    return Length()
+
+
+def _declared_steps(scheduler: Any) -> int | None:
+    """Read the number of training steps from a Transformers, diffusers, DeepSpeed or one-cycle scheduler."""
+    found = [getattr(scheduler, name, None) for name in ("total_steps", "total_num_steps")]
+    for function in getattr(scheduler, "lr_lambdas", ()):
+        variables = inspect.getclosurevars(function).nonlocals if inspect.isfunction(function) else {}
+        found.append(getattr(function, "keywords", variables).get("num_training_steps"))
+    steps = {int(value) for value in found if isinstance(value, Integral) and value > 0}
+    return steps.pop() if len(steps) == 1 else None
+
+
+def _decay_steps(scheduler: Any) -> int | None:
+    """Return the length of a PyTorch decay, which may be counted in steps or in epochs."""
+    if isinstance(scheduler, CosineAnnealingLR):
+        return scheduler.T_max
+    if isinstance(scheduler, PolynomialLR) or (isinstance(scheduler, LinearLR) and scheduler.end_factor == 0):
+        return scheduler.total_iters
+    return None
+
+
+def _whole_epochs(accelerator: Accelerator, dataloader: Any, steps: int, per_update: int) -> int | None:
+    """Find the number of epochs for which one of the usual formulas gives ``steps`` scheduler steps."""
+    per_epoch = steps_per_epoch(accelerator, dataloader)
+    if not per_epoch:
+        return None
+    accumulation = accelerator.gradient_accumulation_steps
+    # Scripts measure the dataloader before or after it is divided among the ranks.
+    undivided = getattr(dataloader.batch_sampler, "batch_sampler", None) if per_update > 1 else None
+    sizes = [(len(dataloader), per_update), *([(len(undivided), 1)] if undivided is not None else [])]
+    for size, factor in sizes:
+        for rate in (math.ceil(size / accumulation), size / accumulation, size // accumulation):
+            num_epochs = round(steps / (rate * factor)) if rate else 0
+            if num_epochs and math.floor(num_epochs * rate + 1e-9) * factor == steps:
+                return num_epochs
+    return None

@@ -1,0 +1,83 @@
+"""Intercepts ``for batch in dataloader`` on prepared dataloaders, and finds the one that a script trains on."""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from accelerate import Accelerator
+from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard, SkipBatchSampler, get_sampler
+from torch.utils.data import IterableDataset, SequentialSampler
+
+OwnBatches = Callable[[], Iterator[Any]]
+Handler = Callable[[Any, OwnBatches], Iterator[Any] | None]
+
+_handlers: list[weakref.WeakMethod[Handler]] = []
+
+
+def intercept(handler: Handler) -> Callable[[], None]:
+    """Call ``handler(dataloader, own_batches)`` whenever a loop over a prepared dataloader starts.
+
+    The classes are patched because ``skip_first_batches`` creates dataloaders that no accelerator knows.
+
+    Args:
+        handler: A bound method that returns the batches of the loop, or None to leave the loop alone.
+
+    Returns:
+        A function that removes the handler.
+    """
+    _patch_classes()
+    reference = weakref.WeakMethod(handler)
+    _handlers.append(reference)
+    return functools.partial(_remove, reference)
+
+
+def _remove(reference: weakref.WeakMethod[Handler]) -> None:
+    if reference in _handlers:
+        _handlers.remove(reference)
+
+
+@functools.cache
+def _patch_classes() -> None:
+    for kind in (DataLoaderShard, DataLoaderDispatcher):
+        kind.__iter__ = _intercepted(kind.__iter__)
+
+
+def _intercepted(original: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
+    @functools.wraps(original)
+    def iterate(loader: Any) -> Iterator[Any]:
+        for reference in list(_handlers):
+            handler = reference()
+            if handler and (batches := handler(loader, functools.partial(original, loader))) is not None:
+                return batches
+        return original(loader)
+
+    return iterate
+
+
+def find_original(accelerator: Accelerator, loader: Any) -> tuple[Any, int]:
+    """Undo ``skip_first_batches``: return the prepared dataloader and the number of skipped batches."""
+    prepared = accelerator._dataloaders
+    if not any(loader is known for known in prepared):
+        skipping = [one for one in (loader.batch_sampler, loader.sampler) if isinstance(one, SkipBatchSampler)]
+        for known in prepared:
+            if known.dataset is not loader.dataset:
+                continue
+            if isinstance(loader.dataset, IterableDataset):
+                return known, loader.skip_batches
+            if skipping and any(skipping[0].batch_sampler is one for one in (known.batch_sampler, known.sampler)):
+                return known, skipping[0].skip_batches
+    return loader, 0
+
+
+def likely_training_loader(loaders: Sequence[Any]) -> Any:
+    """Return the first of the longest dataloaders, preferring those that shuffle and then streams."""
+
+    def rank(loader: Any) -> tuple[int, int]:
+        if isinstance(loader.dataset, IterableDataset):
+            return 1, 0
+        return 0 if isinstance(get_sampler(loader), SequentialSampler) else 2, len(loader.dataset)
+
+    return max(loaders, key=rank, default=None)

@@ -1,0 +1,47 @@
+"""Finds what an attached loop trains."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+import torch
+from accelerate import Accelerator
+from accelerate.utils import DistributedType
+from torch import nn
+
+from hf_diloco.integrations.shared.model_group import ModelGroup
+
+
+def trained_model(accelerator: Accelerator, optimizer: Any) -> nn.Module | None:
+    """Return the prepared model that the optimizer trains, or None if there is none. Frozen companions are ignored.
+
+    Several models, or a model and parameters outside it, are returned as one ``ModelGroup``.
+    """
+    models = [accelerator.unwrap_model(model, keep_torch_compile=False) for model in accelerator._models]
+    models = [model for model in dict.fromkeys(models) if any(one.requires_grad for one in model.parameters())]
+    models = [model for model in models if not any(model in list(other.modules())[1:] for other in models)]
+    optimized = {id(one): one for group in optimizer.param_groups for one in group["params"] if one.requires_grad}
+    trained = [model for model in models if any(id(one) in optimized for one in model.parameters())]
+    if accelerator.distributed_type == DistributedType.DEEPSPEED or (not trained and _has_low_precision(models)):
+        return models[0] if len(models) == 1 else None  # the optimizer holds copies of the weights
+    for model in trained:
+        for parameter in model.parameters():
+            optimized.pop(id(parameter), None)
+    if not trained or (len(trained) == 1 and not optimized):
+        return trained[0] if trained else None
+    named: dict[str, nn.Module] = {}
+    counts: Counter[str] = Counter()
+    for model in trained:
+        name = type(model).__name__
+        counts[name] += 1
+        named[name if counts[name] == 1 else f"{name}_{counts[name]}"] = model
+    if optimized:
+        named["other_parameters"] = others = nn.Module()
+        for index, tensor in enumerate(optimized.values()):
+            others._parameters[str(index)] = tensor  # register_parameter rejects plain tensors
+    return ModelGroup(named)
+
+
+def _has_low_precision(models: list[nn.Module]) -> bool:
+    return any(one.requires_grad and one.dtype != torch.float32 for model in models for one in model.parameters())

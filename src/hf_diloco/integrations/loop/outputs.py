@@ -1,0 +1,64 @@
+"""Guards the saves of an attached loop, whose learners all write to the same paths."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate import Accelerator
+from torch import nn
+
+from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.results import Result
+from hf_diloco.integrations.shared.saves import SaveGuard
+
+
+class LoopOutputs:
+    """Makes ``save_pretrained``, ``save_model``, ``accelerator.save`` and ``torch.save`` atomic and ordered.
+
+    Args:
+        accelerator: The learner's accelerator.
+        learner_id: The learner's id.
+        result: Returns what the model holds.
+    """
+
+    def __init__(self, accelerator: Accelerator, learner_id: int | None, result: Callable[[], Result]) -> None:
+        models = nn.ModuleList(accelerator._models)
+        self._guard = SaveGuard(models, learner_id, result, is_writer=accelerator.is_main_process)
+        self._saver: tuple[int, int] | None = os.getpid(), threading.get_ident()  # not a dataloader worker
+        self._overrides = [
+            Override(accelerator, "save_model", self._save_model),
+            Override(accelerator, "save", self._save_file),
+            Override(torch, "save", self._save_file),
+        ]
+
+    @contextlib.contextmanager
+    def unguarded(self) -> Iterator[None]:
+        """Let files be written in place, for a directory of this learner's own."""
+        saver = self._saver
+        self._saver = None
+        try:
+            yield
+        finally:
+            self._saver = saver
+
+    def close(self) -> None:
+        """Stop guarding."""
+        self._guard.close()
+        for override in self._overrides:
+            override.remove()
+
+    def _save_model(self, save: Callable[..., Any], model: Any, save_directory: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._guard.save(lambda directory: save(model, directory, *args, **kwargs), save_directory)
+
+    def _save_file(self, save: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
+        holds_weights = isinstance(obj, Mapping | nn.Module) and isinstance(f, str | os.PathLike)
+        if not holds_weights or self._saver != (os.getpid(), threading.get_ident()) or not Path(f).parent.is_dir():
+            return save(obj, f, *args, **kwargs)
+        path = Path(f)
+        return self._guard.save(lambda directory: save(obj, Path(directory, path.name), *args, **kwargs), path.parent)

@@ -1,0 +1,74 @@
+"""Makes the learning rate of an attached loop follow the run, however the script steps its schedulers."""
+
+from __future__ import annotations
+
+import gc
+from typing import Any
+
+from accelerate import Accelerator
+from torch.optim.lr_scheduler import LRScheduler
+
+from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
+from hf_diloco.integrations.shared.schedules import ScheduleFollower, num_steps
+
+
+def find_schedulers(accelerator: Accelerator, optimizer: Any) -> list[Any]:
+    """Return the prepared schedulers or, if there are none, the optimizer's unprepared ones."""
+    if accelerator._schedulers:
+        return list(accelerator._schedulers)
+    inner = inner_optimizer(optimizer)
+    found = [one for one in gc.get_objects() if LRScheduler in type(one).__mro__]  # optimizers do not link to them
+    found = [one for one in found if inner_optimizer(getattr(one, "optimizer", None)) is inner]
+    nested = {id(part) for one in found for part in getattr(one, "_schedulers", ())}
+    return [one for one in found if id(one) not in nested]
+
+
+class LoopSchedule:
+    """Observes the first updates to learn which schedulers step with the optimizer, then sets them to the run's step.
+
+    The other schedulers are left to the script, which steps them once per epoch or by a metric.
+
+    Args:
+        schedulers: The optimizer's schedulers.
+        member: The learner's membership.
+        batches_per_step: The accelerator's number of gradient accumulation steps.
+
+    Attributes:
+        accumulation: The factor by which the script accumulates gradients without telling the accelerator.
+    """
+
+    def __init__(self, schedulers: list[Any], member: Membership, batches_per_step: int) -> None:
+        self.accumulation = 1
+        self.per_step: list[ScheduleFollower] = []
+        self._schedulers = schedulers
+        self._member = member
+        self._batches_per_step = batches_per_step
+        self._counts = self._read_counts()
+        self._num_observed = 0
+        self._is_trusted = False
+
+    def trust(self) -> None:
+        """Follow the run from the start, because the schedulers' length shows that they step with the optimizer."""
+        self._is_trusted = True
+        self.per_step = list(map(ScheduleFollower, self._schedulers))
+        self._follow()
+        self._counts = self._read_counts()
+
+    def after_update(self, num_batches: int) -> None:
+        """Call this between two batches, after an update that was computed from ``num_batches``."""
+        self._num_observed += 1
+        if self._num_observed <= 2:
+            self.accumulation = max(self.accumulation, num_batches // self._batches_per_step)
+        if self._num_observed == 1:
+            counts = zip(self._schedulers, self._counts, self._read_counts(), strict=True)
+            self.per_step = [ScheduleFollower(one) for one, before, after in counts if after != before]
+        if self._num_observed > 1 or self._is_trusted:  # `if step % n == 0` makes the first update a short one
+            self._follow()
+
+    def _read_counts(self) -> list[int | None]:
+        return [num_steps(scheduler) for scheduler in self._schedulers]
+
+    def _follow(self) -> None:
+        member = self._member
+        for follower in self.per_step:
+            follower.follow(member.schedule_step // (self.accumulation if member.is_by_epochs else 1))

@@ -1,0 +1,160 @@
+"""One connection of an Accelerate loop to a run. ``DiLoCo`` and attached loops both drive it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any, NoReturn
+
+import torch
+from accelerate import Accelerator
+from torch import nn
+
+from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.readers import Source
+from hf_diloco.data.samplers import reseed
+from hf_diloco.data.sharding import data_seed
+from hf_diloco.data.sources import source_of
+from hf_diloco.integrations.loop.data import LoopData
+from hf_diloco.integrations.loop.length import Length
+from hf_diloco.integrations.shared.late_loss import LateLoss
+from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
+from hf_diloco.learner.warm_up import around_steps
+from hf_diloco.links.base import LearnerLink
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoopSetup:
+    """What a loop trains, and how it takes part in the run. ``DiLoCo`` documents the fields."""
+
+    accelerator: Accelerator
+    plugin: DiLoCoPlugin
+    model: nn.Module
+    optimizer: Any
+    dataloader: Any
+    length: Length
+    distributes: bool
+    scheduler: Any = None
+    processing_class: Any = None
+    save_checkpoint: Callable[[], str | None] | None = None
+    evaluate: Callable[[], float] | None = None
+    link: Callable[[], LearnerLink] | None = None
+
+
+class LoopSession:
+    """Joins the run and blocks until it starts.
+
+    Args:
+        setup: The loop's objects and settings.
+        state: The :meth:`state_dict` of the checkpoint that the model was loaded from, or an empty dict.
+
+    Attributes:
+        num_pending: Optimizer updates since the last :meth:`step`.
+    """
+
+    def __init__(self, setup: LoopSetup, state: dict[str, int]) -> None:
+        self.setup = setup
+        self.num_pending = 0
+        self._resumed = state
+        self._loss = LateLoss()
+        member = self.member = Membership(
+            setup.accelerator.unwrap_model(setup.model, keep_torch_compile=False),
+            setup.plugin,
+            total_steps=setup.length.total_steps,
+            steps_from_epochs=setup.length.num_epochs is not None or setup.length.is_inferred,
+            resumed_at=state.get("global_step", 0),
+            processing_class=setup.processing_class,
+            optimizer=setup.optimizer,
+            scheduler=setup.scheduler,
+            link=setup.link() if setup.link else None,
+            is_training=lambda frame: True,  # until close()
+            source=self._source if setup.distributes else None,
+        )
+        member.join()
+        try:
+            self._order = {
+                "seed": state.get("seed", torch.initial_seed()),
+                "from_step": state.get("from_step", member.learner.global_step),
+            }
+            if member.feed is None:
+                self.reseed(setup.dataloader)
+            self._stop_counting = around_steps(inner_optimizer(setup.optimizer), after=self._count_update)
+        except BaseException:
+            member.end()
+            raise
+        self.is_open = True
+        self.data = LoopData(setup.accelerator, setup.dataloader, member) if member.feed else None
+
+    def reseed(self, dataloader: Any) -> None:
+        """Give a dataloader this learner's own order, which a resumed learner repeats."""
+        learner_id = self.setup.plugin.learner_id
+        assert learner_id is not None
+        reseed(dataloader, data_seed(self._order["seed"], learner_id, self._order["from_step"]))
+
+    def state_dict(self) -> dict[str, int]:
+        """Return the order of the data, the position in it and the run's step."""
+        position = {"position": self.member.feed.progress} if self.member.feed else {}
+        return {**self._order, "global_step": self.member.learner.global_step, **position}
+
+    def step(self, loss: float | torch.Tensor | None) -> bool:
+        """End a training batch: send and apply the fragments that are due. Returns False if training is over."""
+        member = self.member
+        setup = self.setup
+        if member.has_ended:
+            return False
+        self._loss.put(loss)
+        num_updates = self.num_pending
+        self.num_pending = 0
+        if self.data is not None:
+            self.data.after_batch(has_stepped=num_updates > 0)
+        at_update = setup.accelerator.sync_gradients
+        if not num_updates and at_update and getattr(setup.optimizer, "step_was_skipped", False):
+            member.step(was_skipped=True)
+        continues = all(member.step(loss=self._loss.get()) for _ in range(num_updates))
+        evaluate = setup.evaluate
+        member.evaluate(evaluate and (lambda: (value := evaluate(), value)))
+        if at_update:  # accumulated gradients go into an update first
+            self.exit_if_preempted()
+        if continues and setup.save_checkpoint is not None and member.learner.take_save_wanted():
+            setup.save_checkpoint()
+        return continues
+
+    def finish(self) -> None:
+        """End the loop: wait until the run has ended and the model holds the global parameters."""
+        if not self.member.has_ended and not self.member.told_to_stop:
+            self.member.end_loop()
+        self.exit_if_preempted()
+        self.member.keep_global()
+
+    def exit_if_preempted(self) -> None:
+        """After a stop request, send the unmerged steps, save a checkpoint and exit."""
+        if self.member.told_to_stop:
+            self._exit()
+
+    def close(self) -> None:
+        """Disconnect. Idempotent."""
+        self.is_open = False
+        self._stop_counting()
+        self.member.end()
+
+    def _source(self) -> Source:
+        setup = self.setup
+        source = source_of(setup.dataloader, setup.accelerator, setup.accelerator.gradient_accumulation_steps)
+        step = self._resumed.get("global_step", 0)
+        start = step and (self._resumed.get("position") or source.spec.position_after(step))
+        return replace(source, spec=source.spec._replace(num_epochs=setup.length.num_epochs, start=start))
+
+    def _count_update(self) -> None:
+        if not getattr(inner_optimizer(self.setup.optimizer), "overflow", False):  # DeepSpeed with fp16
+            self.num_pending += 1
+
+    def _exit(self) -> NoReturn:
+        self.member.drain()
+        path = self.setup.save_checkpoint() if self.setup.save_checkpoint is not None else None
+        self.close()
+        what = "no checkpoint is saved" if path is None else f"its checkpoint is saved in {path}"
+        logger.warning("%s %s; the process ends", self.member, what)
+        self.member.preemption.exit()

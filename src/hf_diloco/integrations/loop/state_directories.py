@@ -1,0 +1,164 @@
+"""Keeps the ``save_state`` checkpoints of learners apart when a script gives all of them the same path.
+
+Each learner saves to ``PATH/learner-N-state``. Scripts list and delete their checkpoints with the standard library, so
+listings hide the checkpoints that lack this learner's state, and ``shutil.rmtree`` spares the state of other learners.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import os
+import re
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+STATE_FILE = "hf_diloco.json"  # written last, so it marks a complete state
+_MARKER = ".hf-diloco-checkpoints"  # in a directory with numbered checkpoints; no other listing is filtered
+_STATE = re.compile(r"learner-\d+-state")
+
+_listdir, _scandir, _rmtree = os.listdir, os.scandir, shutil.rmtree
+_learner_id: int | None = None
+
+
+def own_state(checkpoint: Path, learner_id: int | None) -> Path:
+    """Return the directory of a learner's state in a checkpoint."""
+    return checkpoint / f"learner-{learner_id}-state"
+
+
+def create_state(checkpoint: Path, learner_id: int | None) -> Path:
+    """Create and return the directory of a learner's state."""
+    checkpoint.parent.mkdir(parents=True, exist_ok=True)
+    with _locked(checkpoint.parent):
+        if any(map(str.isdigit, checkpoint.name)):
+            (checkpoint.parent / _MARKER).touch()
+        own_state(checkpoint, learner_id).mkdir(parents=True, exist_ok=True)
+    return own_state(checkpoint, learner_id)
+
+
+def find_state(checkpoint: Path, learner_id: int | None) -> Path | None:
+    """Return the state to load: this learner's, another learner's, or ``checkpoint`` itself if no learner wrote it.
+
+    Returns None if every state in the checkpoint is incomplete.
+    """
+    states = [checkpoint / name for name in sorted(_state_names(checkpoint))]
+    complete = [state for state in (own_state(checkpoint, learner_id), *states) if (state / STATE_FILE).is_file()]
+    return next(iter(complete), None) if states else checkpoint
+
+
+def holds_only_states(checkpoint: Path) -> bool:
+    """Return whether a checkpoint has learners' states and nothing else."""
+    return checkpoint.is_dir() and all(map(_STATE.fullmatch, _listdir(checkpoint)))
+
+
+def remove_state(checkpoint: Path, learner_id: int | None) -> None:
+    """Delete a learner's state, and the checkpoint if that was its last one."""
+    own = own_state(checkpoint, learner_id)
+    (own / STATE_FILE).unlink(missing_ok=True)
+    if own.exists():
+        _rmtree(own)
+    with _locked(checkpoint.parent):
+        if checkpoint.exists() and not _state_names(checkpoint):
+            _rmtree(checkpoint)
+
+
+def own_checkpoints(directory: Path, learner_id: int | None) -> list[Path]:
+    """Return the checkpoints in a directory that this learner can resume from, in no particular order."""
+    names = _listdir(directory) if directory.is_dir() else []
+    return [directory / name for name in names if not _is_hidden(directory, name, learner_id)]
+
+
+def show_only(learner_id: int | None) -> None:
+    """Make this process list and delete only the checkpoints of one learner. None restores the standard library."""
+    global _learner_id
+    _learner_id = learner_id
+    if learner_id is None:
+        os.listdir, os.scandir, shutil.rmtree = _listdir, _scandir, _rmtree
+    else:
+        os.listdir, os.scandir, shutil.rmtree = _own_listdir, _own_scandir, _own_rmtree  # type: ignore[assignment]
+
+
+def _state_names(checkpoint: Path) -> list[str]:
+    try:
+        return list(filter(_STATE.fullmatch, _listdir(checkpoint)))
+    except OSError:
+        return []
+
+
+def _is_hidden(directory: Path, name: str, learner_id: int | None) -> bool:
+    if name == _MARKER:
+        return True
+    checkpoint = directory / name
+    if not any(map(str.isdigit, name)) or (own_state(checkpoint, learner_id) / STATE_FILE).exists():
+        return False
+    with _locked(directory):  # another learner may be creating or deleting it
+        return bool(_state_names(checkpoint)) or not os.path.lexists(checkpoint)
+
+
+def _filter_for(path: Any) -> Callable[[str], bool] | None:
+    """Return the predicate for visible names, or None if the directory holds no checkpoints of learners."""
+    name = os.fspath(path) if isinstance(path, os.PathLike) else path
+    if not isinstance(name, str) or not os.path.exists(os.path.join(name, _MARKER)):
+        return None
+    return lambda entry: not _is_hidden(Path(name), entry, _learner_id)
+
+
+@functools.wraps(_listdir)
+def _own_listdir(path: Any = ".") -> list[Any]:
+    names = _listdir(path)
+    is_visible = _filter_for(path)
+    return list(filter(is_visible, names)) if is_visible else names
+
+
+class _Entries:
+    """The interface of ``os.scandir`` over a list of entries."""
+
+    def __init__(self, entries: list[os.DirEntry[str]]) -> None:
+        self._entries = iter(entries)
+
+    def __iter__(self) -> _Entries:
+        return self
+
+    def __next__(self) -> os.DirEntry[str]:
+        return next(self._entries)
+
+    def __enter__(self) -> _Entries:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._entries = iter(())
+
+
+@functools.wraps(_scandir)
+def _own_scandir(path: Any = ".") -> Any:
+    is_visible = _filter_for(path)
+    if is_visible is None:
+        return _scandir(path)
+    with _scandir(path) as entries:
+        return _Entries([entry for entry in entries if is_visible(entry.name)])
+
+
+@functools.wraps(_rmtree)
+def _own_rmtree(path: Any, *args: Any, **kwargs: Any) -> None:
+    checkpoint = Path(os.fsdecode(path)).absolute()
+    if kwargs.get("dir_fd") is None and _state_names(checkpoint):
+        remove_state(checkpoint, _learner_id)
+    else:
+        _rmtree(path, *args, **kwargs)
+
+
+@contextlib.contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    """Exclude the other learners, if the file system supports locks."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):
+            descriptor = os.open(directory, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield

@@ -1,0 +1,333 @@
+"""The training of an attached loop, from joining the run until the script ends."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import islice
+from typing import Any
+
+import torch
+from accelerate import Accelerator
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.errors import ConfigError, LearnerRefusedError
+from hf_diloco.integrations.loop.after_run import AfterRun
+from hf_diloco.integrations.loop.length import Length, given_length, inferred_length, steps_per_epoch
+from hf_diloco.integrations.loop.loaders import OwnBatches
+from hf_diloco.integrations.loop.models import trained_model
+from hf_diloco.integrations.loop.outputs import LoopOutputs
+from hf_diloco.integrations.loop.schedule import LoopSchedule, find_schedulers
+from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
+from hf_diloco.integrations.shared.distribution import wants_distribution
+from hf_diloco.integrations.shared.membership import inner_optimizer
+from hf_diloco.integrations.shared.model_group import ModelGroup
+from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.refusals import is_training_step, reject, reject_loop, say
+
+_SET_LENGTH = "Pass --epochs or --total-steps to `hf-diloco launch`, or num_epochs or total_steps to DiLoCoPlugin."
+
+
+class AttachedTraining:
+    """Joins the run, and takes a step of the run after each of the script's optimizer steps.
+
+    The step is taken when the loop asks for its next batch, after everything that the script does with an update. An
+    update that may be the last one is handled at once, because the script may evaluate, save or ``break`` after it.
+
+    Args:
+        accelerator: The script's accelerator.
+        plugin: The learner's settings.
+        dataloader: The prepared training dataloader.
+        loaded: The state of the checkpoint that the script has loaded, if any.
+        num_updates: The updates that the script has made before joining.
+        distribute_data: As for ``DiLoCo``.
+        options: Further fields of ``LoopSetup``.
+
+    Attributes:
+        num_updates: The optimizer steps that the script has counted, including those of its checkpoint.
+    """
+
+    def __init__(
+        self,
+        accelerator: Accelerator,
+        plugin: DiLoCoPlugin,
+        dataloader: Any,
+        *,
+        loaded: dict[str, int] | None,
+        num_updates: int,
+        distribute_data: bool | None = None,
+        **options: Any,
+    ) -> None:
+        if len(accelerator._optimizers) > 1:
+            reject_loop(f"it has {len(accelerator._optimizers)} optimizers, but a run has one")
+        (optimizer,) = accelerator._optimizers
+        model = trained_model(accelerator, optimizer)
+        if model is None:
+            reject_loop("the model that its optimizer trains was not passed to accelerator.prepare")
+        schedulers = find_schedulers(accelerator, optimizer)
+        scheduled = inferred_length(accelerator, dataloader, schedulers)
+        setup = LoopSetup(
+            accelerator=accelerator,
+            plugin=plugin,
+            model=model,
+            optimizer=optimizer,
+            dataloader=dataloader,
+            length=_length(accelerator, plugin, dataloader, scheduled),
+            distributes=wants_distribution(distribute_data),
+            **options,
+        )
+        try:
+            session = self._session = LoopSession(setup, loaded or {})
+        except LearnerRefusedError as error:
+            if setup.length != Length():
+                raise
+            reject(f"the syncer rejected this learner, whose scheduler gives no run length. {_SET_LENGTH} ({error})")
+        member = session.member
+        self.model = model
+        self.dataloader = dataloader
+        self.num_ranks = accelerator.num_processes
+        self.num_updates = (loaded or {}).get("num_updates", 0) + num_updates
+        self.outputs = LoopOutputs(accelerator, plugin.learner_id, member.result)
+        self._accelerator = accelerator
+        self._planned_updates = (setup.length.total_steps if member.is_by_epochs else member.learner.total_steps) or 1
+        self._planned_passes = math.ceil(self._planned_updates / (steps_per_epoch(accelerator, dataloader) or math.inf))
+        self._is_inferred = setup.length.is_inferred and self._planned_updates == setup.length.total_steps
+        self._starts_with_run = member.is_by_epochs and loaded is None and not member.learner.global_step
+        self._schedule = LoopSchedule(schedulers, member, accelerator.gradient_accumulation_steps)
+        self._after_run: AfterRun | None = None
+        self._error: BaseException | None = None  # raised where the script could not receive it
+        self._loss: torch.Tensor | None = None
+        self._depth = 0  # of calls to backward and step
+        self._num_passes = 0
+        self._num_batches = 0  # of the current update
+        self._num_unscheduled = 0  # batches of an update that the schedule has not seen
+        self._has_trained = self._has_stepped = self._uses_backward = False
+        self._hooks = ExitStack()
+        self._hooks.callback(self.outputs.close)
+        self._hooks.callback(Override(optimizer, "step", self._optimizer_step).remove)
+        vars(optimizer.step)["_wrapped_by_lr_sched"] = True  # or a scheduler warns that step() was replaced
+        for handle in model.relay_inputs() if isinstance(model, ModelGroup) else ():
+            self._hooks.callback(handle.remove)
+        for other in accelerator._dataloaders:
+            if other is not dataloader:
+                session.reseed(other)
+        if session.data is not None:
+            session.data.may_skip = loaded is not None
+            session.data.counts_passes = self._starts_with_run
+        if scheduled.total_steps == self._planned_updates:
+            self._schedule.trust()
+        if accelerator.is_main_process:
+            self._announce(setup.length, scheduled)
+        if member.has_ended:
+            self._finish()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the learner is connected."""
+        return self._session.is_open
+
+    @property
+    def can_restart(self) -> bool:
+        """Whether leaving and joining again loses nothing: the script has only looked at a batch of an older run."""
+        return not self._has_stepped and self._session.member.learner.global_step > 0
+
+    @property
+    def num_untrained(self) -> int:
+        """The number of batches in the current pass, or 0 once the loop has trained in it."""
+        data = self._session.data
+        return data.num_untrained if data and self.is_open else 0
+
+    def owns_step(self, optimizer: Any) -> bool:
+        """Return whether a step of this optimizer belongs to the run."""
+        return self._depth > 0 or optimizer is inner_optimizer(self._session.setup.optimizer)
+
+    def metrics(self) -> dict[str, float]:
+        """Return the learner's ``diloco/*`` metrics."""
+        return self._session.member.learner.metrics()
+
+    def state_dict(self) -> dict[str, int]:
+        """Return the state for a checkpoint, including an update whose step is still to be taken."""
+        session = self._session
+        state = {**session.state_dict(), "num_updates": self.num_updates}
+        state["global_step"] += session.num_pending
+        if session.member.feed is not None:
+            state["position"] += session.num_pending * session.member.feed.source.spec.step_size
+        return state
+
+    def batches(self, own_batches: OwnBatches, num_skipped: int, number: int) -> Iterator[Any]:
+        """Yield the rest of a training pass that has had ``number`` batches."""
+        data = self._session.data
+        self._num_passes += not number
+        if self.is_open:
+            for batch in data.batches(num_skipped + number) if data else islice(own_batches(), number, None):
+                number += 1
+                yield batch
+                if not self.is_open:
+                    break
+        if self.is_open and self._session.member.has_ended:
+            self._finish()
+        num_extra_passes = self._num_passes - self._planned_passes
+        # A learner that merely got no data of the last epochs must not read examples that others have trained on.
+        if self._after_run and not number and (num_extra_passes > 0 or not self._starts_with_run):
+            yield from self._after_run.batches(own_batches, num_extra_passes)
+
+    def backward(self, backward: Callable[[], Any], loss: Any) -> Any:
+        """Run the script's backward pass."""
+        if self._after_run is not None:
+            return self._after_run.backward(backward)
+        self._uses_backward = True
+        self._mark_trained()
+        self._loss = loss.detach() if torch.is_tensor(loss) else None
+        with self._inside():
+            return backward()
+
+    def end_batch(self, *, is_fed: bool = False) -> None:
+        """Call this whenever the script asks any dataloader for a batch. ``is_fed``: the last one was the run's."""
+        self._raise_deferred()
+        if not self.is_open:
+            return
+        if is_fed and not self._uses_backward and any(one.grad is not None for one in self.model.parameters()):
+            self._mark_trained()  # by loss.backward()
+        self._step()
+        if self.is_open and self._num_unscheduled:
+            self._schedule.after_update(self._num_unscheduled)
+            self._num_unscheduled = 0
+            self._check_inferred_length()
+        if self.is_open and self._accelerator.sync_gradients:
+            self._session.exit_if_preempted()
+
+    def after_break(self) -> None:
+        """Finish if the script has left its loop at the step it planned, as a learner that repeats lost steps does."""
+        if self.is_open and self.num_updates >= self._planned_updates and self._has_stepped:
+            try:
+                self._finish()
+            except BaseException as error:  # Python ignores what a generator raises while it is collected
+                self._error = error
+
+    def leave(self, *, for_good: bool) -> None:
+        """Send the unmerged steps and disconnect, unless the run has ended."""
+        self.end_batch()
+        if not self.is_open:
+            return
+        try:
+            self._session.member.leave("the script stopped training", for_good=for_good)
+        finally:
+            self.close()
+        say(
+            "the script stopped training before the end of the run, so what it saved holds this learner's local "
+            "parameters. Its steps are merged into `model` in the run directory. If this was not early stopping, give "
+            "the run the same length as the script."
+        )
+
+    def close(self) -> None:
+        """Disconnect. Idempotent."""
+        self._session.close()
+
+    def remove(self) -> None:
+        """Disconnect and remove all hooks."""
+        self.close()
+        self._hooks.close()
+
+    def _announce(self, length: Length, scheduled: Length) -> None:
+        member = self._session.member
+        what = f"{length.num_epochs:g} epochs" if member.is_by_epochs else f"{self._planned_updates} steps"
+        origin = ", as its scheduler implies (--epochs or --total-steps overrides this)" if self._is_inferred else ""
+        names = " and ".join(self.model) if isinstance(self.model, ModelGroup) else type(self.model).__name__
+        say(f"attached to the Accelerate loop of {names}. The run has {what}{origin}.")
+        if scheduled.total_steps not in (None, self._planned_updates):
+            say(
+                f"the scheduler is built for {scheduled.total_steps} steps, but the run takes {self._planned_updates} "
+                "steps of a single learner. Check that the script and the run have the same length."
+            )
+
+    def _check_inferred_length(self) -> None:
+        schedule = self._schedule
+        if self._is_inferred and (schedule.accumulation > 1 or not schedule.per_step):
+            problem = "accumulates gradients by hand" if schedule.per_step else "does not step it with the optimizer"
+            reject(
+                f"the run's length was taken from the scheduler, but that is ambiguous, because the script {problem}. "
+                f"Start a new run with an explicit length. {_SET_LENGTH}"
+            )
+
+    def _optimizer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        with self._inside():
+            result = step(*args, **kwargs)
+        session = self._session
+        if not self.is_open:
+            return result
+        self._mark_trained()
+        if self._accelerator.sync_gradients:
+            self.num_updates += 1
+            may_be_last = self.num_updates >= self._planned_updates or (session.data and session.data.is_at_break)
+            if may_be_last or session.num_pending > 1:  # several updates have passed without a request for a batch
+                self._step()
+        return result
+
+    def _mark_trained(self) -> None:
+        self._has_trained = True
+        if self._session.data is not None:
+            self._session.data.mark_trained()
+
+    def _step(self) -> None:
+        session = self._session
+        if not self._has_trained and not session.num_pending:
+            return
+        is_update = session.num_pending > 0
+        self._has_trained = False
+        self._has_stepped = True
+        self._num_batches += 1
+        if is_update:
+            self._num_unscheduled = self._num_batches
+        if is_update or getattr(session.setup.optimizer, "step_was_skipped", False):
+            self._num_batches = 0
+        continues = session.step(self._loss if is_update else None)
+        if not continues or (not session.member.is_by_epochs and self.num_updates >= self._planned_updates):
+            self._finish()
+
+    def _finish(self) -> None:
+        try:
+            self._session.finish()
+        finally:
+            self.close()
+        self._after_run = AfterRun(self._session.setup)
+        self._hooks.callback(self._after_run.close)
+        _announce_later_training(self._after_run.inner)
+
+    def _raise_deferred(self) -> None:
+        error = self._error
+        self._error = None
+        if error is not None:
+            raise error
+
+    @contextmanager
+    def _inside(self) -> Iterator[None]:
+        self._depth += 1
+        try:
+            yield
+        finally:
+            self._depth -= 1
+
+
+def _length(accelerator: Accelerator, plugin: DiLoCoPlugin, dataloader: Any, scheduled: Length) -> Length:
+    try:
+        given = given_length(accelerator, dataloader, plugin.epochs or plugin.num_epochs, plugin.total_steps)
+    except ConfigError as error:
+        reject(str(error))
+    return scheduled if given == Length() else given
+
+
+def _announce_later_training(finished: Any) -> None:
+    """Tell the user when another optimizer first trains after the run. The hook outlives the accelerator."""
+    known = weakref.ref(finished)
+    is_due = True
+
+    def check(optimizer: Any, *_: object) -> None:
+        nonlocal is_due
+        if is_due and optimizer is not known() and is_training_step(optimizer):
+            is_due = False
+            say("this training stage is not synchronized, because the run has ended. Launch one run per stage.")
+
+    register_optimizer_step_pre_hook(check)

@@ -1,0 +1,44 @@
+"""Saves a diffusers model without its weights, and records how diffusers expects them."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from hf_diloco.core.model_notes import ModelPart
+from hf_diloco.model.adapters import injected_adapter, submodule_adapter_names
+
+
+def is_diffusers_model(model: nn.Module) -> bool:
+    """Return whether the model is a diffusers ``ModelMixin``."""
+    return any(
+        kind.__name__ == "ModelMixin" and kind.__module__.startswith("diffusers.") for kind in type(model).__mro__
+    )
+
+
+def save_diffusers_config(model: Any, kind: type, root: Path, part: ModelPart) -> ModelPart:
+    """Write what ``save_pretrained`` writes besides the weights, or describe the file of ``save_lora_adapter``.
+
+    Args:
+        model: The diffusers model.
+        kind: Its class before FSDP replaced it.
+        root: The directory of the export.
+        part: The model's place in the export.
+    """
+    part = replace(part, is_pretrained=False)
+    if adapter := injected_adapter(model):
+        names = submodule_adapter_names(model) or {}
+        config = json.dumps(model.peft_config[adapter].to_dict(), default=sorted, sort_keys=True)
+        return replace(
+            part,
+            adapter_names={in_file.removeprefix("base_model.model."): name for in_file, name in names.items()},
+            weights_name="pytorch_lora_weights.safetensors",
+            metadata={"lora_adapter_metadata": config},
+        )
+    config = json.dumps({**json.loads(model.to_json_string()), "_class_name": kind.__name__}, indent=2)
+    (root / part.directory / "config.json").write_text(config + "\n", encoding="utf-8")
+    return replace(part, weights_name="diffusion_pytorch_model.safetensors")

@@ -1,0 +1,76 @@
+"""Stops a program that trains outside the run, or tells the user if that stage is meant to be local."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, NoReturn
+
+from hf_diloco.integrations.shared import lookahead
+from hf_diloco.processes.target import NO_ATTACH, NOT_ATTACHABLE
+
+RECIPE = """\
+Train with Accelerate, one optimizer (with parameter groups for several models) and a prepared dataloader:
+
+    from accelerate import Accelerator
+
+    accelerator = Accelerator()
+    model, optimizer, dataloader = accelerator.prepare(model, optimizer, dataloader)
+    for epoch in range(3):
+        for batch in dataloader:
+            accelerator.backward(compute_loss(model, batch))
+            optimizer.step()
+            optimizer.zero_grad()
+
+Then launch with `--epochs 3`."""
+
+_EARLIER_STAGE = "this training stage is not synchronized, because the script may join the run later."
+
+_notices: set[str] = set()
+
+
+def say(text: str) -> None:
+    """Print a line that the launcher shows to the user."""
+    print(f"hf-diloco: {text}", file=sys.stderr, flush=True)
+
+
+def say_once(text: str) -> None:
+    """Print a line, unless this process has printed it before."""
+    if text not in _notices:
+        _notices.add(text)
+        say(text)
+
+
+def reject(reason: str) -> NoReturn:
+    """Print why the program cannot be a learner, and exit with the code that prevents restarts."""
+    say(reason)
+    raise SystemExit(NOT_ATTACHABLE)
+
+
+def reject_loop(problem: str) -> NoReturn:
+    """Exit with the recipe for a loop that can be attached."""
+    otherwise = f"If this stage is meant to stay local, pass {NO_ATTACH} and join the run in the script."
+    reject(f"cannot attach to the training loop, because {problem}. {RECIPE} {otherwise}")
+
+
+def is_training_step(optimizer: Any) -> bool:
+    """Return whether a step has gradients. Libraries step with zeros or none to initialize an optimizer's state."""
+    gradients = (one.grad for group in optimizer.param_groups for one in group["params"] if one.grad is not None)
+    return any(one.is_sparse or bool(getattr(one, "_local_tensor", one).any()) for one in gradients)
+
+
+def is_earlier_stage() -> bool:
+    """Return whether the program joins the run after the training that it is doing now, and say so if it does."""
+    is_earlier = lookahead.joins_later() or lookahead.trains_later()
+    if is_earlier:
+        announce_earlier_stage()
+    return is_earlier
+
+
+def announce_earlier_stage() -> None:
+    """Tell the user that the current stage stays local."""
+    say_once(_EARLIER_STAGE)
+
+
+def has_earlier_stage() -> bool:
+    """Return whether a stage was left local because the program was expected to join later."""
+    return _EARLIER_STAGE in _notices
