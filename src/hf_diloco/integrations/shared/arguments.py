@@ -1,4 +1,4 @@
-"""What a script gives to ``DiLoCo`` and ``DiLoCoCallback``, looked at where it is given."""
+"""Validates the arguments of ``DiLoCo`` and ``DiLoCoCallback``."""
 
 from __future__ import annotations
 
@@ -24,14 +24,10 @@ _ORDER = "Pass the arguments in this order: DiLoCo(accelerator, model, optimizer
 
 
 def plugin_of(plugin: Any) -> DiLoCoPlugin:
-    """The plugin; that of the environment if there is none.
-
-    Raises:
-        TypeError: it is something else.
-    """
+    """Validate the type of ``plugin``, which defaults to the environment's."""
     if plugin is not None and not isinstance(plugin, DiLoCoPlugin):
         raise TypeError(
-            f"plugin must be a DiLoCoPlugin, not {_shown(plugin)}. Pass DiLoCoPlugin(syncer='host:port', "
+            f"plugin must be a DiLoCoPlugin, not {_describe(plugin)}. Pass DiLoCoPlugin(syncer='host:port', "
             "learner_id=...), or omit it and set HF_DILOCO_SYNCER. Run settings are configured on the syncer."
         )
     return plugin or DiLoCoPlugin()
@@ -40,52 +36,43 @@ def plugin_of(plugin: Any) -> DiLoCoPlugin:
 def check_loop(
     accelerator: Any, model: Any, optimizer: Any, scheduler: Any, dataloader: Any, save_checkpoint: Any
 ) -> None:
-    """Each is of its kind.
-
-    Raises:
-        TypeError: one is not.
-    """
+    """Raise ``TypeError`` if an argument has the wrong type."""
     if not isinstance(accelerator, Accelerator):
-        raise TypeError(f"accelerator must be an accelerate.Accelerator, not {_shown(accelerator)}. {_ORDER}")
+        raise TypeError(f"accelerator must be an accelerate.Accelerator, not {_describe(accelerator)}. {_ORDER}")
     if not isinstance(model, nn.Module):
-        raise TypeError(f"model must be a torch.nn.Module, not {_shown(model)}. {_ORDER}")
+        raise TypeError(f"model must be a torch.nn.Module, not {_describe(model)}. {_ORDER}")
     if isinstance(optimizer, list | tuple | dict):
         raise TypeError(
-            f"optimizer must be one optimizer, not {_shown(optimizer)}. Create one for all parameters, and use "
+            f"optimizer must be one optimizer, not {_describe(optimizer)}. Create one for all parameters, and use "
             "parameter groups for different settings."
         )
     if not callable(getattr(optimizer, "step", None)) or not hasattr(optimizer, "param_groups"):
-        raise TypeError(f"optimizer must be a prepared torch optimizer, not {_shown(optimizer)}. {_ORDER}")
+        raise TypeError(f"optimizer must be a prepared torch optimizer, not {_describe(optimizer)}. {_ORDER}")
     is_optimizer = isinstance(scheduler, torch.optim.Optimizer | AcceleratedOptimizer)
     if scheduler is not None and (is_optimizer or not callable(getattr(scheduler, "step", None))):
-        raise TypeError(f"scheduler must be a learning rate scheduler, not {_shown(scheduler)}. {_ORDER}")
+        raise TypeError(f"scheduler must be a learning rate scheduler, not {_describe(scheduler)}. {_ORDER}")
     if isinstance(dataloader, DataLoader) and not isinstance(dataloader, DataLoaderStateMixin):
-        # Its order may not reach the one that the loop reads.
+        # Changes to its order might not reach the prepared dataloader.
         raise TypeError(
-            f"dataloader must be the one returned by accelerator.prepare, not {_shown(dataloader)} that is "
+            f"dataloader must be the one returned by accelerator.prepare, not {_describe(dataloader)} that is "
             "unprepared. Write `dataloader = accelerator.prepare(dataloader)`, then pass and iterate over the "
             "result."
         )
     if save_checkpoint is not None and not callable(save_checkpoint):
         raise TypeError(
-            f"save_checkpoint must be a function, not {_shown(save_checkpoint)}. Pass save_checkpoint=lambda: "
+            f"save_checkpoint must be a function, not {_describe(save_checkpoint)}. Pass save_checkpoint=lambda: "
             "accelerator.save_state(directory)."
         )
 
 
 def updates_of(total_steps: Any) -> int | None:
-    """The number of updates, as an int.
-
-    Raises:
-        TypeError: it is no whole number.
-        ConfigError: it is not positive.
-    """
+    """Validate ``total_steps`` and return it as an int."""
     if total_steps is None:
         return None
     try:
         number = operator.index(total_steps)
     except TypeError:
-        raise TypeError(f"total_steps must be an integer, not {_shown(total_steps)}.") from None
+        raise TypeError(f"total_steps must be an integer, not {_describe(total_steps)}.") from None
     if number < 1:
         raise ConfigError(
             f"total_steps={number} is out of range; it must be at least 1. Omit it to use the run's length."
@@ -94,16 +81,11 @@ def updates_of(total_steps: Any) -> int | None:
 
 
 def epochs_of(num_epochs: Any, total_steps: Any, dataloader: Any) -> int | None:
-    """Validate ``num_epochs``.
-
-    Raises:
-        TypeError: It is not an integer.
-        ConfigError: It is not positive, ``total_steps`` is also given, or there is no dataloader with a length.
-    """
+    """Validate ``num_epochs`` and return it as an int."""
     if num_epochs is None:
         return None
     if isinstance(num_epochs, bool) or not isinstance(num_epochs, Integral):
-        raise TypeError(f"num_epochs must be an integer, not {_shown(num_epochs)}.")
+        raise TypeError(f"num_epochs must be an integer, not {_describe(num_epochs)}.")
     if num_epochs < 1:
         raise ConfigError(f"num_epochs={num_epochs} is out of range; it must be at least 1.")
     if total_steps is not None:
@@ -118,13 +100,9 @@ def epochs_of(num_epochs: Any, total_steps: Any, dataloader: Any) -> int | None:
 
 
 def check_optimizer(optimizer: Any, trainable: Mapping[str, Tensor]) -> None:
-    """Refuse an optimizer that certainly trains another model: what this one contributes would be nothing.
+    """Raise ``ConfigError`` if the optimizer has none of the model's trainable parameters.
 
-    Wrappers may keep the parameters they update apart from the model's (DeepSpeed's, sharded or low-precision models
-    with fp32 masters), so only an optimizer of torch over an unsharded fp32 model is judged.
-
-    Raises:
-        ConfigError: none of its parameters is one of the model's trainable ones.
+    Only a torch optimizer over an unsharded fp32 model is checked, because others may update separate master weights.
     """
     if not isinstance(optimizer, torch.optim.Optimizer) or not type(optimizer).__module__.startswith("torch.optim."):
         return
@@ -154,6 +132,6 @@ def refuse_pruning(model: nn.Module) -> Override | None:
     return None if tuner is None else Override(tuner, "update_and_allocate", refuse)
 
 
-def _shown(value: Any) -> str:
-    """Its type, and itself if that is short."""
+def _describe(value: Any) -> str:
+    """Describe a value for an error message."""
     return f"{value!r}" if isinstance(value, str | int | float | bytes | type) else f"a {type(value).__name__}"
