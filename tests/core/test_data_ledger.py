@@ -3,7 +3,9 @@
 import pytest
 
 from hf_diloco.core.data_ledger import DataLedger
-from hf_diloco.core.data_records import DataSpec
+from hf_diloco.core.data_records import DataSpec, StepData
+from hf_diloco.core.members import Member
+from hf_diloco.core.messages import DataRequest
 from hf_diloco.core.settings import SyncerConfig
 
 pytestmark = pytest.mark.fast
@@ -15,3 +17,21 @@ def test_replaced_untrained_dataset_is_forgotten():
         for learner_id in (0, 1):
             ledger.join(learner_id, f"{dataset}-{learner_id}", DataSpec(dataset, "random", 100, 4))
     assert [(one.dataset, one.learner_ids) for one in ledger.coverage()] == [("fixed", (0, 1))]
+
+
+def test_rejected_steps_are_no_progress():
+    ledger = DataLedger(SyncerConfig(num_fragments=1, sync_every=1))
+    ledger.join(0, "a", DataSpec("data", "random", 100, 4))
+    members = {0: Member(0, "a", [])}
+
+    def progress_after(step):
+        steps = (StepData(step, ((4 * step - 4, 4 * step),)),)
+        request = DataRequest(number=step, first_record=step - 1, steps=steps, held=(), num_wanted=0)
+        ledger.record(0, request)
+        return ledger.lease(0, request, members, 0.0).progress
+
+    assert progress_after(1) == 4
+    ledger.rejected(0)
+    assert [progress_after(2), progress_after(3)] == [0, 0]
+    ledger.merged(0, "a", 0, at_step=3, num_steps=1)  # it started over before step 3
+    assert progress_after(4) == 8

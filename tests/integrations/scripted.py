@@ -1,5 +1,7 @@
 """A fake learner whose progress is set by the test."""
 
+import contextlib
+
 import torch
 
 
@@ -14,6 +16,8 @@ class ScriptedLearner:
     join_error = None
     uploads = True
     has_peers = False
+    versions = ()  # no merge ever arrives
+    published = contextlib.nullcontext
     data_plan = None  # a run without data distribution
     run_steps = None  # the run's length; None uses the learner's
 

@@ -9,7 +9,7 @@ from torch import nn
 from trainers import NUM_SAMPLES, Recorder, make_trainer, plugin
 
 from hf_diloco.errors import DiLoCoWarning
-from hf_diloco.integrations.shared.schedules import follow, num_steps
+from hf_diloco.integrations.shared.schedules import ScheduleFollower, follow, num_steps
 from hf_diloco.integrations.transformers import DiLoCoCallback
 
 pytestmark = pytest.mark.fast
@@ -81,6 +81,16 @@ def test_torch_schedulers_can_skip_steps(make):
         return optimizer.param_groups[0]["lr"]
 
     assert rates([7, 13, 13, 14]) == pytest.approx(rates(range(15)), rel=1e-12)
+
+    optimizer = torch.optim.AdamW([nn.Parameter(torch.zeros(1))], lr=1e-3)
+    scheduler = make(optimizer)
+    follower = ScheduleFollower(scheduler)
+    follower.follow(0)
+    for step in [0, 1, 3, 3, 4, 4, 10, 10, 11, *[23] * 30]:  # the run stands still while the loop steps on
+        optimizer.step()
+        scheduler.step()
+        follower.follow(step)
+        assert optimizer.param_groups[0]["lr"] == scheduler.get_last_lr()[0] == pytest.approx(rates([step]), rel=1e-12)
 
 
 @pytest.mark.long  # DeepSpeed is only installed for long tests

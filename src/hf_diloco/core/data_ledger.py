@@ -95,6 +95,7 @@ class DataLedger:
         self._datasets, self._readers = self.state.datasets, self.state.readers
         self._expired: set[int] = set()  # learners whose positions may go to others
         self._heard_at: dict[int, float] = {}
+        self._rejected_until: dict[int, float] = {}  # by learner, the last inner step that may have been rejected
         self._taken: dict[str, SpanSet] = {}  # cache, by dataset, of the positions that are not free
 
     def join(self, learner_id: int, incarnation: str, spec: DataSpec) -> DataPlan:
@@ -105,6 +106,7 @@ class DataLedger:
         reader = self._readers.get(learner_id)
         data.learner_ids = sorted({*data.learner_ids, learner_id})
         if reader is None or reader.incarnation != incarnation:
+            self._rejected_until.pop(learner_id, None)
             merged_until = [0] * self._config.num_fragments
             self._readers[learner_id] = Reader(incarnation, spec.dataset, spec.step_size, merged_until)
         if reader and reader.dataset != spec.dataset:
@@ -155,6 +157,12 @@ class DataLedger:
         if reader is not None and reader.incarnation == incarnation:
             self._advance(reader, fragment_index, at_step, num_steps)
             self._resolve(reader)
+            if self._rejected_until.get(learner_id) == math.inf:
+                self._rejected_until[learner_id] = at_step
+
+    def rejected(self, learner_id: int) -> None:
+        """Record a rejected update. The learner's steps until its next merge count as progress only once trained."""
+        self._rejected_until[learner_id] = math.inf
 
     def lease(self, learner_id: int, request: DataRequest, members: Mapping[int, Member], now: float) -> DataLease:
         """Answer a request that has been passed to :meth:`record`."""
@@ -178,7 +186,7 @@ class DataLedger:
             is_scarce=size_of(spans) < request.num_wanted,
             spare=_spare(data, taken),
             readers=tuple(peers),
-            progress=max(size_of(taken) - sum(size_of(peer.held) for peer in peers.values()), 0),
+            progress=max(size_of(taken) - sum(map(self._num_pending, peers)), 0),
             num_resolved=reader.num_records - len(reader.unmerged),
             is_complete=all(self._is_done(one, members, now) for one in self._datasets.values()),
         )
@@ -197,6 +205,11 @@ class DataLedger:
                 num_unmerged = sum(size_of(step.spans) for one in readers.values() for step in one.unmerged)
                 estimates.append(math.ceil((data.unread((0, data.spec.limit)) - num_unmerged) / per_step))
         return max(estimates)
+
+    def _num_pending(self, learner_id: int) -> int:
+        """Count the positions of a learner that are taken but are no progress: unread, or in rejected steps."""
+        reader, until = self._readers[learner_id], self._rejected_until.get(learner_id, -1)
+        return size_of(reader.held) + sum(size_of(step.spans) for step in reader.unmerged if step.step <= until)
 
     def _advance(self, reader: Reader, fragment_index: int, at_step: int, num_steps: int) -> None:
         # With on_arrival="overwrite" every step is overwritten in some fragment by design, so that is no failure.

@@ -1,0 +1,126 @@
+"""The Trainer adapter: overrides, evaluation of the global model, and early refusals."""
+
+import copy
+import inspect
+
+import peft
+import pytest
+import torch
+from trainers import adapter, make_data, make_model, make_trainer, plugin
+from transformers import EarlyStoppingCallback, TrainerCallback
+
+from hf_diloco import DiLoCoCallback
+from hf_diloco.errors import UnsupportedError
+from hf_diloco.integrations.shared.overrides import Override
+
+pytestmark = pytest.mark.fast
+
+BEST = {"eval_strategy": "steps", "save_strategy": "steps", "load_best_model_at_end": True}
+
+
+@pytest.mark.parametrize("on_class", [False, True])
+def test_overrides_stack_and_are_removed_in_any_order(on_class):
+    class Greeter:
+        def greet(self, name):
+            return name
+
+    greeter = Greeter()
+    first, second = (
+        Override(Greeter if on_class else greeter, "greet", lambda original, name, mark=mark: original(name) + mark)
+        for mark in "!?"
+    )
+    assert greeter.greet("a") == "a!?"
+    assert list(inspect.signature(greeter.greet).parameters) == ["name"]
+    first.remove()
+    assert greeter.greet(name="a") == "a?"
+    second.remove()
+    assert greeter.greet("a") == "a"
+
+
+def test_log_keys_do_not_end_training(tmp_path, scripted):
+    class Summary(TrainerCallback):
+        def on_step_begin(self, args, state, control, **kwargs):
+            trainer.log({"train_runtime": 1.0, "train_loss": 1.0, "total_flos": 1.0})
+            trainer.log({"data_runtime": 1.0})
+
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), Summary())
+    trainer.train()
+    assert len(scripted.instances[0].tokens) == 6
+    assert not any("eval_of_global_model" in logs for logs in trainer.state.log_history)
+
+
+def test_stack_is_searched_once(tmp_path, scripted, monkeypatch):
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), eval_steps=3, save_steps=3, **BEST)
+    monkeypatch.setattr("hf_diloco.integrations.trainer.stack._trainer_frame", None)
+    trainer.train()
+    assert scripted.instances[0].calls == ["join", "finish", "close"]
+
+
+def test_one_callback_serves_two_trainers(tmp_path, scripted):
+    callback = DiLoCoCallback(plugin())
+    first, second = (make_trainer(tmp_path / name, callback) for name in "ab")
+    first.train()
+    assert first.evaluate()["eval_of_global_model"] == 1
+    assert "eval_of_global_model" not in second.evaluate()
+
+
+def test_trained_model_can_be_copied_and_pickled(tmp_path, scripted):
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
+    trainer.train()
+    torch.save(trainer.model, tmp_path / "whole.pt")
+    twin = copy.deepcopy(trainer.model)
+    torch.nn.init.zeros_(twin.lm_head.weight)
+    twin.save_pretrained(tmp_path / "twin")
+    assert not type(twin).from_pretrained(tmp_path / "twin").lm_head.weight.any()
+
+
+@pytest.mark.parametrize("names", [[""], ["a_", "b_"]])
+def test_global_loss_ignores_other_loss_metrics(tmp_path, scripted, names):
+    found = []
+
+    class Evaluate(TrainerCallback):
+        def on_train_begin(self, args, state, control, **kwargs):
+            found.append(adapter(trainer)._evaluations.evaluate_for_syncer(adapter(trainer).member)[0])
+
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), Evaluate(), max_steps=1)
+    trainer.compute_metrics = lambda prediction: {"hamming_loss": 0.1}
+    if len(names) > 1:
+        trainer.eval_dataset = {"a": make_data(4), "b": make_data(8)}
+    trainer.train()
+    logged = {name: value for logs in trainer.state.log_history for name, value in logs.items()}
+    assert found == [sum(logged[f"eval_global_{name}loss"] for name in names) / len(names)]
+
+
+def test_early_stopping_waits_for_new_merges(tmp_path, scripted):
+    """Without merges, as while the syncer is down, every evaluation has the same result."""
+    scripted.has_peers = True
+    options = {"eval_steps": 1, "save_steps": 1, "learning_rate": 0.0, **BEST}
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), EarlyStoppingCallback(2), **options)
+    trainer.train()
+    assert trainer.state.global_step == 6
+
+
+def test_best_checkpoint_survives_a_second_save_of_its_step(tmp_path, scripted):
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), max_steps=1, **BEST)
+    trainer.train()
+    torch.nn.init.zeros_(trainer.model.lm_head.weight)
+    trainer._save_checkpoint(trainer.model, None)
+    assert type(trainer.model).from_pretrained(trainer.state.best_model_checkpoint).lm_head.weight.all()
+
+
+@pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # PEFT's
+@pytest.mark.parametrize("prunes", [False, True])
+def test_adalora_pruning_is_refused_in_the_first_step(tmp_path, scripted, prunes):
+    class Allocate(TrainerCallback):
+        def on_optimizer_step(self, args, state, control, model=None, **kwargs):
+            model.base_model.update_and_allocate(state.global_step)
+
+    config = peft.AdaLoraConfig(task_type="CAUSAL_LM", init_r=4, target_r=2, total_step=6, target_modules=["q_proj"])
+    model = peft.get_peft_model(make_model(), config)
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), *[Allocate()] * prunes, model=model)
+    if prunes:
+        with pytest.raises(UnsupportedError, match="Use LoraConfig"):
+            trainer.train()
+    else:
+        trainer.train()
+    assert trainer.state.global_step == (0 if prunes else 6)
