@@ -17,8 +17,10 @@ def test_every_benchmark_has_a_test():
     tested = scripts_run_by("test_benchmarks.py") | scripts_run_by("slow_benchmarks.py")
     others = {path.stem for path in BENCHMARKS.glob("*.py") if path.name not in tested}
     assert {name for name in others if not name.startswith("quality")} == {
-        "train_fixed_step"
-    }  # the learner of kills.py
+        "baseline",
+        "scripted_learners",
+        "train_fixed_step",
+    }  # parts of other benchmarks
 
 
 @pytest.mark.parametrize("script", sorted({*scripts_run_by("slow_benchmarks.py"), "quality.py"}))
