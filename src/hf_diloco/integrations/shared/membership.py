@@ -1,4 +1,4 @@
-"""What a learner does the same way whoever drives its loop: Trainer's events, or a plain Accelerate loop."""
+"""A learner's life cycle, shared by the Trainer and Accelerate integrations."""
 
 from __future__ import annotations
 
@@ -43,16 +43,12 @@ from hf_diloco.model.parameters import ModelParameters
 
 logger = logging.getLogger(__name__)
 
-_RANK_NAMES = ("RANK", "PMI_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")  # those that Accelerate goes by
+_RANK_NAMES = ("RANK", "PMI_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")  # as in Accelerate
 _STEPS_WITHOUT_TOKENS = 10  # in a row
 
 
 def check_token(plugin: DiLoCoPlugin) -> None:
-    """Find a token that is missing or unusable before a model is loaded; other ranks than the first need none.
-
-    Raises:
-        ConfigError: it cannot be used.
-    """
+    """Raise ``ConfigError`` for an unusable auth token before a model is loaded. Only rank 0 needs one."""
     rank = next((os.environ[name] for name in _RANK_NAMES if name in os.environ), "0")
     if rank == "0":
         read_token(plugin.read_token())
@@ -61,25 +57,24 @@ def check_token(plugin: DiLoCoPlugin) -> None:
 class Membership:
     """A learner's part in a run, from joining to leaving.
 
-    Whoever drives the loop calls :meth:`join`, :meth:`step` after each update, and :meth:`end`, whatever happens. If
-    it cannot (Trainer says nothing when training raises), the link ends with this object, or when the process exits.
-    All processes of the learner do the same; only rank 0 has the link.
+    All ranks call :meth:`join`, :meth:`step` after each update, and :meth:`end`. Only rank 0 is connected. If training
+    raises and :meth:`end` is never called, the connection closes when this object is collected.
 
     Args:
-        model: the module whose ``forward`` gets the batches.
-        plugin: where the syncer is, and which learner this is.
-        total_steps: how long the script means to train; None to take the run's.
-        steps_from_epochs: ``total_steps`` was worked out from epochs and this learner's own data.
-        resumed_at: step of the checkpoint that the model comes from; 0: it is new.
-        processing_class: tokenizer or processor, for the exported model.
-        optimizer: the inner optimizer.
-        scheduler: of its learning rate, which is made to follow the run.
-        link: to the syncer; default: over the network.
-        is_training: whether, with this frame being executed, somebody will look at ``preemption`` again.
+        model: The module whose ``forward`` receives the batches.
+        plugin: The syncer's address and this learner's id.
+        total_steps: The script's length, or None to use the run's.
+        steps_from_epochs: Whether ``total_steps`` was computed from epochs of this learner's data.
+        resumed_at: The step of the model's checkpoint, or 0.
+        processing_class: The tokenizer or processor to export.
+        optimizer: The inner optimizer.
+        scheduler: Its learning-rate scheduler, which is made to follow the run.
+        link: The connection to the syncer. Defaults to the network.
+        is_training: Returns whether a frame runs inside the training loop, which will act on a preemption.
         source: Describes the training data, if it is to be distributed.
 
     Raises:
-        ConfigError: this process is that learner already.
+        ConfigError: This process is already training as that learner.
     """
 
     def __init__(
@@ -102,8 +97,8 @@ class Membership:
         self._is_training = is_training
         self._thread = threading.get_ident()
         self.preemption = Preemption(is_training)
-        self.has_ended = False  # the rest of the loop needs no more of the learner
-        self.holds_global = False  # ... because the model holds the final global values
+        self.has_ended = False  # the learner has finished or left
+        self.holds_global = False  # the model holds the final global parameters
         self._plugin = plugin
         self._schedule = ScheduleFollower(scheduler)
         self._resumed_at = resumed_at
@@ -111,7 +106,7 @@ class Membership:
         self._versions: object = None  # of the global fragments, at the last has_new_merges()
         self._optimizer = inner_optimizer(optimizer)
         self._counter = TokenCounter(model)
-        self._num_tokens, self._num_tokenless = 0, 0  # in all; updates in a row without
+        self._num_tokens, self._num_tokenless = 0, 0  # in total; consecutive updates without any
         self._ranks = ranks_of_this_learner()
         parameters = ModelParameters(model, self._ranks.bulk, self._optimizer)
         self._parameters = parameters
@@ -147,20 +142,15 @@ class Membership:
         self._close = weakref.finalize(self, self.learner.close)
 
     def join(self) -> None:
-        """Become part of the run; blocks until it starts.
-
-        Raises:
-            JoinError: it could not.
-            SystemExit: this process was told to stop meanwhile.
-        """
+        """Join the run and block until it starts. Raises ``JoinError``, or ``SystemExit`` on preemption."""
         try:
-            _at_work[self._plugin.syncer, self._plugin.learner_id] = self
+            _memberships[self._plugin.syncer, self._plugin.learner_id] = self
             self.preemption.watch()
             if not self.learner.join(interrupted=self.preemption.requested):
                 self.drain()
                 self.preemption.exit()
             self._open_feed()
-        except BaseException:  # Ctrl-C at the start gate, too
+        except BaseException:  # includes Ctrl-C while waiting for the start
             self.end()
             raise
         self._schedule.follow(self.schedule_step)
@@ -188,7 +178,7 @@ class Membership:
         return self.feed is not None and self.feed.spec.num_epochs is not None
 
     def next_batch(self) -> Batch | None:
-        """The next batch of the feed, or None if training has ended."""
+        """Return the next batch of the feed, or None if training has ended."""
         assert self.feed is not None
         batch = None if self.has_ended else self.feed.next_batch()
         if batch is None and not self.has_ended:
@@ -217,22 +207,22 @@ class Membership:
         return self._ranks.any(self._versions != previous)
 
     def step(self, *, loss: float | None = None, is_last: bool = False, was_skipped: bool = False) -> bool:
-        """One update was made: ship and apply what is due, when no gradients are alive.
+        """Count an update, and send and apply the fragments that are due. The gradients must be released.
 
         Args:
-            loss: the last training loss.
-            is_last: the loop makes no more updates.
-            was_skipped: the gradients overflowed (fp16), so that nothing was learned.
+            loss: The latest training loss.
+            is_last: Whether the loop ends with this update.
+            was_skipped: Whether the optimizer skipped it because the fp16 gradients overflowed.
 
         Returns:
-            False when training ends here; then the model holds the final global values, if :attr:`holds_global`.
+            False if training ends here. See :attr:`holds_global` for the state of the model.
 
         Raises:
-            UnsupportedError: updates without tokens, or of parameters that are not synced; they would be lost.
+            UnsupportedError: Updates would be lost, because they have no tokens or change frozen parameters.
         """
         feed = self.feed
         count = Count(1, self._counter.skip_step()) if was_skipped else self._counter.end_step(wait=is_last)
-        goes_on = True
+        continues = True
         self._parameters.check_frozen()
         self._check_tokens(count, is_last)
         if not self._has_stepped:
@@ -241,35 +231,30 @@ class Membership:
         if feed is not None:
             feed.commit(is_step=not was_skipped)
         if not was_skipped:
-            goes_on = self.learner.step(count.tokens, loss=loss, steps=count.steps)
-        if feed is not None and not is_last and (goes_on or self.is_by_epochs):  # also brings the final progress
-            goes_on = feed.refill() and goes_on
+            continues = self.learner.step(count.tokens, loss=loss, steps=count.steps)
+        if feed is not None and not is_last and (continues or self.is_by_epochs):  # also brings the final progress
+            continues = feed.refill() and continues
         if self.progress is not None:
             self.progress.update(was_skipped=was_skipped)
-        if not was_skipped and (goes_on or not self.is_by_epochs):
+        if not was_skipped and (continues or not self.is_by_epochs):
             self._schedule.follow(self.schedule_step)
         if self.learner.starts_over():
             _forget_broken_state(self._optimizer)
-        if is_last and goes_on:
+        if is_last and continues:
             self.end_loop()
-        elif not goes_on:
+        elif not continues:
             self.finish()
-        return goes_on
+        return continues
 
     def evaluate(self, evaluate: Callable[[], tuple[float, float] | None] | None) -> None:
-        """After a step: if the syncer wants it, say what ``evaluate`` makes of the global model.
-
-        Args:
-            evaluate: gives the loss on an evaluation set, and what the best is chosen by (lower is better); None, as
-                what it gives: there is no such set.
-        """
+        """Evaluate the global model if the syncer asked. ``evaluate`` returns loss and score (lower is better)."""
         if not self.learner.evaluates() or self.has_ended or self.told_to_stop:
             return
         found = None
         if evaluate is not None:
             with self.learner.published():
                 found = evaluate()
-        if not self.told_to_stop:  # which may have cut it short
+        if not self.told_to_stop:  # preemption may have aborted it
             self.learner.tell_evaluation(*(found or (None, None)))
 
     def _update_files(self) -> None:
@@ -281,7 +266,7 @@ class Membership:
             self.learner.update_files(changed)
 
     def _check_tokens(self, count: Count, is_last: bool) -> None:
-        """Updates without tokens have no weight, and would never be merged."""
+        """Refuse updates without tokens, which have no weight and would never be merged."""
         self._num_tokens += count.tokens
         self._num_tokenless = 0 if count.tokens else self._num_tokenless + count.steps
         if self._num_tokenless >= _STEPS_WITHOUT_TOKENS or (is_last and not self._num_tokens):
@@ -293,11 +278,11 @@ class Membership:
 
     @property
     def told_to_stop(self) -> bool:
-        """This process is to end; or any process of this learner, as all of them knew at their last step boundary."""
+        """Whether this learner is being preempted. Several ranks agree on that at each step boundary."""
         return self.preemption.requested() if self._ranks.size == 1 else self.learner.interrupted
 
     def end_loop(self) -> None:
-        """The loop makes no more updates: wait for the final values. Warns if the run was to be much longer."""
+        """Wait for the final parameters after the loop has ended. Warns if the run is much longer."""
         step = self.learner.global_step
         total = self.learner.total_steps
         if self.is_by_epochs and self._ranks.rank == 0:
@@ -319,7 +304,7 @@ class Membership:
         self.finish()
 
     def finish(self) -> None:
-        """Wait for the final global values, unless told to stop meanwhile."""
+        """Wait for the final global parameters, unless preempted."""
         self._update_files()
         self.holds_global = self.learner.finish(interrupted=self.preemption.requested)
         self.has_ended = self.holds_global or not self.told_to_stop
@@ -338,14 +323,14 @@ class Membership:
             )
 
     def leave(self, reason: str, *, for_good: bool = True) -> None:
-        """Have merged what is not, and take leave; the others go on. The model keeps the local values."""
+        """Flush unmerged steps and disconnect. The model keeps its local parameters."""
         self.has_ended = True
         logger.info("%s leaves the run (%s); its model keeps the local parameters", self, reason)
         self._update_files()
         self.learner.leave(reason, drain_seconds=self._plugin.drain_seconds, for_good=for_good)
 
     def drain(self) -> None:
-        """As told to stop: ship what is not merged, and take leave. Once."""
+        """Flush unmerged steps and disconnect on preemption. Idempotent."""
         if self.has_ended:
             return
         reason = self.preemption.reason or "by another rank of this learner"
@@ -357,7 +342,7 @@ class Membership:
         )
         try:
             self.leave(f"told to stop ({reason})", for_good=False)
-        except DiLoCoError as error:  # whatever it is, there is still a checkpoint to save
+        except DiLoCoError as error:  # the checkpoint must still be saved
             logger.error("%s could not send its unmerged steps: %s", self, error)
 
     def end(self) -> None:
@@ -379,19 +364,19 @@ class Membership:
         return f"[learner {self._plugin.learner_id} · step {self.learner.global_step}]"
 
 
-# Who was the last to join as this learner: it may still be at work.
-_at_work: weakref.WeakValueDictionary[tuple[str | None, int | None], Membership] = weakref.WeakValueDictionary()
+# The latest membership of each learner in this process.
+_memberships: weakref.WeakValueDictionary[tuple[str | None, int | None], Membership] = weakref.WeakValueDictionary()
 
 
 def _check_alone(plugin: DiLoCoPlugin) -> None:
-    """A process may be several learners, or one after another, but not one twice: the syncer would refuse it."""
-    other = _at_work.get((plugin.syncer, plugin.learner_id))
+    """Refuse to join as a learner that is still training in this process, and end one that has raised."""
+    other = _memberships.get((plugin.syncer, plugin.learner_id))
     if other is None or other.has_ended:
         return
     frame: FrameType | None = sys._getframe()
-    while frame is not None and not other._is_training(frame):  # by each: a Trainer may be at work above another one
+    while frame is not None and not other._is_training(frame):  # Trainers can be nested
         frame = frame.f_back
-    if frame is None:  # it raised without a word, and what it was in may be kept: by a notebook, with the exception
+    if frame is None:  # a notebook keeps the exception, and with it the Trainer
         if other._thread == threading.get_ident():
             other.end()
     else:
@@ -403,26 +388,23 @@ def _check_alone(plugin: DiLoCoPlugin) -> None:
 
 
 def inner_optimizer(optimizer: Any) -> Any:
-    """The optimizer of torch in what Accelerate makes of it."""
+    """Unwrap an ``AcceleratedOptimizer``."""
     return optimizer.optimizer if isinstance(optimizer, AcceleratedOptimizer) else optimizer
 
 
 def reseed(dataloader: Any, seed: int) -> None:
-    """Make the order of the data this learner's own, before the first batch is drawn.
-
-    A dataset without a sampler (iterable) keeps its order: it differs by its shard.
-    """
-    while dataloader is not None:  # then its batch sampler, what that wraps, and last the sampler of examples
+    """Give a dataloader's sampler this learner's own seed, before the first batch. A stream keeps its order."""
+    while dataloader is not None:  # descends through the batch samplers to the sampler
         batches = getattr(dataloader, "batch_sampler", None)
         dataloader = getattr(dataloader, "sampler", None) if batches is None else batches
-        if hasattr(dataloader, "initial_seed"):  # accelerate's, Trainer's default: seeded anew for each epoch
+        if hasattr(dataloader, "initial_seed"):  # Accelerate's sampler, which is reseeded for each epoch
             dataloader.initial_seed = seed
-        elif hasattr(dataloader, "generator"):  # None would be the process-wide one, seeded alike at all learners
+        elif hasattr(dataloader, "generator"):  # None would be the global generator
             dataloader.generator = torch.Generator().manual_seed(seed)
 
 
 def _forget_broken_state(optimizer: Any) -> None:
-    """Moments that are NaN or infinite would break the model again at the next step; the others are kept."""
+    """Drop optimizer state that is not finite, because it would break the model again."""
     state = getattr(optimizer, "state", {})
     for parameter in list(state):
         if any(torch.is_tensor(value) and not bool(torch.isfinite(value).all()) for value in state[parameter].values()):

@@ -110,7 +110,7 @@ def _save_config(model: Any, directory: Path) -> None:
 
 
 def _save_adapter_config(model: Any, directory: str) -> None:
-    """``adapter_config.json`` as ``PeftModel.save_pretrained`` writes it."""
+    """Write ``adapter_config.json`` as ``PeftModel.save_pretrained`` does."""
     config = copy.deepcopy(model.peft_config[adapter_name(model)])
     base = model.get_base_model()
     config.base_model_name_or_path = config.base_model_name_or_path or getattr(base, "name_or_path", None) or None
@@ -120,11 +120,11 @@ def _save_adapter_config(model: Any, directory: str) -> None:
 
 
 def _class(model: nn.Module) -> type:
-    """The user's class: FSDP2 gives the model one of its own, derived from it."""
+    """Return the user's class, which FSDP2 replaces with a subclass."""
     return next(kind for kind in type(model).__mro__ if not issubclass(kind, FSDPModule))
 
 
 def _base_model(model: nn.Module) -> str | None:
-    """Name on the hub; a path of this machine means nothing to others."""
+    """Return the base model's name on the Hub. A local path would be useless elsewhere."""
     name = getattr(getattr(model, "config", None), "_name_or_path", None)
     return name if name and _HUB_NAME.fullmatch(name) and not Path(name).exists() else None
