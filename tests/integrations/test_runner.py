@@ -23,6 +23,13 @@ membership.Leader = ScriptedLearner
 """
 REPORT = "\nprint('joined for', [learner.total_steps for learner in ScriptedLearner.instances])"
 STEP = "weight = torch.ones(1, requires_grad=True)\nweight.sum().backward()\ntorch.optim.SGD([weight]).step()\n"
+TWO_STAGES = """
+from trainers import Trainer, TrainingArguments, make_data, make_model
+make_trainer(Path()).train()
+{}
+second = Trainer(make_model(), TrainingArguments("two", use_cpu=True), train_dataset=make_data())
+second.train()
+"""
 LEARNER = {"HF_DILOCO_SYNCER": "127.0.0.1:29600", "HF_DILOCO_LEARNER_ID": "1"}
 
 
@@ -98,6 +105,7 @@ def test_an_optimizer_may_run_before_the_trainer(start):
     [
         (STEP, ["train.py"], "accelerator.prepare("),
         ("make_trainer(Path()).train(trial={})", ["train.py"], "one run per trial"),
+        (TWO_STAGES.format("pass"), ["train.py"], "one run per stage"),
         ("", ["accelerate-launch", "--num_processes", "2", "train.py"], "passes --num_processes to"),
     ],
 )
@@ -106,6 +114,12 @@ def test_a_script_that_cannot_be_attached_stops_before_it_trains(start, body, wo
     assert code == NOT_ATTACHABLE, log
     assert remedy in log
     assert "joined for" not in log
+
+
+def test_uncertain_second_stage_is_refused_when_it_starts(start):
+    code, log = start(TWO_STAGES.format("if '--one' in sys.argv: sys.exit()"))
+    assert code == NOT_ATTACHABLE, log
+    assert "The first one's model is in RUN_DIR/model" in log
 
 
 def test_get_last_checkpoint_finds_the_newest_complete_checkpoint_of_this_learner(start, tmp_path):

@@ -108,7 +108,7 @@ class Patience:
                 f"the run at {self._address} has ended, and no new run started there within {seconds:.0f} s (last "
                 f"error: {error}). The final model is in the run directory, under `model`. To continue without a "
                 "syncer, unset HF_DILOCO_SYNCER and create a new callback or DiLoCo(...). To join a new run, start "
-                "its syncer first."
+                "its syncer first. With `hf-diloco launch`, start one run per stage."
             )
         limit = self._timeout_seconds if progress.welcome is None else self._lost_timeout_seconds
         if seconds <= limit:

@@ -148,6 +148,10 @@ class Distribution:
             self._links.send([learner_id], lease)
         return message
 
+    def rejected(self, learner_id: int) -> None:
+        """Keep the steps of a rejected update out of the run's progress."""
+        self._ledger.rejected(learner_id)
+
     def coverage(self) -> tuple[Coverage, ...]:
         """Return the coverage of each dataset. It is empty if the run does not distribute data."""
         return self._ledger.coverage()

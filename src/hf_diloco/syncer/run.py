@@ -233,7 +233,10 @@ class Run:
 
     def _on_update(self, arrived: sm.UpdateArrived) -> None:
         try:
-            self._handle(arrived.learner_id, self._updates.judge(arrived))
+            update = self._updates.judge(arrived)
+            if update.steps < arrived.update.steps:
+                self.data.rejected(arrived.learner_id)
+            self._handle(arrived.learner_id, update)
         finally:
             self._updates.drop()
 

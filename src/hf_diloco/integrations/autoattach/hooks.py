@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from hf_diloco.integrations.autoattach import stages
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.shared import refusals
 from hf_diloco.integrations.shared.joined import has_joined, until_joined
@@ -32,6 +33,7 @@ class _Hooks:
     def __init__(self) -> None:
         self.loops: weakref.WeakSet[AttachedLoop] = weakref.WeakSet()
         self._has_attached = False  # to a Trainer
+        self._trained_with: str | None = None  # the syncer's address when an attached train() last returned
         self._num_trainer_calls = 0  # on the stack
         self._earlier_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -59,7 +61,10 @@ class _Hooks:
                     self._attach(trainer, is_search=kwargs.get("trial") is not None)
             self._detach_idle_loops()
             with self._inside_trainer():
-                return original_train(trainer, *args, **kwargs)
+                output = original_train(trainer, *args, **kwargs)
+            if self._has_attached and not self._num_trainer_calls:
+                self._trained_with = os.environ.get("HF_DILOCO_SYNCER")
+            return output
 
         module.Trainer.__init__ = init
         module.Trainer.train = train
@@ -84,6 +89,10 @@ class _Hooks:
 
         if is_search:
             reject("hyperparameter_search() trains several models, but a run trains one. Launch one run per trial.")
+        if self._trained_with == os.environ["HF_DILOCO_SYNCER"]:
+            reject(f"the script trains a second Trainer. The first one's model is in RUN_DIR/model. {stages.REMEDY}")
+        if place := stages.next_stage():
+            reject(f"the script trains a second Trainer at {place}. {stages.REMEDY}")
         DiLoCoCallback().attach(trainer)
         self._has_attached = True
         if trainer.is_world_process_zero():
