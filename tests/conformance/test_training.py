@@ -27,7 +27,7 @@ def draw(seed):
     strategy = rng.choice(["no", "epoch", "epoch"])
     return {
         "fault": fault,
-        "size": 96 if fault else rng.choice([16, 48, 96]),
+        "size": 96 if fault else rng.choice([32, 64, 96]),  # half an epoch is whole steps
         "data": rng.choice(["list", "table"]),
         "scheduler": rng.choice(["linear", "cosine", "polynomial", *TORCH_SCHEDULERS]),
         "num_train_epochs": rng.choice([3, 3.5, 5]),

@@ -9,8 +9,8 @@ import torch
 from trainers import adapter, make_data, make_model, make_trainer, plugin
 from transformers import EarlyStoppingCallback, TrainerCallback
 
-from hf_diloco import DiLoCoCallback
-from hf_diloco.errors import UnsupportedError
+from hf_diloco import DiLoCoCallback, DiLoCoPlugin
+from hf_diloco.errors import ConfigError, UnsupportedError
 from hf_diloco.integrations.shared.overrides import Override
 
 pytestmark = pytest.mark.fast
@@ -62,6 +62,12 @@ def test_one_callback_serves_two_trainers(tmp_path, scripted):
     first.train()
     assert first.evaluate()["eval_of_global_model"] == 1
     assert "eval_of_global_model" not in second.evaluate()
+
+
+@pytest.mark.parametrize("name", ["num_epochs", "total_steps"])
+def test_loop_length_is_refused(name):
+    with pytest.raises(ConfigError, match="TrainingArguments"):
+        DiLoCoCallback(DiLoCoPlugin(**{name: 3}))
 
 
 def test_trained_model_can_be_copied_and_pickled(tmp_path, scripted):

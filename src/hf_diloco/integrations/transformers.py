@@ -54,7 +54,7 @@ class DiLoCoCallback(TrainerCallback):
 
     Raises:
         TypeError: An argument has the wrong type.
-        ConfigError: The auth token is missing or unreadable, or an environment variable is invalid.
+        ConfigError: The auth token is missing or unreadable, or a setting is invalid.
     """
 
     def __init__(
@@ -65,6 +65,11 @@ class DiLoCoCallback(TrainerCallback):
         link: Callable[[], LearnerLink] | None = None,
     ) -> None:
         self._plugin = plugin_of(plugin)
+        if self._plugin.num_epochs or self._plugin.total_steps:
+            raise ConfigError(
+                "num_epochs and total_steps of DiLoCoPlugin describe an Accelerate loop. For a Trainer, set "
+                "num_train_epochs or max_steps in TrainingArguments, or pass --epochs."
+            )
         self._make_link = link
         self._distributes = wants_distribution(distribute_data)
         self._adapters: weakref.WeakKeyDictionary[Trainer, TrainerAdapter] = weakref.WeakKeyDictionary()
