@@ -43,7 +43,7 @@ def every_placement(mesh):
 
 
 def tensor_parallel_fsdp(mesh):
-    model = nn.Sequential(nn.Linear(6, 10), nn.Linear(10, 6))
+    model = nn.Sequential(nn.Linear(6, 10), nn.Linear(10, 6), nn.Linear(6, 3))  # only FSDP2 shards the last
     parallelize_module(model, mesh["tp"], {"0": ColwiseParallel(), "1": RowwiseParallel()})
     return fully_shard(model, mesh=mesh["dp"])
 
@@ -90,9 +90,10 @@ def check_refusals(mesh, group):
     rank = dist.get_rank()
     own_experts = torch.full((2, 4), float(rank % 2))
     cases = {
-        "differs between ranks 0 and 1, but is not a DTensor": model_of(experts=own_experts),
+        "'experts' differs between ranks 0 and 1": model_of(experts=own_experts),
+        "'frozen' differs between ranks 0 and 1": model_of(frozen=own_experts).requires_grad_(False),
         # FSDP2 over experts that were split without a DTensor looks like an ordinary Shard(0).
-        "does not consist of all 4 ranks": fully_shard(model_of(experts=own_experts), mesh=mesh["dp"]),
+        "'sharded' differs between ranks 0 and 1": fully_shard(model_of(sharded=own_experts), mesh=mesh["dp"]),
         "Only one of ranks 0 and 2 has the parameter 'stage_0'": model_of(**{f"stage_{rank // 2}": torch.ones(2)}),
         "unsupported placements": model_of(weight=DTensor.from_local(torch.ones(2), mesh, [Partial(), Shard(0)])),
         "unsupported placements ._Strided": model_of(weight=DTensor.from_local(torch.ones(2), mesh, [PACKED[0]] * 2)),

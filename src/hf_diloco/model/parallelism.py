@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 from accelerate.state import AcceleratorState, is_initialized
@@ -14,6 +14,12 @@ from hf_diloco.errors import UnsupportedError
 from hf_diloco.model.stored import SUPPORTED_LAYOUTS, checksum
 
 _SAMPLE_SIZE = 4096  # values per tensor that are compared across ranks
+
+
+class _Sample(NamedTuple):
+    position: tuple[int, ...]  # in the tensor's mesh; ranks at the same position must hold the same values
+    size: int
+    checksum: int
 
 
 def repeats_batch(model: nn.Module) -> bool:
@@ -52,20 +58,29 @@ def check_parallelism(model: nn.Module, parameters: Mapping[str, Tensor], group:
             f"The model is tensor-parallel (tp_size={size}), but its shards are not DTensors, so their positions are "
             f"unknown. Upgrade Transformers. {SUPPORTED_LAYOUTS}"
         )
+    # A frozen head under an adapter may be drawn on each rank, and is replaced by the trained copy.
+    compares_frozen = not hasattr(model, "peft_config")
+    own = {
+        name: _sample(tensor, group.size()) if tensor.requires_grad or compares_frozen else None
+        for name, tensor in parameters.items()
+    }
     by_rank: list[Any] = [None] * group.size()
-    dist.all_gather_object(by_rank, {name: _sample(tensor) for name, tensor in parameters.items()}, group=group)
+    dist.all_gather_object(by_rank, own, group=group)
+    first_holders: dict[tuple[str, tuple[int, ...]], int] = {}
     for rank, samples in enumerate(by_rank):
         if missing := samples.keys() ^ by_rank[0].keys():
             raise UnsupportedError(
                 f"Only one of ranks 0 and {rank} has the parameter {min(missing)!r}. Pipeline stages, and experts that "
                 f"are separate modules on each rank, are not supported. {SUPPORTED_LAYOUTS}"
             )
-        if different := [name for name, sample in samples.items() if sample != by_rank[0][name]]:
-            raise UnsupportedError(
-                f"{different[0]!r} differs between ranks 0 and {rank}, but is not a DTensor. If it is initialized at "
-                "random, call set_seed() before creating the model. If each rank holds its own part, as with DeepSpeed "
-                f"AutoTP, that layout is not supported. {SUPPORTED_LAYOUTS}"
-            )
+        for name, sample in samples.items():
+            first = first_holders.setdefault((name, sample.position), rank) if sample else rank
+            if sample != by_rank[first][name]:
+                raise UnsupportedError(
+                    f"{name!r} differs between ranks {first} and {rank}, but no DTensor placement shards it across "
+                    "them. If it is initialized at random, call set_seed() before creating the model. If each rank "
+                    f"holds its own part, as with DeepSpeed's AutoTP, that layout is not supported. {SUPPORTED_LAYOUTS}"
+                )
 
 
 def _parallel_size(model: nn.Module, setting: str) -> int:
@@ -76,9 +91,16 @@ def _parallel_size(model: nn.Module, setting: str) -> int:
     return max(getattr(config, setting, None) or 1 for config in configs)
 
 
-def _sample(tensor: Tensor) -> tuple[int, int] | None:
-    """Summarize a trainable tensor that should be identical on all ranks. Returns None for other tensors."""
-    if isinstance(tensor, DTensor) or hasattr(tensor, "ds_id") or not tensor.requires_grad:
+def _sample(tensor: Tensor, num_ranks: int) -> _Sample | None:
+    """Summarize this rank's part of a tensor, unless it is quantized or its layout is declared for all ranks."""
+    position: tuple[int, ...] = ()
+    values = tensor.detach()
+    if isinstance(values, DTensor):
+        if values.device_mesh.size() == num_ranks:
+            return None
+        position = tuple(values.device_mesh.get_coordinate() or ())
+        values = values.to_local()
+    if hasattr(tensor, "ds_id") or type(values) is not Tensor or not values.is_floating_point() or values.itemsize < 2:
         return None
-    values = tensor.detach().reshape(-1)
-    return values.numel(), checksum(values[:: values.numel() // _SAMPLE_SIZE + 1].contiguous())
+    values = values.reshape(-1)
+    return _Sample(position, len(values), checksum(values[:: len(values) // _SAMPLE_SIZE + 1].contiguous()))

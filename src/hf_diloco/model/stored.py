@@ -121,10 +121,11 @@ class WholeTensor(Stored):
 class ShardedTensor(Stored):
     """A DTensor, as in FSDP2, HSDP, tensor parallelism, expert parallelism and their combinations.
 
-    Each rank updates the part that it holds. Reads use the first replica.
+    Each rank updates the part that it holds. Reads use the first replica. If the mesh covers only some ranks, the other
+    meshes hold replicas, which :func:`~hf_diloco.model.parallelism.check_parallelism` verifies.
 
     Raises:
-        UnsupportedError: Its placements are unknown, or its mesh does not consist of the learner's ranks.
+        UnsupportedError: Its placements are unknown, or its mesh does not lie within the learner.
     """
 
     def __init__(self, name: str, tensor: DTensor, gathering: Gathering) -> None:
@@ -139,11 +140,10 @@ class ShardedTensor(Stored):
         if not set(kinds) <= _PLACEMENTS or len(set(strided)) < len(strided):
             raise UnsupportedError(f"{name!r} has the unsupported placements {placements}. {SUPPORTED_LAYOUTS}")
         ranks = [gathering.rank_of(rank) for rank in mesh.mesh.reshape(-1).tolist()]
-        if sorted(ranks) != list(range(gathering.size)):
-            # The other ranks may hold a replica, or other experts under the same name and shape.
+        if -1 in ranks or gathering.rank not in ranks:
             raise UnsupportedError(
-                f"{name!r} is sharded over {mesh}, which does not consist of all {gathering.size} ranks of this "
-                f"learner, so its layout is ambiguous. {SUPPORTED_LAYOUTS}"
+                f"{name!r} is placed on {mesh}, which omits this rank or includes processes outside this learner. "
+                f"{SUPPORTED_LAYOUTS}"
             )
         self.shipped = {}
         for rank, coordinate in zip(ranks, itertools.product(*map(range, mesh.shape)), strict=True):
@@ -151,7 +151,7 @@ class ShardedTensor(Stored):
             region = Region.of_shard(self.shape, placements, mesh.shape, coordinate)
             if rank == gathering.rank:
                 self.held = region
-            if is_first and math.prod(region.shape):
+            if is_first and 0 in ranks and math.prod(region.shape):
                 self.shipped[rank] = region
         local = torch.atleast_1d(self._local())
         if local.shape != self.held.shape and (local.numel() or math.prod(self.held.shape)):
