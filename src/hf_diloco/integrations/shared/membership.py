@@ -37,6 +37,7 @@ from hf_diloco.learner.groups import new_gloo_group
 from hf_diloco.learner.joining import has_ended
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.preemption import Preemption
+from hf_diloco.learner.randomness import LearnerRandomness
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.model.parameters import ModelParameters
@@ -115,6 +116,8 @@ class Membership:
         # Starts empty: the syncer's files may come from an earlier version of the script that never trained.
         self._files: dict[str, bytes] = {}
         self._has_stepped = False
+        self._is_resumed = resumed_at > 0
+        self._randomness: LearnerRandomness  # after joining
         self.feed: DataFeed | None = None  # after joining a run that distributes data
         self.progress: RunProgress | None = None  # likewise
         # A group of its own, so that positions never queue behind a fragment.
@@ -149,6 +152,9 @@ class Membership:
             if not self.learner.join(interrupted=self.preemption.requested):
                 self.drain()
                 self.preemption.exit()
+            first_step = 0 if self._is_resumed else self.learner.global_step
+            self._randomness = LearnerRandomness(self.learner.learner_id, first_step)
+            self._randomness.update()
             self._open_feed()
         except BaseException:  # includes Ctrl-C while waiting for the start
             self.end()
@@ -224,6 +230,7 @@ class Membership:
         count = Count(1, self._counter.skip_step()) if was_skipped else self._counter.end_step(wait=is_last)
         continues = True
         self._parameters.check_frozen()
+        self._randomness.update()
         self._check_tokens(count, is_last)
         if not self._has_stepped:
             self._has_stepped = True
