@@ -38,12 +38,12 @@ test-benchmarks: $(STAMP)  ## run the benchmarks at a small size; needs root and
 test-gpu: $(STAMP)  ## on a machine with a GPU; under 10 minutes
 	$(BIN)/python -c "import torch; torch.zeros(1).cuda()"
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
-	$(RUN) pytest tests/integrations/test_gpu.py tests/gpu
+	$(RUN) pytest tests/gpu/test_*.py tests/gpu/real_kernels.py
 	$(BIN)/python benchmarks/callback_overhead.py
 
 test-emulated: $(STAMP)  ## the GPU tests on an emulated CUDA device; needs g++ and a Hub model
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
-	$(BIN)/python tests/cuda_emulator -m pytest -n 2 --dist worksteal tests/gpu
+	$(BIN)/python tests/cuda_emulator -m pytest -n 2 --dist worksteal tests/gpu tests/cuda_emulator/check_safeguards.py
 
 test-installs: $(STAMP)  ## train with the committed code on conda-forge's Python, the lower bounds and the newest releases
 	$(RUN) pip install --quiet uv

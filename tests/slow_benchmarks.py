@@ -3,7 +3,7 @@
 import math
 
 import pytest
-from benchmark_runs import figures, run_benchmark
+from benchmark_runs import BENCHMARKS, figures, run_benchmark
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
@@ -95,3 +95,12 @@ def test_two_learners(tmp_path):
     *losses, num_merges = figures(output, "^ 1 0.001 # # # #")
     assert all(0 < loss < UNTRAINED_LOSS for loss in losses)
     assert num_merges >= 24
+
+
+def test_device_memory(tmp_path):
+    emulator = str(BENCHMARKS.parent / "tests" / "cuda_emulator")
+    output = run_benchmark("device_memory.py --millions 200", tmp_path, python_options=emulator, may_miss_target=True)
+    host, pinned, in_workers = figures(output, "rank 0: host #, of which pinned # and in DataLoader workers #")
+    assert host > 4  # the fp32 anchor
+    assert 0 < pinned < 2
+    assert in_workers < 1

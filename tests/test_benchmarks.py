@@ -72,3 +72,9 @@ def test_plan(tmp_path):
     for name in ("received", "sent", "syncer memory", "learner memory", "tape"):
         planned, measured = figures(output, f"^{name} # #")
         assert planned == pytest.approx(measured, rel=0.5), output
+
+
+def test_frozen_digest(tmp_path):
+    output = run_benchmark("frozen_digest.py --millions 4", tmp_path, may_miss_target=True)
+    for dtype in ("bfloat16", "float32"):
+        assert min(figures(output, f"{dtype}: # ns per parameter, # copies")) > 0

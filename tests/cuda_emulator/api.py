@@ -98,3 +98,4 @@ def install():
     torch.cuda.device = streams.DeviceContext
     torch.cuda.Stream = streams.Stream
     torch.cuda.Event = streams.Event
+    torch._C._cuda_getCurrentRawStream = _returning(0)  # bitsandbytes looks it up on import, and PEFT imports that

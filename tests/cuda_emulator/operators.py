@@ -143,7 +143,8 @@ def _download(target, source, is_async):
     with lock:
         tick = launch(stream, [source], [])
         if is_async:
-            values, target = on_host(source).clone(), target.data
+            values = on_host(torch.empty_like(source)).copy_(on_host(source))  # counts as device memory
+            target = target.data
             target.fill_(float("nan") if target.is_floating_point() else -1 if target.dtype.is_signed else 1)
             address = target.untyped_storage().data_ptr()
             transfers.append(Transfer(stream.stream_id, tick, lambda: target.copy_(values), address))

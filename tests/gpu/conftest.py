@@ -5,8 +5,10 @@ from pathlib import Path
 
 import pytest
 import torch
+from transformers import TrainingArguments
 
 sys.path.append(str(Path(__file__).parents[1] / "integrations"))  # for its small models and its in-process run
+from trainers import Run
 
 
 def pytest_report_header():
@@ -23,3 +25,21 @@ def device_faults(tmp_path, monkeypatch):
     yield path
     torch.cuda.synchronize()
     assert not {line for line in path.read_text().splitlines() if " hf_diloco." in line}
+
+
+@pytest.fixture
+def one_device(monkeypatch):
+    """Keep Trainer from spreading the model over all devices with ``nn.DataParallel``."""
+    monkeypatch.setattr(TrainingArguments, "n_gpu", property(lambda self: 1))
+
+
+@pytest.fixture
+def run(tmp_path, request):
+    """Return a factory for an in-process syncer."""
+
+    def make(**settings):
+        run = Run(tmp_path, **settings)
+        request.addfinalizer(run.end)
+        return run
+
+    return make

@@ -30,7 +30,7 @@ def test_learner_equals_plain_training(tmp_path, name):
         for result in results:
             assert result["last_change"] > 1e-3, result
             assert result["learner_error"] < 1e-6, result
-            assert not result["waits"] or name == "zero3", result
+            assert not result["waits"], result
             if rank == 0:
                 assert result["run_error"] < 1e-6, result
                 assert result["tokens"] == [result["tokens_read"], result["tokens_read"], 0], result

@@ -1,0 +1,103 @@
+"""The emulator behaves like a GPU, and removing any stream safeguard from hf-diloco fails a test of tests/gpu."""
+
+import inspect
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from cuda_emulator import streams
+from hf_diloco.core import device_copies
+from hf_diloco.model import parameters, snapshots
+
+sys.path += [str(Path(__file__).parents[1] / name) for name in ("gpu", "integrations")]
+import test_transfers
+
+pytestmark = pytest.mark.fast
+
+SELECT_DEVICE = "with self._module.device(self._device):"
+REMOVALS = {
+    "clone": (snapshots, "copy=True", "copy=False"),
+    "wait_stream": (snapshots, "side.wait_stream(module.current_stream(device))", "pass"),
+    "record_stream": (snapshots, "clone.record_stream(side)", "pass"),
+    "marker on the side stream": (snapshots, "    return Marker(device)", "return Marker(device)"),
+    "wait for the snapshot": (snapshots, "marker.wait()", "pass"),
+    "pinned snapshot": (parameters, "pin_memory=pins", "pin_memory=False"),
+    "record": (device_copies, "self._event.record(self._module.current_stream(device))", "pass"),
+    "record on the tensor's device": (device_copies, "current_stream(device)", "current_stream()"),
+    "device for the wait": (device_copies, f"{SELECT_DEVICE}  #", "if True:  #"),
+    "device for the query": (device_copies, f"{SELECT_DEVICE}\n", "if True:\n"),
+    "query": (device_copies, "self._marker is None or self._marker.is_reached()", "True"),
+    "wait for the download": (device_copies, "self._marker.wait()", "pass"),
+    "pinned download": (device_copies, "pin_memory=True", "pin_memory=False"),
+    "non-blocking upload": (device_copies, "non_blocking=has_streams(device)", "non_blocking=False"),
+}
+
+
+@pytest.fixture
+def faults(tmp_path, monkeypatch):
+    """Return a function that returns the faults so far. No device counts as used yet."""
+    path = tmp_path / "faults.txt"
+    path.touch()
+    monkeypatch.setenv("EMULATED_CUDA_FAULTS", str(path))
+    monkeypatch.setattr(streams, "_used_devices", set())
+    yield path.read_text
+    torch.cuda.synchronize(test_transfers.DEVICE)
+
+
+def functions_of(namespace):
+    for value in namespace.values():
+        if getattr(value, "__module__", None) == namespace["__name__"]:
+            members = vars(value).values() if inspect.isclass(value) else [value]
+            yield from filter(inspect.isfunction, members)
+
+
+def transfers_pass(faults):
+    try:
+        test_transfers.test_read_and_apply_do_not_wait()
+        test_transfers.test_download_is_intact()
+        test_transfers.test_loss_arrives_late()
+    except AssertionError:
+        return False
+    return not faults()
+
+
+def test_unchanged_code_passes(faults):
+    assert transfers_pass(faults)
+
+
+@pytest.mark.parametrize("name", REMOVALS)
+def test_removed_safeguard_is_detected(name, faults, monkeypatch):
+    module, old, new = REMOVALS[name]
+    source = inspect.getsource(module)
+    assert source.count(old) == 1
+    mutant = {"__name__": module.__name__}
+    exec(source.replace(old, new), mutant)
+    for function, changed in zip(functions_of(vars(module)), functions_of(mutant), strict=True):
+        monkeypatch.setattr(function, "__code__", changed.__code__)
+    assert not transfers_pass(faults)
+
+
+def test_devices_do_not_mix():
+    values = torch.ones(3, device="cuda:0")
+    for other in ("cpu", "cuda:1"):
+        with pytest.raises(RuntimeError, match="same device"):
+            values + torch.ones(3, device=other)
+    with pytest.raises(TypeError, match="numpy"):
+        values.numpy()
+
+
+def test_changed_upload_source_is_reported(faults):
+    source = torch.ones(3).pin_memory()
+    source.to("cuda", non_blocking=True)
+    source.zero_()
+    torch.cuda.synchronize()
+    assert faults().startswith("changed source")
+
+
+def test_pinned_memory_is_cached():
+    before = torch.cuda.host_memory_stats()["allocated_bytes.current"]
+    for _ in range(2):
+        torch.empty(65 << 20, dtype=torch.uint8, pin_memory=True)
+    assert torch.cuda.host_memory_stats()["allocated_bytes.current"] == before + (128 << 20)

@@ -1,0 +1,117 @@
+"""Trainers on the device, with a syncer in this process."""
+
+import re
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from children import Process
+from host_waits import host_waits
+from trainers import make_model
+from transformers import AutoModelForCausalLM, TrainerCallback
+
+SCRIPT = Path(__file__).with_name("train_once.py")
+
+
+def assert_global_model(run, trainers):
+    values, _, _ = run.syncer.model()
+    for trainer in trainers:
+        for name, parameter in trainer.model.named_parameters():
+            assert parameter.is_cuda
+            assert torch.equal(parameter.cpu(), values[name]), name
+    for account in run.directory.read_status()["learners"]:
+        assert account["tokens_merged"] + account["tokens_overwritten"] == account["tokens_trained"] > 0
+
+
+def check_two_learners(run, settings, arguments):
+    run = run(expected_learners=2, min_quorum=2, **settings)
+    trainers = [run.trainer(learner_id, use_cpu=False, max_steps=8, **arguments) for learner_id in (0, 1)]
+    run.train(*trainers)
+    assert_global_model(run, trainers)
+    assert any(len(line["participants"]) == 2 for line in run.lines("round"))
+
+
+@pytest.mark.fast
+@pytest.mark.usefixtures("one_device")
+@pytest.mark.parametrize(
+    ("settings", "arguments"),
+    [({"eval_every": 3}, {"bf16": True}), ({"wire_format": "int4"}, {"fp16": True})],
+    ids=["bf16", "fp16"],
+)
+def test_two_learners_end_with_global_model(run, settings, arguments):
+    check_two_learners(run, settings, arguments)
+
+
+class SteadyState(TrainerCallback):
+    """Marks the waits between two logs that both show new merges, and then stops training."""
+
+    def __init__(self, waits):
+        self.marks = []
+        self._waits = waits
+        self._outer_step = 0
+
+    def on_log(self, args, state, control, logs=None, **kwargs):
+        if logs["diloco/merged_fraction"] > 0 and logs["diloco/outer_step"] > self._outer_step:
+            self._outer_step = logs["diloco/outer_step"]
+            self.marks.append(len(self._waits))
+            control.should_training_stop = len(self.marks) >= 2
+
+
+@pytest.mark.fast
+@pytest.mark.usefixtures("one_device")
+@pytest.mark.filterwarnings("ignore:training ended early")
+@pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
+def test_steps_do_not_wait(run, on_arrival):
+    run = run(on_arrival=on_arrival)
+    run.thread.start()
+    with host_waits() as waits:
+        steady = SteadyState(waits)
+        run.trainer(0, steady, use_cpu=False, max_steps=1000, logging_steps=11).train()
+    sites = waits[steady.marks[0] : steady.marks[1]]
+    assert sites, "Transformers itself waits at every step, so the recording is broken"
+    assert [site for site in sites if site.startswith("hf_diloco.")] == []
+
+
+@pytest.mark.fast
+@pytest.mark.usefixtures("one_device")
+def test_joining_leaves_no_model_pinned(run):
+    def pinned_bytes():
+        torch.cuda.synchronize()
+        return torch.cuda.host_memory_stats()["active_bytes.current"]
+
+    class AfterJoining(TrainerCallback):
+        def on_train_begin(self, args, state, control, model=None, **kwargs):
+            assert pinned_bytes() - before < 4 * model.num_parameters()
+
+    before = pinned_bytes()
+    run = run()
+    run.train(run.trainer(0, AfterJoining(), use_cpu=False, max_steps=1))
+
+
+@pytest.mark.fast
+def test_model_spans_two_devices(run, tmp_path):
+    make_model().save_pretrained(tmp_path / "base")
+    places = {"model.embed_tokens": 0, "model.rotary_emb": 0, "model.layers": 1, "model.norm": 1, "lm_head": 1}
+    model = AutoModelForCausalLM.from_pretrained(tmp_path / "base", device_map=places)
+    run = run()
+    trainer = run.trainer(0, model=model, use_cpu=False, max_steps=4)
+    run.train(trainer)
+    assert {parameter.device.index for parameter in model.parameters()} == {0, 1}
+    assert_global_model(run, [trainer])
+
+
+@pytest.mark.distributed
+def test_multi_gpu_advice_works(tmp_path):
+    def start(name, *launcher, **environment):
+        command = [sys.executable, *launcher, SCRIPT, tmp_path / name]
+        return Process(command, tmp_path / f"{name}.log", {"CUDA_VISIBLE_DEVICES": "0,1", **environment})
+
+    refused = start("refused")
+    assert refused.wait() == 1
+    options, devices = re.search(r"`accelerate launch (.*?)`.*CUDA_VISIBLE_DEVICES=(\d+)", refused.tail()).groups()
+    launcher = ["-m", "accelerate.commands.launch", *shlex.split(options), "--main_process_port", "0"]
+    for process in (start("all", *launcher), start("one", CUDA_VISIBLE_DEVICES=devices)):
+        assert process.wait() == 0, process.tail()
+        assert "the run has finished" in process.log.read_text()

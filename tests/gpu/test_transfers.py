@@ -1,0 +1,138 @@
+"""Fragments, token counts and losses cross between the device and the host intact, and without waits."""
+
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+import typer
+from host_waits import host_waits
+from trainers import make_model
+
+from hf_diloco.cli import device_check
+from hf_diloco.cli.doctor import doctor
+from hf_diloco.core.device_copies import Download
+from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.data.tokens import TokenCounter
+from hf_diloco.integrations.shared.late_loss import LateLoss
+from hf_diloco.model.parameters import ModelParameters
+
+pytestmark = pytest.mark.fast
+
+DEVICE = f"cuda:{torch.cuda.device_count() - 1}"  # if possible, not the one on which a new thread starts
+
+
+def in_new_thread(function):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function).result()
+
+
+@pytest.mark.filterwarnings("ignore:.*trainable tensors are bfloat16")
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_fragments_match_cpu(dtype):
+    parameters = ModelParameters(make_model().to(DEVICE, dtype))
+    expected = ModelParameters(make_model().to(dtype))
+    generator = torch.Generator().manual_seed(0)
+    for fragment in FragmentLayout.build(parameters.shapes, 3).fragments:
+        values = torch.randn(fragment.num_parameters, generator=generator)
+        for change in ("add_", "write_", "add_", "reset_"):
+            getattr(parameters, change)(fragment, values)
+            getattr(expected, change)(fragment, values)
+            assert torch.equal(parameters.read(fragment).result(), expected.read(fragment).result()), change
+            assert parameters.holds(fragment, expected.read(fragment).result())
+
+
+def test_read_and_apply_do_not_wait():
+    parameters = ModelParameters(make_model().to(DEVICE))
+    (fragment,) = FragmentLayout.build(parameters.shapes, 1).fragments
+    expected = ModelParameters(make_model()).read(fragment).result()
+    ones = torch.ones(fragment.num_parameters).pin_memory()
+    with host_waits() as waits:
+        before = parameters.read(fragment)
+        parameters.add_(fragment, ones)
+        after = parameters.read(fragment)
+    assert waits == []
+    assert torch.equal(in_new_thread(before.result), expected)
+    assert torch.equal(in_new_thread(after.result), expected + 1)
+
+
+def test_read_survives_full_device(monkeypatch):
+    parameters = ModelParameters(make_model().to(DEVICE))
+    (fragment,) = FragmentLayout.build(parameters.shapes, 1).fragments
+    expected = parameters.read(fragment).result()
+
+    def out_of_memory(*args, **kwargs):
+        raise torch.OutOfMemoryError
+
+    with monkeypatch.context() as patch, host_waits() as waits:
+        patch.setattr(torch.Tensor, "to", out_of_memory)
+        snapshot = parameters.read(fragment)
+    parameters.add_(fragment, torch.ones(fragment.num_parameters).pin_memory())
+    assert waits == []
+    assert torch.equal(snapshot.result(), expected)
+
+
+def test_download_is_intact():
+    one = torch.ones((), device=DEVICE)
+    with host_waits() as waits:
+        download = Download(one + 1)
+    assert waits == []
+    assert in_new_thread(download.result) == 2
+
+
+def test_loss_arrives_late():
+    loss = LateLoss()
+    values = torch.tensor([1.0, 2.0, float("nan")], device=DEVICE)
+    with host_waits() as waits:
+        for value in values:
+            loss.put(value)
+            assert loss.get() in (None, 1.0, 2.0)
+    assert waits == []
+    torch.cuda.synchronize(DEVICE)
+    assert loss.get() == 2.0
+
+
+def test_steps_stay_with_their_tokens():
+    model = torch.nn.Identity()
+    model.forward = lambda attention_mask: None
+    masks = [torch.ones(1, 10**step, device=DEVICE) for step in range(5)]
+    counter = TokenCounter(model)
+    counter.attach()
+    counts = []
+    with host_waits() as waits:
+        for step, mask in enumerate(masks):
+            model(attention_mask=mask)
+            if step == 2:  # the gradients overflowed
+                assert counter.skip_step()
+            else:
+                counts.append(counter.end_step())
+    assert waits == []
+    counts.append(counter.flush())
+    assert counts[-1].steps >= 1
+    assert all(count.steps == str(count.tokens).count("1") for count in counts)
+    assert sum(count.tokens for count in counts) == 11011
+
+
+def test_digest_matches_cpu():
+    models = [make_model(), make_model().to(DEVICE)]
+    for model in models:
+        model.lm_head.requires_grad_(False)
+    assert len({ModelParameters(model).constants_digest() for model in models}) == 1
+
+
+def test_doctor_tries_each_device(capsys, monkeypatch):
+    monkeypatch.setattr("hf_diloco.cli.doctor._transfer", lambda: ("transfer", "not part of this test", ""))
+    with contextlib.suppress(typer.Exit):  # this machine may be short of disk space
+        doctor()
+    lines = [line for line in capsys.readouterr().out.splitlines() if " device " in line]
+    assert len(lines) == torch.cuda.device_count()
+    assert all(line.startswith("ok") and "applied a fragment correctly" in line for line in lines)
+
+
+def test_doctor_reports_wrong_values(monkeypatch):
+    monkeypatch.setattr(
+        "hf_diloco.model.parameters.upload", lambda part, device: part.to(device) + (device.type != "cpu")
+    )
+    _, finding, remedy = next(device_check.check_devices())
+    assert "differs from the CPU after applying" in finding
+    assert remedy
