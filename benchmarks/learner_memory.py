@@ -41,7 +41,7 @@ from hf_diloco.links.base import Received, SyncerLinks
 from hf_diloco.links.syncer_end import RpcSyncerLinks
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.simulate.plan import Needs
-from hf_diloco.syncer.admission import Terms
+from hf_diloco.syncer.admission import RunSpec
 
 NUM_TENSORS = 96
 ROW_SIZE = 1024
@@ -115,9 +115,9 @@ class ZeroSyncer:
             return
         event.release()
         if isinstance(event.message, ms.Hello):
-            self._terms = Terms.from_first(self._config, 0, event.message)
-            self._rounds = self._rounds or Rounds(self._terms.config)
-            self._links.send([0], self._terms.welcome(1, self._rounds.outer_step))
+            self._run_spec = RunSpec.from_first(self._config, 0, event.message)
+            self._rounds = self._rounds or Rounds(self._run_spec.config)
+            self._links.send([0], self._run_spec.welcome(1, self._rounds.outer_step))
         assert self._rounds is not None
         self._perform(self._rounds.handle(0, event.message, now))
         if isinstance(event.message, ms.Supplied):
@@ -129,7 +129,7 @@ class ZeroSyncer:
             assert self._rounds is not None
             match queue.popleft():
                 case ms.Send(_, ms.Publication() as message):
-                    size = self._terms.layout.fragments[message.fragment_index].num_parameters
+                    size = self._run_spec.layout.fragments[message.fragment_index].num_parameters
                     wire_format = "fp32" if message.base is None else self._config.wire_format
                     payload = torch.zeros(0 if message.is_offer else encoded_size(size, wire_format), dtype=torch.uint8)
                     self._links.send(

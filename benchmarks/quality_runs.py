@@ -66,7 +66,7 @@ class MeteredRun(VirtualRun):
     def receive(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
         self._count(message, payload, 1)
         if isinstance(message, ms.Supplied):
-            self.payload_bytes += 4 * self.terms.layout.num_parameters
+            self.payload_bytes += 4 * self.run_spec.layout.num_parameters
         super().receive(learner, message, payload)
 
     def _send(self, action: ms.Send) -> None:

@@ -13,10 +13,10 @@ from hf_diloco.core.messages import Hello
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.port import handshake
-from hf_diloco.syncer.admission import Terms
+from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, save_run
-from hf_diloco.syncer.initialization import Supply
+from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.state import GlobalState
 
 pytestmark = pytest.mark.fast
@@ -193,16 +193,16 @@ def checkpoint(directory: RunDirectory, step: int) -> None:
         incarnation="a", host="here", shapes=(("weight", (2,)),), constants_digest="", total_steps=10,
         num_shards=None, library_version=library.__version__, global_step=0, held=(),
     )  # fmt: skip
-    terms = Terms.from_first(SyncerConfig(), 0, hello)
-    state, supply = GlobalState(terms.layout, terms.config), Supply()
-    for index, fragment in enumerate(terms.layout.fragments):
+    run_spec = RunSpec.from_first(SyncerConfig(), 0, hello)
+    state, initial_model = GlobalState(run_spec.layout, run_spec.config), InitialModel()
+    for index, fragment in enumerate(run_spec.layout.fragments):
         state.set_initial(index, torch.full((fragment.num_parameters,), float(step)))
-    supply.restore({}, {"vocab.txt": b"a"}, [])
+    initial_model.restore({}, {"vocab.txt": b"a"}, [])
     facts = Facts(
         incarnation=1, outer_step=step, started=True, known_learners=[0], accounts=[], num_merges=0,
         num_participants=0, tape_bytes=0,
     )  # fmt: skip
-    save_run(directory.checkpoints, terms, state, supply, facts)
+    save_run(directory.checkpoints, run_spec, state, initial_model, facts)
 
 
 def exported(out) -> float:

@@ -43,7 +43,7 @@ def test_status_report_and_export(hf_diloco, tmp_path, release, kind):
     torch.testing.assert_close(exported, stored, rtol=0, atol=0)
 
     saved = latest_run(RunDirectory(run, create=False))
-    assert saved.terms.config.merge == MERGE_RULES[release]
+    assert saved.run_spec.config.merge == MERGE_RULES[release]
     assert saved.fragment(0).digest == digest(saved.fragment(0).tensors["published"])
     merged = {values["learner_id"]: Account(**values).tokens_merged for values in saved.facts.accounts}
     assert merged == {row["learner_id"]: row["tokens_merged"] for row in status["learners"]}

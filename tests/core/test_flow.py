@@ -13,7 +13,7 @@ from test_rounds_properties import check_world, faults, relaxed, worlds
 
 from hf_diloco.core import flow
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.syncer.admission import Terms, layout_of
+from hf_diloco.syncer.admission import RunSpec, layout_of
 
 pytestmark = pytest.mark.fast
 
@@ -73,9 +73,9 @@ def test_the_default_layout_caps_the_size_of_a_fragment(billions, num_fragments)
 
 def test_a_run_stored_without_the_cap_keeps_its_layout():
     with patch.object(flow, "MAX_FRAGMENT_BYTES", 1 << 60):
-        stored = Terms.from_first(SyncerConfig(total_steps=1), 0, replace(make_hello("a"), shapes=SHAPES)).to_dict()
+        stored = RunSpec.from_first(SyncerConfig(total_steps=1), 0, replace(make_hello("a"), shapes=SHAPES)).to_dict()
     del stored["hello"]["apply_lag_steps"]
-    assert Terms.from_dict(stored).layout.num_fragments == 24
+    assert RunSpec.from_dict(stored).layout.num_fragments == 24
 
 
 def test_window_does_not_grow_while_all_learners_pause():

@@ -23,7 +23,7 @@ from hf_diloco.core.progress import Kind, Progress
 from hf_diloco.core.rounds import Recovered, Rounds
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.readers import Source, StreamReader, TableReader
-from hf_diloco.syncer.admission import Terms
+from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.distribution import Distribution
 
@@ -49,14 +49,14 @@ class World:
         self.queue = []
         self.order = itertools.count()
         config = SyncerConfig(num_fragments=NUM_FRAGMENTS, sync_every=SYNC_EVERY, link_timeout_seconds=3, **settings)
-        self.terms = Terms.from_first(config, 0, hello("first", spec))
+        self.run_spec = RunSpec.from_first(config, 0, hello("first", spec))
         self.tape = []
         self.num_durable = 0
         self.warnings = []
         self.learners = {}
         self.processes = {}
         self.updates = {}
-        self.is_up, self.rounds, self.data = True, Rounds(self.terms.config), Distribution(self.terms, self, self)
+        self.is_up, self.rounds, self.data = True, Rounds(self.run_spec.config), Distribution(self.run_spec, self, self)
         self.rounds.saved(0.0)
         self.checkpoint()
         self.tick()
@@ -126,8 +126,8 @@ class World:
             held=held, merged=merged, known_learners=list(self.rounds.members), gone_learners=(), started=True
         )
         incarnation = self.rounds.incarnation + 1
-        self.rounds = Rounds(self.terms.config, incarnation=incarnation, recovered=recovered, now=self.now)
-        self.is_up, self.data = True, Distribution(self.terms, self, self)
+        self.rounds = Rounds(self.run_spec.config, incarnation=incarnation, recovered=recovered, now=self.now)
+        self.is_up, self.data = True, Distribution(self.run_spec, self, self)
         self.record(events.Start(), durable=True)
         self.data.restore(msgspec.json.decode(state, type=DataState), self.tape[position:], self.merges(position))
         for learner in self.learners.values():
@@ -147,7 +147,7 @@ class World:
     def receive(self, learner_id, message):
         if isinstance(message, ms.Hello):
             plan = self.data.join(learner_id, message, has_started=self.rounds.started)
-            self.send([learner_id], self.terms.welcome(self.rounds.incarnation, self.rounds.outer_step, plan))
+            self.send([learner_id], self.run_spec.welcome(self.rounds.incarnation, self.rounds.outer_step, plan))
         elif isinstance(message, ms.DataReport):
             message = self.data.take(learner_id, message, self.rounds, self.now)
         elif isinstance(message, ms.Update):

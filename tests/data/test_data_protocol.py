@@ -207,8 +207,8 @@ def test_private_dataset_resumes_or_is_reported_unread(returns):
 def test_mismatched_data_is_rejected(change, reason):
     world = make_world(size=9)
     world.run()
-    assert world.data.objection(0, hello("again", world.spec._replace(step_size=8, seed=5))) is None
-    assert reason in world.data.objection(0, hello("again", world.spec._replace(**change)))
+    assert world.data.rejection_reason(0, hello("again", world.spec._replace(step_size=8, seed=5))) is None
+    assert reason in world.data.rejection_reason(0, hello("again", world.spec._replace(**change)))
 
 
 SPANS = st.tuples(st.integers(0, 20), st.integers(0, 20))
@@ -237,5 +237,5 @@ def test_dataset_is_recognized_by_its_earlier_fingerprint():
     world = make_world(size=9)
     world.run()
     renamed = hello("again", world.spec._replace(dataset="new", alias=world.spec.dataset))
-    assert world.data.objection(0, renamed) is None
+    assert world.data.rejection_reason(0, renamed) is None
     assert world.data.join(0, renamed, has_started=True).spec.dataset == world.spec.dataset

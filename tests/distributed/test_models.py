@@ -105,7 +105,7 @@ def test_adapter(train: Any, tmp_path: Path) -> None:
 
 def check_bytes(run: Run, saved: SavedRun) -> None:
     """Check the exact number of bytes in the updates and publications."""
-    sizes = [fragment.num_parameters for fragment in saved.terms.layout.fragments]
+    sizes = [fragment.num_parameters for fragment in saved.run_spec.layout.fragments]
     assert sum(sizes) == sum(value.numel() for value in saved.tensors().values())
     tape, status = run.tape(), run.status()
     full, bf16 = [encoded_size(size, "fp32") for size in sizes], [encoded_size(size, "bf16") for size in sizes]

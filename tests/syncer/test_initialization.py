@@ -3,13 +3,13 @@ import torch
 
 from hf_diloco.core import messages as ms
 from hf_diloco.errors import MessageError
-from hf_diloco.syncer.initialization import Supply
+from hf_diloco.syncer.initialization import InitialModel
 
 pytestmark = pytest.mark.fast
 
 
-def supply():
-    found = Supply()
+def initial_model():
+    found = InitialModel()
     constants = {"norm.running_mean": torch.zeros(2), "norm.count": torch.tensor(0), "frozen": torch.ones(3)}
     found.restore(constants, {}, ["norm.running_mean", "norm.count"])
     return found
@@ -21,7 +21,7 @@ def take(to, learner_id, name, value):
 
 
 def test_statistics_are_token_weighted_and_counters_copied():
-    ours = supply()
+    ours = initial_model()
     for learner_id, mean, count in ((3, 1.0, 30), (1, 5.0, 10)):
         take(
             ours, learner_id, "norm.running_mean", torch.tensor([9.0, 9.0])
@@ -36,7 +36,7 @@ def test_statistics_are_token_weighted_and_counters_copied():
 
 
 def test_missing_statistics_warn():
-    ours = supply()
+    ours = initial_model()
     assert ours.settle({0: 0}) is None, "nobody has trained"
     take(ours, 0, "frozen", torch.full((3,), 2.0))
     assert "(norm.count, norm.running_mean)" in ours.settle({0: 10})
@@ -44,26 +44,26 @@ def test_missing_statistics_warn():
 
 
 def test_early_leavers_count_only_if_no_learner_finished():
-    ours = supply()
+    ours = initial_model()
     for learner_id, mean in ((0, 1.0), (1, 3.0), (2, 7.0)):
         take(ours, learner_id, "norm.running_mean", torch.full((2,), mean))
     take(ours, 1, "norm.count", torch.tensor(5))
-    ours.take_leave(0)
-    ours.take_leave(1)
-    ours.take_leave(3)
+    ours.on_leave(0)
+    ours.on_leave(1)
+    ours.on_leave(3)
     assert ours.settle({0: 10, 1: 10, 2: 10}) is None
     assert torch.equal(ours.constants["norm.running_mean"], torch.full((2,), 7.0))
     assert ours.constants["norm.count"] == 5
-    alone = supply()
+    alone = initial_model()
     for learner_id, mean in ((0, 1.0), (1, 3.0)):
         take(alone, learner_id, "norm.running_mean", torch.full((2,), mean))
-        alone.take_leave(learner_id)
+        alone.on_leave(learner_id)
     assert "(norm.count)" in alone.settle({0: 10, 1: 10})
     assert torch.equal(alone.constants["norm.running_mean"], torch.full((2,), 2.0))
 
 
 def test_buffer_in_another_precision_is_accepted():
-    ours = supply()
+    ours = initial_model()
     take(ours, 0, "norm.running_mean", torch.ones(2, dtype=torch.bfloat16))
     ours.settle({0: 1})
     assert torch.equal(ours.constants["norm.running_mean"], torch.ones(2))
@@ -80,4 +80,4 @@ def test_buffer_in_another_precision_is_accepted():
 )
 def test_unknown_statistic_is_rejected(name, value, why):
     with pytest.raises(MessageError, match=why):
-        take(supply(), 0, name, value)
+        take(initial_model(), 0, name, value)

@@ -63,7 +63,7 @@ def test_the_merges_of_one_shard_replay_on_four(tmp_path, monkeypatch):
 
     initial, owners = run_at_step(world.directory, 0), []
     for shard_index in range(4):
-        state = GlobalState(initial.terms.layout, initial.terms.config, owned=fragments_of(shard_index, 4, 8))
+        state = GlobalState(initial.run_spec.layout, initial.run_spec.config, owned=fragments_of(shard_index, 4, 8))
         for index in state.owned:
             state.load_fragment(index, initial.fragment(index))
         owners.append(FragmentOwner(state, Journal(tmp_path, tape=None)))

@@ -44,7 +44,7 @@ def export(
         )
     outer_step = found.facts.outer_step
     facts = run_facts(
-        found.terms.config,
+        found.run_spec.config,
         [Account(**values) for values in found.facts.accounts],
         outer_step=outer_step,
         num_merges=found.facts.num_merges,

@@ -69,7 +69,9 @@ def replay(
         replayed = Replay(recording, links, learners, lambda: progress.advance(task))
         replayed.run()
         learners.wait(console)
-    export_model(replayed.state.tensors(), replayed.supply.constants, replayed.supply.files, directory.model)
+    export_model(
+        replayed.state.tensors(), replayed.initial_model.constants, replayed.initial_model.files, directory.model
+    )
     outcome = "followed the simulation" if recording.is_simulated else "are bitwise identical"
     console.print(
         f"All {len(recording.merges):,} merges {outcome}"

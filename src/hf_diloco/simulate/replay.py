@@ -24,8 +24,8 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.kernels import recorded_arithmetic
 from hf_diloco.links.base import LinkDown, Received, SyncerLinks
 from hf_diloco.simulate.recording import Arrival, Cut, LearnerProcess, Merge, Recording, Restart
-from hf_diloco.syncer.admission import Terms, layout_of
-from hf_diloco.syncer.initialization import Supply
+from hf_diloco.syncer.admission import RunSpec, layout_of
+from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.merging import MergeExecutor
 from hf_diloco.syncer.state import GlobalState, SavedFragment
 
@@ -76,7 +76,7 @@ class Replay:
         processes: Processes,
         on_merge: Callable[[], object] = lambda: None,
     ) -> None:
-        self.supply = Supply()
+        self.initial_model = InitialModel()
         self._recording = recording
         self._links = links
         self._processes = processes
@@ -129,7 +129,7 @@ class Replay:
                 elif event is None:
                     self._check_progress()
             self.state.settle()
-            self.supply.settle({learner_id: learner.tokens for learner_id, learner in self._learners.items()})
+            self.initial_model.settle({learner_id: learner.tokens for learner_id, learner in self._learners.items()})
         finally:
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
 
@@ -148,10 +148,10 @@ class Replay:
         elif isinstance(message, ms.Applied):
             self._on_applied(learner, message)
         elif isinstance(message, ms.Statistic):
-            self.supply.take_statistic(learner.learner_id, message, payload)
+            self.initial_model.take_statistic(learner.learner_id, message, payload)
         elif isinstance(message, ms.Goodbye):
             learner.is_done = True
-        elif self.supply.take(learner.learner_id, message, payload, self.state):
+        elif self.initial_model.take(learner.learner_id, message, payload, self.state):
             self._check_initial()
         self._serve_all()
 
@@ -166,9 +166,9 @@ class Replay:
         if hello.incarnation != learner.incarnation:
             learner.incarnation = hello.incarnation
             learner.steps = 0
-        terms = Terms.from_first(self._recording.config, learner_id, hello)
-        if objection := terms.objection(hello):
-            raise DiLoCoError(f"The script differs from the recorded run: {objection}")
+        run_spec = RunSpec.from_first(self._recording.config, learner_id, hello)
+        if rejection_reason := run_spec.rejection_reason(hello):
+            raise DiLoCoError(f"The script differs from the recorded run: {rejection_reason}")
         plan = learner.recorded.scripted_plan()
         if plan is not None and (hello.data is None or hello.data.dataset != plan.spec.dataset):
             raise DiLoCoError(
@@ -178,8 +178,8 @@ class Replay:
         learner.is_connected = True
         learner.halts_at = 0
         learner.requested.clear()  # requests in flight were lost with the previous connection
-        self._send(learner, terms.welcome(self._recording.incarnation, learner.recorded.begins_at or 0, plan))
-        if learner.recorded is self._recording.initializer and not self.supply.complete:
+        self._send(learner, run_spec.welcome(self._recording.incarnation, learner.recorded.begins_at or 0, plan))
+        if learner.recorded is self._recording.initializer and not self.initial_model.complete:
             self._send(learner, ms.SendValues())
 
     def _check_initial(self) -> None:
@@ -283,7 +283,7 @@ class Replay:
     def _serve_all(self) -> None:
         for learner in self._learners.values():
             is_halted = learner.is_connected and not learner.is_done and learner.steps >= learner.halts_at
-            if is_halted and self.supply.complete:
+            if is_halted and self.initial_model.complete:
                 self._serve(learner)
 
     def _serve(self, learner: _Learner) -> None:
@@ -346,7 +346,7 @@ class Replay:
         is_stuck = all(
             learner.is_connected and not learner.requested and learner.steps >= learner.halts_at for learner in learners
         )
-        if learners and is_stuck and self.supply.complete:
+        if learners and is_stuck and self.initial_model.complete:
             left = sorted((merges[0] for merges in self._merges if merges), key=lambda merge: merge.line)
             what = left[0] if left else "its end"
             raise DiLoCoError(f"The tape is inconsistent: {what} depends on a later event.")

@@ -29,7 +29,7 @@ from hf_diloco.core.progress import Action, Kind, Operation, Progress
 from hf_diloco.core.rounds import Rounds
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.learner.exchange import decoded
-from hf_diloco.syncer.admission import Terms
+from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.merging import MergeExecutor
 from hf_diloco.syncer.state import GlobalState
@@ -89,9 +89,9 @@ class VirtualRun:
             incarnation="0", host="", shapes=tuple(models[0].shapes.items()), held=(), constants_digest="",
             library_version=hf_diloco.__version__, num_shards=len(models), total_steps=config.total_steps, global_step=0
         )  # fmt: skip
-        self.terms = Terms.from_first(config, 0, hello)
-        self.state = GlobalState(self.terms.layout, self.terms.config)
-        self._rounds = Rounds(self.terms.config)
+        self.run_spec = RunSpec.from_first(config, 0, hello)
+        self.state = GlobalState(self.run_spec.layout, self.run_spec.config)
+        self._rounds = Rounds(self.run_spec.config)
         self._executor = MergeExecutor(self.state)
         self._participants: dict[ms.RoundId, list[events.Participant]] = {}  # for the tape
         self._arrived: tuple[VirtualLearner, ms.Update, Tensor | None] | None = None  # the update that is being handled
@@ -169,7 +169,7 @@ class VirtualRun:
     def receive(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
         """Handle a learner's message on the syncer."""
         if isinstance(message, ms.Hello):
-            welcome = self.terms.welcome(self._rounds.incarnation, self._rounds.outer_step)
+            welcome = self.run_spec.welcome(self._rounds.incarnation, self._rounds.outer_step)
             self._record(
                 events.Join(
                     learner_id=learner.learner_id,
@@ -181,7 +181,7 @@ class VirtualRun:
             )
             self._send(ms.Send((learner.learner_id,), welcome))
         elif isinstance(message, ms.Supplied):
-            for fragment in self.terms.layout.fragments:
+            for fragment in self.run_spec.layout.fragments:
                 self.state.set_initial(fragment.index, learner.model.read(fragment))
             self._record(events.Values(learner_id=learner.learner_id, digests=list(self.state.digests)))
             self._perform(self._rounds.saved(self.now))
@@ -244,7 +244,7 @@ class VirtualRun:
     def _record_merge(self, merge: MergeRound) -> None:
         index = merge.fragment_index
         participants = self._participants.pop(merge.round)
-        num_bytes = encoded_size(self.terms.layout.fragments[index].num_parameters, self.terms.config.wire_format)
+        num_bytes = encoded_size(self.run_spec.layout.fragments[index].num_parameters, self.run_spec.config.wire_format)
         self._record(
             events.Round(
                 round=merge.round,
@@ -298,7 +298,7 @@ class VirtualLearner:
         self.link: object | None = None  # identifies the connection; messages in flight are lost with it
         self.paused_seconds = 0.0  # added to the current step
         self._run = run
-        self._fragments = run.terms.layout.fragments
+        self._fragments = run.run_spec.layout.fragments
         self._progress = Progress(learner_id, hello, Clock())
         self._is_training = self._has_finished = False
 

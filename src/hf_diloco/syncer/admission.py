@@ -18,7 +18,7 @@ from hf_diloco.errors import ConfigError
 
 
 @dataclass
-class Terms:
+class RunSpec:
     """The settings and model layout, as resolved from the first learner. Every other learner must match them."""
 
     config: SyncerConfig  # with num_fragments, total_steps and num_shards resolved
@@ -28,7 +28,7 @@ class Terms:
     lowered_from: int | None = None  # the requested num_fragments, if the model allows fewer
 
     @classmethod
-    def from_first(cls, config: SyncerConfig, learner_id: int, hello: Hello) -> Terms:
+    def from_first(cls, config: SyncerConfig, learner_id: int, hello: Hello) -> RunSpec:
         """Resolve the settings from the first learner. Raise ``ConfigError`` if the run's length is not set."""
         if config.total_steps is not None:
             hello = dataclasses.replace(hello, steps_from_epochs=False)
@@ -53,7 +53,7 @@ class Terms:
         return {"config": config_to_dict(self.config), "hello": to_wire(self.hello), "learner_id": self.learner_id}
 
     @classmethod
-    def from_dict(cls, values: Mapping[str, Any]) -> Terms:
+    def from_dict(cls, values: Mapping[str, Any]) -> RunSpec:
         """Invert :meth:`to_dict`. Raise ``ConfigError`` or ``MessageError`` if the values are incompatible."""
         config = config_from_dict(values["config"])
         hello = from_wire(values["hello"])
@@ -91,7 +91,7 @@ class Terms:
             legacy_digest=self._legacy_digest,
         )
 
-    def lengthen(self, learner_id: int, hello: Hello) -> bool:
+    def extend(self, learner_id: int, hello: Hello) -> bool:
         """Extend the run if the learner that set its length restarts with smaller batches. Return whether it did.
 
         ``auto_find_batch_size`` restarts this way when it runs out of memory. The run is never shortened, because a
@@ -104,7 +104,7 @@ class Terms:
         self.config = dataclasses.replace(self.config, total_steps=hello.total_steps)
         return True
 
-    def objection(self, hello: Hello) -> str | None:
+    def rejection_reason(self, hello: Hello) -> str | None:
         """Return why a learner cannot join, with the remedy, or ``None`` if it can."""
         first = self.hello
         who = f"learner {self.learner_id} (first in this run)"
@@ -151,7 +151,7 @@ def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> Frag
     return FragmentLayout.build(shapes, num_fragments)
 
 
-def fragments_misfit(config: SyncerConfig, hello: Hello) -> str | None:
+def num_fragments_error(config: SyncerConfig, hello: Hello) -> str | None:
     """Return an error message if an explicit ``num_fragments`` is too large for the learner's model."""
     most = most_fragments(dict(hello.shapes))
     if isinstance(config.num_fragments, DefaultNumber) or config.num_fragments <= most:
@@ -162,7 +162,7 @@ def fragments_misfit(config: SyncerConfig, hello: Hello) -> str | None:
     )
 
 
-def undivided_data(first: int, second: int) -> str:
+def unsharded_data_warning(first: int, second: int) -> str:
     """Return the warning for two learners whose data is neither distributed nor sharded."""
     return (
         f"The data of learners {first} and {second} is neither distributed nor sharded. If they have the same "

@@ -7,14 +7,14 @@ import torch
 from hf_diloco.core import messages as ms
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.model.digests import hash_tensor
-from hf_diloco.syncer.initialization import Supply
+from hf_diloco.syncer.initialization import InitialModel
 
 
 class ConstantsService:
     """Answers :class:`~hf_diloco.core.messages.NeedConstants` as soon as the initial values are complete."""
 
-    def __init__(self, supply: Supply, links: SyncerLinks) -> None:
-        self._supply = supply
+    def __init__(self, initial_model: InitialModel, links: SyncerLinks) -> None:
+        self._initial_model = initial_model
         self._links = links
         self._requests: dict[int, ms.NeedConstants] = {}
         self._digests: dict[str, str] = {}
@@ -30,20 +30,20 @@ class ConstantsService:
 
     def answer_all(self, supplier: int | None = None) -> None:
         """Answer the pending requests if possible. ``supplier`` has just sent the constants, so it needs none."""
-        while self._supply.complete and self._requests:
+        while self._initial_model.complete and self._requests:
             learner_id, message = self._requests.popitem()
             for name, digest in message.digests:
-                if learner_id != supplier and name in self._supply.constants and digest != self._digest(name):
+                if learner_id != supplier and name in self._initial_model.constants and digest != self._digest(name):
                     self._send(learner_id, name)
             self._links.send([learner_id], ms.Supplied(), torch.empty(0, dtype=torch.uint8))
 
     def _digest(self, name: str) -> str:
         if name not in self._digests:
-            tensor = self._supply.constants[name]
+            tensor = self._initial_model.constants[name]
             self._digests[name] = hash_tensor(tensor, tuple(tensor.shape)).hex()
         return self._digests[name]
 
     def _send(self, learner_id: int, name: str) -> None:
-        tensor = self._supply.constants[name]
+        tensor = self._initial_model.constants[name]
         message = ms.SupplyConstant(name=name, dtype=str(tensor.dtype).removeprefix("torch."), shape=(*tensor.shape,))
         self._links.send([learner_id], message, tensor.reshape(-1).view(torch.uint8))

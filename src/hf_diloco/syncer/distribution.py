@@ -15,7 +15,7 @@ from hf_diloco.core.data_records import DataPlan, DataSpec
 from hf_diloco.core.rounds import Rounds
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
-from hf_diloco.syncer.admission import Terms
+from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.tape import Tape
 
@@ -30,11 +30,11 @@ class Distribution:
     Every change of the ledger is on the event tape, so the ledger is exactly as durable as the merges.
     """
 
-    def __init__(self, terms: Terms, links: SyncerLinks, tape: Tape) -> None:
-        self._terms = terms
+    def __init__(self, run_spec: RunSpec, links: SyncerLinks, tape: Tape) -> None:
+        self._run_spec = run_spec
         self._links = links
         self._tape = tape
-        self._ledger = DataLedger(terms.config)
+        self._ledger = DataLedger(run_spec.config)
         self._estimated_at = -math.inf
         self._unsharded: dict[str, int] = {}  # the first learner of each dataset that is not from shard_dataset
 
@@ -44,7 +44,7 @@ class Distribution:
 
     def restore(self, state: DataState, since: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
         """Restore a checkpoint's ``state`` and apply the events ``since``. Only ``merges`` count as merged."""
-        ledger = self._ledger = DataLedger(self._terms.config, copy.deepcopy(state))
+        ledger = self._ledger = DataLedger(self._run_spec.config, copy.deepcopy(state))
         kept = {(merge.fragment_index, merge.version) for merge in merges}
         is_void = False
         for event in since:
@@ -63,11 +63,11 @@ class Distribution:
                 case events.Data() if not is_void and event.learner_id in ledger.state.readers:
                     ledger.record(event.learner_id, event.report)
 
-    def objection(self, learner_id: int, hello: ms.Hello) -> str | None:
+    def rejection_reason(self, learner_id: int, hello: ms.Hello) -> str | None:
         """Return why a learner's data does not match the run, with the remedy, or ``None`` if it does."""
         spec = hello.data
         state = self._ledger.state
-        num_epochs = self._terms.num_epochs
+        num_epochs = self._run_spec.num_epochs
         if num_epochs is not None and (spec is None or spec.num_epochs is None):
             return (
                 f"This run trains {num_epochs:g} epochs of distributed data, but this learner sets a number of steps "
@@ -97,10 +97,10 @@ class Distribution:
 
     def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool) -> DataPlan | None:
         """Register an admitted learner. Return ``None`` if it samples its own data."""
-        if hello.data is None or self._terms.hello.data is None:
+        if hello.data is None or self._run_spec.hello.data is None:
             return None
         spec = self._as_stored(hello.data)._replace(
-            num_epochs=self._terms.num_epochs and hello.data.num_epochs, start=0 if has_started else hello.data.start
+            num_epochs=self._run_spec.num_epochs and hello.data.num_epochs, start=0 if has_started else hello.data.start
         )
         if spec.step_size < 1 or (spec.order != "stream" and (spec.epoch_size or 0) < 1):
             raise MessageError(f"Invalid description of the training data: {spec}")
@@ -130,7 +130,7 @@ class Distribution:
             lease = self._ledger.lease(learner_id, message, rounds.members, now)
             message = replace(message, is_waiting=message.is_waiting and not lease.spans and not lease.is_complete)
             is_due = lease.is_scarce or now >= self._estimated_at + _ESTIMATE_EVERY_SECONDS
-            if is_due and message.steps and self._terms.num_epochs is not None:
+            if is_due and message.steps and self._run_spec.num_epochs is not None:
                 self._estimated_at = now
                 self._estimate_length(rounds, message.global_step)
         is_new = (num_known, held, num_unmerged) != (reader.num_records, tuple(reader.held), len(reader.unmerged))
@@ -161,8 +161,8 @@ class Distribution:
 
         The estimate follows the fastest learner, but with a quorum above 1 the clock follows a slower one.
         """
-        if self._terms.num_epochs is not None and not any(one.num_unread for one in self.coverage()):
-            self._terms.config = replace(self._terms.config, total_steps=max(global_step, 1))
+        if self._run_spec.num_epochs is not None and not any(one.num_unread for one in self.coverage()):
+            self._run_spec.config = replace(self._run_spec.config, total_steps=max(global_step, 1))
 
     def warn_if_unread(self) -> None:
         """Warn at the end of the run if epochs are incomplete, or if data was left unread while other data repeated."""
@@ -172,9 +172,9 @@ class Distribution:
             one.num_examples is not None and one.num_trained > one.num_examples - (one.num_unread or 0)
             for one in coverage
         )
-        if unread and (was_repeated or self._terms.num_epochs is not None):
+        if unread and (was_repeated or self._run_spec.num_epochs is not None):
             learner_ids = sorted({who for one in unread for who in one.learner_ids})
-            repeats = "" if self._terms.num_epochs else ", while other examples were trained on more than once"
+            repeats = "" if self._run_spec.num_epochs else ", while other examples were trained on more than once"
             self._tape.warn(
                 f"{sum(one.num_unread or 0 for one in unread):,} examples of learners {learner_ids} were left unread"
                 f"{repeats}. To cover all data, give every learner the whole dataset, set the length in epochs, and "
@@ -188,8 +188,8 @@ class Distribution:
 
     def _epochs_given_as_steps(self, spec: DataSpec) -> str | None:
         """Return a warning if the script seems to have converted epochs to steps for one machine, as Axolotl does."""
-        steps = self._terms.hello.total_steps
-        if self._terms.hello.steps_from_epochs or steps != self._terms.config.total_steps:
+        steps = self._run_spec.hello.total_steps
+        if self._run_spec.hello.steps_from_epochs or steps != self._run_spec.config.total_steps:
             return None
         if not steps or not spec.epoch_size:
             return None
@@ -213,8 +213,8 @@ class Distribution:
         """Estimate ``total_steps`` of a run that ends by epochs, which depends on the learners that are training."""
         step = max(global_step, rounds.outer_step, *(version.outer_step for version in rounds.current))
         total_steps = max(step + self._ledger.steps_left(rounds.members), 1)
-        if total_steps != self._terms.config.total_steps:
-            self._terms.config = replace(self._terms.config, total_steps=total_steps)
+        if total_steps != self._run_spec.config.total_steps:
+            self._run_spec.config = replace(self._run_spec.config, total_steps=total_steps)
 
     def _describe_change(self, learner_id: int, spec: DataSpec) -> str | None:
         """Describe how a new dataset differs from the one that this learner has trained on, if any."""

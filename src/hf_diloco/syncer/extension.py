@@ -9,26 +9,26 @@ from dataclasses import replace
 import msgspec
 
 from hf_diloco.core.messages import Hello
-from hf_diloco.syncer.admission import Terms
+from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk.checkpoint import replace_meta
 from hf_diloco.syncer.disk.saved_run import SavedRun
 
 _MIN_GROWTH = 1.05  # the same epochs take slightly different numbers of steps on different shards
 
 
-def longer_terms(saved: SavedRun, hello: Hello, total_steps: int | None) -> Terms | None:
-    """Return the terms of the longer run that a learner or ``--total-steps`` asks for, or None if neither does."""
-    terms = saved.terms
-    first, length = terms.hello, terms.config.total_steps
+def longer_spec(saved: SavedRun, hello: Hello, total_steps: int | None) -> RunSpec | None:
+    """Return the spec of the longer run that a learner or ``--total-steps`` asks for, or None if neither does."""
+    run_spec = saved.run_spec
+    first, length = run_spec.hello, run_spec.config.total_steps
     assert length is not None
-    if terms.num_epochs is not None:
+    if run_spec.num_epochs is not None:
         known = saved.facts.data.datasets
         if first.data is None or hello.data is None or not {hello.data.dataset, hello.data.alias} & known.keys():
             return None
-        if (num_epochs := hello.data.num_epochs or 0) <= terms.num_epochs:
+        if (num_epochs := hello.data.num_epochs or 0) <= run_spec.num_epochs:
             return None
         first = replace(first, data=first.data._replace(num_epochs=num_epochs))
-        steps = math.ceil(length * num_epochs / terms.num_epochs)  # an estimate
+        steps = math.ceil(length * num_epochs / run_spec.num_epochs)  # an estimate
     else:
         steps = max(total_steps or 0, length)
         is_comparable = hello.steps_from_epochs == first.steps_from_epochs
@@ -37,22 +37,22 @@ def longer_terms(saved: SavedRun, hello: Hello, total_steps: int | None) -> Term
         if steps == length:
             return None
         first = replace(first, total_steps=steps)
-    longer = replace(terms, config=replace(terms.config, total_steps=steps), hello=first)
-    return None if longer.objection(hello) else longer
+    longer = replace(run_spec, config=replace(run_spec.config, total_steps=steps), hello=first)
+    return None if longer.rejection_reason(hello) else longer
 
 
-def extend(saved: SavedRun, terms: Terms, *, incarnation: int, tape_bytes: int) -> SavedRun:
-    """Store new terms in the final checkpoint with one atomic write, and return that checkpoint.
+def extend(saved: SavedRun, run_spec: RunSpec, *, incarnation: int, tape_bytes: int) -> SavedRun:
+    """Store a new spec in the final checkpoint with one atomic write, and return that checkpoint.
 
     Args:
         saved: The final checkpoint.
-        terms: The result of :func:`longer_terms`.
+        run_spec: The result of :func:`longer_spec`.
         incarnation: The number of this syncer process.
         tape_bytes: The durable size of the event tape. The events that ended the run lie before it.
     """
     data = copy.deepcopy(saved.facts.data)
     for dataset in data.datasets.values():
-        dataset.spec = dataset.spec._replace(num_epochs=terms.num_epochs)
+        dataset.spec = dataset.spec._replace(num_epochs=run_spec.num_epochs)
     facts = replace(
         saved.facts,
         final=False,
@@ -61,5 +61,5 @@ def extend(saved: SavedRun, terms: Terms, *, incarnation: int, tape_bytes: int) 
         tape_bytes=tape_bytes,
         known_learners=sorted(account["learner_id"] for account in saved.facts.accounts),
     )
-    meta = {**saved.checkpoint.meta, "terms": terms.to_dict(), "facts": msgspec.to_builtins(facts)}
-    return SavedRun(replace_meta(saved.checkpoint, meta), terms, facts)
+    meta = {**saved.checkpoint.meta, "terms": run_spec.to_dict(), "facts": msgspec.to_builtins(facts)}
+    return SavedRun(replace_meta(saved.checkpoint, meta), run_spec, facts)

@@ -17,7 +17,7 @@ from hf_diloco.syncer.state import GlobalState
 _NAMED = 3  # buffers listed in a warning
 
 
-class Supply:
+class InitialModel:
     """Collects the model's fragments, constants (frozen parameters and buffers) and files from a learner."""
 
     def __init__(self) -> None:
@@ -90,7 +90,7 @@ class Supply:
             raise MessageError(f"the buffer {message.name!r} holds NaN or infinite values")
         self._statistics.setdefault(learner_id, {})[message.name] = value
 
-    def take_leave(self, learner_id: int) -> None:
+    def on_leave(self, learner_id: int) -> None:
         """Use this learner's buffers only if no learner finishes with them."""
         if learner_id in self._statistics:
             self._early_statistics[learner_id] = self._statistics.pop(learner_id)

@@ -44,7 +44,7 @@ def recover(
     merges, lost = saved.restore(state, history, journal)
     shards = pump.shards
     shards.checkpoint = saved.checkpoint.path
-    shards.begin(saved.terms, state, is_resuming=True)
+    shards.begin(saved.run_spec, state, is_resuming=True)
     pump.wait(lambda: tape.stopping.is_set() or not shards.unrestored)
     if shards.unrestored:
         tape.record(events.Finish(merges=saved.facts.num_merges + len(merges), stopped=True), durable=True)
@@ -66,8 +66,8 @@ def recover(
         )
         for index, version in enumerate(saved.versions)
     ]
-    assert saved.terms.config.total_steps is not None
-    step = min(max(version.outer_step for version in state.versions), saved.terms.config.total_steps)
+    assert saved.run_spec.config.total_steps is not None
+    step = min(max(version.outer_step for version in state.versions), saved.run_spec.config.total_steps)
     tape.record(
         events.Recovered(
             incarnation=incarnation, outer_step=step, fragments=fragments, merges=len(merges), merges_lost=len(lost)

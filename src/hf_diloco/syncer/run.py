@@ -24,7 +24,7 @@ from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.syncer.accounting import Ledger
-from hf_diloco.syncer.admission import Terms, undivided_data
+from hf_diloco.syncer.admission import RunSpec, unsharded_data_warning
 from hf_diloco.syncer.checkpointing import Checkpointer
 from hf_diloco.syncer.constants import ConstantsService
 from hf_diloco.syncer.disk import events
@@ -37,7 +37,7 @@ from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.disk.tape import Tape, read_events
 from hf_diloco.syncer.distribution import Distribution
 from hf_diloco.syncer.evaluation import EvaluationSchedule
-from hf_diloco.syncer.initialization import Supply
+from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.recovery import recover
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
@@ -57,7 +57,7 @@ class Run:
 
     def __init__(
         self,
-        terms: Terms,
+        run_spec: RunSpec,
         links: SyncerLinks,
         tape: Tape,
         run_directory: RunDirectory,
@@ -65,21 +65,21 @@ class Run:
         incarnation: int,
         saved: tuple[SavedRun, History] | None = None,
     ) -> None:
-        self.terms = terms
+        self.run_spec = run_spec
         self._pump = pump
         self._shards = pump.shards
         self.state = GlobalState(
-            terms.layout,
-            terms.config,
+            run_spec.layout,
+            run_spec.config,
             incarnation,
-            owned=fragments_of(COORDINATOR, terms.config.syncer_shards, terms.layout.num_fragments),
+            owned=fragments_of(COORDINATOR, run_spec.config.syncer_shards, run_spec.layout.num_fragments),
             store_remote=partial(write_initial, self._shards.incoming),
         )
-        self.supply = Supply()
-        self._constants = ConstantsService(self.supply, links)
+        self.initial_model = InitialModel()
+        self._constants = ConstantsService(self.initial_model, links)
         self.saved = False
-        self.ledger = Ledger(terms.layout.num_fragments)
-        self.data = Distribution(terms, links, tape)
+        self.ledger = Ledger(run_spec.layout.num_fragments)
+        self.data = Distribution(run_spec, links, tape)
         self._links = links
         self._tape = tape
         self._lost_until = 0  # step of the last merge that could not be restored
@@ -90,14 +90,14 @@ class Run:
         )
         self._actions: deque[Action] = deque()
         earlier = saved[0].checkpoint.path if saved is not None else None
-        saver = Saver(run_directory, terms, self.state, self.supply, journal, earlier)
+        saver = Saver(run_directory, run_spec, self.state, self.initial_model, journal, earlier)
         self.checkpointer = Checkpointer(saver, self._shards, self.state, tape, self._facts)
         recovered = None
         if saved is not None:
             recovered = self._resume(*saved, run_directory, incarnation)
             saver.due_at = time.monotonic()
         self.rounds = Rounds(
-            terms.config,
+            run_spec.config,
             incarnation=incarnation,
             recovered=recovered,
             now=time.monotonic(),
@@ -109,7 +109,7 @@ class Run:
         recovery = recover(saved, history, directory.journal, self.state, self._pump, self._tape, incarnation)
         since = () if history.is_forgotten else read_events(directory.tape, saved.facts.tape_bytes)
         self.data.restore(saved.facts.data, since, recovery.merges)
-        self.supply.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
+        self.initial_model.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
         self.ledger.restore(saved.facts, history, recovery.merges)
         if saved.counts_lost_merges(directory.tape):
             merges = read_history(directory.tape).merges
@@ -122,10 +122,10 @@ class Run:
     @property
     def outer_step(self) -> int:
         """The global step. The final merges count as the last step."""
-        assert self.terms.config.total_steps is not None
-        return min(self.rounds.outer_step, self.terms.config.total_steps)
+        assert self.run_spec.config.total_steps is not None
+        return min(self.rounds.outer_step, self.run_spec.config.total_steps)
 
-    def knows(self, held: Sequence[Version]) -> bool:
+    def has_reached(self, held: Sequence[Version]) -> bool:
         """Return ``False`` if a learner is ahead of the run, as after a rollback or a restore from an older copy."""
         newest = max(version.outer_step for version in self.state.versions)
         return all(version.outer_step <= max(newest, self._lost_until) for version in held)
@@ -147,17 +147,17 @@ class Run:
         plan = self.data.join(learner_id, hello, has_started=self.rounds.started)
         to_welcome = [learner_id]
         self._evaluations.forget(learner_id)
-        if self.rounds.phase == "training" and self.terms.lengthen(learner_id, hello):
+        if self.rounds.phase == "training" and self.run_spec.extend(learner_id, hello):
             logger.info("[syncer · step %d] Extended the run to %d steps.", self.outer_step, hello.total_steps)
             to_welcome += [who for who, member in self.rounds.members.items() if member.linked and who != learner_id]
         self._constants.forget(learner_id)
-        welcome = self.terms.welcome(self.rounds.incarnation, self.outer_step, plan)
+        welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)
         self._links.send(to_welcome, replace(welcome, shares_constants=not welcome.legacy_digest))
         if plan is None and hello.num_shards is None and learner_id not in self._unsharded:
             self._unsharded.add(learner_id)
             if len(self._unsharded) == 2:
                 who = sorted(self._unsharded)
-                text = undivided_data(*who)
+                text = unsharded_data_warning(*who)
                 self._tape.warn(text, who)
                 self._links.send(who, ms.Notice(text=text))
         self._shards.open_session(learner_id)
@@ -216,16 +216,16 @@ class Run:
                 logger.info("[syncer · step %d] Learner %d is leaving: %s", self.outer_step, learner_id, reason)
                 self._handle(learner_id, message)
             case ms.Statistic():
-                self.supply.take_statistic(learner_id, message, payload)
+                self.initial_model.take_statistic(learner_id, message, payload)
             case ms.Goodbye():
-                self.supply.take_leave(learner_id)
+                self.initial_model.on_leave(learner_id)
                 self.ledger.account(learner_id).has_ended = True
                 self.leave(learner_id, message, preempted=not message.for_good)
             case _:
-                self._on_supply(learner_id, message, payload)
+                self._on_initial_model(learner_id, message, payload)
 
-    def _on_supply(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
-        if self.supply.take(learner_id, message, payload, self.state):
+    def _on_initial_model(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
+        if self.initial_model.take(learner_id, message, payload, self.state):
             self._tape.record(events.Values(learner_id=learner_id, digests=self.state.digests))
             self._constants.answer_all(supplier=learner_id)
             self._handle(learner_id, message)
@@ -324,7 +324,7 @@ class Run:
         message = action.message
         payload = None
         if isinstance(message, ms.Released):
-            payload = self.supply.final_buffers
+            payload = self.initial_model.final_buffers
         if isinstance(message, ms.Start):
             self._tape.record(events.Begin(learner_ids=list(action.learner_ids), outer_step=message.outer_step))
         if isinstance(message, ms.Publication):
@@ -360,19 +360,17 @@ class Run:
             self._tape.warn(str(error))
             return
         if has_completed and not self.rounds.has_values:
-            self._shards.begin(self.terms, self.state)
+            self._shards.begin(self.run_spec, self.state)
             self._perform(self.rounds.saved(now))
         if self._may_checkpoint():
             self.checkpointer.begin_if_due(now)
 
-    look_after_checkpoints = poll_checkpoints  # its name in earlier releases
-
     def _facts(self) -> Facts:
         newest = max(version.outer_step for version in self.state.versions)  # the global step may be ahead
-        assert self.terms.config.total_steps is not None
+        assert self.run_spec.config.total_steps is not None
         return Facts(
             incarnation=self.rounds.incarnation,
-            outer_step=min(newest, self.terms.config.total_steps),
+            outer_step=min(newest, self.run_spec.config.total_steps),
             started=self.rounds.started,
             known_learners=sorted(who for who, member in self.rounds.members.items() if not member.left),
             accounts=[account.save() for account in self.ledger.accounts.values()],
@@ -380,7 +378,7 @@ class Run:
             num_participants=self.ledger.num_participants,
             tape_bytes=self._tape.size_bytes,
             final=self.rounds.phase == "saving",
-            running_statistics=sorted(self.supply.running),
+            running_statistics=sorted(self.initial_model.running),
             norms=self._updates.inspector.norms,
             evaluations=list(self.ledger.evaluations),
             bytes_received=self.ledger.bytes_received,
@@ -391,7 +389,7 @@ class Run:
 
     def save(self) -> None:
         """Write the last checkpoint of this process, with every fragment, and set :attr:`saved` on success."""
-        if self.saved or not self.supply.complete:
+        if self.saved or not self.initial_model.complete:
             return
         self._wait(lambda: not self._updates.is_merging)
         if (remote := self.checkpointer.collect(self._wait)) is None:
@@ -401,7 +399,7 @@ class Run:
             self.ledger.end()
             self.data.end_at(self.outer_step)
             self.data.warn_if_unread()
-        if warning := self.supply.settle({who: row.tokens_trained for who, row in self.ledger.accounts.items()}):
+        if warning := self.initial_model.settle({who: row.tokens_trained for who, row in self.ledger.accounts.items()}):
             self._tape.warn(warning)
         self.checkpointer.write_complete(remote)
         self.saved = True
@@ -428,9 +426,9 @@ class Run:
         }
         if (evaluator := self._evaluations.evaluator) is not None and not is_over:
             members[evaluator] = members[evaluator][0], "evaluating the global model"
-        assert self.terms.config.total_steps is not None
+        assert self.run_spec.config.total_steps is not None
         steps_per_second = self.ledger.rate("steps", self.outer_step, now)
-        steps_left = self.terms.config.total_steps - self.outer_step
+        steps_left = self.run_spec.config.total_steps - self.outer_step
         status = self.ledger.status(members, now)
         status.coverage = self.data.coverage()
         for learner in status.learners:
@@ -441,11 +439,11 @@ class Run:
             state=self._state_name(),
             syncer_restarts=self.rounds.incarnation - 1,
             outer_step=self.outer_step,
-            total_steps=self.terms.config.total_steps,
+            total_steps=self.run_spec.config.total_steps,
             ends_in_seconds=steps_left / steps_per_second if steps_per_second else None,
-            num_fragments=self.terms.config.num_fragments,
-            eval_every=self.terms.config.eval_every,
-            model_bytes=4 * self.terms.layout.num_parameters,
+            num_fragments=self.run_spec.config.num_fragments,
+            eval_every=self.run_spec.config.eval_every,
+            model_bytes=4 * self.run_spec.layout.num_parameters,
             effective_sync_every=round(self.rounds.effective_sync_every, 1),
             **self.rounds.waits_for(now),
         )

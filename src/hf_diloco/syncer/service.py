@@ -22,7 +22,7 @@ from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.syncer.accounting import Ledger
-from hf_diloco.syncer.admission import Terms, fragments_misfit, layout_of
+from hf_diloco.syncer.admission import RunSpec, layout_of, num_fragments_error
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import flush
 from hf_diloco.syncer.disk.rollback import pending_rollback
@@ -38,7 +38,7 @@ from hf_diloco.syncer.disk.saved_run import (
 from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
-from hf_diloco.syncer.extension import extend, longer_terms
+from hf_diloco.syncer.extension import extend, longer_spec
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import Run
 from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
@@ -107,7 +107,7 @@ class Syncer:
             self.has_ended = self._history.finished
             if may_extend or not self.has_ended:
                 check_resharding(config, run_directory, self._saved, self._history)
-                check_capacity(self._saved.terms.layout, config, COORDINATOR, None)
+                check_capacity(self._saved.run_spec.layout, config, COORDINATOR, None)
         self._awaits_extension = may_extend and self.has_ended
         self._final_status = run_directory.load_status() if self._awaits_extension else None
         self._incarnation = before + 1
@@ -189,13 +189,17 @@ class Syncer:
     def model(self) -> tuple[dict[str, Tensor], dict[str, Tensor], dict[str, bytes]]:
         """Return the parameters, constants and files for :func:`hf_diloco.syncer.export.export_model`."""
         assert self._run is not None, "there is no model before the first learner has joined"
-        return dict(self._run.checkpointer.published()), self._run.supply.constants, self._run.supply.files
+        return (
+            dict(self._run.checkpointer.published()),
+            self._run.initial_model.constants,
+            self._run.initial_model.files,
+        )
 
     def _export(self) -> None:
         assert self._run is not None
         ledger = self._run.ledger
         facts = run_facts(
-            self._run.terms.config,
+            self._run.run_spec.config,
             ledger.accounts.values(),
             outer_step=self._run.outer_step,
             num_merges=ledger.num_merges,
@@ -204,9 +208,13 @@ class Syncer:
         )
         self._run.close()
         self._run.state.release_optimizer()
-        supply = self._run.supply
+        initial_model = self._run.initial_model
         if notice := export_model(
-            self._run.checkpointer.published(), supply.constants, supply.files, self._directory.model, facts
+            self._run.checkpointer.published(),
+            initial_model.constants,
+            initial_model.files,
+            self._directory.model,
+            facts,
         ):
             self._tape.warn(notice)
 
@@ -251,7 +259,9 @@ class Syncer:
                 event.release()
         elif isinstance(event, LinkDown) and self._run is not None:
             self._run.leave(event.learner_id, ms.Goodbye(reason=event.reason, for_good=False))
-            if not self._run.supply.complete and not any(other.linked for other in self._run.rounds.members.values()):
+            if not self._run.initial_model.complete and not any(
+                other.linked for other in self._run.rounds.members.values()
+            ):
                 self._run = None  # the next learner defines the run
 
     def _on_hello(self, learner_id: int, hello: ms.Hello) -> None:
@@ -265,18 +275,20 @@ class Syncer:
                     "from. Start the syncer with that run's --run-dir, or restart the learner to begin a new run.",
                 )
                 return
-            if problem := fragments_misfit(self.config, hello):
+            if problem := num_fragments_error(self.config, hello):
                 self._reject(learner_id, problem)
                 raise ConfigError(problem)  # only the syncer's settings can fix this
             self._check_capacity(learner_id, hello)
             try:
-                self._run = self._begin(Terms.from_first(self.config, learner_id, hello))
+                self._run = self._begin(RunSpec.from_first(self.config, learner_id, hello))
             except ConfigError as error:
                 self._reject(learner_id, str(error))
                 return
-        if objection := self._run.terms.objection(hello) or self._run.data.objection(learner_id, hello):
-            self._reject(learner_id, objection)
-        elif not self._run.knows(hello.held):
+        if rejection_reason := self._run.run_spec.rejection_reason(hello) or self._run.data.rejection_reason(
+            learner_id, hello
+        ):
+            self._reject(learner_id, rejection_reason)
+        elif not self._run.has_reached(hello.held):
             self._reject(
                 learner_id,
                 f"This learner has parameters from step {max(version.outer_step for version in hello.held)}, but the "
@@ -297,41 +309,43 @@ class Syncer:
             self._reject(learner_id, str(error))
             raise
 
-    def _begin(self, terms: Terms) -> Run:
-        if terms.lowered_from:
+    def _begin(self, run_spec: RunSpec) -> Run:
+        if run_spec.lowered_from:
             logger.info(
                 "[syncer] Lowered num_fragments from %d to %d, the maximum for this model.",
-                terms.lowered_from,
-                terms.config.num_fragments,
+                run_spec.lowered_from,
+                run_spec.config.num_fragments,
             )
         self._tape.record(
             events.Layout(
-                fingerprint=terms.layout.fingerprint,
-                num_fragments=terms.config.num_fragments,
-                total_steps=terms.config.total_steps,
-                num_shards=terms.config.num_shards,
-                num_parameters=terms.layout.num_parameters,
-                shapes=dict(terms.layout.shapes),
+                fingerprint=run_spec.layout.fingerprint,
+                num_fragments=run_spec.config.num_fragments,
+                total_steps=run_spec.config.total_steps,
+                num_shards=run_spec.config.num_shards,
+                num_parameters=run_spec.layout.num_parameters,
+                shapes=dict(run_spec.layout.shapes),
             )
         )
-        return Run(terms, self._links, self._tape, self._directory, self._pump, self._incarnation)
+        return Run(run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation)
 
     def _reopen(self, hello: ms.Hello) -> Run:
         """Extend the finished run if the first learner asks for that. Otherwise learners get its final parameters."""
         saved, history = self._saved, self._history
         assert saved is not None
         assert history is not None
-        if terms := longer_terms(saved, hello, self.config.total_steps):
+        if run_spec := longer_spec(saved, hello, self.config.total_steps):
             self._tape.record(
-                events.Extended(total_steps=terms.config.total_steps, num_epochs=terms.num_epochs), durable=True
+                events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs), durable=True
             )
-            saved = self._saved = extend(saved, terms, incarnation=self._incarnation, tape_bytes=self._tape.size_bytes)
+            saved = self._saved = extend(
+                saved, run_spec, incarnation=self._incarnation, tape_bytes=self._tape.size_bytes
+            )
             history = self._history = saved.history(self._directory.tape)
-            logger.info("[syncer] Extended the run to %s.", _length(terms))
+            logger.info("[syncer] Extended the run to %s.", _length(run_spec))
         else:
             self._tape.warn(
                 f"The run in {self._directory.path} has ended; its global model is in {self._directory.model}. To "
-                f"train more than its {_length(saved.terms)}, raise the script's length, --epochs or --total-steps."
+                f"train more than its {_length(saved.run_spec)}, raise the script's length, --epochs or --total-steps."
             )
         self._awaits_extension = False
         return self._resume(saved, history)
@@ -347,9 +361,9 @@ class Syncer:
                 f"{self._directory.gone_back}. Omit --rollback-to when you resume this run again."
             )
         changed = {name: getattr(self.config, name) for name in MAY_CHANGE}
-        saved.terms.config = dataclasses.replace(saved.terms.config, **changed)
+        saved.run_spec.config = dataclasses.replace(saved.run_spec.config, **changed)
         run = Run(
-            saved.terms, self._links, self._tape, self._directory, self._pump, self._incarnation, (saved, history)
+            saved.run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation, (saved, history)
         )
         if history.is_forgotten:
             self._directory.pending_rollback.unlink()
@@ -377,7 +391,7 @@ class Syncer:
             status.learners_needed = config.expected_learners
             status.learners_here = 0
         else:
-            config = self._run.terms.config  # completed by the first learner
+            config = self._run.run_spec.config  # completed by the first learner
             status = self._run.status(now)
         if self._stopping.is_set() and status.state != "finished":
             status.state = "stopped"
@@ -403,18 +417,18 @@ class Syncer:
             logger.warning("[syncer] %s cannot be written: %s", self._directory.status, error)
 
 
-def _length(terms: Terms) -> str:
-    if terms.num_epochs is None:
-        return f"{terms.config.total_steps:,} steps"
-    return f"{terms.num_epochs:g} epoch{'s' * (terms.num_epochs != 1)}"
+def _length(run_spec: RunSpec) -> str:
+    if run_spec.num_epochs is None:
+        return f"{run_spec.config.total_steps:,} steps"
+    return f"{run_spec.num_epochs:g} epoch{'s' * (run_spec.num_epochs != 1)}"
 
 
 def _stored_status(saved: SavedRun, history: History, now: float) -> Status:
     """Return the progress of a run that is not restored yet, according to its checkpoint and tape."""
-    ledger = Ledger(saved.terms.layout.num_fragments)
+    ledger = Ledger(saved.run_spec.layout.num_fragments)
     ledger.restore(copy.deepcopy(saved.facts), history, history.merges)  # accounts share the facts' dicts
     status = ledger.status({}, now)
-    status.total_steps = saved.terms.config.total_steps
+    status.total_steps = saved.run_spec.config.total_steps
     step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
     status.outer_step = min(step, status.total_steps or step)
     return status

@@ -11,13 +11,13 @@ import torch
 from hf_diloco import SyncerConfig
 from hf_diloco.core import messages as ms
 from hf_diloco.core.messages import Version
-from hf_diloco.syncer.admission import Terms
+from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk.journal import Journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, latest_run
 from hf_diloco.syncer.disk.saver import Saver
 from hf_diloco.syncer.disk.tape import Tape
-from hf_diloco.syncer.initialization import Supply
+from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.state import GlobalState
 
 NUM_FRAGMENTS, FRAGMENT_PARAMETERS = 3, 128
@@ -32,12 +32,12 @@ class MadeUpRun:
             total_steps=100, num_shards=None, library_version="1", global_step=0, held=(),
         )  # fmt: skip
         self.directory, self.stopping = RunDirectory(path), threading.Event()
-        self.terms = Terms.from_first(SyncerConfig(num_fragments=NUM_FRAGMENTS, **settings), 0, hello)
-        self.state, self.supply = GlobalState(self.terms.layout, self.terms.config), Supply()
-        self.supply.restore({"frozen": torch.zeros(frozen_values)}, {}, ())
+        self.run_spec = RunSpec.from_first(SyncerConfig(num_fragments=NUM_FRAGMENTS, **settings), 0, hello)
+        self.state, self.initial_model = GlobalState(self.run_spec.layout, self.run_spec.config), InitialModel()
+        self.initial_model.restore({"frozen": torch.zeros(frozen_values)}, {}, ())
         self.tape = Tape(self.directory.tape, self.stopping)
         self.journal = Journal(self.directory.journal, self.tape)
-        self.saver = Saver(self.directory, self.terms, self.state, self.supply, self.journal)
+        self.saver = Saver(self.directory, self.run_spec, self.state, self.initial_model, self.journal)
         self.step = 0
         self.published: dict[tuple[int, Version], torch.Tensor] = {}
 
@@ -73,7 +73,7 @@ class MadeUpRun:
         directory = directory or self.directory
         saved = latest_run(directory)
         assert saved is not None
-        state = GlobalState(self.terms.layout, self.terms.config)
+        state = GlobalState(self.run_spec.layout, self.run_spec.config)
         merged, lost = saved.restore(state, saved.history(directory.tape), directory.journal)
         for index, version in enumerate(state.versions):
             if version.outer_step:

@@ -41,7 +41,7 @@ def test_checkpoint_may_already_contain_some_merges(make_run: MakeRun) -> None:
     run.save()
     facts = run.facts()
     run.merge(7)
-    save_run(run.directory.checkpoints, run.terms, run.state, run.supply, facts)
+    save_run(run.directory.checkpoints, run.run_spec, run.state, run.initial_model, facts)
     run.merge(4)
     state, merged, lost = run.successor()
     assert (merged, lost) == (11, 0), "all of them are new to its accounts"

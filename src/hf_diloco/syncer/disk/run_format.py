@@ -51,17 +51,17 @@ def current_format() -> str:
 
 def upgrade_metadata(meta: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the metadata of a checkpoint from the first release. Later metadata is returned unchanged."""
-    terms = meta["terms"]
+    run_spec = meta["terms"]
     facts = meta["facts"]
     if "learner_checkpoints" not in facts:  # both releases of format 1 have the version number 0.1.0
         return dict(meta)
-    hello = {name: value for name, value in terms["hello"].items() if name not in ("averaged", "shard")}
-    config = dict(terms["config"])
+    hello = {name: value for name, value in run_spec["hello"].items() if name not in ("averaged", "shard")}
+    config = dict(run_spec["config"])
     if config["merge"] == "rda":  # it has meant RDA per row since then
         config["merge"] = "rda-per-tensor"
     return {
         **meta,
-        "terms": {**terms, "config": config, "hello": hello},
+        "terms": {**run_spec, "config": config, "hello": hello},
         "facts": {**facts, "accounts": [_upgrade_account(account) for account in facts["accounts"]]},
         # These digests are BLAKE2b. They are recomputed when the fragment is loaded.
         "fragments": [{**fragment, "digest": None} for fragment in meta["fragments"]],

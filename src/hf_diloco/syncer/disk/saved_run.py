@@ -23,7 +23,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.shard_messages import FragmentInfo
 from hf_diloco.core.shards import owner_of
 from hf_diloco.errors import ConfigError, DiLoCoError
-from hf_diloco.syncer.admission import Terms
+from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import (
     Checkpoint,
@@ -48,7 +48,7 @@ from hf_diloco.syncer.disk.rollback import all_checkpoints, fallback_step, is_co
 from hf_diloco.syncer.disk.run_directory import RunDirectory, link_tree
 from hf_diloco.syncer.disk.run_format import upgrade_metadata
 from hf_diloco.syncer.disk.tape import read_events
-from hf_diloco.syncer.initialization import Supply
+from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.published import PublishedTensors
 from hf_diloco.syncer.state import GlobalState, SavedFragment
 
@@ -87,9 +87,9 @@ class Facts:
 
 def save_run(
     directory: Path,
-    terms: Terms,
+    run_spec: RunSpec,
     state: GlobalState,
-    supply: Supply,
+    initial_model: InitialModel,
     facts: Facts,
     *,
     earlier: Path | None = None,
@@ -101,15 +101,15 @@ def save_run(
     """
     described: list[FragmentInfo] = []
     meta: dict[str, Any] = {
-        "library_version": hf_diloco.__version__, "terms": terms.to_dict(), "fingerprint": terms.layout.fingerprint,
-        "facts": msgspec.to_builtins(facts), "fragments": described,
+        "library_version": hf_diloco.__version__, "terms": run_spec.to_dict(),
+        "fingerprint": run_spec.layout.fingerprint, "facts": msgspec.to_builtins(facts), "fragments": described,
     }  # fmt: skip
-    num_bytes = sum(tensor.numel() * tensor.element_size() for tensor in supply.constants.values())
-    linked = earlier if num_bytes >= _LINK_FROM_BYTES and not supply.settled else None
+    num_bytes = sum(tensor.numel() * tensor.element_size() for tensor in initial_model.constants.values())
+    linked = earlier if num_bytes >= _LINK_FROM_BYTES and not initial_model.settled else None
 
     def groups() -> Generator[tuple[str, Mapping[str, Tensor] | Path]]:
         if linked is None:
-            yield "constants", supply.constants
+            yield "constants", initial_model.constants
         infos: dict[int, FragmentInfo] = {}
         yield from owned_groups(state, infos)
         others = remote()
@@ -123,7 +123,7 @@ def save_run(
 
     unchanged = {"constants": linked} if linked is not None else {}
     with closing(groups()) as opened:
-        return save_checkpoint(directory, facts.outer_step, opened, meta, supply.files, unchanged=unchanged)
+        return save_checkpoint(directory, facts.outer_step, opened, meta, initial_model.files, unchanged=unchanged)
 
 
 @dataclass(frozen=True)
@@ -131,7 +131,7 @@ class SavedRun:
     """A loaded checkpoint of a run."""
 
     checkpoint: Checkpoint
-    terms: Terms
+    run_spec: RunSpec
     facts: Facts
     _verified: set[Path] = field(default_factory=set, init=False, repr=False, compare=False)
 
@@ -143,7 +143,7 @@ class SavedRun:
             facts = msgspec.convert(checkpoint.meta.get("facts"), Facts, str_keys=True)
         except (msgspec.ValidationError, KeyError, TypeError) as error:
             raise DiLoCoError(f"The checkpoint {checkpoint.path} has invalid metadata: {error}.") from None
-        return cls(checkpoint, Terms.from_dict(checkpoint.meta["terms"]), facts)
+        return cls(checkpoint, RunSpec.from_dict(checkpoint.meta["terms"]), facts)
 
     @property
     def versions(self) -> list[Version]:
@@ -168,7 +168,7 @@ class SavedRun:
 
     def _path(self, fragment_index: int) -> Path:
         path = fragment_path(self.checkpoint.path, fragment_index)
-        if (shard := owner_of(fragment_index, self.terms.config.syncer_shards)) and not path.exists():
+        if (shard := owner_of(fragment_index, self.run_spec.config.syncer_shards)) and not path.exists():
             path = fragment_path(self._shard_checkpoint(shard), fragment_index)
         return path
 
@@ -199,7 +199,7 @@ class SavedRun:
 
     def lazy_tensors(self) -> PublishedTensors:
         """Like :meth:`tensors`, but read each tensor when it is looked up."""
-        return PublishedTensors(self.terms.layout, lambda index: load_tensors(self._path(index))["published"])
+        return PublishedTensors(self.run_spec.layout, lambda index: load_tensors(self._path(index))["published"])
 
     def history(self, tape: Path) -> History:
         """Read the events after this checkpoint from the tape."""

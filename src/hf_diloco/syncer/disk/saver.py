@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.syncer.admission import Terms
+from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk.checkpoint import prune_checkpoints
 from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment
 from hf_diloco.syncer.disk.journal import Journal, prune_journal
@@ -20,7 +20,7 @@ from hf_diloco.syncer.disk.rollback import keep_as_fallback, release_fallback
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, keep_for_rollback, save_run
 from hf_diloco.syncer.disk.tape import Tape
-from hf_diloco.syncer.initialization import Supply
+from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.state import GlobalState
 
 logger = logging.getLogger(__name__)
@@ -39,22 +39,22 @@ class Saver:
     def __init__(
         self,
         run_directory: RunDirectory,
-        terms: Terms,
+        run_spec: RunSpec,
         state: GlobalState,
-        supply: Supply,
+        initial_model: InitialModel,
         journal: Journal,
         earlier: Path | None = None,
     ) -> None:
         self._directory = run_directory
-        self._terms = terms
+        self._run_spec = run_spec
         self._state = state
-        self._supply = supply
+        self._initial_model = initial_model
         self._journal = journal
         self._earlier = earlier
         self._results: queue.SimpleQueue[Path | Exception] = queue.SimpleQueue()
         self._last_step = 0  # of the last checkpoint that was started
         self._thread: threading.Thread | None = None
-        self.due_at = time.monotonic() + terms.config.checkpoint_every_seconds
+        self.due_at = time.monotonic() + run_spec.config.checkpoint_every_seconds
 
     @property
     def is_writing(self) -> bool:
@@ -70,8 +70,8 @@ class Saver:
         )
 
     def _has_passed_save_every(self) -> bool:
-        every = self._terms.config.save_every
-        total_steps = self._terms.config.total_steps
+        every = self._run_spec.config.save_every
+        total_steps = self._run_spec.config.total_steps
         if every is None or total_steps is None:
             return False
         step = min(max(version.outer_step for version in self._state.versions), total_steps)
@@ -102,9 +102,9 @@ class Saver:
         self._thread.join()
         self._thread = None
         if isinstance(result, Exception):
-            self.due_at = time.monotonic() + min(_RETRY_SECONDS, self._terms.config.checkpoint_every_seconds)
+            self.due_at = time.monotonic() + min(_RETRY_SECONDS, self._run_spec.config.checkpoint_every_seconds)
             raise result
-        self.due_at = time.monotonic() + self._terms.config.checkpoint_every_seconds
+        self.due_at = time.monotonic() + self._run_spec.config.checkpoint_every_seconds
         self._earlier = result
         return result
 
@@ -137,12 +137,12 @@ class Saver:
             if self._state.remote and self._earlier is not None:
                 keep_as_fallback(self._directory, self._earlier)
             path = save_run(
-                directory, self._terms, self._state, self._supply, facts, earlier=self._earlier, remote=remote
+                directory, self._run_spec, self._state, self._initial_model, facts, earlier=self._earlier, remote=remote
             )
             shutil.rmtree(self._directory.path / INCOMING, ignore_errors=True)
-            keep_for_rollback(self._directory, facts.outer_step, self._terms.config)
+            keep_for_rollback(self._directory, facts.outer_step, self._run_spec.config)
             release_fallback(self._directory, path)
-            prune_checkpoints(directory, self._terms.config.keep_checkpoints)
+            prune_checkpoints(directory, self._run_spec.config.keep_checkpoints)
             prune_journal(self._directory.journal, directory)
         except DiLoCoError:
             raise

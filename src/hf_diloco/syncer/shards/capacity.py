@@ -77,7 +77,7 @@ def check_resharding(config: SyncerConfig, directory: RunDirectory, saved: Saved
     """Raise ``ConfigError`` if the number of shards changes while some state exists only on the previous shards."""
     if saved.is_complete and not history.merges:
         return
-    previous = saved.terms.config.syncer_shards
+    previous = saved.run_spec.config.syncer_shards
     if saved.is_complete:  # the run may have been resharded since this checkpoint
         with contextlib.suppress(OSError, ValueError):
             previous = json.loads(directory.config.read_bytes()).get("syncer_shards", 1)

@@ -23,7 +23,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.shards import FIRST_SHARD_LINK_ID, SHARD_DISCONNECTED, fragments_of, owner_of
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
-from hf_diloco.syncer.admission import Terms
+from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import read_meta
 from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment, fragment_path, stored_fragments
@@ -88,7 +88,7 @@ class RemoteShards:
         self._directory = directory
         self._tape = tape
         self._peers = {index: _Peer(index) for index in range(1, config.syncer_shards)}
-        self._terms: Terms | None = None
+        self._run_spec: RunSpec | None = None
         self._state: GlobalState  # set with `_terms`; has the committed metadata of all fragments
         self._is_resuming = False
         self._sessions: dict[int, str] = {}
@@ -228,13 +228,13 @@ class RemoteShards:
         self._tape.warn(text)
         self._send(index, sm.Reject(text))
 
-    def begin(self, terms: Terms, state: GlobalState, *, is_resuming: bool = False) -> None:
+    def begin(self, run_spec: RunSpec, state: GlobalState, *, is_resuming: bool = False) -> None:
         """Assign the fragments. :attr:`checkpoint` must be set. Resuming shards wait for :meth:`serve_resumed`."""
         self._is_resuming = is_resuming
-        self._terms = terms
+        self._run_spec = run_spec
         self._state = state
         for peer in self._peers.values():
-            peer.fragments = fragments_of(peer.index, self._config.syncer_shards, terms.layout.num_fragments)
+            peer.fragments = fragments_of(peer.index, self._config.syncer_shards, run_spec.layout.num_fragments)
             self._assign(peer)
 
     def adopt_restored(self, state: GlobalState) -> tuple[dict[int, ms.Version], list[events.Round]]:
@@ -257,14 +257,14 @@ class RemoteShards:
         self._is_resuming = False
 
     def _assign(self, peer: _Peer) -> None:
-        if self._terms is None or peer.phase != "connected":
+        if self._run_spec is None or peer.phase != "connected":
             return
         committed = {index: self._state.info(index) for index in peer.fragments}
         seed = None
         if self.checkpoint is not None and stored_fragments(self.checkpoint, committed).keys() == committed.keys():
             seed = sm.Seed(read_meta(self.checkpoint)["facts"]["outer_step"], self._tape.size_bytes)
         peer.phase = "restoring"
-        self._send(peer.index, sm.Assign(self._terms.to_dict(), committed, seed, fallback_step(self._directory)))
+        self._send(peer.index, sm.Assign(self._run_spec.to_dict(), committed, seed, fallback_step(self._directory)))
 
     def _replay(self, peer: _Peer, tape_bytes: int | None) -> None:
         merges = [] if tape_bytes is None else read_history(self._directory.tape, tape_bytes).merges
@@ -350,7 +350,7 @@ class RemoteShards:
         ``collect``, the files are also downloaded, so that the coordinator's checkpoint holds the whole model.
         """
         assert self._saving is None
-        is_initial = self._terms is None  # then the coordinator has written the files itself
+        is_initial = self._run_spec is None  # then the coordinator has written the files itself
         fragments = {
             index: RemoteFragment(state.info(index), fragment_path(self.incoming, index) if is_initial else None)
             for index in state.remote

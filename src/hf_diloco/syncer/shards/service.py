@@ -21,7 +21,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
 from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received, SyncerLinks
-from hf_diloco.syncer.admission import Terms
+from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk.fragment_files import fragment_path, read_fragment
 from hf_diloco.syncer.disk.journal import Journal, replay_journal
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -231,7 +231,7 @@ class ShardService:
                 loaded.owner.handle(command)
 
     def _on_assign(self, assign: sm.Assign) -> None:
-        terms = Terms.from_dict(assign.terms)
+        run_spec = RunSpec.from_dict(assign.terms)
         directory = self._storage.directory.path
         checkpoint = self._storage.find(assign)
         if checkpoint is None and assign.seed is None:
@@ -244,7 +244,7 @@ class ShardService:
                 f"{self._index}, which are at step {step:,}. Start the shard with the --shard-dir that it used before, "
                 f"or restore that directory from a backup. {fallback}"
             )
-        check_capacity(terms.layout, terms.config, self._index, None if checkpoint else directory)
+        check_capacity(run_spec.layout, run_spec.config, self._index, None if checkpoint else directory)
         if checkpoint is not None:
             self._load(assign, checkpoint)
         else:
@@ -260,12 +260,12 @@ class ShardService:
             self._load(assign, self._storage.adopt(self._run_id, assign, download.paths))
 
     def _load(self, assign: sm.Assign, checkpoint: ShardCheckpoint) -> None:
-        terms = Terms.from_dict(assign.terms)
-        state = GlobalState(terms.layout, terms.config, owned=sorted(assign.committed))
+        run_spec = RunSpec.from_dict(assign.terms)
+        state = GlobalState(run_spec.layout, run_spec.config, owned=sorted(assign.committed))
         for index, info in checkpoint.fragments.items():
             state.load_fragment(index, read_fragment(fragment_path(checkpoint.path, index), info))
         journal = Journal(self._storage.directory.journal, self, overlap=True)
-        self._loaded = _Loaded(FragmentOwner(state, journal), checkpoint, terms.config)
+        self._loaded = _Loaded(FragmentOwner(state, journal), checkpoint, run_spec.config)
         is_current = all(info.has_value_of(assign.committed[index]) for index, info in checkpoint.fragments.items())
         self._send(sm.Loaded(None if is_current else checkpoint.tape_bytes))
 
