@@ -137,6 +137,11 @@ MOVED_NAMES = {
     "syncer.disk.saved_run.put_newer_aside": "syncer.disk.saved_run.archive_newer_checkpoints",
     "syncer.disk.saved_run.run_of_step": "syncer.disk.saved_run.run_at_step",
     "syncer.disk.saved_run.traces": "syncer.disk.saved_run.read_history",
+    "syncer.roster.Terms": "syncer.admission.RunSpec",
+    "syncer.supply.Supply": "syncer.initialization.InitialModel",
+    "syncer.terms.Terms": "syncer.admission.RunSpec",
+    "syncer.terms.fragments_misfit": "syncer.admission.num_fragments_error",
+    "syncer.terms.undivided_data": "syncer.admission.unsharded_data_warning",
 }
 
 

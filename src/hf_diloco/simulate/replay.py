@@ -16,6 +16,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core.fragments import first_difference
 from hf_diloco.core.merge import token_weight
@@ -66,6 +67,7 @@ class _Learner:
     merged: dict[int, list[tuple[Version, str]]] = field(default_factory=dict)  # its updates, by fragment
 
 
+@renamed(supply="initial_model")
 class Replay:
     """Replays a recording with the given learner processes. ``on_merge`` is called after each verified merge."""
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import hf_diloco
+from hf_diloco._deprecated import renamed
 from hf_diloco.core.data_records import UNLIMITED, DataPlan
 from hf_diloco.core.flow import min_num_fragments
 from hf_diloco.core.fragments import FragmentLayout, first_difference, most_fragments
@@ -17,6 +18,7 @@ from hf_diloco.core.settings import DefaultNumber, SyncerConfig, config_from_dic
 from hf_diloco.errors import ConfigError
 
 
+@renamed(objection="rejection_reason", lengthen="extend")
 @dataclass
 class RunSpec:
     """The settings and model layout, as resolved from the first learner. Every other learner must match them."""

@@ -13,6 +13,7 @@ from functools import partial
 import msgspec
 from torch import Tensor
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.data_ledger import DataState
@@ -48,6 +49,7 @@ from hf_diloco.syncer.updates import Updates
 logger = logging.getLogger(__name__)
 
 
+@renamed(terms="run_spec", supply="initial_model", look_after_checkpoints="poll_checkpoints")
 class Run:
     """Connects the protocol to learners, shards and ledgers. Use it from the syncer's thread.
 

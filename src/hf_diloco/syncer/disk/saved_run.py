@@ -14,7 +14,7 @@ import msgspec
 from torch import Tensor
 
 import hf_diloco
-from hf_diloco._deprecated import moved_attributes
+from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.codec import digest
 from hf_diloco.core.coverage import Coverage
 from hf_diloco.core.data_ledger import DataState
@@ -126,6 +126,7 @@ def save_run(
         return save_checkpoint(directory, facts.outer_step, opened, meta, initial_model.files, unchanged=unchanged)
 
 
+@renamed(terms="run_spec")
 @dataclass(frozen=True)
 class SavedRun:
     """A loaded checkpoint of a run."""
