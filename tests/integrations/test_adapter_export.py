@@ -132,11 +132,14 @@ def test_prompt_tuning_is_rejected(base):
         ModelParameters(adapted(base, config))
 
 
-def test_injected_adapter_is_rejected(base):
-    peft.inject_adapter_in_model(copy.deepcopy(KINDS["lora"]), base)
-    base._hf_peft_config_loaded = True  # as model.add_adapter does, for which transformers wants a later PEFT
-    with pytest.raises(UnsupportedError, match="get_peft_model"):
-        ModelParameters(base)
+def test_added_adapter_is_exported(base, tmp_path, monkeypatch):
+    monkeypatch.setattr("transformers.integrations.peft.MIN_PEFT_VERSION", peft.__version__)  # may be newer than ours
+    base.add_adapter(peft.LoraConfig(task_type=CAUSAL, r=2, target_modules=LINEAR, init_lora_weights=False))
+    values, constants, files = export_inputs(base)
+    assert not constants
+    export_model(values, constants, files, tmp_path / "ours")
+    loaded = LlamaForCausalLM.from_pretrained(tmp_path / "ours")
+    torch.testing.assert_close(loaded.state_dict(), base.state_dict(), rtol=0, atol=0)
 
 
 def test_inactive_adapter_is_not_exported(base):

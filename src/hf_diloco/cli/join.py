@@ -15,6 +15,7 @@ from hf_diloco.cli.signals import on_stop_signal
 from hf_diloco.config import DiLoCoPlugin, split_address
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.commands import plan_launchers, training_command
+from hf_diloco.launcher.config_file import read_config_file
 from hf_diloco.launcher.devices import names_of_gpus
 from hf_diloco.launcher.join import JoinedLearner
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
@@ -44,7 +45,7 @@ def join(
         ),
     ] = None,
     accelerate_config: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Accelerate config file for this learner.")
+        Path | None, options.config_file_option("Accelerate config file for this learner.")
     ] = None,
     nproc_per_learner: Annotated[
         int | None,
@@ -93,7 +94,9 @@ def join(
     command = training_command(options.script_words(script, script_args, module), attach=not no_attach)
     token: dict[str, Any] = {"token_file": str(token_file), "token": None} if token_file else {}
     length: dict[str, Any] = {} if epochs is None else {"epochs": epochs}
-    connection = DiLoCoPlugin(syncer=address, learner_id=learner_id or 0, **token, **length)
+    section = read_config_file(accelerate_config).section if accelerate_config else {}
+    timeout = {name: value for name, value in section.items() if name == "join_timeout_seconds"}
+    connection = DiLoCoPlugin(syncer=address, learner_id=learner_id or 0, **token, **length, **timeout)
     if not (connection.token or connection.token_file):
         raise ConfigError(
             "The auth token is missing. Copy the file `token` from the syncer's run directory to this machine, and "

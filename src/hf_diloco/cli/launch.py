@@ -140,7 +140,8 @@ def launch(
 
     Example: hf-diloco launch --num-learners 2 train.py --learning_rate 1e-4
 
-    A Trainer script needs no changes. Put options before SCRIPT: everything after it is passed to the script.
+    A Trainer script or Accelerate loop needs no changes. Put options before SCRIPT: everything after it is passed to
+    the script.
 
     Ctrl-C or SIGTERM stops the run gracefully and saves the global model. A second Ctrl-C kills the learners. The exit
     code is 0 if the run finished and no learner failed permanently, and 1 otherwise.

@@ -16,6 +16,7 @@ import typer
 from hf_diloco.config import TRANSPORT_VARIABLE, choose_transport
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.launcher.commands import as_flags as as_flags
+from hf_diloco.launcher.config_file import job_defaults, run_settings
 
 Command = Callable[..., None]
 
@@ -52,7 +53,7 @@ ScriptArgs = Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="Ar
 Module = Annotated[bool, typer.Option("--module", "-m", help="Run SCRIPT as a module, like `python -m`.")]
 NoAttach = Annotated[
     bool,
-    typer.Option("--no-attach", help="Do not add DiLoCoCallback to the script's Trainer.", rich_help_panel=LEARNERS),
+    typer.Option("--no-attach", help="Do not attach to the script's Trainer or loop.", rich_help_panel=LEARNERS),
 ]
 Epochs = Annotated[
     float | None,
@@ -108,14 +109,36 @@ MetricsPort = Annotated[
         rich_help_panel=MONITORING,
     ),
 ]
-AccelerateConfig = Annotated[
-    list[Path] | None,
-    typer.Option(
+
+
+def read_job_file(ctx: typer.Context, value: Any) -> Any:
+    """Make the `diloco_config` section of the given config files the defaults of the command's other options."""
+    defaults = job_defaults([Path(path) for path in (value if isinstance(value, list | tuple) else [value]) if path])
+    if ctx.command.name == "launch":  # Run reads the length, because a flag for one kind replaces both kinds
+        defaults = {name: one for name, one in defaults.items() if name not in ("epochs", "total_steps")}
+    elif ctx.command.name not in ("join", "syncer"):
+        defaults = run_settings(defaults)
+    ctx.default_map = defaults
+    return value
+
+
+def config_file_option(text: str) -> Any:
+    """Return the `--accelerate-config` option, which is read before the others."""
+    return typer.Option(
         metavar="FILE",
         exists=True,
         dir_okay=False,
         show_default=False,
-        help="Accelerate config file for the learners. Repeat it to give each learner its own; the last file applies "
+        is_eager=True,
+        callback=read_job_file,
+        help=f"{text} A diloco_config section in it supplies defaults for other options.",
+    )
+
+
+AccelerateConfig = Annotated[
+    list[Path] | None,
+    config_file_option(
+        "Accelerate config file for the learners. Repeat it to give each learner its own; the last file applies "
         "to the remaining learners.",
     ),
 ]

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import typer
 from rich.console import Console
 
-from hf_diloco.cli.options import NETWORK, Advertise, MetricsPort, ReportTo, with_settings
+from hf_diloco.cli.options import NETWORK, Advertise, MetricsPort, ReportTo, config_file_option, with_settings
 from hf_diloco.config import split_address
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.launcher.instructions import advertised_address, is_loopback, join_instructions
@@ -41,6 +41,7 @@ def syncer(
             help="Roll back to the checkpoint of this global step in DIR/checkpoints. Later progress is discarded.",
         ),
     ] = None,
+    accelerate_config: Annotated[Path | None, config_file_option("The job's Accelerate config file.")] = None,
     advertise: Advertise = None,
     report_to: ReportTo = None,
     metrics_port: MetricsPort = None,

@@ -189,6 +189,7 @@ class JoinedLearner:
             **shared_environment([self._launcher]),
             **drain_environment(self._grace_seconds),
             "HF_DILOCO_NUM_SHARDS": str(self._status.num_shards or ""),
+            **self._launcher.settings,
             **{name: value for name, value in os.environ.items() if name.startswith("HF_DILOCO_")},
             "HF_DILOCO_SYNCER": str(self._connection.syncer),
             "HF_DILOCO_LEARNER_ID": str(self._learner_id),

@@ -91,11 +91,12 @@ class LocalRun(Supervisor):
         python = [sys.executable, *self.around(learner_id)]
         self._address = dial_address(environment["HF_DILOCO_SYNCER"])
         connection = {"HF_DILOCO_SYNCER": self._address, "HF_DILOCO_TOKEN_FILE": str(self.directory.token)}
+        settings = {name: value for name, value in launcher.settings.items() if name not in self._environment}
         return Child(
             f"Learner {learner_id}",
             [*python, *launcher.command(self._script)],
             log,
-            self._environment | environment | connection | launcher.environment,
+            self._environment | environment | settings | connection | launcher.environment,
             grace_seconds=self._grace_seconds,
             keeps_alive=self._leashes[:1],
             standby=[*python, "-m", STANDBY, *self._script] if launcher.is_plain else None,

@@ -16,6 +16,7 @@ from hf_diloco.core.settings import SyncerConfig, config_from_dict, minimal_sett
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.launcher.backend import Backend, LaunchPlan
 from hf_diloco.launcher.commands import training_command
+from hf_diloco.launcher.config_file import job_defaults, run_settings
 from hf_diloco.launcher.epochs import store_epochs, stored_epochs
 from hf_diloco.launcher.instructions import advertised_address
 from hf_diloco.launcher.local import LocalBackend
@@ -57,13 +58,14 @@ class Run:
         rollback_to: With `resume`, continue from the checkpoint of this global step and discard later progress.
         backend: A `RayBackend` to train on a Ray cluster. By default, all processes run on this machine.
         accelerate_config: An Accelerate config file, or one per learner. The last applies to the remaining learners.
+            Its `diloco_config` section supplies run settings, and values for the arguments that are None.
         nproc_per_learner: Processes per learner. Defaults to `gpus_per_learner`, the config file's number, or 1.
         gpus_per_learner: GPUs per learner, with one process on each unless `nproc_per_learner` is lower. 0 selects the
             CPU. By default, GPUs are used if there are any.
         max_restarts: Maximum number of consecutive restarts of each learner without a merge in between. Defaults to
             0, or 10 on Ray.
         shutdown_seconds: Time that stopping learners get to send their updates and save before they are killed.
-        attach: Add `DiLoCoCallback` to the script's `Trainer` if it has none.
+        attach: Attach to the script's `Trainer` or Accelerate loop, unless the script joins the run itself.
         env: Additional environment variables for the learners.
         listen: The syncer's address. Use `0.0.0.0:29600` to let other machines join.
         advertise: The host or `host:port` to show in join commands.
@@ -100,6 +102,19 @@ class Run:
         report_to: str | None = None,
         metrics_port: int | None = None,
     ) -> None:
+        config_files = [Path(path) for path in _as_list(accelerate_config)]
+        defaults = job_defaults(config_files)
+        settings = _explicit_settings(config)
+        if epochs is not None or "total_steps" in settings:  # either replaces the file's length
+            defaults = {name: value for name, value in defaults.items() if name not in ("epochs", "total_steps")}
+
+        def option(name: str, value: Any) -> Any:
+            return defaults.get(name) if value is None else value
+
+        run_dir = option("run_dir", run_dir)
+        epochs = option("epochs", epochs)
+        listen = option("listen", listen)
+        advertise = option("advertise", advertise)
         if resume and run_dir is None:
             raise ConfigError("--resume requires the --run-dir of the earlier run.")
         if rollback_to is not None and not resume:
@@ -115,24 +130,24 @@ class Run:
         self._plan = LaunchPlan(
             script=training_command(_as_list(command), attach=attach),
             num_learners=num_learners,
-            config_files=[Path(path) for path in _as_list(accelerate_config)],
-            nproc_per_learner=nproc_per_learner,
-            gpus_per_learner=gpus_per_learner,
-            max_restarts=max_restarts,
+            config_files=config_files,
+            nproc_per_learner=option("nproc_per_learner", nproc_per_learner),
+            gpus_per_learner=option("gpus_per_learner", gpus_per_learner),
+            max_restarts=option("max_restarts", max_restarts),
             grace_seconds=shutdown_seconds,
             listen=listen,
             environment={name: str(value) for name, value in (env or {}).items()},
         )
         self._backend: Backend = backend or LocalBackend()
-        self._settings = _explicit_settings(config)
+        self._settings = run_settings(defaults) | settings
         if epochs is not None and "total_steps" in self._settings:
             raise ConfigError("--epochs and --total-steps both set the length of the run. Pass only one of them.")
         self._epochs = epochs
         self._resume = resume
         self._syncer_options = {
             "advertise": advertise,
-            "report_to": report_to,
-            "metrics_port": metrics_port,
+            "report_to": option("report_to", report_to),
+            "metrics_port": option("metrics_port", metrics_port),
             "rollback_to": rollback_to,
             "extend": (resume and rollback_to is None) or None,
         }

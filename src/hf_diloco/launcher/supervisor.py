@@ -27,7 +27,7 @@ from hf_diloco.monitoring.notices import Notices
 from hf_diloco.processes.child import Child, Leash, meaning
 from hf_diloco.processes.guard import stop_signals
 from hf_diloco.processes.output import LogFollower, size_of
-from hf_diloco.processes.target import ATTACHED
+from hf_diloco.processes.target import ATTACHED, LOOP_ATTACHED
 from hf_diloco.syncer.disk.events import Join
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.tape import read_events
@@ -275,7 +275,7 @@ class Supervisor(abc.ABC):
         for line in re.findall(r"hf-diloco: [^\r\n]*", output):
             if line not in self._runner_messages:
                 self._runner_messages.add(line)
-                self.reporter.message(line, "" if line.startswith(ATTACHED) else "yellow")
+                self.reporter.message(line, "" if line.startswith((ATTACHED, LOOP_ATTACHED)) else "yellow")
         if self.notices.merged:
             self._startup_logs.clear()
 
@@ -401,8 +401,8 @@ class Supervisor(abc.ABC):
         was_stopped = self._num_stop_requests or any(learner.was_stopped for learner in self.learners)
         if self.learners and not status.learners and not has_failures and not was_stopped:
             lines.append(
-                "No learner ever joined the run. The script must call Trainer.train(), or wrap its training loop in "
-                "`with DiLoCo(...) as diloco:`."
+                "No learner ever joined the run. The script must call Trainer.train(), train on a dataloader from "
+                "accelerator.prepare, or wrap its training loop in `with DiLoCo(...) as diloco:`."
             )
         for learner_id, code in result.failed_learners.items():
             lines.append(f"Learner {learner_id} failed: {meaning(code)}. See {self.learners[learner_id].process.log}")

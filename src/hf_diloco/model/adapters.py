@@ -22,13 +22,11 @@ def adapter_name(model: nn.Module) -> str | None:
     """
     peft = sys.modules.get("peft")  # already imported if this is a PEFT model
     if peft is None or not isinstance(model, peft.PeftModel):
-        if getattr(model, "_hf_peft_config_loaded", False):
-            raise UnsupportedError(
-                "Adapters added with model.add_adapter() are not supported. Wrap the model with "
-                "peft.get_peft_model(model, config) instead."
-            )
         return None
-    active = model.active_adapters
+    return _only_adapter(model, model.active_adapters)
+
+
+def _only_adapter(model: Any, active: list[str]) -> str:
     if len(active) != 1:
         raise UnsupportedError(
             f"{len(active)} adapters of this model are active ({', '.join(active) or 'none'}), but a run trains "
@@ -49,20 +47,18 @@ def adapter_file_names(model: nn.Module) -> dict[str, str] | None:
     Raises:
         UnsupportedError: The saved adapter contains computed tensors.
     """
+    if adapter := injected_adapter(model):
+        return {f"base_model.model.{in_file}": name for in_file, name in _file_names(model, adapter).items()}
     adapter = adapter_name(model)
     return None if adapter is None else _file_names(model, adapter)
 
 
 def injected_adapter(model: Any) -> str | None:
-    """Return the active adapter of a Transformers model that received it through ``add_adapter``, or None."""
-    return str(model.active_adapters()[0]) if vars(model).get("_hf_peft_config_loaded") else None
+    """Return the active adapter of a Transformers or diffusers model that called ``add_adapter``, or None."""
+    return _only_adapter(model, list(model.active_adapters())) if vars(model).get("_hf_peft_config_loaded") else None
 
 
-def submodule_adapter_names(model: nn.Module) -> dict[str, str] | None:
-    """Like :func:`adapter_file_names`, and also for ``add_adapter``, which Sentence Transformers uses."""
-    if adapter := injected_adapter(model):
-        return {f"base_model.model.{in_file}": name for in_file, name in _file_names(model, adapter).items()}
-    return adapter_file_names(model)
+submodule_adapter_names = adapter_file_names  # the name in earlier releases
 
 
 def head_names(model: Any) -> list[str]:

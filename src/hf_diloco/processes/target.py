@@ -23,6 +23,7 @@ NO_ATTACH = "--no-attach"
 NUM_RANKS = "HF_DILOCO_NUM_RANKS"  # set if launchers that the program runs must not add ranks
 NOT_ATTACHABLE = 78  # exit code of a program that cannot become a learner (EX_CONFIG); a restart does not help
 ATTACHED = "hf-diloco: attached DiLoCoCallback"  # start of the log line that reports an attached callback
+LOOP_ATTACHED = "hf-diloco: attached to the Accelerate loop"
 
 _EXPECTED = "Pass a Python script, `-m module`, or an installed command such as `trl sft`."
 

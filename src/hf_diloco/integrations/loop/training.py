@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -27,6 +28,7 @@ from hf_diloco.integrations.shared.membership import inner_optimizer
 from hf_diloco.integrations.shared.model_group import ModelGroup
 from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.shared.refusals import is_training_step, reject, reject_loop, say
+from hf_diloco.processes.target import LOOP_ATTACHED
 
 _SET_LENGTH = "Pass --epochs or --total-steps to `hf-diloco launch`, or num_epochs or total_steps to DiLoCoPlugin."
 
@@ -236,7 +238,7 @@ class AttachedTraining:
         what = f"{length.num_epochs:g} epochs" if member.is_by_epochs else f"{self._planned_updates} steps"
         origin = ", as its scheduler implies (--epochs or --total-steps overrides this)" if self._is_inferred else ""
         names = " and ".join(self.model) if isinstance(self.model, ModelGroup) else type(self.model).__name__
-        say(f"attached to the Accelerate loop of {names}. The run has {what}{origin}.")
+        print(f"{LOOP_ATTACHED} of {names}. The run has {what}{origin}.", file=sys.stderr, flush=True)
         if scheduled.total_steps not in (None, self._planned_updates):
             say(
                 f"the scheduler is built for {scheduled.total_steps} steps, but the run takes {self._planned_updates} "

@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 
 from hf_diloco.core.model_notes import ModelPart
-from hf_diloco.model.adapters import injected_adapter, submodule_adapter_names
+from hf_diloco.model.adapters import adapter_file_names, injected_adapter
 
 
 def is_diffusers_model(model: nn.Module) -> bool:
@@ -31,7 +31,7 @@ def save_diffusers_config(model: Any, kind: type, root: Path, part: ModelPart) -
     """
     part = replace(part, is_pretrained=False)
     if adapter := injected_adapter(model):
-        names = submodule_adapter_names(model) or {}
+        names = adapter_file_names(model) or {}
         config = json.dumps(model.peft_config[adapter].to_dict(), default=sorted, sort_keys=True)
         return replace(
             part,

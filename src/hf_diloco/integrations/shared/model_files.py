@@ -20,7 +20,7 @@ from hf_diloco.integrations.shared.diffusers_model import is_diffusers_model, sa
 from hf_diloco.integrations.shared.model_group import ModelGroup
 from hf_diloco.integrations.shared.preprocessors import find_preprocessors
 from hf_diloco.integrations.shared.sentence_model import is_sentence_model, save_without_weights
-from hf_diloco.model.adapters import adapter_name, injected_adapter, submodule_adapter_names
+from hf_diloco.model.adapters import adapter_file_names, adapter_name, injected_adapter
 from hf_diloco.model.parameters import ModelParameters
 
 logger = logging.getLogger(__name__)
@@ -89,7 +89,7 @@ def _save_part(model: nn.Module, root: Path, directory: str, prefix: str) -> Mod
     if is_diffusers_model(model):
         return save_diffusers_config(model, _class(model), root, ModelPart(directory=directory, prefix=prefix))
     _save_config(model, root / directory)
-    return ModelPart(directory=directory, prefix=prefix, adapter_names=submodule_adapter_names(model))
+    return ModelPart(directory=directory, prefix=prefix, adapter_names=adapter_file_names(model))
 
 
 def _save_config(model: Any, directory: Path) -> None:

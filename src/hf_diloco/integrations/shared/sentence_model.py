@@ -12,7 +12,7 @@ from unittest.mock import patch
 from torch import nn
 
 from hf_diloco.core.model_notes import ModelPart
-from hf_diloco.model.adapters import submodule_adapter_names
+from hf_diloco.model.adapters import adapter_file_names
 
 
 def is_sentence_model(model: nn.Module) -> bool:
@@ -43,7 +43,7 @@ def save_without_weights(model: Any, root: Path, save_config: Callable[[Any, Pat
 
     def save_pretrained(name: str, module: nn.Module, path: str, **_: Any) -> None:
         save_config(module, Path(path))
-        record(name, path, adapter_names=submodule_adapter_names(module))
+        record(name, path, adapter_names=adapter_file_names(module))
 
     def save_torch_weights(name: str, path: str, *_: Any, **__: Any) -> None:
         record(name, path, is_pretrained=False)

@@ -87,7 +87,7 @@ class Agent:
                     defaults.setdefault("GLOO_SOCKET_IFNAME", name)  # the host name may resolve to loopback
         node_id = ray.get_runtime_context().get_node_id()
         workspace = Workspace(node_id, self._host, working_directory or Path.cwd(), time.time_ns())
-        self._start(launcher.command(script, options), defaults | environment, working_directory)
+        self._start(launcher.command(script, options), defaults | launcher.settings | environment, working_directory)
         return workspace
 
     def start_shard(self, arguments: list[str], environment: dict[str, str]) -> None:

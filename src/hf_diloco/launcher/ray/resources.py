@@ -10,6 +10,7 @@ from pathlib import Path
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.backend import LaunchPlan
 from hf_diloco.launcher.commands import config_file_of_each, processes_of, read_accelerate_config
+from hf_diloco.launcher.config_file import read_config_file
 from hf_diloco.launcher.ray.options import RayOptions
 
 Resources = Mapping[str, float]
@@ -56,7 +57,7 @@ def _spec(plan: LaunchPlan, backend: RayOptions, config_file: Path | None, has_g
     bundle = {"CPU": (backend.cpus_per_learner or num_processes) // num_nodes or 1.0}
     if plan.gpus_per_learner or (plan.gpus_per_learner is None and has_gpus and not config.use_cpu):
         bundle["GPU"] = (plan.gpus_per_learner or num_processes) // num_nodes
-    text = config_file.read_text(encoding="utf-8") if config_file else None
+    text = read_config_file(config_file).to_text() if config_file else None
     return LearnerSpec(num_nodes=num_nodes, num_processes=num_processes, bundle=bundle, config=text)
 
 

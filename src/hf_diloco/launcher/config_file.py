@@ -1,0 +1,178 @@
+"""Reads Accelerate config files and their ``diloco_config`` section, which Accelerate itself would reject."""
+
+from __future__ import annotations
+
+import atexit
+import dataclasses
+import difflib
+import functools
+import os
+import tempfile
+import types
+import typing
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import yaml
+
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.errors import ConfigError
+
+SECTION = "diloco_config"
+
+_RUN_SETTINGS = {one.name: typing.get_type_hints(SyncerConfig)[one.name] for one in dataclasses.fields(SyncerConfig)}
+_LEARNER_SETTINGS = {
+    **dict.fromkeys(("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds"), float),
+    "distribute_data": bool,
+}
+_OPTIONS = {
+    **dict.fromkeys(("run_dir", "listen", "advertise", "report_to", "token_file", "transport"), str),
+    **dict.fromkeys(("num_learners", "nproc_per_learner", "gpus_per_learner", "max_restarts", "metrics_port"), int),
+    **dict.fromkeys(("epochs", "shutdown_seconds"), float),
+}
+_TYPES = {**_RUN_SETTINGS, **_LEARNER_SETTINGS, **_OPTIONS}
+_ALIASES = {  # names of flags and of DiLoCoPlugin arguments
+    "num_epochs": "epochs",
+    "data_shards": "num_shards",
+    "heartbeat_timeout_seconds": "link_timeout_seconds",
+    "grace_seconds": "shutdown_seconds",
+}
+_BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
+
+
+@dataclass(frozen=True)
+class ConfigFile:
+    """The content of an Accelerate config file.
+
+    Attributes:
+        accelerate: Accelerate's own keys.
+        section: The converted values of ``diloco_config``.
+        is_plain: Whether Accelerate can read the file as it is.
+    """
+
+    accelerate: dict[str, Any] = field(default_factory=dict)
+    section: dict[str, Any] = field(default_factory=dict)
+    is_plain: bool = True
+
+    def to_text(self) -> str:
+        """Return the content as plain YAML."""
+        return yaml.safe_dump({**self.accelerate, **({SECTION: self.section} if self.section else {})})
+
+
+def read_config_file(path: Path) -> ConfigFile:
+    """Read a config file in YAML or JSON, encoded as UTF-8 or UTF-16.
+
+    Raises:
+        ConfigError: The file is unreadable, or its section has an unknown key or an invalid value.
+    """
+    try:
+        content = path.read_bytes()
+        if content.lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"{"):
+            content = content.replace(b"\t", b" ")  # JSON may be indented with tabs, but YAML may not
+        values = yaml.safe_load(content)
+        # The section is read as text: YAML would turn `1e-3` into a string, `010` into 8 and `12:30` into 750.
+        root = yaml.compose(content, yaml.SafeLoader)
+    except (OSError, ValueError, yaml.YAMLError) as error:
+        raise ConfigError(f"--accelerate-config {path} cannot be read: {error}") from error
+    if not isinstance(values, dict):
+        raise ConfigError(f"{path} is not an Accelerate config file. Create one with `accelerate config`.")
+    for key in values.keys() - {SECTION}:
+        if "diloco" in str(key).lower() or difflib.get_close_matches(str(key), [SECTION], cutoff=0.85):
+            raise ConfigError(f"{path} has the unknown key {key!r}. Did you mean {SECTION!r}?")
+        if key in _TYPES:
+            raise ConfigError(f"{path} has {key!r} at the top level. Indent it below `{SECTION}:`.")
+    sections = [node for key, node in root.value if key.value == SECTION]
+    values.pop(SECTION, None)
+    lacks_type = values.get("distributed_type") is False or bool(sections and not values)  # False: an unquoted NO
+    values |= {"distributed_type": "NO"} if lacks_type else {}
+    return ConfigFile(values, _read_section(path, sections), content[:1].isascii() and not (sections or lacks_type))
+
+
+def job_defaults(paths: Sequence[Path]) -> dict[str, Any]:
+    """Return the run settings and command options in the files of a run's learners.
+
+    Raises:
+        ConfigError: A file is invalid, or two files disagree.
+    """
+    found: dict[str, Any] = {}
+    for path in paths:
+        for name, value in read_config_file(path).section.items():
+            if name not in _LEARNER_SETTINGS and found.setdefault(name, value) != value:
+                raise ConfigError(
+                    f"{path} sets {name} to {value}, but an earlier config file sets it to {found[name]}. It applies "
+                    "to the whole run, so set it in one file."
+                )
+    return found
+
+
+def run_settings(defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of `SyncerConfig` among the result of `job_defaults`."""
+    return {name: value for name, value in defaults.items() if name in _RUN_SETTINGS}
+
+
+def learner_settings(path: Path | None) -> dict[str, str]:
+    """Return the learner settings in a config file, as environment variables."""
+    section = read_config_file(path).section if path else {}
+    return {f"HF_DILOCO_{name.upper()}": str(section[name]) for name in section.keys() & _LEARNER_SETTINGS.keys()}
+
+
+def file_for_accelerate(path: Path) -> Path:
+    """Return a file with only Accelerate's keys. A temporary copy lasts as long as this process."""
+    config = read_config_file(path)
+    if config.is_plain:
+        return path
+    text = yaml.safe_dump(config.accelerate)
+    copy = _temporary_file(text)
+    if not copy.exists():  # cleaned up during a long run
+        _temporary_file.cache_clear()
+    return _temporary_file(text)
+
+
+@functools.cache
+def _temporary_file(text: str) -> Path:
+    descriptor, name = tempfile.mkstemp(prefix="hf-diloco-", suffix=".yaml")
+    with os.fdopen(descriptor, "w", encoding="utf-8") as file:
+        file.write(text)
+    atexit.register(Path(name).unlink, missing_ok=True)
+    return Path(name)
+
+
+def _read_section(path: Path, sections: Iterable[yaml.Node]) -> dict[str, Any]:
+    values: dict[str, Any] = {}
+    for section in sections:
+        if not isinstance(section, yaml.MappingNode) and not _is_null(section):
+            raise ConfigError(f"{SECTION} in {path} must hold indented lines of the form `name: value`.")
+        for key, node in [] if _is_null(section) else section.value:
+            where = f"{path}, line {key.start_mark.line + 1}"
+            name = str(key.value).strip().lstrip("-").replace("-", "_")
+            name = _ALIASES.get(name, name)
+            if name not in _TYPES:
+                (nearest,) = difflib.get_close_matches(name.lower(), [*_TYPES, *_ALIASES], n=1, cutoff=0)
+                raise ConfigError(f"{where}: {SECTION} has no setting {key.value!r}. Did you mean {nearest!r}?")
+            if name in values:
+                raise ConfigError(f"{where}: {name} is set twice. Keep one of the values.")
+            values[name] = None if _is_null(node) else _convert(node, _TYPES[name], f"{where}: {name}")
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _is_null(node: yaml.Node) -> bool:
+    return isinstance(node, yaml.ScalarNode) and (node.tag.endswith(":null") or node.value.strip() in ("", "None"))
+
+
+def _convert(node: yaml.Node, annotation: Any, what: str) -> Any:
+    kind = typing.get_args(annotation)[0] if isinstance(annotation, types.UnionType) else annotation
+    expected = {int: "a whole number", float: "a number", bool: "true or false", str: "text"}[kind]
+    if not isinstance(node, yaml.ScalarNode):
+        raise ConfigError(f"{what} must be {expected}, not a list or mapping.")
+    text = node.value.strip()
+    try:
+        if kind is bool:
+            return _BOOLEANS[text.lower()]
+        if kind is int:
+            return msgspec.convert(float(text), int, strict=False)
+        return os.path.expanduser(text) if kind is str else float(text)
+    except (KeyError, ValueError, msgspec.ValidationError):
+        raise ConfigError(f"{what} must be {expected}, not {node.value!r}.") from None
