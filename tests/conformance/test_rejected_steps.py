@@ -1,0 +1,47 @@
+"""Steps that the syncer rejects are no progress."""
+
+import math
+
+import pytest
+from children import wait_until
+from observed_script import BATCH_SIZE, Observer, adapter, make_trainer
+from transformers import TrainerCallback
+from two_ways import intended, under_learners
+
+from hf_diloco.syncer.disk.tape import read_tape
+
+pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")]
+
+SIZE = 64
+
+
+def one_learner_diverges(worker):
+    class Diverge(TrainerCallback):
+        """Learner 1 starts after the first step of learner 0, which then waits until an update has been rejected."""
+
+        def on_pre_optimizer_step(self, args, state, control, model=None, **kwargs):
+            if worker.index == 1:
+                worker.wait("stepped")
+                for parameter in model.parameters():
+                    parameter.grad.fill_(math.nan)
+
+        def on_step_end(self, args, state, control, **kwargs):
+            if worker.index == 0 and state.global_step == 1:
+                cursor = adapter(trainer).member.learner.data.cursor
+                wait_until(lambda: cursor._request is None, "the lease")  # a later one could count unjudged steps
+                worker.signal("stepped")
+                tape = worker.path / "run" / "tape.jsonl"
+                wait_until(lambda: any(line["kind"] == "refusal" for line in read_tape(tape)), "a rejected update")
+
+    observer = Observer()
+    trainer = make_trainer(worker, observer, Diverge(), size=SIZE, num_train_epochs=1)
+    worker.attach(trainer)
+    trainer.train()
+    return [epoch for epoch, _ in observer.record["rates"]]
+
+
+def test_rejected_steps_do_not_advance_the_epoch(tmp_path):
+    epochs = under_learners(tmp_path, one_learner_diverges)[0]
+    intended("Repeated examples")
+    assert all(epoch <= step * BATCH_SIZE / SIZE for step, epoch in enumerate(epochs, 1))
+    assert epochs[-1] == 1
