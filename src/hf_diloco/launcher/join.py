@@ -18,6 +18,7 @@ from pathlib import Path
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import DiLoCoError, JoinError, SyncerUnreachableError
 from hf_diloco.launcher.commands import Launcher, describe_devices, drain_environment, shared_environment
+from hf_diloco.launcher.config_file import learner_settings
 from hf_diloco.launcher.reporter import Reporter
 from hf_diloco.launcher.worker import POLL_SECONDS, Worker, stop_workers
 from hf_diloco.links.port.inquiry import ask, request_learner_id
@@ -189,7 +190,7 @@ class JoinedLearner:
             **shared_environment([self._launcher]),
             **drain_environment(self._grace_seconds),
             "HF_DILOCO_NUM_SHARDS": str(self._status.num_shards or ""),
-            **self._launcher.settings,
+            **learner_settings(self._launcher.config_file),
             **{name: value for name, value in os.environ.items() if name.startswith("HF_DILOCO_")},
             "HF_DILOCO_SYNCER": str(self._connection.syncer),
             "HF_DILOCO_LEARNER_ID": str(self._learner_id),

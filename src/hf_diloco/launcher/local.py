@@ -20,6 +20,7 @@ from hf_diloco.launcher.commands import (
     shared_environment,
     syncer_environment,
 )
+from hf_diloco.launcher.config_file import learner_settings
 from hf_diloco.launcher.devices import names_of_gpus
 from hf_diloco.launcher.epochs import epochs_option
 from hf_diloco.launcher.instructions import dial_address, join_command
@@ -91,7 +92,8 @@ class LocalRun(Supervisor):
         python = [sys.executable, *self.around(learner_id)]
         self._address = dial_address(environment["HF_DILOCO_SYNCER"])
         connection = {"HF_DILOCO_SYNCER": self._address, "HF_DILOCO_TOKEN_FILE": str(self.directory.token)}
-        settings = {name: value for name, value in launcher.settings.items() if name not in self._environment}
+        in_file = learner_settings(launcher.config_file)
+        settings = {name: value for name, value in in_file.items() if name not in self._environment}
         return Child(
             f"Learner {learner_id}",
             [*python, *launcher.command(self._script)],

@@ -14,6 +14,7 @@ import psutil
 import ray
 
 from hf_diloco.launcher.commands import Launcher, clean_environment, read_accelerate_config, syncer_environment
+from hf_diloco.launcher.config_file import learner_settings
 from hf_diloco.launcher.ray.outputs import Workspace
 from hf_diloco.launcher.ray.resources import LearnerSpec
 from hf_diloco.processes.child import Child
@@ -87,7 +88,8 @@ class Agent:
                     defaults.setdefault("GLOO_SOCKET_IFNAME", name)  # the host name may resolve to loopback
         node_id = ray.get_runtime_context().get_node_id()
         workspace = Workspace(node_id, self._host, working_directory or Path.cwd(), time.time_ns())
-        self._start(launcher.command(script, options), defaults | launcher.settings | environment, working_directory)
+        defaults |= learner_settings(config_file)
+        self._start(launcher.command(script, options), defaults | environment, working_directory)
         return workspace
 
     def start_shard(self, arguments: list[str], environment: dict[str, str]) -> None:
