@@ -185,13 +185,13 @@ def details(timeline: Timeline) -> list[Figure]:
     time = _TimeAxis(timeline)
     at = _merges(timeline, "at")
     tokens = _small_figure("Tokens", time)
-    for name, color in (("merged", _TEAL), ("under_way", _STATES["recovering"][1]), ("lost", _STATES["dead"][1])):
+    for name, color in (("merged", _TEAL), ("pending", _STATES["recovering"][1]), ("lost", _STATES["dead"][1])):
         values = [getattr(merge.tokens, name) for merge in timeline.merges]
         _line(
             tokens,
             time,
             time.mean(at, values),
-            name.replace("under_way", "pending"),
+            name,
             color,
             width=0,
             stackgroup="all",
