@@ -6,7 +6,7 @@ RUN := $(BIN)/python -m
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: venv demo test test-all test-scripts test-benchmarks test-gpu test-emulated test-ray test-installs test-slurm wheel docs lint clean
+.PHONY: venv demo test test-all test-scripts test-frameworks test-benchmarks test-gpu test-emulated test-ray test-installs test-slurm wheel docs lint clean
 
 venv: $(STAMP)
 
@@ -31,6 +31,9 @@ test-all: $(STAMP)  ## what is too long for `make test`
 test-scripts: $(STAMP)  ## seven kinds of unedited scripts with Hub models, each with a killed learner
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
 	$(RUN) pytest -rP --show-capture=stdout tests/dropin/all_scripts.py
+
+test-frameworks: $(STAMP)  ## install LLaMA-Factory, ms-swift and Axolotl, and train with each; needs a Hub tokenizer
+	$(RUN) pytest -rP --show-capture=stdout tests/frameworks/check_frameworks.py
 
 test-benchmarks: $(STAMP)  ## run the benchmarks at a small size; needs root and a Hub model
 	$(RUN) pytest -n 2 --dist worksteal tests/slow_benchmarks.py tests/test_benchmarks.py

@@ -32,6 +32,7 @@ nav:
   - Guides:
       - trainer.md
       - accelerate.md
+      - frameworks.md
       - data.md
       - launch.md
       - recovery.md

@@ -94,17 +94,17 @@ def test_stop_reaches_a_child_that_is_still_loading(start):
 
 
 @pytest.mark.parametrize(
-    ("failure", "is_external"),
+    ("failure", "code", "is_external"),
     [
-        ("raise ValueError('cannot connect these layers')", False),
-        ("raise OSError('no such model') from ConnectionResetError()", True),
-        ("import os; lifecycle.report(lifecycle.Kind.TRAINING); os.kill(os.getpid(), 9)", True),
+        ("raise ValueError('cannot connect these layers')", 1, False),
+        ("raise OSError('no such model') from ConnectionResetError()", 1, True),
+        ("import os; lifecycle.report(lifecycle.Kind.TRAINING); os.kill(os.getpid(), 9)", 137, True),
     ],
 )
-def test_failure_is_classified_by_type(start, failure, is_external):
+def test_failure_is_classified_by_type(start, failure, code, is_external):
     learner = start(PARENT, f"from hf_diloco.processes import lifecycle\n{failure}")
     assert learner.wait(60)
-    assert learner.poll() != 0
+    assert learner.poll() == code
     assert learner.failed_externally() == is_external
 
 

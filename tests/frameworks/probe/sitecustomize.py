@@ -1,0 +1,31 @@
+"""Records the tokens that each learner process trains on, without any change to the framework.
+
+A process that has trained ten batches waits while the file `pause` exists.
+"""
+
+import itertools
+import json
+import os
+import time
+from pathlib import Path
+
+
+def install(nn):
+    directory, numbers = Path(os.environ["PROBE_DIRECTORY"]), itertools.count()
+
+    def record(module, arguments):
+        if isinstance(module, nn.Embedding) and module.training:
+            with (directory / f"seen-{os.environ['HF_DILOCO_LEARNER_ID']}-{os.getpid()}").open("a") as file:
+                print(json.dumps(arguments[0].tolist()), file=file)
+            may_pause = next(numbers) >= 10
+            time.sleep(0.1)  # the duration of a step
+            while may_pause and (directory / "pause").exists():
+                time.sleep(0.1)
+
+    nn.modules.module.register_module_forward_pre_hook(record)
+
+
+if "HF_DILOCO_LEARNER_ID" in os.environ:
+    from hf_diloco.integrations.autoattach.imports import when_imported
+
+    when_imported("torch.nn", install)
