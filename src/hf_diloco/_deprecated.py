@@ -42,7 +42,7 @@ MOVED_MODULES: dict[str, list[str]] = {
     "integrations.directories": ["integrations.trainer.directories"],
     "integrations.distribution": ["integrations.shared.distribution"],
     "integrations.loop_data": ["integrations.loop.data"],
-    "integrations.membership": ["integrations.shared.membership"],
+    "integrations.membership": ["integrations.shared.membership", "data.samplers"],
     "integrations.model_files": ["integrations.shared.model_files"],
     "integrations.outputs": ["integrations.trainer.outputs"],
     "integrations.preprocessors": ["integrations.shared.preprocessors"],

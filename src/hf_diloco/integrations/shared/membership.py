@@ -399,17 +399,6 @@ def inner_optimizer(optimizer: Any) -> Any:
     return optimizer.optimizer if isinstance(optimizer, AcceleratedOptimizer) else optimizer
 
 
-def reseed(dataloader: Any, seed: int) -> None:
-    """Give a dataloader's sampler this learner's own seed, before the first batch. A stream keeps its order."""
-    while dataloader is not None:  # descends through the batch samplers to the sampler
-        batches = getattr(dataloader, "batch_sampler", None)
-        dataloader = getattr(dataloader, "sampler", None) if batches is None else batches
-        if hasattr(dataloader, "initial_seed"):  # Accelerate's sampler, which is reseeded for each epoch
-            dataloader.initial_seed = seed
-        elif hasattr(dataloader, "generator"):  # None would be the global generator
-            dataloader.generator = torch.Generator().manual_seed(seed)
-
-
 def _forget_broken_state(optimizer: Any) -> None:
     """Drop optimizer state that is not finite, because it would break the model again."""
     state = getattr(optimizer, "state", {})

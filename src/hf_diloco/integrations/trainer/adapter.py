@@ -14,9 +14,10 @@ from transformers.trainer_callback import DefaultFlowCallback
 from transformers.trainer_utils import IntervalStrategy, SaveStrategy, SchedulerType
 
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.samplers import reseed
 from hf_diloco.data.sharding import data_seed
 from hf_diloco.errors import DiLoCoWarning
-from hf_diloco.integrations.shared.membership import Membership, reseed
+from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
 from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_all
