@@ -26,13 +26,13 @@ def normal(num_values, seed=0, scale=1.0):
 
 
 def largest_of_block(values):
-    """The largest magnitude of each value's block of 128, fp64."""
+    """Return the largest magnitude in each value's block of 128, in fp64."""
     padded = torch.nn.functional.pad(values.abs().double(), (0, -len(values) % 128)).view(-1, 128)
     return padded.amax(dim=1, keepdim=True).expand(-1, 128).reshape(-1)[: len(values)]
 
 
 def largest_error(values, wire_format):
-    """What rounding may change each value by; 2^-126 for what fp32 or bf16 denormals cannot hold."""
+    """Return the bound on each value's rounding error. 2^-126 covers denormals."""
     if wire_format == "fp32":
         return torch.zeros(len(values), dtype=torch.float64)
     if wire_format == "bf16":
@@ -42,14 +42,14 @@ def largest_error(values, wire_format):
         return largest + 2.0**-126
     if wire_format == "int8":  # half a step; the step itself is rounded to 8 bits
         return largest / 254 * (1 + 2**-7) + 2.0**-126
-    scale = largest * (1 + 2**-8)  # int4: half way to the next level, which is at most a third of the value away
+    scale = largest * (1 + 2**-8)  # int4: half the gap to the next level, at most a third of the value
     return torch.maximum(values.abs().double() / 3 * (1 + 2**-7), scale * 2**-7) + largest * 2**-8 + 2.0**-126
 
 
 @pytest.mark.parametrize("wire_format", WIRE_FORMATS)
 @settings(deadline=None)
 @given(values=VALUES)
-def test_any_finite_value_is_decoded_finite_and_near(wire_format, values):
+def test_finite_values_round_trip_within_bounds(wire_format, values):
     tensor = torch.tensor(values, dtype=torch.float32)
     got = roundtrip(tensor, wire_format)
     assert got.dtype == torch.float32
@@ -75,7 +75,7 @@ def test_shapes_and_sizes(wire_format, shape):
 @pytest.mark.parametrize(
     ("wire_format", "bits"), [("fp32", 32), ("bf16", 16), ("int8", 8.125), ("int4", 4.125), ("int2", 2.25)]
 )
-def test_bits_a_value(wire_format, bits):
+def test_bits_per_value(wire_format, bits):
     assert encoded_size(128_000, wire_format) * 8 == 128_000 * bits
     assert encoded_size(0, wire_format) == 0
 
@@ -122,7 +122,7 @@ def test_zeros_are_zero_bytes(wire_format):
     assert not encode(torch.zeros(300), wire_format).any()
 
 
-def test_int2_is_as_accurate_as_the_best_fixed_quantizer_of_normal_values():
+def test_int2_matches_the_optimal_fixed_quantizer():
     values = normal(128 * 1000)
     assert (roundtrip(values, "int2") - values).square().mean() < 0.1175  # Lloyd-Max with four levels
 
@@ -142,7 +142,7 @@ def test_int2_does_not_spread_an_outlier_over_its_block():
 
 
 @pytest.mark.parametrize("power", [0, 1, 3, 9])
-def test_the_int2_error_is_shorter_than_the_block_for_light_and_heavy_tails(power):
+def test_int2_error_is_shorter_than_the_block(power):
     blocks = normal(128 * 500).view(-1, 128) ** power
     assert ((roundtrip(blocks, "int2") - blocks).norm(dim=1) < 0.7 * blocks.norm(dim=1)).all()
 
@@ -154,7 +154,7 @@ def test_the_largest_values_stay_finite():
 
 
 @pytest.mark.parametrize("wire_format", ["int8", "int4", "int2"])
-def test_blocks_do_not_disturb_each_other(wire_format):
+def test_blocks_are_independent(wire_format):
     small, large = normal(128, 1, 1e-12), normal(128, 2, 1e12)
     got = roundtrip(torch.cat([small, large]), wire_format)
     assert torch.equal(got, torch.cat([roundtrip(small, wire_format), roundtrip(large, wire_format)]))
@@ -162,13 +162,13 @@ def test_blocks_do_not_disturb_each_other(wire_format):
 
 @pytest.mark.parametrize("wire_format", WIRE_FORMATS)
 @pytest.mark.parametrize("num_values", [1000, 131072 * 2 + 5])
-def test_encoding_again_changes_nothing(wire_format, num_values):
+def test_encoding_is_idempotent(wire_format, num_values):
     once = roundtrip(normal(num_values), wire_format)
     assert torch.equal(roundtrip(once, wire_format), once)
 
 
 @pytest.mark.parametrize("wire_format", WIRE_FORMATS)
-def test_what_rounding_loses_comes_with_the_next_publication(wire_format):
+def test_rounding_error_is_fed_back(wire_format):
     value, published = normal(1000, 0), torch.zeros(1000)
     for _ in range(25):
         published += roundtrip(value - published, wire_format)
@@ -176,7 +176,7 @@ def test_what_rounding_loses_comes_with_the_next_publication(wire_format):
 
 
 @pytest.mark.parametrize("wire_format", WIRE_FORMATS)
-def test_the_published_value_follows_a_moving_one(wire_format):
+def test_rounding_errors_do_not_accumulate(wire_format):
     value, published = torch.zeros(1000), torch.zeros(1000)
     for step in range(100):
         value += normal(1000, step, 0.01)
@@ -184,13 +184,13 @@ def test_the_published_value_follows_a_moving_one(wire_format):
         allowed = largest_error(difference, wire_format) + 1e-7 * value.abs().amax().item()
         published += roundtrip(difference, wire_format)
         assert ((value - published).abs().double() <= allowed).all()
-    assert (value - published).abs().max() < 0.05  # one rounding, not a sum of a hundred
+    assert (value - published).abs().max() < 0.05  # one rounding error, not the sum of a hundred
     assert value.norm() > 2
 
 
 @pytest.mark.parametrize("wire_format", WIRE_FORMATS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
-def test_the_input_is_neither_changed_nor_shared(wire_format, dtype):
+def test_input_is_not_modified_or_aliased(wire_format, dtype):
     tensor = normal(1000).to(dtype)
     before = tensor.clone()
     data = encode(tensor, wire_format)
@@ -217,7 +217,7 @@ def test_memory_layout_and_autograd_do_not_matter(wire_format):
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("where", [0, 200, 131072 + 3])
-def test_nan_and_infinity_are_never_made_finite(bad, where):
+def test_non_finite_values_are_preserved_or_rejected(bad, where):
     tensor = normal(131072 + 10)
     tensor[where] = bad
     for wire_format in ("fp32", "bf16"):
@@ -228,7 +228,7 @@ def test_nan_and_infinity_are_never_made_finite(bad, where):
             encode(tensor, wire_format)
 
 
-def test_infinity_beside_a_value_beyond_bf16():
+def test_bf16_clamps_large_values_but_not_infinity():
     got = roundtrip(torch.tensor([math.inf, FP32_MAX, -FP32_MAX, -math.inf, 1.0]), "bf16")
     largest = torch.finfo(torch.bfloat16).max
     assert got.tolist() == [math.inf, largest, -largest, -math.inf, 1.0]
@@ -236,7 +236,7 @@ def test_infinity_beside_a_value_beyond_bf16():
 
 @pytest.mark.parametrize("wire_format", WIRE_FORMATS)
 @pytest.mark.parametrize("change", [-1, 1])
-def test_a_wrong_length_is_refused(wire_format, change):
+def test_wrong_length_is_rejected(wire_format, change):
     size = encoded_size(300, wire_format)
     with pytest.raises(
         MessageError, match=rf"300 values in {wire_format} are {size} bytes, got shape \({size + change},\)"
@@ -244,7 +244,7 @@ def test_a_wrong_length_is_refused(wire_format, change):
         decode(torch.zeros(size + change, dtype=torch.uint8), wire_format, (3, 100))
 
 
-def test_wrong_data_and_formats_are_refused():
+def test_invalid_data_and_formats_are_rejected():
     with pytest.raises(MessageError, match=r"1 values in fp32 are 4 bytes, got shape \(4,\) of torch.float32"):
         decode(torch.zeros(4), "fp32", (1,))
     with pytest.raises(MessageError, match=r"got shape \(2, 2\) of torch.uint8"):
@@ -258,14 +258,14 @@ def test_wrong_data_and_formats_are_refused():
 
 @pytest.mark.parametrize("wire_format", ["int8", "int4", "int2"])
 @pytest.mark.parametrize("scale", [math.nan, math.inf, -1.0])
-def test_a_scale_that_no_encoder_makes_is_refused(wire_format, scale):
+def test_invalid_scale_is_rejected(wire_format, scale):
     data = encode(torch.ones(128), wire_format)
     data[:2] = torch.tensor([scale], dtype=torch.bfloat16).view(torch.uint8)
     with pytest.raises(MessageError, match="a block's scale is negative, NaN, or above"):
         decode(data, wire_format, (128,))
 
 
-def test_the_bytes_are_pinned():
+def test_encoded_bytes_are_stable():
     # Syncer and learner may run different releases: these bytes must not change without a new format name.
     tensor = torch.tensor([1.0, -0.5, 0.3, 0.0, -1.0, 0.01])
     assert encode(tensor, "bf16").tolist() == [128, 63, 0, 191, 154, 62, 0, 0, 128, 191, 36, 60]

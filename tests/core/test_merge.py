@@ -28,7 +28,7 @@ def updates(seed, num_updates, shape=(5, 7)):
 
 
 def reference_rda(tensors, weights):
-    """The equation, in fp64, two passes; row by row."""
+    """Compute the RDA equation directly, row by row in fp64."""
     if tensors[0].dim() > 1:
         return torch.stack([reference_rda(rows, weights) for rows in zip(*tensors, strict=True)])
     wide = [tensor.double() for tensor in tensors]
@@ -44,7 +44,7 @@ def assert_near(got, expected, tolerance=2e-6):
 
 @settings(deadline=None)
 @given(SEEDS, WEIGHTS)
-def test_both_averages_follow_their_equations(seed, weights):
+def test_averages_match_their_equations(seed, weights):
     tensors = updates(seed, len(weights))
     assert_near(radial_directional_average(tensors, weights), reference_rda(tensors, weights))
     plain = sum(w * t.double() for w, t in zip(weights, tensors, strict=True)) / sum(weights)
@@ -69,7 +69,7 @@ def test_equal_updates_merge_to_themselves(seed, weights):
 
 @settings(deadline=None)
 @given(SEEDS, st.floats(1e-3, 1e12))
-def test_one_update_merges_to_itself_bit_for_bit(seed, weight):
+def test_single_update_is_unchanged(seed, weight):
     (update,) = updates(seed, 1)
     assert torch.equal(weighted_average([update], [weight]), update)
     assert torch.equal(radial_directional_average([update], [weight]), update)
@@ -103,14 +103,14 @@ def test_the_norm_of_a_large_tensor_is_exact():
     assert merged.double().norm() == pytest.approx(update.double().norm().item() * 2.5 / 3, rel=1e-6)
 
 
-def test_directions_that_cancel_leave_nothing():
+def test_cancelling_directions_give_zero():
     (update,) = updates(0, 1, (1000,))
     for factors, weights in (([1, -3], [1.0, 1.0]), ([1, 1, -2, -3], [0.1, 0.2, 0.2, 0.1])):
         merged = radial_directional_average([factor * update for factor in factors], weights)
         assert torch.equal(merged, torch.zeros(1000))
 
 
-def test_an_update_without_norm_has_no_direction_but_weight():
+def test_zero_update_counts_only_as_weight():
     (update,) = updates(0, 1)
     assert_near(radial_directional_average([torch.zeros(5, 7), update], [3.0, 1.0]), update / 4)
     assert torch.equal(radial_directional_average([torch.zeros(3), torch.zeros(3)], [1.0, 2.0]), torch.zeros(3))
@@ -151,7 +151,7 @@ def test_inputs_are_not_changed():
         ([torch.tensor([1.0, -math.inf])], [1.0], "NaN or infinity"),
     ],
 )
-def test_wrong_arguments(average, tensors, weights, message):
+def test_invalid_arguments(average, tensors, weights, message):
     with pytest.raises(ValueError, match=message):
         average(tensors, weights)
 
@@ -159,7 +159,7 @@ def test_wrong_arguments(average, tensors, weights, message):
 def test_pseudogradient():
     assert torch.equal(pseudogradient(torch.tensor([3.0, 1.0]), torch.tensor([1.0, 2.0])), torch.tensor([2.0, -1.0]))
     low = pseudogradient(torch.tensor(1.0 + 2**-20), torch.tensor(1.0, dtype=torch.bfloat16))
-    assert low == 2**-20  # taken in fp32
+    assert low == 2**-20  # computed in fp32
     with pytest.raises(ValueError, match=r"global value of shape \(2,\), local value of shape \(1,\)"):
         pseudogradient(torch.ones(2), torch.ones(1))
 
@@ -193,7 +193,7 @@ def merged(flat_updates, weights, merge="rda", fragment=FRAGMENT):
 
 @settings(deadline=None)
 @given(SEEDS, WEIGHTS)
-def test_the_accumulator_equals_the_functions_slice_by_slice(seed, weights):
+def test_accumulator_matches_per_slice_functions(seed, weights):
     flat = updates(seed, len(weights), (FRAGMENT.num_parameters,))
     got, plain = merged(flat, weights), merged(flat, weights, "average")
     for piece in FRAGMENT.slices:
@@ -205,7 +205,7 @@ def test_the_accumulator_equals_the_functions_slice_by_slice(seed, weights):
 
 @settings(deadline=None)
 @given(SEEDS, WEIGHTS, st.randoms(use_true_random=False))
-def test_the_order_of_arrival_changes_rounding_only(seed, weights, rng):
+def test_arrival_order_affects_only_rounding(seed, weights, rng):
     generator = torch.Generator().manual_seed(seed)
     common = torch.randn(FRAGMENT.num_parameters, generator=generator)
     flat = [common + torch.randn(common.shape, generator=generator) for _ in weights]
@@ -233,7 +233,7 @@ def test_fragments_larger_than_a_slab():
     )
 
 
-def test_the_accumulator_counts_updates_with_weight():
+def test_accumulator_counts_weighted_updates():
     flat = updates(0, 2, (FRAGMENT.num_parameters,))
     accumulator = MergeAccumulator(FRAGMENT, "rda")
     add(accumulator, flat[0], 2.0)
@@ -254,7 +254,7 @@ def test_updates_are_neither_kept_nor_changed():
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
 @pytest.mark.parametrize("name", ["a", "embed"])
-def test_a_refused_update_leaves_no_trace(name, bad):
+def test_rejected_update_changes_nothing(name, bad):
     good, poisoned = updates(0, 2, (FRAGMENT.num_parameters,))
     poisoned[next(piece.offset for piece in FRAGMENT.slices if piece.name == name)] = bad
     accumulator = MergeAccumulator(FRAGMENT, "rda")
@@ -265,7 +265,7 @@ def test_a_refused_update_leaves_no_trace(name, bad):
     assert accumulator.num_updates == 1
 
 
-def test_wrong_use_of_the_accumulator():
+def test_accumulator_errors():
     with pytest.raises(
         ValueError, match="merge must be one of auto, orthogonal, rda, rda-per-tensor, average, got 'median'"
     ):
@@ -282,7 +282,7 @@ def test_wrong_use_of_the_accumulator():
 
 @pytest.mark.parametrize("rule", ["rda", "rda-per-tensor", "average"])
 @pytest.mark.parametrize("scales", [(1, 1, 1), (1e-20, 1e15, 0)], ids=["usual", "fp64 factors"])
-def test_adding_in_place_gives_the_same_bits(rule, scales):
+def test_in_place_add_is_bitwise_identical(rule, scales):
     (fragment,) = FragmentLayout.build({"weight": (5, 7)}, 1).fragments
     copying, overwriting = MergeAccumulator(fragment, rule), MergeAccumulator(fragment, rule)
     for update, scale, weight in zip(updates(0, 3), scales, (1.0, 2.0, 3.0), strict=True):

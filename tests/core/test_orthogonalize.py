@@ -32,7 +32,7 @@ def by_svd(matrix, rank=None):
 
 @pytest.mark.parametrize("shape", [(32, 100), (8, 768), (2, 64), (70, 90), (33, 64), (96, 4096)])
 @pytest.mark.parametrize("scale", [1e-9, 1.0, 1e12])
-def test_each_block_becomes_its_polar_factor_with_the_same_norm(shape, scale):
+def test_blocks_become_scaled_polar_factors(shape, scale):
     matrix = random(*shape) * torch.linspace(1, 4, shape[0])[:, None]
     expected = torch.cat([by_svd(block) for block in matrix.split(32)])
     assert torch.allclose(orthogonalized(matrix * scale) / scale, expected, atol=1e-3)
@@ -69,14 +69,14 @@ def test_zero_and_extreme_updates_are_unchanged(scale):
 
 @pytest.mark.parametrize("wire_format", WIRE_FORMATS)
 @pytest.mark.parametrize("rank", [1, 3])
-def test_rounding_noise_of_a_low_rank_update_is_not_amplified(wire_format, rank):
+def test_rounding_noise_is_not_amplified(wire_format, rank):
     exact = random(32, rank) @ random(rank, 1024)
     sent = decode(encode(exact, wire_format), wire_format, exact.shape)
     error = orthogonalized(sent, wire_format=wire_format) - by_svd(exact, rank)
     assert error.norm() <= 1.1 * (sent - exact).norm() + 1e-5 * exact.norm()
 
 
-def test_the_result_does_not_depend_on_the_number_of_threads():
+def test_result_is_independent_of_thread_count():
     before, results = torch.get_num_threads(), []
     try:
         for num_threads in (1, 3):

@@ -14,7 +14,7 @@ def tensors(seed):
     return {"a": torch.randn(3, 4, generator=generator), "b": torch.randn((), generator=generator)}
 
 
-def hand_written_step(values, momentum_buffers, gradients, lr, momentum, nesterov):
+def reference_step(values, momentum_buffers, gradients, lr, momentum, nesterov):
     for name, gradient in gradients.items():
         buffer = momentum * momentum_buffers.get(name, torch.zeros_like(gradient)) + gradient
         momentum_buffers[name] = buffer
@@ -23,14 +23,14 @@ def hand_written_step(values, momentum_buffers, gradients, lr, momentum, nestero
 
 @settings(max_examples=30)
 @given(st.integers(0, 2**31), st.floats(0.01, 2), st.floats(0, 0.99), st.booleans())
-def test_equals_sgd_by_hand(seed, lr, momentum, nesterov):
+def test_matches_reference_sgd(seed, lr, momentum, nesterov):
     values = tensors(seed)
     expected, buffers = {name: value.clone() for name, value in values.items()}, {}
     outer = OuterOptimizer(values, lr, momentum, nesterov)
     for step in range(4):
         gradients = tensors(seed + step + 1)
         outer.step(gradients)
-        hand_written_step(expected, buffers, gradients, lr, momentum, nesterov)
+        reference_step(expected, buffers, gradients, lr, momentum, nesterov)
     for name in values:
         assert torch.allclose(values[name], expected[name], rtol=1e-5, atol=1e-5)
 
@@ -41,7 +41,7 @@ def test_nesterov_is_the_default():
     assert values["a"].item() == 1.0 - 0.5 * 1.5
 
 
-def test_lr_1_without_momentum_makes_the_global_value_the_local_one():
+def test_unit_lr_adopts_the_local_value():
     anchor = {"a": torch.tensor([1.0, 2.0, -4.0])}
     local = torch.tensor([1.25, 1.0, -3.0])
     merged = radial_directional_average([pseudogradient(anchor["a"], local)], [123.0])
@@ -49,8 +49,8 @@ def test_lr_1_without_momentum_makes_the_global_value_the_local_one():
     assert torch.equal(anchor["a"], local)
 
 
-def test_its_own_momentum_turns_the_step_and_keeps_its_length():
-    """With four learners it is 1/2."""
+def test_default_momentum_keeps_the_step_length():
+    """The default momentum is 1/2 for four learners."""
     value = torch.zeros(2)
     north = torch.tensor([1.0, 0.0])
     east = torch.tensor([0.0, 3.0])
@@ -62,7 +62,7 @@ def test_its_own_momentum_turns_the_step_and_keeps_its_length():
     torch.testing.assert_close(value, -north - 3.0 * turned / turned.norm())
 
 
-def test_its_own_momentum_leaves_one_learner_alone_and_bears_an_update_of_zeros():
+def test_default_momentum_with_one_learner_or_zero_update():
     values = tensors(0)
     outer = OuterOptimizer(values, lr=1.0)
     outer.step(tensors(1), 4)
@@ -86,7 +86,7 @@ def test_values_are_updated_in_place_and_inputs_kept():
 
 @pytest.mark.parametrize("momentum", [0.0, 0.7, None])
 @pytest.mark.parametrize("steps_before", [0, 1, 3])
-def test_a_restored_optimizer_goes_on_bit_for_bit(momentum, steps_before):
+def test_restored_optimizer_is_bitwise_identical(momentum, steps_before):
     values = tensors(0)
     outer = OuterOptimizer(values, 0.7, momentum)
     for step in range(steps_before):
@@ -101,7 +101,7 @@ def test_a_restored_optimizer_goes_on_bit_for_bit(momentum, steps_before):
         assert all(torch.equal(values[name], copies[name]) for name in values)
 
 
-def test_an_empty_state_forgets_the_momentum():
+def test_empty_state_resets_momentum():
     values = {"a": torch.zeros(1)}
     outer = OuterOptimizer(values, 1.0, 0.5)
     outer.step({"a": torch.ones(1)})
@@ -135,14 +135,14 @@ def test_a_loaded_state_is_a_copy():
         ),
     ],
 )
-def test_wrong_pseudogradients_move_nothing(gradients, message):
+def test_invalid_pseudogradients_change_nothing(gradients, message):
     values = {"a": torch.zeros(2), "b": torch.zeros(())}
     with pytest.raises(ValueError, match=message):
         OuterOptimizer(values, 0.7, 0.7).step(gradients)
     assert all(torch.equal(value, torch.zeros_like(value)) for value in values.values())
 
 
-def test_wrong_state_and_values():
+def test_invalid_state_and_values():
     with pytest.raises(ValueError, match="no momentum for 'a'"):
         OuterOptimizer({"a": torch.zeros(2), "b": torch.zeros(2)}, 0.7, 0.7).load_state_dict({"b": torch.zeros(2)})
     with pytest.raises(ValueError, match=r"the global value of 'a' must be torch.float32, got torch.bfloat16"):
