@@ -1,8 +1,7 @@
-"""The whole thing in one command: `make demo`, or `python examples/demo.py`.
+"""Train a small Llama with two learners and compare it with a single one: `make demo`.
 
-Trains a small Llama on the sources of Python's standard library with a syncer and two learners, and another one
-alone for as many steps; then checks that what hf-diloco promises holds, and exits with 1 if something does not.
-Under 5 minutes on 2 CPU cores.
+The data is the source of Python's standard library. Takes under 5 minutes on 2 CPU cores. Exits with 1 if a check
+fails.
 """
 
 from __future__ import annotations
@@ -24,21 +23,19 @@ from hf_diloco.syncer.disk.tape import read_tape
 
 EXAMPLES = Path(__file__).resolve().parent
 SCRIPT = EXAMPLES / "pretrain_clm.py"
-LEAST_MEAN_PARTICIPANTS = 1.8
-LEAST_MERGED_SHARE = 0.95
-# Constant learning rate: with a schedule that falls to 0, what two learners average out is annealed away at one learner
-# too.
+MIN_MEAN_PARTICIPANTS = 1.8
+MIN_MERGED_SHARE = 0.95
+# The learning rate is constant, because a decay to 0 also removes the noise that two learners average out.
 TRAINING = ["--lr_scheduler_type", "constant_with_warmup", "--disable_tqdm", "true"]
 
 
 class Checks:
-    """What holds and what does not, one line each."""
+    """Prints the result of each check and counts the failures."""
 
     def __init__(self) -> None:
         self.num_failed = 0
 
     def __call__(self, holds: bool, what: str) -> None:
-        """Print one of them, and count it if it does not hold."""
         self.num_failed += not holds
         print(f"  {'ok    ' if holds else 'FAILED'}  {what}", flush=True)
 
@@ -89,7 +86,7 @@ def main() -> int:
 
 
 def train_alone(words: list[str], output_dir: Path) -> int:
-    """The same script without a syncer: it reads the whole training set, not a half; shows its losses as it goes."""
+    """Run the script without a syncer, print its losses and return its exit code."""
     output_dir.mkdir(parents=True)
     process = subprocess.Popen(
         [sys.executable, "-u", str(SCRIPT), *words],
@@ -108,13 +105,13 @@ def train_alone(words: list[str], output_dir: Path) -> int:
 
 
 def environment() -> dict[str, str]:
-    """Of the child processes: without the settings of some other run."""
+    """Return the environment for child processes, without the settings of another run."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("HF_DILOCO_")}
     return {**kept, "TOKENIZERS_PARALLELISM": "false"}
 
 
 def check_merging(run_dir: Path, checks: Checks) -> None:
-    """From the event tape: how many took part; from the syncer's last status: how much was merged."""
+    """Check the number of participants per merge and the share of merged tokens."""
     tape = read_tape(run_dir / "tape.jsonl")
     joined: set[int] = set()
     num_participants = []
@@ -125,21 +122,21 @@ def check_merging(run_dir: Path, checks: Checks) -> None:
             num_participants.append(len(line["participants"]))
     mean = sum(num_participants) / max(len(num_participants), 1)
     checks(
-        mean >= LEAST_MEAN_PARTICIPANTS,
-        f"{len(num_participants)} merges, mean participants {mean:.2f} of 2 (at least {LEAST_MEAN_PARTICIPANTS})",
+        mean >= MIN_MEAN_PARTICIPANTS,
+        f"{len(num_participants)} merges, mean participants {mean:.2f} of 2 (at least {MIN_MEAN_PARTICIPANTS})",
     )
     for learner in json.loads((run_dir / "status.json").read_text())["learners"]:
         merged, trained = learner["tokens_merged"], learner["tokens_trained"]
         share = merged / max(trained, 1)
         checks(
-            share >= LEAST_MERGED_SHARE,
+            share >= MIN_MERGED_SHARE,
             f"learner {learner['learner_id']}: tokens merged / trained {merged:,.0f} / {trained:,.0f} = {share:.3f} "
-            f"(at least {LEAST_MERGED_SHARE})",
+            f"(at least {MIN_MERGED_SHARE})",
         )
 
 
 def check_losses(run_dir: Path, alone_dir: Path, checks: Checks) -> None:
-    """Both learners' losses go down, and the global model is better than one learner alone."""
+    """Check that both losses fall and that the global model beats the single learner."""
     for learner_id in (0, 1):
         losses = list(logged_losses(run_dir / "logs" / f"learner-{learner_id}.log"))
         shown = f"{losses[0]:.3f} -> {losses[-1]:.3f}" if losses else "none logged"
@@ -150,7 +147,7 @@ def check_losses(run_dir: Path, alone_dir: Path, checks: Checks) -> None:
 
 
 def logged_losses(log: Path) -> Iterator[float]:
-    """The training losses that Trainer has printed."""
+    """Yield the training losses in a log."""
     for line in log.read_text(errors="replace").splitlines():
         if line.startswith("{'loss'"):
             yield float(json.loads(line.replace("'", '"'))["loss"])
@@ -161,7 +158,7 @@ def eval_loss(output_dir: Path) -> float:
 
 
 def check_model(run_dir: Path, checks: Checks) -> None:
-    """What from_pretrained loads are the syncer's values, bit for bit."""
+    """Check that from_pretrained loads exactly the syncer's parameters."""
     import torch
     from transformers import AutoModelForCausalLM
 

@@ -42,7 +42,7 @@ END_OF_TEXT = "<|endoftext|>"
 
 @dataclass
 class ScriptArguments:
-    """What to train, and on what."""
+    """Model and data arguments."""
 
     model_name_or_path: str | None = field(
         default=None, metadata={"help": "A model to go on with. Default: a tiny one."}
@@ -59,7 +59,7 @@ class ScriptArguments:
 
 @dataclass
 class Arguments(TrainingArguments):
-    """Trainer's arguments, with defaults for two CPU cores: about a minute."""
+    """Training arguments, with defaults that take about a minute on two CPU cores."""
 
     output_dir: str = field(default="pretrain-clm", metadata={"help": "Where models and checkpoints go."})
     max_steps: int = field(default=300, metadata={"help": "Optimizer steps."})
@@ -79,7 +79,7 @@ class Arguments(TrainingArguments):
 
 
 def python_sources(max_bytes: int) -> list[str]:
-    """The standard library's files by name, as many as fit; their order is mixed, or it would be all of asyncio."""
+    """Read up to `max_bytes` of the standard library, in hash order so that no package dominates."""
     texts, size = [], 0
     paths = sorted(Path(sysconfig.get_path("stdlib")).rglob("*.py"), key=lambda path: _hash(path.name))
     for path in paths:
@@ -98,7 +98,7 @@ def _hash(text: str) -> int:
 
 
 def load_texts(script: ScriptArguments) -> DatasetDict:
-    """The texts to train on and those held out, chosen by a hash of the text: the same at every learner."""
+    """Split the texts by their hash, so that every learner holds out the same ones."""
     if script.dataset_name:
         texts = load_dataset(script.dataset_name, script.dataset_config_name, split="train").select_columns("text")
     elif script.train_file:
@@ -115,7 +115,7 @@ def load_texts(script: ScriptArguments) -> DatasetDict:
 
 
 def byte_tokenizer() -> PreTrainedTokenizerFast:
-    """One token for each of the 256 bytes, and an end of text."""
+    """Build a tokenizer with one token per byte and an end-of-text token."""
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     tokenizer = Tokenizer(models.BPE(vocab={symbol: index for index, symbol in enumerate(alphabet)}, merges=[]))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
@@ -124,7 +124,7 @@ def byte_tokenizer() -> PreTrainedTokenizerFast:
 
 
 def pack(texts: DatasetDict, tokenizer: PreTrainedTokenizerBase, block_size: int) -> DatasetDict:
-    """All tokens in a row, cut into blocks; an end of text between two texts."""
+    """Concatenate the tokenized texts and cut them into blocks."""
 
     def tokenize_and_cut(batch: dict[str, list[str]]) -> dict[str, list[list[int]]]:
         rows = tokenizer(batch["text"], add_special_tokens=False, return_attention_mask=False, verbose=False)
@@ -137,9 +137,9 @@ def pack(texts: DatasetDict, tokenizer: PreTrainedTokenizerBase, block_size: int
 
 
 def make_model(script: ScriptArguments, tokenizer: PreTrainedTokenizerBase) -> LlamaForCausalLM:
-    """The model to start from. The first learner of a run supplies its values to all others."""
+    """Load or create the model. In a run, all learners start from the first learner's weights."""
     if script.model_name_or_path:
-        # bf16 checkpoints come as bf16 weights otherwise, which lose most small updates
+        # Otherwise a bf16 checkpoint gives bf16 weights, which lose most small updates.
         return AutoModelForCausalLM.from_pretrained(script.model_name_or_path, dtype=torch.float32)
     config = LlamaConfig(
         vocab_size=len(tokenizer),

@@ -31,11 +31,11 @@ def test_invalid_addresses(text):
         DiLoCoPlugin(syncer=text, learner_id=0)
 
 
-def test_a_listener_may_ask_for_any_port():
+def test_listener_accepts_port_zero():
     assert split_address("[::]:0", any_port=True) == ("::", 0)
 
 
-def test_a_syncer_restarts_after_kubernetes_added_group_permissions(tmp_path):
+def test_group_permissions_are_repaired(tmp_path):
     directory = RunDirectory(tmp_path)
     token = directory.read_or_make_token()
     for path in (directory.token, directory.certificate):

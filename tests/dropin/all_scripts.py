@@ -7,5 +7,5 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long, pytest.mark.alone]
 
 
 @pytest.mark.parametrize("kind", OUTPUTS)
-def test_a_script_survives_a_kill_and_both_models_give_the_same_outputs(kind, tmp_path, hub_environment):
+def test_script_survives_a_kill(kind, tmp_path, hub_environment):
     check_survives_a_kill(kind, tmp_path, hub_environment)

@@ -19,5 +19,5 @@ def test_trl_sft_fine_tunes_smollm2(tmp_path, hub_environment):
     assert after < before - 0.1
 
 
-def test_a_sentence_transformers_script_survives_a_kill(tmp_path, hub_environment):
+def test_sentence_transformers_survives_a_kill(tmp_path, hub_environment):
     check_survives_a_kill("embeddings", tmp_path, hub_environment)

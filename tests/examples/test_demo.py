@@ -31,7 +31,7 @@ CHECKS = (
 
 
 @pytest.mark.timeout(1300)
-def test_the_whole_demo(tmp_path: Path) -> None:
+def test_demo_passes_its_checks(tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("HF_DILOCO_")}
     done = subprocess.run(
         [sys.executable, str(ROOT / "examples" / "demo.py")],
@@ -48,11 +48,11 @@ def test_the_whole_demo(tmp_path: Path) -> None:
         assert check.startswith("  ok ") and what in check, check  # noqa: PT018
     [run_dir] = [path for path in (tmp_path / "runs").iterdir() if not path.name.endswith("-alone")]
     assert str(tmp_path) not in done.stdout.partition("== What came of it ==")[2], "paths are relative where shorter"
-    holds_the_newest_values_of_the_tape(run_dir)
+    assert_export_matches_tape(run_dir)
 
 
-def holds_the_newest_values_of_the_tape(run_dir: Path) -> None:
-    """What from_pretrained loads has, fragment by fragment, the digest that the tape has of its last merge."""
+def assert_export_matches_tape(run_dir: Path) -> None:
+    """Compare the digest of each exported fragment with that of its last merge on the tape."""
     parameters = ModelParameters(AutoModelForCausalLM.from_pretrained(run_dir / "model"))
     tape = read_tape(run_dir / "tape.jsonl")
     [described] = [line for line in tape if line["kind"] == "layout"]

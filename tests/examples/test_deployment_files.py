@@ -1,4 +1,4 @@
-"""Files for schedulers and for `accelerate launch`: their syntax, and that what they call exists by now."""
+"""The cluster and Accelerate files in examples/ are valid, and call only commands that exist."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def name_of(path: Path) -> str:
 
 
 def words_of_lines(text: str) -> Iterator[list[str]]:
-    """Each simple command of a shell script, as words."""
+    """Yield the words of each simple command in a shell script."""
     for line in text.replace("\\\n", " ").splitlines():
         lexer = shlex.shlex(line.replace("$(", " ; ").strip(), posix=True, punctuation_chars=True)
         lexer.whitespace_split = True
@@ -56,7 +56,7 @@ def words_of_lines(text: str) -> Iterator[list[str]]:
 
 
 def words_of_yaml(value: Any) -> Iterator[list[str]]:
-    """Every list of words, and every command of a shell script, in a YAML document."""
+    """Yield each list of words and each shell command in a YAML document."""
     if isinstance(value, dict):
         for item in value.values():
             yield from words_of_yaml(item)
@@ -70,7 +70,7 @@ def words_of_yaml(value: Any) -> Iterator[list[str]]:
 
 
 def commands_in(path: Path) -> list[list[str]]:
-    """What a file calls of ours, from `hf-diloco` or `accelerate launch` on."""
+    """Return a file's calls of `hf-diloco` and `accelerate launch`."""
     text = path.read_text(encoding="utf-8")
     if path.suffix == ".yaml":
         found = [words for document in yaml.safe_load_all(text) for words in words_of_yaml(document)]
@@ -91,7 +91,7 @@ def commands_in(path: Path) -> list[list[str]]:
 
 
 def check_call(words: list[str], tmp_path: Path) -> None:
-    """That these words are understood by the program that they call."""
+    """Assert that the called program accepts these arguments."""
     if words[0] == "accelerate":
         check_accelerate(words[2:])
         return
@@ -120,7 +120,7 @@ def check_accelerate(words: list[str]) -> None:
 
 
 @pytest.mark.parametrize("path", [*CLUSTER_FILES, *CONFIGS, *DOCUMENTS], ids=name_of)
-def test_what_files_call_exists(path, tmp_path, monkeypatch):
+def test_commands_exist(path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "examples").symlink_to(EXAMPLES)  # they are called from the root of the repository
     calls = commands_in(path)
@@ -129,7 +129,7 @@ def test_what_files_call_exists(path, tmp_path, monkeypatch):
         check_call(words, tmp_path)
 
 
-def test_a_call_that_does_not_exist_is_found(tmp_path):
+def test_unknown_command_is_detected(tmp_path):
     for call in ("hf-diloco launhc train.py", "hf-diloco syncer --listen a:1 --run-dir b --min-quorm 1",
                  "hf-diloco guard accelerate launch --config_fiel a train.py", "accelerate launch no_such_script.py",
                  "hf-diloco syncer --listen a:1 --run-dir b --min-quorum -3"):  # fmt: skip
@@ -147,12 +147,12 @@ def test_shell_scripts_parse(path):
 
 
 @pytest.mark.parametrize("path", [*CLUSTER_FILES, *DOCUMENTS], ids=name_of)
-def test_learners_settings_exist(path):
+def test_environment_variables_exist(path):
     fields = {f"HF_DILOCO_{field.name.upper()}" for field in dataclasses.fields(DiLoCoPlugin)}
     assert set(re.findall(r"HF_DILOCO_[A-Z_]+[A-Z]", path.read_text())) <= fields | {"HF_DILOCO_LOG_LEVEL"}
 
 
-def test_kubernetes_learners_by_number():
+def test_kubernetes_learner_ids():
     text = (EXAMPLES / "cluster" / "kubernetes" / "learner.yaml").read_text()
     job = yaml.safe_load(re.sub("(?m)NUMBER", "3", text))
     assert job["metadata"]["name"] == "diloco-learner-3"
@@ -173,7 +173,7 @@ def test_kubernetes_learners_by_number():
 
 
 @pytest.mark.parametrize("path", CONFIGS, ids=name_of)
-def test_accelerate_takes_its_files(path):
+def test_accelerate_accepts_the_configs(path):
     config = load_config_from_file(str(path))
     assert isinstance(config, ClusterConfig)
     (launcher,) = plan_launchers(1, [path], None, [str(gpu) for gpu in range(8)])

@@ -58,7 +58,7 @@ def assert_same_weights(first, second):
     torch.testing.assert_close(*(load_file(path / "model.safetensors") for path in (first, second)), rtol=0, atol=0)
 
 
-def test_the_quickstart_trains_a_working_classifier(tmp_path, monkeypatch, hub_environment):
+def test_quickstart_trains_a_classifier(tmp_path, monkeypatch, hub_environment):
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     run(first_block("docs/quickstart.md", "hf-diloco launch"), tmp_path, hub_environment)
     monkeypatch.chdir(tmp_path)
@@ -69,7 +69,7 @@ def test_the_quickstart_trains_a_working_classifier(tmp_path, monkeypatch, hub_e
 
 
 @pytest.mark.parametrize("call", LOOP_SETUPS, ids=["trainer", "accelerate"])
-def test_a_readme_snippet_trains_one_model_for_all_epochs(tmp_path, call):
+def test_snippet_trains_all_epochs(tmp_path, call):
     snippet = [line[1:] for line in first_block("README.md", call).splitlines() if not line.startswith("-")]
     (tmp_path / "train.py").write_text("\n".join([SETUP, LOOP_SETUPS[call], *snippet, SAVE]))
     options = "--no-attach --heartbeat-timeout-seconds 120"  # a disconnected learner would repeat data

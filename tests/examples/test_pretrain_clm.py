@@ -1,4 +1,4 @@
-"""examples/pretrain_clm.py as a plain script: from nothing, then on from what it saved."""
+"""examples/pretrain_clm.py without a syncer."""
 
 import json
 import os
@@ -26,7 +26,7 @@ def run(tmp_path, *arguments):
     return done.stdout
 
 
-def test_it_trains_saves_and_goes_on_from_there(tmp_path):
+def test_trains_and_continues_from_its_output(tmp_path):
     short = ("--max_text_mb", "0.2", "--warmup_steps", "2", "--max_eval_blocks", "32")
     printed = run(tmp_path, "--output_dir", "first", "--max_steps", "20", "--logging_steps", "5", *short)
     assert "perplexity" in printed
@@ -51,7 +51,7 @@ def test_it_trains_saves_and_goes_on_from_there(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["single_cpu", "multi_gpu"])
-def test_accelerate_reads_the_configurations(name):
+def test_accelerate_reads_the_configs(name):
     config = load_config_from_file(str(EXAMPLES / "configs" / f"{name}.yaml"))
     assert config.use_cpu == (name == "single_cpu")
     assert config.num_processes == (1 if name == "single_cpu" else 8)

@@ -1,4 +1,4 @@
-"""examples/sft_lora.py as it would be started, with two learners."""
+"""examples/sft_lora.py with two learners."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ def start(tmp_path):
         ("hf_diloco.integrations.standby", ["-m", "train"]),
     ],
 )
-def test_an_unedited_script_joins_and_its_files_reach_output_dir(start, tmp_path, module, words):
+def test_unedited_script_joins_and_saves(start, tmp_path, module, words):
     body = """
 from trainers import Trainer, TrainingArguments, make_data, make_model
 trainer = Trainer(make_model(), TrainingArguments("out", max_steps=6, use_cpu=True), train_dataset=make_data())
@@ -69,7 +69,7 @@ trainer.model.save_pretrained(trainer.args.output_dir + "/final")
     assert (tmp_path / "out" / "final" / "model.safetensors").is_file()
 
 
-def test_an_explicit_callback_wins_and_other_stages_stay_local(start):
+def test_explicit_callback_keeps_other_stages_local(start):
     body = """
 make_trainer(Path(), max_steps=1).train()
 trainer = make_trainer(Path(), max_steps=2)
@@ -83,7 +83,7 @@ make_trainer(Path(), max_steps=3).train()
     assert ATTACHED not in log
 
 
-def test_a_callback_in_a_branch_that_is_not_taken_does_not_count(start):
+def test_unreachable_callback_is_ignored(start):
     body = """
 if "--diloco" not in sys.argv:
     make_trainer(Path()).train()
@@ -94,7 +94,7 @@ else:
     assert "joined for [6]" in log
 
 
-def test_an_optimizer_may_run_before_the_trainer(start):
+def test_optimizer_may_run_before_the_trainer(start):
     code, log = start(STEP + "Trainer = make_trainer\nTrainer(Path()).train()")
     assert code == 0, log
     assert "joined for [6]" in log
@@ -109,7 +109,7 @@ def test_an_optimizer_may_run_before_the_trainer(start):
         ("", ["accelerate-launch", "--num_processes", "2", "train.py"], "passes --num_processes to"),
     ],
 )
-def test_a_script_that_cannot_be_attached_stops_before_it_trains(start, body, words, remedy):
+def test_unattachable_script_is_rejected(start, body, words, remedy):
     code, log = start(body, words)
     assert code == NOT_ATTACHABLE, log
     assert remedy in log
@@ -122,7 +122,7 @@ def test_uncertain_second_stage_is_refused_when_it_starts(start):
     assert "The first one's model is in RUN_DIR/model" in log
 
 
-def test_get_last_checkpoint_finds_the_newest_complete_checkpoint_of_this_learner(start, tmp_path):
+def test_get_last_checkpoint_is_per_learner(start, tmp_path):
     states = {"out/learner-0/checkpoint-9": "{}", "out/learner-1/checkpoint-4": "{}", "out/learner-1/checkpoint-6": "{"}
     for name, state in {**states, "out/checkpoint-2": "{}", "ddp/checkpoint-2": "{}"}.items():
         (tmp_path / name).mkdir(parents=True)
