@@ -57,21 +57,12 @@ def main() -> int:
         return 1
 
     print("\n== A syncer and two learners ==", flush=True)
-    command = [
-        sys.executable,
-        "-m",
-        "hf_diloco.cli.main",
-        "launch",
-        "--num-learners",
-        "2",
-        "--run-dir",
-        str(run_dir),
-    ]
+    command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--num-learners", "2", "--run-dir", str(run_dir)]
     command += [str(shorter(SCRIPT)), *training, "--output_dir", str(run_dir / "learners")]
     print("$ hf-diloco " + " ".join(command[3:]), flush=True)
     code = subprocess.run(command, env=environment()).returncode
 
-    print("\n== What came of it ==", flush=True)
+    print("\n== Results ==", flush=True)
     checks = Checks()
     checks(code == 0, f"hf-diloco launch ended with exit code {code}")
     if (run_dir / "model").is_dir():
@@ -80,7 +71,7 @@ def main() -> int:
         check_model(run_dir, checks)
     else:
         checks(False, f"there is a model in {run_dir / 'model'}")
-    verdict = f"failed: {checks.num_failed} checks" if checks.num_failed else "went well"
+    verdict = f"failed: {checks.num_failed} checks" if checks.num_failed else "passed"
     print(f"\nThe demo {verdict}, in {time.monotonic() - started:.0f} s: {run_dir}")
     return 1 if checks.num_failed else 0
 

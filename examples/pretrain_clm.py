@@ -44,14 +44,12 @@ END_OF_TEXT = "<|endoftext|>"
 class ScriptArguments:
     """Model and data arguments."""
 
-    model_name_or_path: str | None = field(
-        default=None, metadata={"help": "A model to go on with. Default: a tiny one."}
-    )
-    tokenizer_name: str | None = field(default=None, metadata={"help": "Default: the model's, or one token a byte."})
+    model_name_or_path: str | None = field(default=None, metadata={"help": "Default: a new, tiny Llama."})
+    tokenizer_name: str | None = field(default=None, metadata={"help": "Default: the model's, or one token per byte."})
     train_file: str | None = field(default=None, metadata={"help": "A text file. Default: Python's own sources."})
-    dataset_name: str | None = field(default=None, metadata={"help": "A dataset of the Hub with a column `text`."})
-    dataset_config_name: str | None = field(default=None, metadata={"help": "Which of its configurations."})
-    block_size: int = field(default=128, metadata={"help": "Tokens of an example."})
+    dataset_name: str | None = field(default=None, metadata={"help": "A Hub dataset with a `text` column."})
+    dataset_config_name: str | None = field(default=None, metadata={"help": "The dataset's configuration."})
+    block_size: int = field(default=128, metadata={"help": "Tokens per example."})
     max_text_mb: float = field(default=3.0, metadata={"help": "How many MB of Python's sources to use."})
     eval_share: float = field(default=0.05, metadata={"help": "Share of the texts that is held out."})
     max_eval_blocks: int = field(default=256, metadata={"help": "How many held-out examples are evaluated."})
@@ -61,16 +59,16 @@ class ScriptArguments:
 class Arguments(TrainingArguments):
     """Training arguments, with defaults that take about a minute on two CPU cores."""
 
-    output_dir: str = field(default="pretrain-clm", metadata={"help": "Where models and checkpoints go."})
+    output_dir: str = field(default="pretrain-clm", metadata={"help": "Directory for models and checkpoints."})
     max_steps: int = field(default=300, metadata={"help": "Optimizer steps."})
-    per_device_train_batch_size: int = field(default=4, metadata={"help": "Examples of a step."})
-    per_device_eval_batch_size: int = field(default=16, metadata={"help": "Examples of an evaluation batch."})
+    per_device_train_batch_size: int = field(default=4, metadata={"help": "Examples per step."})
+    per_device_eval_batch_size: int = field(default=16, metadata={"help": "Examples per evaluation batch."})
     learning_rate: float = field(default=1e-3, metadata={"help": "Peak learning rate of AdamW."})
-    lr_scheduler_type: str = field(default="cosine", metadata={"help": "How it changes."})
-    warmup_steps: float = field(default=20, metadata={"help": "Steps until the peak."})
-    logging_steps: float = field(default=20, metadata={"help": "Steps between two lines of the log."})
-    save_steps: float = field(default=50, metadata={"help": "Steps between two checkpoints."})
-    save_total_limit: int | None = field(default=2, metadata={"help": "How many of them are kept."})
+    lr_scheduler_type: str = field(default="cosine", metadata={"help": "Learning rate schedule."})
+    warmup_steps: float = field(default=20, metadata={"help": "Warm-up steps."})
+    logging_steps: float = field(default=20, metadata={"help": "Steps between log lines."})
+    save_steps: float = field(default=50, metadata={"help": "Steps between checkpoints."})
+    save_total_limit: int | None = field(default=2, metadata={"help": "Checkpoints to keep."})
     report_to: str = field(default="none", metadata={"help": "Trackers."})
 
     def __post_init__(self) -> None:
@@ -163,7 +161,7 @@ def main() -> None:
     tokenizer = AutoTokenizer.from_pretrained(name) if name else byte_tokenizer()
     blocks = pack(load_texts(script), tokenizer, script.block_size)
     if not all(blocks.values()):
-        sys.exit(f"Too little text: less than a block of {script.block_size} tokens to train on, or held out of it.")
+        sys.exit(f"Too little text: training and evaluation each need a block of {script.block_size} tokens.")
     trainer = Trainer(
         model=make_model(script, tokenizer),
         args=args,
@@ -174,9 +172,9 @@ def main() -> None:
         callbacks=[DiLoCoCallback()],
     )
     result = trainer.train(resume_from_checkpoint=last_checkpoint(trainer.args.output_dir))
-    trainer.save_state()  # says that it is over: the next training in this directory begins anew
+    trainer.save_state()  # marks the end, so that the next training here does not resume
     trainer.save_metrics("train", result.metrics)
-    metrics = trainer.evaluate()  # of the global model, if there was a run
+    metrics = trainer.evaluate()  # in a run, this evaluates the global model
     metrics["perplexity"] = math.exp(min(metrics["eval_loss"], 50))
     trainer.log_metrics("eval", metrics)
     trainer.save_metrics("eval", metrics)

@@ -1,8 +1,7 @@
 """Fine-tune a language model with TRL's SFTTrainer and LoRA: alone, or as one learner of a Decoupled DiLoCo run.
 
-The callback turns a plain SFT script into a learner and distributes the data. Only the adapter is synced; the
-syncer writes it to ``model`` in its run directory, as PEFT writes adapters. TRL and PEFT are needed: ``pip install trl
-peft``.
+The callback turns a plain SFT script into a learner and distributes the data. Only the adapter is synchronized
+and exported to ``RUN_DIR/model``. Requires ``pip install trl peft``.
 
     python examples/sft_lora.py --model_name_or_path MODEL --dataset_name DATASET --use_peft --output_dir out
     hf-diloco launch --num-learners 2 examples/sft_lora.py --model_name_or_path MODEL --dataset_name DATASET --use_peft
@@ -28,7 +27,7 @@ def main() -> None:
         callbacks=[DiLoCoCallback()],
     )
     trainer.train(resume_from_checkpoint=last_checkpoint(trainer.args.output_dir))
-    trainer.save_state()  # says that it is over: the next training in this directory begins anew
+    trainer.save_state()  # marks the end, so that the next training here does not resume
     trainer.save_model()
 
 

@@ -47,7 +47,7 @@ def test_demo_passes_its_checks(tmp_path: Path) -> None:
     for check, what in zip(checks, CHECKS, strict=True):
         assert check.startswith("  ok ") and what in check, check  # noqa: PT018
     [run_dir] = [path for path in (tmp_path / "runs").iterdir() if not path.name.endswith("-alone")]
-    assert str(tmp_path) not in done.stdout.partition("== What came of it ==")[2], "paths are relative where shorter"
+    assert str(tmp_path) not in done.stdout.partition("== Results ==")[2], "paths are relative where shorter"
     assert_export_matches_tape(run_dir)
 
 

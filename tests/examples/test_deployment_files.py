@@ -34,9 +34,6 @@ def name_of(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
-# ------------------------------------------------------------------------------------------------- finding the commands
-
-
 def words_of_lines(text: str) -> Iterator[list[str]]:
     """Yield the words of each simple command in a shell script."""
     for line in text.replace("\\\n", " ").splitlines():
@@ -116,13 +113,10 @@ def check_accelerate(words: list[str]) -> None:
         assert (ROOT / args.training_script).exists(), args.training_script
 
 
-# ----------------------------------------------------------------------------------------------------------- the tests
-
-
 @pytest.mark.parametrize("path", [*CLUSTER_FILES, *CONFIGS, *DOCUMENTS], ids=name_of)
 def test_commands_exist(path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "examples").symlink_to(EXAMPLES)  # they are called from the root of the repository
+    (tmp_path / "examples").symlink_to(EXAMPLES)  # the commands run in the repository root
     calls = commands_in(path)
     assert calls or path.name == "README.md", f"{path} calls nothing of ours; or it is not found by this test"
     for words in calls:
