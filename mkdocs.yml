@@ -43,7 +43,7 @@ nav:
       - simulate.md
       - chaos.md
       - troubleshooting.md
-  - Concepts: [differences.md, architecture.md, algorithm.md, security.md]
+  - Concepts: [differences.md, architecture.md, algorithm.md, transports.md, security.md]
   - Results: [quality.md, benchmarks.md]
   - Reference: [settings.md, cli.md, api.md, metrics.md, tape.md]
   - Project: [CHANGELOG.md, CONTRIBUTING.md]

@@ -115,3 +115,25 @@ def test_the_documented_layouts_are_current(hf_diloco, column, size):
     out = hf_diloco(*re.search(rf"hf-diloco (plan {size} .*)", page)[1].split())[1]
     rows = re.search(r"--:\|\n(.+?)\n\n", page, re.DOTALL)[1].splitlines()
     assert [cell for row in rows if (cell := row.split("|")[column].strip(" `")) not in out] == []
+
+
+def test_round_trip_limits_a_connection(hf_diloco):
+    words = ("plan", "1B", "--bandwidth-mbps", 10_000, "--syncer-shards", 1, "--sync-every", 24, *CORES)
+    near, far = (hf_diloco(*words, "--round-trip-ms", milliseconds)[1] for milliseconds in (0, 100))
+    assert "At this round trip" not in near
+    assert "100 ms round trip" in far
+    assert "a connection carries at most 1,760 Mbit/s" in far
+    first_merge = [float(re.search(r"first merge +after at least ([\d.]+) s", out)[1]) for out in (near, far)]
+    assert first_merge[1] - first_merge[0] > 4 * 8 / 1.76 - 4 * 8 / 10  # the upload of 4 GB
+
+
+def test_round_trip_limits_the_merge_rate(hf_diloco, model):
+    _, out, _ = hf_diloco("plan", model, "--step-seconds", 0.001, "--sync-every", 24, "--round-trip-ms", 300, *CORES)
+    assert "The round trip will make merges" in out
+
+
+@pytest.mark.parametrize("value", ["-1", "nan", "inf"])
+def test_invalid_round_trip(hf_diloco, value):
+    code, _, error = hf_diloco("plan", "1M", "--round-trip-ms", value)
+    assert code == 2
+    assert "--round-trip-ms must be between 0 and 10,000" in error

@@ -21,12 +21,19 @@ if TYPE_CHECKING:
 _LONG_SYNC_EVERY = 240
 _COMPARABLE_GOODPUT = 0.95
 _EXAMPLE_NUM_STEPS = 10_000
+_MAX_ROUND_TRIP_MS = 10_000
 _MEASURE_FROM_VALUES_PER_SECOND = 1e8  # less keeps any core nearly idle
 
 
 def _positive(param: typer.CallbackParam, value: float | None) -> float | None:
     if value is not None and not 1e-6 <= value < math.inf:
         raise ConfigError(f"{param.opts[0]} must be a finite number of at least 1e-6, not {value:g}.")
+    return value
+
+
+def _plausible_round_trip(value: float) -> float:
+    if not 0 <= value <= _MAX_ROUND_TRIP_MS:
+        raise ConfigError(f"--round-trip-ms must be between 0 and {_MAX_ROUND_TRIP_MS:,}, not {value:g}.")
     return value
 
 
@@ -60,6 +67,10 @@ def plan(
             help="Bandwidth of each syncer host in Mbit/s.",
         ),
     ] = None,
+    round_trip_ms: Annotated[
+        float,
+        typer.Option(callback=_plausible_round_trip, help="Round trip to the syncer. `hf-diloco doctor` measures it."),
+    ] = 0.0,
     syncer_memory_gb: Annotated[float, typer.Option(callback=_positive, help="Memory of each syncer host.")] = 128.0,
     syncer_cores: Annotated[
         int | None,
@@ -91,6 +102,7 @@ def plan(
         step_seconds=step_seconds,
         learner_mbit=line_mbit,
         syncer_mbit=syncer_line_mbit or line_mbit,
+        round_trip_seconds=round_trip_ms / 1000,
         machines=SPOT if spot else OWNED,
         syncer_memory_bytes=syncer_memory_gb * 1e9,
         syncer_cpu=SyncerCpu(syncer_cores),
@@ -102,7 +114,9 @@ def plan(
         table.add_row(*row)
     typer.echo(
         f"Estimates for {needs.layout.num_parameters:,} trained parameters, {num_learners} learners, "
-        f"{step_seconds:g} s per step, {line_mbit:,g} Mbit/s{', spot instances' if spot else ''}\n"
+        f"{step_seconds:g} s per step, {line_mbit:,g} Mbit/s"
+        + (f", {round_trip_ms:g} ms round trip" if round_trip_ms else "")
+        + (", spot instances\n" if spot else "\n")
     )
     Console(highlight=False).print(table)
     typer.echo("\n" + _recommendation(needs, settings, nproc_per_learner))
@@ -210,6 +224,13 @@ def _notes(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[
             f"Encoding on the learners will make merges {_figures(load)} times less frequent than requested. Raise "
             "HF_DILOCO_LEARNER_THREADS or --sync-every."
         )
+    if site.connection_mbit < min(site.learner_mbit, site.syncer_mbit / site.num_learners):
+        yield (
+            f"At this round trip, a connection carries at most {_figures(site.connection_mbit)} Mbit/s with default "
+            "TCP settings. A learner has one connection to each syncer shard."
+        )
+    if (excess := needs.merges_per_second(site) / needs.merges_per_second_in_flight(site)) > 1:
+        yield f"The round trip will make merges {_figures(excess)} times less frequent. Raise --sync-every."
     if config.sync_every > _LONG_SYNC_EVERY:
         yield (
             f"Model quality has not been measured with {config.sync_every:,} steps between merges. More bandwidth or "

@@ -31,7 +31,8 @@ _OUTER_JOB = (
 _OUTER_PREFIXES = (
     "TORCHELASTIC_", "PET_", "OMPI_COMM_WORLD_", "MV2_COMM_WORLD_", "PMI_", "PMIX_", "PALS_", "HF_DILOCO_",
 )  # fmt: skip
-_INHERITED = ("HF_DILOCO_KERNELS", "HF_DILOCO_SYNCER_THREADS", "HF_DILOCO_LEARNER_THREADS")  # they describe the host
+# These describe the host, so they apply to every process of a run.
+_INHERITED = ("HF_DILOCO_KERNELS", "HF_DILOCO_SYNCER_THREADS", "HF_DILOCO_LEARNER_THREADS", "HF_DILOCO_TRANSPORT")
 
 
 class AccelerateConfig(msgspec.Struct, frozen=True):

@@ -20,6 +20,8 @@ from hf_diloco.core.orthogonalize import is_orthogonalized
 from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_implied_settings
 from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import ConfigError
+from hf_diloco.links.host.buffers import PIECE_BYTES, WINDOW
+from hf_diloco.links.port.stripe import STREAM_WINDOW_BYTES, num_streams_for
 from hf_diloco.simulate.cluster import ELASTIC, Cluster
 from hf_diloco.simulate.cluster_run import measure
 from hf_diloco.simulate.merge_cost import SyncerCpu
@@ -74,11 +76,20 @@ class Site:
     machines: Machines = OWNED
     syncer_memory_bytes: float = math.inf  # per host
     syncer_cpu: SyncerCpu | None = None  # None: never the limit
+    round_trip_seconds: float = 0.0
+
+    @property
+    def connection_mbit(self) -> float:
+        """The most that one connection carries with Linux's default TCP buffers, whatever the bandwidth."""
+        if not self.round_trip_seconds:
+            return math.inf
+        in_flight = min(num_streams_for(self.round_trip_seconds) * STREAM_WINDOW_BYTES, WINDOW * PIECE_BYTES)
+        return in_flight * 8 / 1e6 / self.round_trip_seconds
 
     @property
     def mbit_for_each(self) -> float:
         """The bandwidth per learner when all send to one syncer host."""
-        return min(self.learner_mbit, self.syncer_mbit / self.num_learners)
+        return min(self.learner_mbit, self.syncer_mbit / self.num_learners, self.connection_mbit)
 
     def seconds(self, size_bytes: float) -> float:
         """Return the time that every learner needs to exchange this much with one syncer host."""
@@ -194,7 +205,9 @@ class Needs:
 
     def available_mbit(self, site: Site) -> float:
         """Return the bandwidth per learner if each syncer shard has its own host."""
-        return replace(site, syncer_mbit=site.syncer_mbit / self.shard_fraction).mbit_for_each
+        return min(
+            site.learner_mbit, min(site.syncer_mbit / site.num_learners, site.connection_mbit) / self.shard_fraction
+        )
 
     def cpu_seconds(self, cpu: SyncerCpu) -> CpuSeconds:
         """Return the cost of merging one fragment from all learners."""
@@ -241,7 +254,12 @@ class Needs:
     def _max_merges_per_step(self, site: Site) -> float:
         bytes_per_step = self.available_mbit(site) * 1e6 / 8 * site.step_seconds
         cpu_limit = self.max_merges_per_second(site) * site.step_seconds
-        return min(self._protocol_merges_per_step, bytes_per_step / self.traffic(1), cpu_limit)
+        latency_limit = self.merges_per_second_in_flight(site) * site.step_seconds
+        return min(self._protocol_merges_per_step, bytes_per_step / self.traffic(1), cpu_limit, latency_limit)
+
+    def merges_per_second_in_flight(self, site: Site) -> float:
+        """Return the rate of fragment merges that flow control allows: one window per round trip."""
+        return self._window / site.round_trip_seconds if site.round_trip_seconds else math.inf
 
     def traffic(self, num_merges: float) -> float:
         """Return the traffic of this many fragment merges."""
@@ -302,8 +320,10 @@ class Needs:
 
         ``is_bf16`` says that the initial parameters are exact in bf16, which halves the upload.
         """
-        upload = self.join * (4 if is_bf16 else 8) / (min(site.learner_mbit, site.syncer_mbit) * 1e6)
-        return upload + site.step_seconds + 2 * site.seconds(self.traffic(1))
+        upload = (
+            self.join * (4 if is_bf16 else 8) / (min(site.learner_mbit, site.syncer_mbit, site.connection_mbit) * 1e6)
+        )
+        return upload + site.step_seconds + 2 * (site.seconds(self.traffic(1)) + site.round_trip_seconds)
 
 
 def recommended(
@@ -321,7 +341,8 @@ def recommended(
     base = SyncerConfig(**given)
     num_fragments = layout_of(base, shapes).num_fragments
     most_shards = min(num_fragments, MAX_SYNCER_SHARDS)
-    useful_shards = min(site.num_learners * site.learner_mbit / site.syncer_mbit, most_shards)
+    per_shard_mbit = min(site.syncer_mbit / site.num_learners, site.connection_mbit)
+    useful_shards = min(site.learner_mbit / per_shard_mbit, most_shards)
 
     def needs_with(**chosen: Any) -> Needs:
         if chosen["syncer_shards"] > base.num_fragments:

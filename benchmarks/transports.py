@@ -1,0 +1,299 @@
+"""Compare the transports on an emulated long-distance path, with TLS and default TCP settings.
+
+    python benchmarks/transports.py throughput
+    python benchmarks/transports.py steps --mbps 20
+
+Needs root, gcc and iproute2. The syncer's end and the learner's end run in two network namespaces, which long_path.c
+connects with an MTU of 9,000 bytes.
+
+`throughput` sends the same bytes over one plain socket, eight plain sockets and each transport, on new connections. CPU
+time and memory (PSS) cover an end and its helper processes. Memory is what the idle connection adds after the transfer.
+
+`steps` trains a small network on one thread, in alternating phases without traffic and with a saturated link. Its small
+operations stand in for a trainer that launches GPU kernels and so needs the GIL all the time. The training thread has a
+core to itself, and time lost to other programs on that core is subtracted. With `--transports rpc`,
+the script also runs on earlier releases.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import psutil
+import torch
+
+from hf_diloco.core.messages import Notice
+from hf_diloco.links import learner_end, syncer_end
+from hf_diloco.links.base import LinkUp, Received
+from hf_diloco.links.loopback_check import wait_for
+from hf_diloco.links.port.token import make_certificate, write_token
+
+NEAR = "10.91.0.1"
+FAR = "10.91.0.2"
+PLAIN_PORT = 7000
+COMMAND = [sys.executable, str(Path(__file__).resolve()), *sys.argv[1:]]
+
+
+def own_processes() -> list[psutil.Process]:
+    """Return this process and the helper processes of its end of the link."""
+    helpers = [child for child in psutil.Process().children() if child.name().startswith("hfd-")]
+    return [psutil.Process(), *helpers, *(fork for helper in helpers for fork in helper.children())]
+
+
+def cpu_seconds() -> float:
+    return sum(sum(process.cpu_times()[:2]) for process in own_processes())
+
+
+def memory_bytes() -> int:
+    return sum(process.memory_full_info().pss for process in own_processes())
+
+
+def preempted_seconds() -> float:
+    """Return how long this thread has waited for a core. Waiting for the GIL is not included."""
+    return int(Path("/proc/thread-self/schedstat").read_text().split()[1]) / 1e9
+
+
+def seconds_of(action: Callable[[], object]) -> float:
+    began = time.monotonic()
+    action()
+    return time.monotonic() - began
+
+
+@contextlib.contextmanager
+def long_path(options: argparse.Namespace, directory: Path) -> Iterator[str]:
+    """Create the path, and yield the name of the far namespace."""
+    namespace = f"hfd-far-{os.getpid()}"
+    program = directory / "long_path"
+    subprocess.run(["gcc", "-O2", "-pthread", Path(__file__).with_name("long_path.c"), "-o", program], check=True)
+    subprocess.run(["ip", "netns", "add", namespace], check=True)
+    command = [program, namespace, str(round(options.mbps * 1e6)), str(round(options.round_trip_ms * 500))]
+    try:
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as path:
+            path.stdout.readline()
+            for ip, device, address in ((["ip"], "near", NEAR), (["ip", "-n", namespace], "far", FAR)):
+                subprocess.run([*ip, "link", "set", "lo", "up"], check=True)
+                subprocess.run([*ip, "address", "add", f"{address}/24", "dev", device], check=True)
+                subprocess.run([*ip, "link", "set", device, "mtu", "9000", "txqueuelen", "5000", "up"], check=True)
+            yield namespace
+    finally:
+        subprocess.run(["ip", "netns", "delete", namespace], check=True)
+
+
+def move_plain(sock: socket.socket, num_bytes: int, *, sends: bool) -> None:
+    """Send or receive the bytes, with a confirmation."""
+    block = bytearray(1 << 20)
+    while num_bytes > 0:
+        num_bytes -= sock.send(memoryview(block)[:num_bytes]) if sends else sock.recv_into(block) or num_bytes
+    sock.recv(1) if sends else sock.sendall(b"+")
+
+
+def serve_plain(listener: socket.socket) -> None:
+    def serve(sock: socket.socket) -> None:
+        with sock:
+            direction, size = sock.recv(32, socket.MSG_WAITALL).split()
+            move_plain(sock, int(size), sends=direction == b"down")
+
+    while True:
+        threading.Thread(target=serve, args=(listener.accept()[0],), daemon=True).start()
+
+
+def plain_seconds(direction: str, num_sockets: int, num_bytes: int) -> float:
+    def move(sock: socket.socket) -> None:
+        with sock:
+            sock.sendall(f"{direction} {num_bytes // num_sockets}".ljust(32).encode())
+            move_plain(sock, num_bytes // num_sockets, sends=direction == "up")
+
+    socks = [socket.create_connection((NEAR, PLAIN_PORT)) for _ in range(num_sockets)]
+    with ThreadPoolExecutor(num_sockets) as pool:
+        return seconds_of(lambda: list(pool.map(move, socks)))
+
+
+def learner_throughput(link: Any, options: argparse.Namespace) -> dict[str, float]:
+    payload = torch.ones(options.megabytes * 10**6, dtype=torch.uint8)
+
+    def upload() -> None:
+        for _ in range(options.num_payloads):
+            link.send(Notice(text="discard"), payload)
+        link.send(Notice(text="echo"), payload[:0])
+        wait_for(link, Received)
+
+    def download() -> None:
+        link.send(Notice(text="download"))
+        for _ in range(options.num_payloads):
+            wait_for(link, Received).release()
+
+    before = cpu_seconds()
+    return {"up": seconds_of(upload), "down": seconds_of(download), "cpu": cpu_seconds() - before}
+
+
+def learner_steps(link: Any, options: argparse.Namespace) -> dict[str, float]:
+    model = torch.nn.Sequential(*(layer for _ in range(16) for layer in (torch.nn.Linear(128, 128), torch.nn.GELU())))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5)
+    batch = torch.randn(32, 128)
+    payload = torch.ones(round(options.mbps * 1e6 / 8 / 4), dtype=torch.uint8)  # a quarter of a second
+    num_echoes = 0
+    other_cores = os.sched_getaffinity(0)
+
+    def train() -> float:
+        os.sched_setaffinity(0, {options.training_core})  # of this thread only
+        began = time.monotonic()
+        preempted = preempted_seconds()
+        num_steps = 0
+        while time.monotonic() - began < options.phase_seconds:
+            model(batch).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            num_steps += 1
+        seconds = time.monotonic() - began - (preempted_seconds() - preempted)
+        os.sched_setaffinity(0, other_cores)
+        return num_steps / seconds
+
+    def exchange(is_over: threading.Event) -> None:
+        nonlocal num_echoes
+        num_in_flight = 4
+        for _ in range(num_in_flight):
+            link.send(Notice(text="echo"), payload)
+        while num_in_flight:
+            wait_for(link, Received).release()
+            num_echoes += 1
+            if is_over.is_set():
+                num_in_flight -= 1
+            else:
+                link.send(Notice(text="echo"), payload)
+
+    train()
+    idle = busy = exchange_seconds = 0.0
+    for _ in range(options.num_phases):
+        idle += train()
+        is_over = threading.Event()
+        thread = threading.Thread(target=exchange, args=(is_over,))
+        began = time.monotonic()
+        thread.start()
+        busy += train()
+        is_over.set()
+        thread.join()
+        exchange_seconds += time.monotonic() - began
+    mbps = 8e-6 * num_echoes * payload.numel() / exchange_seconds
+    return {"idle": idle / options.num_phases, "busy": busy / options.num_phases, "mbps": mbps}
+
+
+def run_learner(options: argparse.Namespace) -> None:
+    transport, port, token = options.learner
+    if transport == "plain":
+        num_bytes = options.megabytes * 10**6 * options.num_payloads
+        result = {"1 up": plain_seconds("up", 1, num_bytes)}
+        print(json.dumps(result | {f"8 {way}": plain_seconds(way, 8, num_bytes) for way in ("up", "down")}))
+        return
+    before = memory_bytes()
+    arguments = (NEAR, int(port), token, 0, "benchmark")
+    if transport == "rpc":
+        link = learner_end.RpcLearnerLink(*arguments)
+    else:
+        link = learner_end.NetworkLearnerLink(*arguments, transport=transport)
+    with contextlib.closing(link):
+        link.open()
+        wait_for(link, LinkUp)
+        result = {"throughput": learner_throughput, "steps": learner_steps}[options.part](link, options)
+        link.send(Notice(text="done"))
+        wait_for(link, Received)
+        print(json.dumps(result | {"memory": memory_bytes() - before}))
+
+
+def run_syncer(transport: str, namespace: str, certificate: Path, options: argparse.Namespace) -> dict[str, float]:
+    """Serve one learner process, and return the measurements of both ends."""
+    token = write_token("benchmark", certificate.read_text())
+    payload = torch.ones(options.megabytes * 10**6, dtype=torch.uint8)
+    memory = memory_bytes()
+    if transport == "rpc":
+        links = syncer_end.RpcSyncerLinks(NEAR, 0, token, certificate=certificate)
+    else:
+        links = syncer_end.NetworkSyncerLinks(NEAR, 0, token, certificate=certificate, transport=transport)
+    with contextlib.closing(links):
+        links.open()
+        learner = start_learner(namespace, transport, links.address.rpartition(":")[2], token)
+        wait_for(links, LinkUp)
+        before = cpu_seconds()
+        while (received := wait_for(links, Received)).message.text != "done":
+            if received.message.text == "echo":
+                links.send([0], received.message, received.payload)
+            elif received.message.text == "download":
+                for _ in range(options.num_payloads):
+                    links.send([0], received.message, payload)
+            received.release()
+        own = {"syncer cpu": cpu_seconds() - before, "syncer memory": memory_bytes() - memory}
+        links.send([0], received.message)
+        return json.loads(learner.communicate()[0]) | own
+
+
+def start_learner(namespace: str, *arguments: str) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(
+        ["ip", "netns", "exec", namespace, *COMMAND, "--learner", *arguments], stdout=subprocess.PIPE
+    )
+
+
+def compare(options: argparse.Namespace) -> None:
+    gigabytes = options.megabytes * options.num_payloads / 1000
+    with tempfile.TemporaryDirectory() as name, long_path(options, Path(name)) as namespace:
+        certificate = Path(name) / "certificate.pem"
+        certificate.write_text(make_certificate())
+        if options.part == "throughput":
+            threading.Thread(target=serve_plain, args=(socket.create_server((NEAR, PLAIN_PORT)),), daemon=True).start()
+            plain = json.loads(start_learner(namespace, "plain", "", "").communicate()[0])
+            one, up, down = (8000 * gigabytes / seconds for seconds in plain.values())
+            print(f"1 socket: {one:.0f} Mbit/s up\n8 sockets: {up:.0f} Mbit/s up, {down:.0f} Mbit/s down", flush=True)
+        for transport in options.transports:
+            found = run_syncer(transport, namespace, certificate, options)
+            if options.part == "steps":
+                print(
+                    f"{transport}: {found['idle']:.1f} steps/s idle, {found['busy']:.1f} steps/s with "
+                    f"{found['mbps']:.1f} Mbit/s each way, ratio {found['busy'] / found['idle']:.3f}"
+                )
+                continue
+            for way in ("up", "down"):
+                ratio = plain[f"8 {way}"] / found[way]
+                print(f"{transport} {way}: {8000 * gigabytes / found[way]:.0f} Mbit/s, {ratio:.2f} of 8 sockets")
+            for end, prefix in (("learner", ""), ("syncer", "syncer ")):
+                cpu = found[f"{prefix}cpu"] / (2 * gigabytes)
+                print(f"{transport} {end}: {cpu:.2f} CPU s/GB, {found[f'{prefix}memory'] / 1e6:.0f} MB", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("part", choices=("throughput", "steps"))
+    parser.add_argument("--transports", nargs="+", choices=("direct", "rpc"), default=["direct", "rpc"])
+    parser.add_argument("--mbps", type=float, default=1000, help="Rate of the path in each direction.")
+    parser.add_argument("--round-trip-ms", type=float, default=100)
+    parser.add_argument("--megabytes", type=int, default=64, help="Size of a payload, for throughput.")
+    parser.add_argument("--num-payloads", type=int, default=6)
+    parser.add_argument("--phase-seconds", type=float, default=2, help="For steps.")
+    parser.add_argument("--num-phases", type=int, default=4)
+    parser.add_argument("--training-core", type=int, help=argparse.SUPPRESS)
+    parser.add_argument("--learner", nargs=3, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    if options.learner:
+        run_learner(options)
+    elif options.training_core is not None:
+        compare(options)
+    else:
+        *other_cores, last_core = sorted(os.sched_getaffinity(0))
+        if options.part == "steps" and other_cores:
+            os.sched_setaffinity(0, other_cores)
+        os.execvp("unshare", ["unshare", "--net", *COMMAND, "--training-core", str(last_core)])
+
+
+if __name__ == "__main__":
+    main()
