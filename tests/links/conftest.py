@@ -17,7 +17,7 @@ from hf_diloco.links.host import helper
 
 
 def _open_files() -> set[str]:
-    """All but the line to the process that forks others, which the first test that needs it starts."""
+    """Return the open descriptors, except the socket to the tests' fork server, which starts on first use."""
     links, line = set(), server().fileno() if server.cache_info().currsize else -1
     for number in {*os.listdir("/proc/self/fd")} - {str(line)}:
         with contextlib.suppress(FileNotFoundError):  # the listing's own
@@ -26,7 +26,7 @@ def _open_files() -> set[str]:
 
 
 @pytest.fixture(autouse=True)
-def no_thread_or_descriptor_left() -> Iterator[None]:
+def no_leaked_threads_or_descriptors() -> Iterator[None]:
     threads, files = set(threading.enumerate()), _open_files()
     yield
     left = [f"thread {thread.name}" for thread in set(threading.enumerate()) - threads]
@@ -37,19 +37,19 @@ def no_thread_or_descriptor_left() -> Iterator[None]:
     assert not left, left
 
 
-class _Zygote(Process):
-    """A fork of the process that has torch loaded, as far as links need ``subprocess.Popen``."""
+class _ForkServer(Process):
+    """A preloaded process, with the part of ``subprocess.Popen`` that `Helper` uses."""
 
     def wait(self, timeout: float = float("inf")) -> int:
         try:
             return super().wait(timeout)
         except AssertionError:
-            raise subprocess.TimeoutExpired("zygote", timeout) from None
+            raise subprocess.TimeoutExpired("fork server", timeout) from None
 
 
 @pytest.fixture(autouse=True)
-def links_begin_with_torch_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each end of a link imports torch once, in a process of its own: most of what these tests would do."""
+def preloaded_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start fork servers with torch preloaded. Importing it would dominate these tests."""
     execute = helper.start
 
     def start(module: str, arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes] | Process, socket.socket]:
@@ -59,6 +59,6 @@ def links_begin_with_torch_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
         ours, theirs = socket.socketpair()
         command = [sys.executable, "-m", f"hf_diloco.links.{module}", 3, server().process.pid, *arguments]
         with theirs:
-            return _Zygote(command, Path("/dev/stderr"), helper._environment(), fds=[theirs.fileno()]), ours
+            return _ForkServer(command, Path("/dev/stderr"), helper._environment(), fds=[theirs.fileno()]), ours
 
     monkeypatch.setattr(helper, "start", start)

@@ -1,4 +1,4 @@
-"""A network of its own for learners of a test, joined to this one by a cable (veth); and learners' links in it."""
+"""A network namespace for a test's learners, connected to this one by a veth pair."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _NUMBERS = itertools.count()
 
 
 class Network:
-    """``address`` is this host's, seen from there. Skips the test where networks cannot be made."""
+    """A namespace in which this host has the IP ``address``. Skips the test if namespaces are unavailable."""
 
     def __init__(self) -> None:
         if os.geteuid() or not all(map(shutil.which, ("ip", "unshare", "nsenter"))):
@@ -31,12 +31,12 @@ class Network:
         self.address, self.far_address = f"{subnet}.{first}", f"{subnet}.{first + 1}"
         self._holder = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
         try:
-            self._lay_cable(f"hfd{number}")
+            self._create_veth(f"hfd{number}")
         except BaseException:
             self.close()
             raise
 
-    def _lay_cable(self, name: str) -> None:
+    def _create_veth(self, name: str) -> None:
         pid = str(self._holder.pid)
         own = os.readlink("/proc/self/ns/net")
         wait_until(lambda: os.readlink(f"/proc/{pid}/ns/net") != own or self._holder.poll() is not None, "a network")
@@ -57,7 +57,7 @@ class Network:
             subprocess.run(command, check=True)
 
     def run(self, function: Callable[[], None]) -> None:
-        """Call ``function`` in a thread that is in this network; so are all threads and processes it starts."""
+        """Call ``function`` in the namespace. The threads and processes that it starts stay there."""
         errors: list[BaseException] = []
 
         def inside() -> None:
@@ -76,7 +76,7 @@ class Network:
             raise errors[0]
 
     def close(self) -> None:
-        """The network ends with the last process in it, and the cable with the network."""
+        """End the process that holds the namespace and its veth pair."""
         self._holder.kill()
         self._holder.wait()
 

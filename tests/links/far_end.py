@@ -1,9 +1,8 @@
-"""One end of the links in a process of its own, for tests that kill or stop it. Says what happens as JSON lines.
+"""One end of a link in its own process, for tests that kill or stop it. It prints events as JSON lines.
 
-far_end.py syncer PORT TIMEOUT                    sends every payload back
-far_end.py trainer PORT LEARNER TIMEOUT SIZE      sends payloads of SIZE bytes as they come back; 0: says hello only
-far_end.py isolated FD LEARNER TIMEOUT SIZE       the same in a network namespace of its own; passes a listening
-                                                  socket of there through FD first and calls that
+far_end.py syncer PORT TIMEOUT                    echoes every payload
+far_end.py trainer PORT LEARNER TIMEOUT SIZE      sends a payload of SIZE bytes after each echo; 0 only connects
+far_end.py isolated FD LEARNER TIMEOUT SIZE       a trainer in a new namespace, which passes its listener through FD
 """
 
 from __future__ import annotations
@@ -19,16 +18,16 @@ import sys
 _CLONE_NEWUSER, _CLONE_NEWNET = 0x10000000, 0x40000000
 
 
-def say(**what: object) -> None:
+def report(**what: object) -> None:
     print(json.dumps(what), flush=True)
 
 
 def isolate(fd: int) -> int:
-    """Leave the network; a port of the new one, whose listening socket the test has."""
+    """Enter a new network namespace, pass a listening socket to the test, and return its port."""
     flags = _CLONE_NEWNET if os.geteuid() == 0 else _CLONE_NEWNET | _CLONE_NEWUSER
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(flags) and libc.unshare(_CLONE_NEWNET | _CLONE_NEWUSER):
-        say(skip=f"no network namespace: {os.strerror(ctypes.get_errno())}")
+        report(skip=f"no network namespace: {os.strerror(ctypes.get_errno())}")
         sys.exit()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         request = struct.pack("16sh14x", b"lo", 1)  # IFF_UP
@@ -44,13 +43,13 @@ def syncer(port: int, timeout: float) -> None:
 
     links = RpcSyncerLinks("127.0.0.1", port, os.environ["TEST_TOKEN"], link_timeout_seconds=timeout)
     links.open()
-    say(address=links.address)
+    report(address=links.address)
     while True:
         event = links.receive(60)
         if isinstance(event, LinkUp):
-            say(up=event.learner_id)
+            report(up=event.learner_id)
         elif isinstance(event, LinkDown):
-            say(down=event.learner_id, reason=event.reason)
+            report(down=event.learner_id, reason=event.reason)
         elif isinstance(event, Received) and event.payload is not None:
             links.send([event.learner_id], event.message, event.payload)
             event.release()
@@ -66,18 +65,18 @@ def trainer(port: int, learner_id: int, timeout: float, size: int) -> None:
     link = RpcLearnerLink("127.0.0.1", port, token, learner_id, f"{os.getpid()}")
     link.open()
     payload, number = payload_of(size, learner_id), 0
-    if os.environ.get("TEST_FORK") and os.fork() == 0:  # as a DataLoader's worker: it holds copies of all descriptors
+    if os.environ.get("TEST_FORK") and os.fork() == 0:  # like a DataLoader worker, it inherits all descriptors
         sys.stdin.read()
         os._exit(0)
     while True:
         event = link.receive(60)
         if isinstance(event, LinkDown):
-            say(down=learner_id, reason=event.reason, fatal=repr(event.fatal) if event.fatal else None)
+            report(down=learner_id, reason=event.reason, fatal=repr(event.fatal) if event.fatal else None)
             continue
         if isinstance(event, LinkUp):
-            say(up=learner_id)
+            report(up=learner_id)
         elif isinstance(event, Received):
-            say(back=number, whole=event.payload is None or is_whole(event))
+            report(back=number, whole=event.payload is None or is_whole(event))
             event.release()
             number += 1
         if event and size:

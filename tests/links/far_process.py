@@ -16,10 +16,10 @@ from links_world import TOKEN
 
 
 class FarEnd(Process):
-    """What it says are lines of JSON in ``log``. ``fds`` are its descriptors from 3 on."""
+    """Runs far_end.py, which writes JSON lines to ``log``. ``fds`` become its descriptors from 3 on."""
 
     def __init__(self, log: Path, *arguments: object, fds: Sequence[int] = ()) -> None:
-        here, self._stdin = os.pipe()  # its end tells a fork of a trainer that the test is over
+        here, self._stdin = os.pipe()  # closing it ends the trainer's fork
         command = [sys.executable, Path(__file__).with_name("far_end.py"), *arguments]
         zygote = {"syncer": "gateway", "trainer": "courier"}.get(str(arguments[0]))
         super().__init__(command, log, {"TEST_TOKEN": TOKEN}, stdin=here, zygote=zygote, fds=fds)
@@ -27,12 +27,12 @@ class FarEnd(Process):
         self._said = log.open(encoding="utf-8")
 
     def hear(self, wanted: Callable[[dict[str, Any]], bool] | str) -> dict[str, Any]:
-        """The next line of this kind."""
+        """Return the next matching line."""
 
         def heard() -> dict[str, Any] | None:
             while line := self._said.readline():
                 if not line.endswith("\n"):
-                    self._said.seek(self._said.tell() - len(line))  # the rest is yet to come
+                    self._said.seek(self._said.tell() - len(line))  # the line is incomplete
                     return None
                 said = json.loads(line) if line.startswith("{") else {}
                 if wanted in said if isinstance(wanted, str) else wanted(said):
@@ -42,7 +42,7 @@ class FarEnd(Process):
         return wait_until(heard, f"{wanted} from {self.log.name}")
 
     def end(self) -> None:
-        """kill -9, and wait for all that it started."""
+        """Kill the process, and wait for its descendants."""
         family = psutil.Process(self.pid).children(recursive=True)
         ours = [process for process in family if "hf_diloco" in _command_of(process)]
         self.kill()
@@ -54,6 +54,6 @@ class FarEnd(Process):
 
 
 def _command_of(process: psutil.Process) -> str:
-    with contextlib.suppress(psutil.NoSuchProcess):  # it has ended meanwhile
+    with contextlib.suppress(psutil.NoSuchProcess):  # it has just exited
         return " ".join(process.cmdline())
     return ""

@@ -1,4 +1,4 @@
-"""For the tests of the links: waiting for events, payloads that tell whether they are whole, finding processes."""
+"""Helpers for link tests: waiting for events, checksummed payloads and finding processes."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def port_of(syncer: SyncerLinks) -> int:
 def until(
     end: LearnerLink | SyncerLinks, wanted: Callable[[LinkEvent], bool] | type, seconds: float = DEADLINE_SECONDS
 ) -> LinkEvent:
-    """The first event of this kind; others before it are dropped."""
+    """Return the first matching event, and drop earlier ones."""
     return collect(end, wanted, seconds)[-1]
 
 
 def collect(
     end: LearnerLink | SyncerLinks, wanted: Callable[[LinkEvent], bool] | type, seconds: float = DEADLINE_SECONDS
 ) -> list[LinkEvent]:
-    """All events up to the first of this kind."""
+    """Return all events up to the first matching one."""
     fits = (lambda event: isinstance(event, wanted)) if isinstance(wanted, type) else wanted
     deadline, seen = time.monotonic() + seconds, []
     while time.monotonic() < deadline:
@@ -67,7 +67,7 @@ def checksum(payload: torch.Tensor) -> int:
 
 
 def signed(payload: torch.Tensor, number: int = 0) -> Message:
-    """A message whose name tells what its payload must be."""
+    """Return a message that carries the payload's size and checksum."""
     return SupplyFile(name=f"{number}:{payload.numel()}:{checksum(payload)}")
 
 
@@ -86,17 +86,17 @@ def number_of(event: LinkEvent) -> int:
 
 
 def descendants(module: str = "") -> list[psutil.Process]:
-    """Processes that this one started, directly or not; with ``module``, those that run it."""
+    """Return this process's descendants, optionally only those that run ``module``."""
     return [process for process, command in running_children().items() if module in command]
 
 
 def command_of(process: psutil.Process) -> list[str]:
-    """Without the room that a process keeps for another command line (``preloaded.show``)."""
+    """Return the command line without the padding that ``preloaded.show`` leaves."""
     return [word for word in process.cmdline() if word]
 
 
 def forks_of(role: str, root: psutil.Process | None = None) -> list[psutil.Process]:
-    """The couriers or gateways below ``root``, without their zygotes."""
+    """Return the RPC processes of this role below ``root``, without their fork servers."""
     found = []
     for process in (root or psutil.Process()).children(recursive=True):
         try:

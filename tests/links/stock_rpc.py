@@ -1,7 +1,6 @@
-"""A peer with torch's own RPC agent and pickle codec: ``stock_rpc.py PORT MARK``.
+"""A peer with PyTorch's own RPC agent and pickle codec: ``stock_rpc.py PORT MARK``.
 
-Tries to have MARK made by the process that listens on PORT of loopback, in every way that RPC has; one line on
-standard output for each.
+It tries each kind of RPC call to make the process on loopback port PORT create the file MARK, and prints the results.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ def main() -> None:
     store = dist.HashStore()
     options = rpc.TensorPipeRpcBackendOptions(rpc_timeout=5, _transports=["uv"], _channels=["basic"])
     dist_autograd._init(0)
-    agent = rpc.TensorPipeAgent(store, "stranger", 0, None, options, {}, [])
+    agent = rpc.TensorPipeAgent(store, "client", 0, None, options, {}, [])
     api._init_rpc_states(agent)
     store.set("addrs/victim", f"uv://127.0.0.1:{port}")
     agent._update_group_membership(rpc.WorkerInfo("victim", 1), [], {}, True)

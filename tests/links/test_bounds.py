@@ -1,4 +1,4 @@
-"""What a peer with a link may send, and what memory that takes; tokens; bytes in and out of TLS. No processes."""
+"""Limits on what a peer may send, auth tokens, and the TLS relay. No processes are started."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ MESSAGE = {"kind": "Notice", "text": "x"}
 
 
 class Syncer:
-    """The syncer's main process, as a gateway sees it: takes messages, and releases their payloads when told to."""
+    """Stands in for the syncer behind an RPC server. It collects messages and releases payloads on request."""
 
     def __init__(self) -> None:
         ours, theirs = socket.socketpair()
@@ -64,7 +64,7 @@ class Syncer:
         self.releases.pop(0)()
 
     def close(self) -> None:
-        # the gateway first: at the end of its channel it would end this process
+        # Close the server first: it would exit this process at the end of its channel.
         for loop, channel in ((self.server._loop, self.server._channel), (self._loop, self._channel)):
             loop.stop()
             channel.close()
@@ -82,7 +82,7 @@ def syncer() -> Iterator[Syncer]:
     syncer.close()
 
 
-def test_an_announcement_takes_no_memory(syncer: Syncer) -> None:
+def test_announced_size_allocates_no_memory(syncer: Syncer) -> None:
     syncer.put(0, 4 << 30, last=False)
     (transfer,) = syncer.server._transfers.values()
     assert os.fstat(transfer.buffer.fd).st_blocks * 512 == PIECE_BYTES
@@ -94,35 +94,35 @@ def test_an_announcement_takes_no_memory(syncer: Syncer) -> None:
         (0, MAX_PAYLOAD_BYTES + 1, 0, 1),
         (0, -1, 0, 1),
         (server._MAX_TRANSFERS, 1, 0, 1),
-        (0, 10, 0, 9),  # pieces are whole,
-        (0, 3 * PIECE_BYTES, 1, PIECE_BYTES),  # in their places,
-        (0, 10, PIECE_BYTES, 1),  # and inside
+        (0, 10, 0, 9),  # wrong size
+        (0, 3 * PIECE_BYTES, 1, PIECE_BYTES),  # misaligned
+        (0, 10, PIECE_BYTES, 1),  # outside the payload
         (0, 10, -PIECE_BYTES, 10),
         (0, 0, 0, 1),
     ],
 )
-def test_what_is_no_piece_is_refused(syncer: Syncer, number: int, total: int, offset: int, size: int) -> None:
+def test_invalid_piece_is_refused(syncer: Syncer, number: int, total: int, offset: int, size: int) -> None:
     with pytest.raises(MessageError):
         syncer.put(number, total, offset, size=size)
     assert not syncer.messages
 
 
-def test_another_token_is_refused(syncer: Syncer) -> None:
+def test_wrong_connection_token_is_refused(syncer: Syncer) -> None:
     with pytest.raises(MessageError, match="another connection"):
         syncer.server.put("other", 0, 0, 1, None, torch.ones(1, dtype=torch.uint8))
 
 
-def test_a_piece_is_answered_when_there_is_room(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_put_waits_for_free_memory(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "MAX_HELD_BYTES", 3 << 16)
     answers = [syncer.put(number, 1 << 16) for number in range(5)]
     assert [answer.done() for answer in answers] == [True, True, False, False, False]
-    wait_until(lambda: len(syncer.messages) == 5, "all messages")  # the syncer has them, and has not used them yet
+    wait_until(lambda: len(syncer.messages) == 5, "all messages")  # delivered, but not yet released
     for _ in range(3):
         syncer.release_next()
     wait_until(lambda: all(answer.done() for answer in answers), "all answers")
 
 
-def test_a_payload_larger_than_the_room_goes_through(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upload_above_the_memory_limit_completes(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "MAX_HELD_BYTES", 1 << 16)
     total = 2 * PIECE_BYTES
     first = syncer.put(0, total, last=False)
@@ -134,8 +134,8 @@ def test_a_payload_larger_than_the_room_goes_through(syncer: Syncer, monkeypatch
     wait_until(last.done, "the answer")
 
 
-def test_downloads_larger_than_the_room_go_through(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also when others wait behind them; and however slow the line is, they have the time."""
+def test_downloads_above_the_memory_limit_complete(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Queued downloads complete too, and no call has a timeout."""
     monkeypatch.setattr(client, "MAX_HELD_BYTES", 1 << 16)
     timeouts, delivered = set(), []
 
@@ -162,7 +162,7 @@ def test_downloads_larger_than_the_room_go_through(monkeypatch: pytest.MonkeyPat
     link._loop.start("test-client")
 
     def download() -> None:
-        with contextlib.suppress(TypeError):  # the last one is none
+        with contextlib.suppress(TypeError):  # None ends the loop
             link._download(None)
 
     thread = threading.Thread(target=download, daemon=True)
@@ -180,7 +180,7 @@ def test_downloads_larger_than_the_room_go_through(monkeypatch: pytest.MonkeyPat
     assert timeouts == {0.0}
 
 
-def test_a_fork_that_fails_costs_one_link_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_fork_ends_only_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     def fork() -> int:
         raise BlockingIOError(11, "Resource temporarily unavailable")
 
@@ -195,7 +195,7 @@ def test_a_fork_that_fails_costs_one_link_only(monkeypatch: pytest.MonkeyPatch) 
         assert FrameReader(ours).read()[0].message == {"op": "exited", "number": 7}
 
 
-def test_no_more_pieces_than_a_window(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pieces_in_flight_are_limited(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "MAX_HELD_BYTES", 1)
     for number in range(WINDOW):
         assert not syncer.put(number, 1 << 16).done()
@@ -203,7 +203,7 @@ def test_no_more_pieces_than_a_window(syncer: Syncer, monkeypatch: pytest.Monkey
         syncer.put(WINDOW, 1 << 16)
 
 
-def test_a_learner_that_is_told_too_much(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inbox_is_bounded_per_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inbox, "_MAX_MESSAGES", 3)
     box, received = inbox.Inbox(), Received(0, Notice(text="x"))
     assert box.put(1, LinkUp(0))
@@ -219,7 +219,7 @@ def test_a_learner_that_is_told_too_much(monkeypatch: pytest.MonkeyPatch) -> Non
     assert not box.put(1, received, 1)
 
 
-def test_a_region_that_can_shrink_is_not_mapped() -> None:
+def test_unsealed_region_is_refused() -> None:
     fd = os.memfd_create("test", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
     try:
         os.ftruncate(fd, 4096)
@@ -236,7 +236,7 @@ def test_a_region_that_can_shrink_is_not_mapped() -> None:
 @pytest.mark.parametrize(
     "content", [b"[" * 100_000, b"{", b"[]", b"null", b'{"fds": 1}', b'{"fds": "x"}'], ids=lambda value: value[:12]
 )
-def test_a_broken_frame_ends_the_channel(content: bytes) -> None:
+def test_invalid_frame_closes_the_channel(content: bytes) -> None:
     ours, theirs = socket.socketpair()
     loop, reasons = Loop(), []
     Channel(ours, loop, lambda *_: None, reasons.append)
@@ -247,7 +247,7 @@ def test_a_broken_frame_ends_the_channel(content: bytes) -> None:
     loop.stop()
 
 
-def test_a_frame_that_is_too_long_is_not_awaited() -> None:
+def test_oversized_frame_is_refused() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.sendall(b"\xff\xff\xff\xff")
@@ -255,7 +255,7 @@ def test_a_frame_that_is_too_long_is_not_awaited() -> None:
             FrameReader(ours).read()
 
 
-def test_a_pool_tells_what_is_held() -> None:
+def test_pool_tracks_held_bytes() -> None:
     released = []
     pool = BufferPool(lambda: released.append(pool.held_bytes))
     first, second = pool.take(1), pool.take(1 << 20)
@@ -274,10 +274,7 @@ def test_a_pool_tells_what_is_held() -> None:
     assert buffers.MAX_PAYLOAD_BYTES > 1 << 28
 
 
-# ------------------------------------------------------------------------------------------------------------- tokens
-
-
-def test_a_token_is_read_as_it_was_written() -> None:
+def test_token_round_trip() -> None:
     assert read_token("secret\n") == Token("secret", None)
     token = write_token("secret", make_certificate())
     assert read_token(token).secret == "secret"
@@ -285,13 +282,13 @@ def test_a_token_is_read_as_it_was_written() -> None:
 
 
 @pytest.mark.parametrize("text", ["", ".", "secret.", "secret.12", "." + "0" * 64, "secret." + "0" * 63, "a.b.c"])
-def test_a_damaged_token_is_refused(text: str) -> None:
+def test_damaged_token_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="Copy the file `token`"):
         read_token(text)
 
 
 @pytest.mark.parametrize("mode", [0o644, 0o640, 0o602])
-def test_a_learner_refuses_a_token_file_that_others_can_read(tmp_path: Path, mode: int) -> None:
+def test_exposed_token_file_is_refused(tmp_path: Path, mode: int) -> None:
     path = tmp_path / "token"
     path.write_text("secret\n")
     path.chmod(mode)
@@ -307,11 +304,8 @@ def test_a_learner_refuses_a_token_file_that_others_can_read(tmp_path: Path, mod
     [("127.0.0.1", True), ("127.9.9.9", True), ("::1", True), ("::ffff:127.0.0.1", True), ("10.0.0.1", False),
      ("::ffff:10.0.0.1", False), ("fe80::1%eth0", False), ("0.0.0.0", False)],
 )  # fmt: skip
-def test_what_stays_on_this_host(address: str, expected: bool) -> None:
+def test_is_loopback(address: str, expected: bool) -> None:
     assert tls.is_loopback(address) is expected
-
-
-# ---------------------------------------------------------------------------------------------------------------- TLS
 
 
 def _receive_all(sock: socket.socket, size: int) -> bytes:
@@ -321,7 +315,7 @@ def _receive_all(sock: socket.socket, size: int) -> bytes:
     return bytes(data)
 
 
-def test_bytes_go_both_ways_through_tls_at_once(tmp_path: Path) -> None:
+def test_tls_relay_is_full_duplex(tmp_path: Path) -> None:
     (tmp_path / "certificate.pem").write_text(make_certificate())
     pinned = read_token(write_token("x", (tmp_path / "certificate.pem").read_text())).fingerprint
     near, client_in = socket.socketpair()
@@ -349,14 +343,14 @@ def test_bytes_go_both_ways_through_tls_at_once(tmp_path: Path) -> None:
     assert got["up"] == up
     near.sendall(b"last words")
     near.close()
-    assert _receive_all(far, 100) == b"last words"  # and then its end
+    assert _receive_all(far, 100) == b"last words"  # followed by EOF
     far.close()
     for thread in threads:
         thread.join(60)
         assert not thread.is_alive()
 
 
-def test_the_end_of_a_connection_is_said_in_words() -> None:
+def test_disconnect_has_a_readable_message() -> None:
     ended = RuntimeError("EOF: end of file (this error originated at tensorpipe/transport/uv/connection_impl.cc:132)")
     assert describe_disconnect(ended) == "the connection to the syncer ended"
     assert describe_disconnect(MessageError("the syncer announces more than it may")) is None

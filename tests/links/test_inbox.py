@@ -1,4 +1,4 @@
-"""What links have to say, until it is received."""
+"""The queue of link events."""
 
 import signal
 import threading
@@ -11,7 +11,7 @@ from hf_diloco.links.inbox import Inbox
 pytestmark = pytest.mark.fast
 
 
-def test_a_signal_that_is_handled_when_the_time_runs_out_does_not_make_it_wait_for_ever():
+def test_signal_at_the_timeout_does_not_hang():
     """SIGTERM to a syncer without learners: nothing else would wake it."""
     before = signal.signal(signal.SIGUSR1, lambda *_: time.sleep(0.2))
     main = threading.main_thread().ident

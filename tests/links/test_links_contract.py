@@ -1,4 +1,4 @@
-"""What every implementation of the links must do, whatever is below it."""
+"""The contract that every link implementation must meet."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ SIZES = [0, 1, (8 << 20) - 1, 8 << 20, (8 << 20) + 1, 100 << 20]
 
 
 class World:
-    """A syncer's end, and as many learners' ends as a test wants."""
+    """A syncer's end and any number of learners' ends."""
 
     def __init__(
         self, syncer: SyncerLinks, make: Callable[[int, str], LearnerLink], close: Callable[[], None] = lambda: None
@@ -64,7 +64,7 @@ def _in_process(_path: Path) -> World:
 
 
 def _reordering(_path: Path) -> World:
-    """What other tests run on."""
+    """Use the reordering links that other tests rely on."""
     hub = FaultyHub(seed=0)
     return World(hub, hub.connect)
 
@@ -117,7 +117,7 @@ def world(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[World]:
     world.close()
 
 
-def test_links_and_takes_leave(world: World) -> None:
+def test_connect_and_disconnect(world: World) -> None:
     link = world.learner()
     assert until(link, LinkUp) == LinkUp(0)
     assert until(world.syncer, LinkUp) == LinkUp(0)
@@ -129,11 +129,11 @@ def test_links_and_takes_leave(world: World) -> None:
     link.close()
 
 
-def test_payloads_arrive_bit_for_bit(world: World) -> None:
+def test_payloads_arrive_intact(world: World) -> None:
     link = world.linked()
     for size in SIZES:
         payload = payload_of(size)
-        for _ in range(2):  # the second time in memory that has been used
+        for _ in range(2):  # the second transfer reuses buffers
             link.send(signed(payload), payload)
             up = until(world.syncer, Received)
             assert up.payload.dtype == torch.uint8
@@ -151,7 +151,7 @@ def _send_many(send: Callable, sizes: list[int]) -> None:
         payload = payload_of(size, seed=number)
         send(NeedFull(fragment_index=number))
         send(signed(payload, number), payload)
-        payload.zero_()  # it was copied: the sender may go on
+        payload.zero_()  # `send` has copied it
     send(Supplied(), payload_of(0))
 
 
@@ -164,14 +164,14 @@ def _check_many(events: list, sizes: list[int]) -> None:
     assert sorted(free) == list(range(len(sizes)))
     place = {id(event): index for index, event in enumerate(messages)}
     for event in messages:
-        if isinstance(event.message, NeedFull):  # may overtake payloads, is not overtaken by them
+        if isinstance(event.message, NeedFull):  # may overtake payloads, but not the reverse
             later = lane[event.message.fragment_index]
             assert place[id(event)] < place[id(later)]
     for event in messages:
         event.release()
 
 
-def test_payloads_keep_their_order_and_messages_are_not_overtaken(world: World) -> None:
+def test_message_order(world: World) -> None:
     sizes = [0, 9 << 20, 0, 1, 3 << 20, 17 << 20, 0, 5, 100_000, 8 << 20]
     link = world.linked()
     _send_many(link.send, sizes)
@@ -194,12 +194,12 @@ def test_broadcast(world: World) -> None:
     assert until(world.syncer, Received).learner_id == 2
 
 
-def test_a_dropped_link_comes_back_and_old_messages_do_not(world: World) -> None:
+def test_reconnect_discards_old_messages(world: World) -> None:
     link = world.linked()
     world.syncer.drop(0, "for the test")
     assert until(world.syncer, LinkDown).reason == "for the test"
     assert until(link, LinkDown).reason == "for the test"
-    link.send(Notice(text="lost"))  # down, or up again but the learner does not know yet
+    link.send(Notice(text="lost"))  # the link is down, or its LinkUp has not been received
     world.syncer.send([0], Notice(text="lost"))
     until(link, LinkUp)
     until(world.syncer, LinkUp)
@@ -209,7 +209,7 @@ def test_a_dropped_link_comes_back_and_old_messages_do_not(world: World) -> None
     assert until(link, Received).message == Notice(text="new")
 
 
-def test_nothing_is_sent_before_link_up_was_received(world: World) -> None:
+def test_send_before_link_up_is_dropped(world: World) -> None:
     link = world.learner()
     until(world.syncer, LinkUp)
     link.send(Notice(text="too early"))
@@ -243,7 +243,7 @@ def test_syncer_close_drains(world: World) -> None:
     world.syncer.close()
 
 
-def test_a_new_link_of_the_same_incarnation_replaces_the_old(world: World) -> None:
+def test_same_incarnation_replaces_its_connection(world: World) -> None:
     world.linked()
     second = world.learner()
     until(second, LinkUp)
@@ -252,7 +252,7 @@ def test_a_new_link_of_the_same_incarnation_replaces_the_old(world: World) -> No
 
 
 @pytest.mark.long
-def test_another_learner_with_the_same_id_is_refused(world: World) -> None:
+def test_duplicate_learner_id_is_refused(world: World) -> None:
     first = world.linked()
     second = world.learner(0, "b")
     down = until(second, LinkDown)
@@ -263,7 +263,7 @@ def test_another_learner_with_the_same_id_is_refused(world: World) -> None:
     second.close()
 
 
-def test_a_hello_of_a_big_model(world: World) -> None:
+def test_large_hello(world: World) -> None:
     link = world.linked()
     shapes = tuple((f"model.layers.{index}.mlp.experts.down_proj.weight", (4096, 4096)) for index in range(60_000))
     hello = Hello(
@@ -274,7 +274,7 @@ def test_a_hello_of_a_big_model(world: World) -> None:
     assert until(world.syncer, Received).message == hello
 
 
-def test_release_from_any_thread_and_more_than_once(world: World) -> None:
+def test_release_is_thread_safe_and_idempotent(world: World) -> None:
     link, payload = world.linked(), payload_of(1 << 20)
     link.send(signed(payload), payload)
     received = until(world.syncer, Received)

@@ -1,4 +1,4 @@
-"""What the RPC links survive: real processes, real signals, foreign bytes."""
+"""Links under real kills, signals and garbage."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from hf_diloco.links.torch_rpc import dialer
 
 pytestmark = pytest.mark.distributed
 
-TIMEOUT = 4.0  # link timeout of these tests
+TIMEOUT = 4.0  # heartbeat timeout
 
 
 @pytest.fixture
@@ -90,8 +90,8 @@ def pair(syncer: RpcSyncerLinks, connect: Callable[..., RpcLearnerLink]) -> tupl
     return syncer, link
 
 
-def comes_back(syncer: RpcSyncerLinks, link: RpcLearnerLink) -> None:
-    """Both ends see the link go and come, and it carries again, both ways."""
+def check_reconnects(syncer: RpcSyncerLinks, link: RpcLearnerLink) -> None:
+    """Check that both ends see a disconnect and a reconnect, and that payloads then pass both ways."""
     until(syncer, LinkDown)
     until(link, LinkDown)
     until(link, LinkUp)
@@ -107,12 +107,12 @@ def comes_back(syncer: RpcSyncerLinks, link: RpcLearnerLink) -> None:
     received.release()
 
 
-def test_any_process_of_a_link_is_killed(pair: tuple) -> None:
-    """Courier, gateway, what forks them, and the door; one after the other."""
+def test_reconnects_after_a_helper_is_killed(pair: tuple) -> None:
+    """Kill the RPC client, the RPC server, both fork servers and the listener in turn."""
     for role in ("courier", "gateway"):
         (process,) = forks_of(role)
         process.kill()
-        comes_back(*pair)
+        check_reconnects(*pair)
     for module, *role in (
         ("torch_rpc.fork_server", "courier"),
         ("torch_rpc.fork_server", "gateway"),
@@ -121,33 +121,33 @@ def test_any_process_of_a_link_is_killed(pair: tuple) -> None:
         found = [process for process in descendants(f"hf_diloco.links.{module}") if command_of(process)[5:] == role]
         (parent,) = (process for process in found if process.parent() not in found)
         parent.kill()
-        comes_back(*pair)
+        check_reconnects(*pair)
 
 
 @pytest.mark.long
-def test_a_process_of_a_link_is_stopped(pair: tuple) -> None:
+def test_reconnects_after_a_helper_is_stopped(pair: tuple) -> None:
     for role in ("courier", "gateway"):
         (process,) = forks_of(role)
         process.suspend()
-        comes_back(*pair)
+        check_reconnects(*pair)
         wait_until(
             lambda process=process: not process.is_running() or process.status() == psutil.STATUS_ZOMBIE, "its end"
         )
 
 
-def test_why_a_link_was_dropped_is_known_although_the_door_says_so_late(pair: tuple) -> None:
+def test_drop_reason_survives_a_slow_listener(pair: tuple) -> None:
     syncer, link = pair
-    (door,) = (process for process in descendants("hf_diloco.links.port.listener") if process.ppid() == os.getpid())
-    (gateway,) = forks_of("gateway")
-    door.suspend()
+    (listener,) = (process for process in descendants("hf_diloco.links.port.listener") if process.ppid() == os.getpid())
+    (server,) = forks_of("gateway")
+    listener.suspend()
     syncer.drop(0, "for the test")
-    wait_until(lambda: not gateway.is_running() or gateway.status() == psutil.STATUS_ZOMBIE, "the gateway has gone")
-    door.resume()
+    wait_until(lambda: not server.is_running() or server.status() == psutil.STATUS_ZOMBIE, "the RPC server to exit")
+    listener.resume()
     assert until(link, LinkDown).reason == "for the test"
 
 
 @pytest.mark.long
-def test_kill_in_the_middle_of_transfers_tears_nothing(pair: tuple) -> None:
+def test_interrupted_transfers_corrupt_nothing(pair: tuple) -> None:
     syncer, link = pair
     payloads = [payload_of(40 << 20, seed) for seed in range(2)]
     number, arrived = 0, 0
@@ -158,7 +158,7 @@ def test_kill_in_the_middle_of_transfers_tears_nothing(pair: tuple) -> None:
             syncer.send([0], signed(payload, number), payload)
             number += 1
         victim = forks_of("courier" if attempt % 2 else "gateway")
-        if attempt % 3 == 0:  # in the middle: when the first has arrived
+        if attempt % 3 == 0:  # interrupt after the first payload has arrived
             event = until(syncer, lambda event: isinstance(event, Received))
             assert is_whole(event)
             event.release()
@@ -178,7 +178,7 @@ def test_kill_in_the_middle_of_transfers_tears_nothing(pair: tuple) -> None:
     assert is_whole(until(syncer, lambda event: isinstance(event, Received) and number_of(event) == number))
 
 
-def test_the_syncer_is_killed_and_comes_back(far: Callable, connect: Callable) -> None:
+def test_reconnects_to_a_restarted_syncer(far: Callable, connect: Callable) -> None:
     first = far("syncer", 0, TIMEOUT)
     port = int(first.hear("address")["address"].rpartition(":")[2])
     link, payload = connect(port), payload_of(50 << 20)
@@ -196,20 +196,20 @@ def test_the_syncer_is_killed_and_comes_back(far: Callable, connect: Callable) -
 
 
 @pytest.mark.parametrize("fork", ["", pytest.param("1", marks=pytest.mark.long)])
-def test_the_trainer_is_killed(
+def test_killed_trainer_is_detected(
     syncer: RpcSyncerLinks, far: Callable, fork: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TEST_FORK", fork)
     trainer = far("trainer", port_of(syncer), 0, TIMEOUT, 1 << 20)
     until(syncer, LinkUp)
-    trainer.end()  # checks that nobody outlives it
+    trainer.end()  # checks that no child outlives it
     until(syncer, LinkDown)
     far("trainer", port_of(syncer), 0, TIMEOUT, 0)
     until(syncer, LinkUp)
 
 
 @pytest.mark.parametrize("who", ["trainer", "syncer"])
-def test_a_stopped_main_process_is_missed(who: str, far: Callable) -> None:
+def test_stopped_process_is_detected(who: str, far: Callable) -> None:
     syncer = far("syncer", 0, TIMEOUT)
     port = int(syncer.hear("address")["address"].rpartition(":")[2])
     trainer = far("trainer", port, 0, TIMEOUT, 1 << 20)
@@ -225,7 +225,7 @@ def test_a_stopped_main_process_is_missed(who: str, far: Callable) -> None:
 
 
 @pytest.mark.long
-def test_a_healthy_learner_does_not_notice(pair: tuple, far: Callable) -> None:
+def test_other_learners_are_unaffected(pair: tuple, far: Callable) -> None:
     (syncer, link), payload = pair, payload_of(4 << 20)
     (own,) = forks_of("gateway")
     for learner_id in (1, 2):
@@ -253,7 +253,7 @@ GARBAGE = {
 }
 
 
-def test_garbage_at_the_door(pair: tuple, connect: Callable) -> None:
+def test_listener_survives_garbage(pair: tuple, connect: Callable) -> None:
     syncer, link = pair
     socks = []
     for garbage in GARBAGE.values():
@@ -261,29 +261,29 @@ def test_garbage_at_the_door(pair: tuple, connect: Callable) -> None:
             socks.append(socket.create_connection(("127.0.0.1", port_of(syncer)), timeout=DEADLINE_SECONDS))
             socks[-1].sendall(garbage)
     other = connect(port_of(syncer), 1)
-    until(other, LinkUp)  # nobody blocks the door
+    until(other, LinkUp)  # the port is not blocked
     for sock in socks:
         try:
-            while sock.recv(4096):  # and each is shown out
+            while sock.recv(4096):  # each is disconnected
                 pass
         except ConnectionError:
             pass
         sock.close()
     link.send(Notice(text="well"))
     until(syncer, lambda event: isinstance(event, Received) and event.message == Notice(text="well"))
-    (door,) = descendants("hf_diloco.links.port.listener")
-    wait_until(lambda: door.num_fds() < 30 and door.num_threads() < 20, "the door forgets them")
+    (listener,) = descendants("hf_diloco.links.port.listener")
+    wait_until(lambda: listener.num_fds() < 30 and listener.num_threads() < 20, "the listener to free them")
 
 
-def test_garbage_at_the_gateway_costs_one_link(pair: tuple) -> None:
-    (gateway,) = forks_of("gateway")
-    (port,) = {item.laddr.port for item in gateway.net_connections("tcp") if item.status == psutil.CONN_LISTEN}
+def test_garbage_at_the_rpc_server_ends_one_connection(pair: tuple) -> None:
+    (server,) = forks_of("gateway")
+    (port,) = {item.laddr.port for item in server.net_connections("tcp") if item.status == psutil.CONN_LISTEN}
     with socket.create_connection(("127.0.0.1", port)) as sock:
         sock.sendall(GARBAGE["http"])
-        comes_back(*pair)
+        check_reconnects(*pair)
 
 
-def test_who_is_refused_is_told_why(syncer: RpcSyncerLinks, connect: Callable, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refusal_names_its_cause(syncer: RpcSyncerLinks, connect: Callable, monkeypatch: pytest.MonkeyPatch) -> None:
     down = until(connect(port_of(syncer), token="of another run"), LinkDown)
     assert isinstance(down.fatal, AuthenticationError)
     assert "HF_DILOCO_TOKEN_FILE" in str(down.fatal)
@@ -293,7 +293,7 @@ def test_who_is_refused_is_told_why(syncer: RpcSyncerLinks, connect: Callable, m
         handshake.connect("127.0.0.1", port_of(syncer), Token(TOKEN, None), handshake.CONTROL, {}, 10)
 
 
-def test_the_door_proves_that_it_knows_the_token() -> None:
+def test_syncer_must_prove_the_token() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def impostor() -> None:
@@ -311,7 +311,7 @@ def test_the_door_proves_that_it_knows_the_token() -> None:
         thread.join()
 
 
-def test_nobody_listens(connect: Callable) -> None:
+def test_closed_port_is_reported(connect: Callable) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     link = connect(port)
@@ -320,24 +320,24 @@ def test_nobody_listens(connect: Callable) -> None:
 
 
 @pytest.mark.long
-def test_who_has_a_long_timeout_bears_a_long_silence(connect: Callable) -> None:
+def test_long_timeout_tolerates_a_long_pause(connect: Callable) -> None:
     syncer = RpcSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=60)
     syncer.open()
     try:
         link = connect(port_of(syncer))
         until(link, LinkUp)
         until(syncer, LinkUp)
-        (gateway,) = forks_of("gateway")
-        gateway.suspend()
+        (server,) = forks_of("gateway")
+        server.suspend()
         assert link.receive(12.0) is None
-        gateway.resume()
+        server.resume()
         link.send(Notice(text="still here"))
         assert isinstance(syncer.receive(DEADLINE_SECONDS), Received)
     finally:
         syncer.close()
 
 
-def test_out_of_open_files_for_a_moment(syncer: RpcSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recovers_from_descriptor_exhaustion(syncer: RpcSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
     failures = [OSError(24, "Too many open files")]
 
     def socketpair() -> tuple[socket.socket, socket.socket]:
@@ -356,7 +356,7 @@ def test_out_of_open_files_for_a_moment(syncer: RpcSyncerLinks, monkeypatch: pyt
         link.close()
 
 
-def test_links_may_have_as_many_open_files_as_the_system_allows() -> None:
+def test_open_file_limit_is_raised() -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(512, before[1]), before[1]))
     syncer = RpcSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=TIMEOUT)
@@ -369,10 +369,8 @@ def test_links_may_have_as_many_open_files_as_the_system_allows() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_one_failure_on_the_way_to_the_gateway_is_not_for_ever(
-    syncer: RpcSyncerLinks, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """After a failure it tries the relay, which cannot be on the syncer's own host; then directly again."""
+def test_local_route_is_retried(syncer: RpcSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a failure, the client tries the relay, which fails on the syncer's host, and then loopback again."""
     link = RpcLearnerLink("127.0.0.1", port_of(syncer), TOKEN, 0, "a")
     run = dialer.RpcDialer.run
     attempts = []
@@ -391,8 +389,8 @@ def test_one_failure_on_the_way_to_the_gateway_is_not_for_ever(
         link.close()
 
 
-def test_through_the_relay(syncer: RpcSyncerLinks, far: Callable) -> None:
-    """A learner in another network, whose only way out leads to the door."""
+def test_remote_learner_uses_the_relay(syncer: RpcSyncerLinks, far: Callable) -> None:
+    """The learner is in another namespace, from which only the syncer's port is reachable."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.settimeout(DEADLINE_SECONDS)

@@ -1,4 +1,4 @@
-"""TLS between machines: who is let in, and that nothing travels beside it."""
+"""TLS between machines: authentication, and encryption of all traffic."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def secured(tmp_path: Path) -> Iterator[tuple[RpcSyncerLinks, str]]:
     syncer.close()
 
 
-def _from_elsewhere(network: Network, port: int, token: str) -> tuple[Exception | None, float]:
-    """How a learner in the other network fares at the door."""
+def _connect_remotely(network: Network, port: int, token: str) -> tuple[Exception | None, float]:
+    """Connect from the other namespace, and return the error, if any, and the duration."""
     result: list[Exception] = []
     began = time.monotonic()
 
@@ -66,23 +66,23 @@ def _from_elsewhere(network: Network, port: int, token: str) -> tuple[Exception 
     return result[0] if result else None, time.monotonic() - began
 
 
-def test_who_is_let_in_from_elsewhere(secured: tuple[RpcSyncerLinks, str], network: Network) -> None:
+def test_remote_authentication(secured: tuple[RpcSyncerLinks, str], network: Network) -> None:
     syncer, token = secured
     other = write_token(TOKEN, make_certificate())
     port = port_of(syncer)
-    assert _from_elsewhere(network, port, token)[0] is None
+    assert _connect_remotely(network, port, token)[0] is None
     for wrong, text in (
         (other, "certificate of the server .* does not match the auth token.*HF_DILOCO_SYNCER"),
         (TOKEN, "requires TLS, but the auth token has no certificate fingerprint.*HF_DILOCO_TOKEN_FILE"),
         (token.replace(TOKEN, "of another run"), "does not accept this learner's token"),
     ):
-        error, seconds = _from_elsewhere(network, port, wrong)
+        error, seconds = _connect_remotely(network, port, wrong)
         assert isinstance(error, AuthenticationError)
         assert re.search(text, str(error))
         assert seconds < REFUSED_SECONDS
 
 
-def test_old_tls_and_no_secret_are_refused(secured: tuple[RpcSyncerLinks, str]) -> None:
+def test_old_tls_and_unauthenticated_clients_are_refused(secured: tuple[RpcSyncerLinks, str]) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -96,12 +96,12 @@ def test_old_tls_and_no_secret_are_refused(secured: tuple[RpcSyncerLinks, str]) 
             assert inside.recv(100) == b""
 
 
-def test_without_tls_the_learner_is_told(tmp_path: Path, network: Network) -> None:
+def test_no_tls_mismatch_is_reported(tmp_path: Path, network: Network) -> None:
     syncer = RpcSyncerLinks("0.0.0.0", 0, TOKEN, link_timeout_seconds=TIMEOUT)
     syncer.open()
     try:
-        assert _from_elsewhere(network, port_of(syncer), TOKEN)[0] is None
-        error, _ = _from_elsewhere(network, port_of(syncer), write_token(TOKEN, make_certificate()))
+        assert _connect_remotely(network, port_of(syncer), TOKEN)[0] is None
+        error, _ = _connect_remotely(network, port_of(syncer), write_token(TOKEN, make_certificate()))
         assert isinstance(error, MessageError)
         assert "--no-tls" in str(error)
     finally:
@@ -109,14 +109,14 @@ def test_without_tls_the_learner_is_told(tmp_path: Path, network: Network) -> No
 
 
 class Recorder:
-    """Stands between learner and door, hands on what it is given, and notes who spoke plainly or in what words."""
+    """A proxy that records each connection's first byte, and whether ``word`` passes in plain text."""
 
-    def __init__(self, address: str, door: tuple[str, int], word: bytes) -> None:
+    def __init__(self, address: str, syncer_side: tuple[str, int], word: bytes) -> None:
         self._listener = socket.create_server((address, 0))
-        self._door, self._word = door, word
+        self._syncer_side, self._word = syncer_side, word
         self.port = self._listener.getsockname()[1]
         self.first_bytes: list[bytes] = []
-        self.num_bytes, self.heard_word = 0, False
+        self.num_bytes, self.saw_plaintext = 0, False
         self._socks: list[socket.socket] = []
         self._threads = [threading.Thread(target=self._accept)]
         self._threads[0].start()
@@ -127,10 +127,10 @@ class Recorder:
                 sock, _ = self._listener.accept()
             except OSError:
                 return
-            door = socket.create_connection(self._door)
+            syncer_side = socket.create_connection(self._syncer_side)
             self.first_bytes.append(sock.recv(1, socket.MSG_PEEK))
-            self._socks += [sock, door]
-            for pair in ((sock, door), (door, sock)):
+            self._socks += [sock, syncer_side]
+            for pair in ((sock, syncer_side), (syncer_side, sock)):
                 self._threads.append(threading.Thread(target=self._carry, args=pair))
                 self._threads[-1].start()
 
@@ -138,7 +138,7 @@ class Recorder:
         try:
             while data := source.recv(1 << 20):
                 self.num_bytes += len(data)
-                self.heard_word |= self._word in data
+                self.saw_plaintext |= self._word in data
                 sink.sendall(data)
         except OSError:
             pass
@@ -157,7 +157,7 @@ class Recorder:
             sock.close()
 
 
-def test_all_traffic_is_in_tls(secured: tuple[RpcSyncerLinks, str], network: Network) -> None:
+def test_all_traffic_is_encrypted(secured: tuple[RpcSyncerLinks, str], network: Network) -> None:
     syncer, token = secured
     word, payload = bytes(payload_of(32).tolist()), payload_of(32).repeat(1 << 18)
     recorder = Recorder(network.address, (network.address, port_of(syncer)), word)
@@ -178,14 +178,14 @@ def test_all_traffic_is_in_tls(secured: tuple[RpcSyncerLinks, str], network: Net
             received.release()
         assert recorder.num_bytes > 6 * payload.numel()
         assert recorder.first_bytes == [b"\x16"] * 10  # one control connection, three for each of ctl, up, down
-        assert not recorder.heard_word
+        assert not recorder.saw_plaintext
     finally:
         link.close()
         recorder.close()
 
 
-def test_a_tunnel_that_ends_elsewhere_is_told_to_use_tls(secured: tuple[RpcSyncerLinks, str], network: Network) -> None:
-    """The learner believes that it speaks to loopback, the door sees who comes from another address."""
+def test_tunneled_learner_switches_to_tls(secured: tuple[RpcSyncerLinks, str], network: Network) -> None:
+    """The learner connects to loopback, but the syncer sees a remote address."""
     syncer, token = secured
     recorder = Recorder("127.0.0.1", (network.address, port_of(syncer)), TOKEN.encode())
     link = RpcLearnerLink("127.0.0.1", recorder.port, token, 0, "a")

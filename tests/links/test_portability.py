@@ -22,7 +22,7 @@ from hf_diloco.links.syncer_end import RpcSyncerLinks
 pytestmark = pytest.mark.distributed
 
 
-def test_a_payload_is_transferred_on_a_python_without_memfd(monkeypatch):
+def test_transfer_without_os_memfd(monkeypatch):
     for module in (os, fcntl):
         for name in dir(module):
             if name.startswith(("memfd_", "MFD_")) or "_SEAL" in name:
@@ -54,7 +54,7 @@ def test_site_packages_stays_behind_the_standard_library(monkeypatch, tmp_path):
     assert helper._environment()["PYTHONPATH"] == str(tmp_path)
 
 
-def test_a_learner_of_the_first_release_is_reported_once_with_both_versions(capfd):
+def test_old_learner_is_reported_once(capfd):
     version = hf_diloco.__version__
     with closing(RpcSyncerLinks("127.0.0.1", 0, TOKEN)) as syncer:
         syncer.open()

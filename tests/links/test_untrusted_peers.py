@@ -1,4 +1,4 @@
-"""What a stranger can do at each port of a run whose links carry traffic: nothing."""
+"""Untrusted bytes at each port of a run do not disturb its traffic."""
 
 from __future__ import annotations
 
@@ -40,15 +40,15 @@ pytestmark = pytest.mark.distributed
 
 TIMEOUT = 6.0
 REFUSED_SECONDS = 5.0
-MOST_GROWTH = 300 << 20  # bytes; the traffic's own buffers are among them
+MAX_GROWTH = 300 << 20  # bytes, including the buffers of the traffic
 
 
 class Traffic:
-    """A link over which payloads go back and forth all the time."""
+    """A link that echoes payloads continuously."""
 
     def __init__(self, syncer: RpcSyncerLinks, link: RpcLearnerLink) -> None:
         self.syncer, self.link = syncer, link
-        self.num_trips, self.num_downs, self.num_killed = 0, 0, 0  # killed: links, by the test itself
+        self.num_trips, self.num_downs, self.num_killed = 0, 0, 0  # num_killed counts kills by the test itself
         self.torn: list[object] = []
         self._over = threading.Event()
         self._threads = [threading.Thread(target=self._echo), threading.Thread(target=self._train)]
@@ -73,14 +73,14 @@ class Traffic:
                 if not is_whole(event):
                     self.torn.append(event)
                 event.release()
-            # Right after LinkUp the syncer may not know of the link yet, and what it sends is dropped: try again.
+            # Right after LinkUp, the syncer may not have seen the link yet and drops its reply. Retry.
             if event or time.monotonic() - waits_since > 2:
                 self.link.send(signed(payload, self.num_trips), payload)
                 waits_since = time.monotonic()
 
-    def goes_on(self) -> None:
+    def check_flowing(self) -> None:
         before = self.num_trips
-        wait_until(lambda: self.num_trips >= before + 3, "traffic goes on")
+        wait_until(lambda: self.num_trips >= before + 3, "more traffic")
         assert not self.torn
 
     def stop(self) -> None:
@@ -97,7 +97,7 @@ def traffic() -> Iterator[Traffic]:
     link.open()
     traffic = Traffic(syncer, link)
     try:
-        traffic.goes_on()
+        traffic.check_flowing()
         yield traffic
     finally:
         traffic.stop()
@@ -106,11 +106,11 @@ def traffic() -> Iterator[Traffic]:
 
 
 def port_at(traffic: Traffic, where: str) -> int:
-    """Where the door, or the present gateway's or courier's RPC agent, listens.
+    """Return the port of the listener or of a current RPC process.
 
-    Some junk makes an agent stop to listen while its link goes on: then the link is replaced, to have a port again.
+    Some garbage closes an agent's listening socket but not its connection. That process is killed to get a new port.
     """
-    if where == "door":
+    if where == "listener":
         return port_of(traffic.syncer)
     found: list[int] = []
 
@@ -131,7 +131,7 @@ def port_at(traffic: Traffic, where: str) -> int:
 
 
 class Memory:
-    """The most that any process below this one has taken since, in bytes."""
+    """Tracks the largest memory growth of any descendant process, in bytes."""
 
     def __init__(self) -> None:
         self._before = {process.pid: process.memory_info().rss for process in descendants()}
@@ -163,12 +163,12 @@ FRAMES: dict[str, Callable[[Path], bytes]] = {
     "truncated frame": lambda _: struct.pack("<Q", 1000) + bytes(10),
     "ten gigabytes announced": lambda _: TEN_GB + TEN_GB + bytes(1 << 16),
     "half a gigabyte announced": lambda _: struct.pack("<Q", 1 << 29) + bytes(1 << 16),
-    "tls that goes on and on": lambda _: b"\x16\x03\x01\xff\xff" + bytes(1 << 16),
+    "endless tls record": lambda _: b"\x16\x03\x01\xff\xff" + bytes(1 << 16),
 }
 
 
 def _send(port: int, data: bytes, seconds: float = 1.0) -> None:
-    """Send it, and stay until shown out, at most for so long."""
+    """Send the data, and wait at most ``seconds`` to be disconnected."""
     with socket.create_connection(("127.0.0.1", port), timeout=seconds) as sock:
         try:
             sock.sendall(data)
@@ -179,7 +179,7 @@ def _send(port: int, data: bytes, seconds: float = 1.0) -> None:
 
 
 def send_junk(traffic: Traffic, where: str, mark: Path, seconds: float) -> None:
-    """What a stranger might send, then random bytes. The traffic goes on, over a new link if it was not at the door."""
+    """Send malformed frames, then random bytes. Traffic continues, on a new connection if an RPC port was hit."""
     memory, num_calls = Memory(), 0
     traffic.num_downs = traffic.num_killed = 0
 
@@ -187,9 +187,9 @@ def send_junk(traffic: Traffic, where: str, mark: Path, seconds: float) -> None:
         nonlocal num_calls
         _send(port_at(traffic, where), junk)
         num_calls += 1
-        assert memory.grown() < MOST_GROWTH, name
-        traffic.goes_on()
-        assert traffic.num_downs <= (0 if where == "door" else num_calls + traffic.num_killed), name
+        assert memory.grown() < MAX_GROWTH, name
+        traffic.check_flowing()
+        assert traffic.num_downs <= (0 if where == "listener" else num_calls + traffic.num_killed), name
 
     for name, frame in FRAMES.items():
         send(frame(mark), name)
@@ -199,18 +199,18 @@ def send_junk(traffic: Traffic, where: str, mark: Path, seconds: float) -> None:
         send(os.urandom(1 << 16), "random bytes")
 
 
-def test_junk_at_the_door(traffic: Traffic, tmp_path: Path) -> None:
-    send_junk(traffic, "door", tmp_path / "mark", seconds=3)
+def test_garbage_at_the_listener(traffic: Traffic, tmp_path: Path) -> None:
+    send_junk(traffic, "listener", tmp_path / "mark", seconds=3)
     assert traffic.num_downs == 0
 
 
 @pytest.mark.long
-def test_junk_for_both_ends_of_a_link(traffic: Traffic, tmp_path: Path) -> None:
+def test_garbage_at_the_rpc_ports(traffic: Traffic, tmp_path: Path) -> None:
     for where in ("gateway", "courier"):
         send_junk(traffic, where, tmp_path / "mark", seconds=15)
 
 
-def test_an_rpc_agent_that_pickles(traffic: Traffic, tmp_path: Path) -> None:
+def test_stock_rpc_peer_cannot_run_code(traffic: Traffic, tmp_path: Path) -> None:
     if _seccomp(forks_of("gateway")[0]) != 2:
         pytest.skip("no seccomp here")
     for where in ("gateway", "courier"):
@@ -223,7 +223,7 @@ def test_an_rpc_agent_that_pickles(traffic: Traffic, tmp_path: Path) -> None:
         assert "Operation not permitted" in said, "what C++ runs by itself met seccomp"
         assert "succeeded" not in said
         assert not list(tmp_path.glob("mark*"))
-        traffic.goes_on()
+        traffic.check_flowing()
     assert traffic.num_downs <= 2 + traffic.num_killed
 
 
@@ -232,7 +232,7 @@ def _seccomp(process: psutil.Process) -> int:
     return int(re.search(r"^Seccomp:\s+(\d)", status, re.MULTILINE)[1])
 
 
-def test_links_are_locked_in(traffic: Traffic) -> None:
+def test_rpc_processes_are_sandboxed(traffic: Traffic) -> None:
     probe = "from hf_diloco.links.torch_rpc import agent, wire; wire.install(); agent.self_test(sandboxed=True)"
     tried = subprocess.run([sys.executable, "-c", f"{probe}; import os; os._exit(0)"], capture_output=True, text=True)
     works = tried.returncode == 0
@@ -251,14 +251,14 @@ def test_links_are_locked_in(traffic: Traffic) -> None:
     assert set(listening) == {"127.0.0.1"}, "nothing listens beyond loopback"
 
 
-def test_the_self_test_finds_a_sandbox_that_does_not_hold() -> None:
+def test_self_test_detects_an_ineffective_sandbox() -> None:
     probe = "from hf_diloco.links.torch_rpc import sandbox; sandbox.check_locked(may_connect=False)"
     tried = subprocess.run([sys.executable, "-c", probe], capture_output=True, text=True)
     assert "NoSandboxError: opening a file was not blocked" in tried.stderr
 
 
-def test_who_holds_the_token_announces_too_much(traffic: Traffic) -> None:
-    """At the door, after the greeting; and a data connection to a link that is not there."""
+def test_invalid_authenticated_requests_are_refused(traffic: Traffic) -> None:
+    """Send oversized and malformed requests after the handshake, and a data stream for an unknown connection."""
     port, memory = port_of(traffic.syncer), Memory()
     for request in (struct.pack("!I", 0xFFFFFFFF), struct.pack("!I", 1 << 14) + b"[" * (1 << 14)):
         sock = socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_SECONDS)
@@ -270,11 +270,11 @@ def test_who_holds_the_token_announces_too_much(traffic: Traffic) -> None:
     with sock:
         assert sock.recv(1) == b""
     assert memory.grown() < 100 << 20
-    traffic.goes_on()
+    traffic.check_flowing()
     assert traffic.num_downs == 0
 
 
-def test_a_wrong_token_is_refused_soon_and_both_sides_say_so(tmp_path: Path) -> None:
+def test_wrong_token_is_reported_on_both_sides(tmp_path: Path) -> None:
     command = [sys.executable, str(Path(__file__).with_name("far_end.py")), "syncer", "0", str(TIMEOUT)]
     log = tmp_path / "log"
     with log.open("w") as errors, subprocess.Popen(
@@ -291,7 +291,7 @@ def test_a_wrong_token_is_refused_soon_and_both_sides_say_so(tmp_path: Path) -> 
             warning = (
                 r"(?m)^\d{4}-\d\d-\d\d [\d:,]+ WARNING \[listener\] Rejected a learner at 127\.0\.0\.1:\d+: wrong token"
             )
-            wait_until(lambda: re.search(warning, log.read_text()) is not None, "both say so", REFUSED_SECONDS)
+            wait_until(lambda: re.search(warning, log.read_text()) is not None, "the warning", REFUSED_SECONDS)
             link = RpcLearnerLink("127.0.0.1", port, wrong.secret, 1, "a")
             link.open()
             down = until(link, LinkDown)

@@ -1,4 +1,4 @@
-"""What has arrived over links and waits for the one thread that handles it."""
+"""The queue of link events that wait for the thread that handles them."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from hf_diloco.errors import MessageError
 from hf_diloco.links.base import LinkEvent, LinkUp, Received
 from hf_diloco.links.transports import Arrival
 
-_MAX_MESSAGES = 10_000  # of one link
-_MAX_BYTES = 64 << 20  # of one link, as JSON; payloads are held back where they come in
+_MAX_MESSAGES = 10_000  # per connection
+_MAX_BYTES = 64 << 20  # of JSON per connection; the transports limit payloads
 
 
 class Inbox:
-    """Events of links, by number of the link; a link that sends faster than they are handled is found out."""
+    """A queue of events, with a limit for each connection."""
 
     def __init__(self) -> None:
-        # Not SimpleQueue, whose get(timeout) never returns if a signal is handled while the last of the time runs out
-        # (CPython 3.11): a syncer that is told to stop would not.
+        # In CPython 3.11, SimpleQueue.get(timeout) never returns if a signal is handled just as the timeout expires. A
+        # syncer would then ignore SIGTERM.
         self._events: queue.Queue[tuple[int, LinkEvent, int]] = queue.Queue()
         self._lock = threading.Lock()
-        self.known: dict[int, int] = {}  # by learner, number of the link whose LinkUp was taken: it may be sent on
+        self.known: dict[int, int] = {}  # per learner, the last connection whose LinkUp was consumed
         self._num_messages: Counter[int] = Counter()
         self._num_bytes: Counter[int] = Counter()
 
     def put(self, number: int, event: LinkEvent, num_bytes: int = 0) -> bool:
-        """Queue an event of this link. False: it has too much here already, and the message is not taken."""
+        """Queue an event of connection ``number``. Return False if the connection has exceeded its limit."""
         if isinstance(event, Received):
             with self._lock:
                 if self._num_messages[number] >= _MAX_MESSAGES or self._num_bytes[number] + num_bytes > _MAX_BYTES:
@@ -56,7 +56,7 @@ class Inbox:
         return event
 
     def clear(self) -> None:
-        """Forget all: payloads in here would keep shared memory."""
+        """Discard all events, and with them their payloads."""
         while self.get(0.0):
             pass
 
@@ -72,13 +72,13 @@ def decode(learner_id: int, arrival: Arrival) -> Received:
 
 @dataclass(frozen=True)
 class LentReceived(Received):
-    """``release`` calls what it was made with, the first time only."""
+    """A message whose ``release`` runs a callback, at most once."""
 
     _once: list[Callable[[], object]] = field(default_factory=list, compare=False, repr=False)
 
     def release(self) -> None:
         try:
-            give_back = self._once.pop()  # atomic: a second call, or another thread's, finds nothing
+            release = self._once.pop()  # atomic, so only one caller gets it
         except IndexError:
             return
-        give_back()
+        release()

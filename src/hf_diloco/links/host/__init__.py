@@ -1,1 +1,1 @@
-"""What lies between two processes of one machine: an event loop, messages with payloads in shared memory."""
+"""Communication between processes of one machine: an event loop, and messages with payloads in shared memory."""

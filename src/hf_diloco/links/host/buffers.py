@@ -1,7 +1,6 @@
-"""Payload memory that two processes share: memfd regions, made once and reused.
+"""Reusable memfd regions, in which two processes share payloads.
 
-The side that sends owns the region and its descriptor; the other side maps it. No name in any file system, so
-nothing can be left behind, and the size of /dev/shm does not matter.
+The sender owns a region and the receiver maps it. Regions have no name, so they cannot leak or fill /dev/shm.
 """
 
 from __future__ import annotations
@@ -23,13 +22,14 @@ from torch import Tensor
 from hf_diloco.core import memory
 from hf_diloco.errors import MessageError
 
-PIECE_BYTES = 8 << 20  # what one RPC call carries of a payload
-WINDOW = 4  # pieces that the courier may have under way, each way
+PIECE_BYTES = 8 << 20  # the part of a payload that one RPC call carries
+WINDOW = 4  # pieces in flight per direction
 MAX_HELD_BYTES = memory.MAX_HELD_BYTES
-MAX_PAYLOAD_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2  # no run with more fits on this host
+# a run with larger payloads would not fit on this host
+MAX_PAYLOAD_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
 LEARNER_MAX_FREE_BYTES = 64 << 20  # a burst of large fragments must not stay in a learner's memory
 _GRAIN_BYTES = 1 << 16
-_MAX_FREE = 8  # as many as there may be open rounds
+_MAX_FREE = 8  # the maximum number of open rounds
 
 # Portable Python builds (conda-forge, older uv) lack os.memfd_create and these constants of the Linux ABI.
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -56,11 +56,11 @@ def _create_memory_file() -> int:
 
 
 def map_region(fd: int, size: int) -> Tensor:
-    """The region as a uint8 tensor, which alone keeps it mapped. The descriptor may be closed afterwards.
+    """Map a region as a uint8 tensor, which keeps the mapping alive. The descriptor may be closed afterwards.
 
     Raises:
-        MessageError: whoever made it could shrink it, and so end this process.
-        OSError, ValueError: it is no region, or smaller.
+        MessageError: The region is not sealed, so its owner could crash this process by shrinking it.
+        OSError, ValueError: The descriptor is not a region of this size.
     """
     if not fcntl.fcntl(fd, _F_GET_SEALS) & _F_SEAL_SHRINK:
         raise MessageError("the shared memory region is not sealed")
@@ -68,12 +68,12 @@ def map_region(fd: int, size: int) -> Tensor:
 
 
 def exact_piece(payload: Tensor, offset: int, size: int) -> Tensor:
-    """A view of these bytes that owns a storage of exactly this size: RPC would copy a slice before sending it."""
+    """Return a view with a storage of exactly this size. RPC would copy an ordinary slice before sending it."""
     return torch.frombuffer(payload.numpy(), dtype=torch.uint8, count=size, offset=offset)
 
 
 class Buffer:
-    """One region of this process. ``holds`` counts who still reads or writes it."""
+    """A region that this process owns. ``holds`` counts its readers and writers."""
 
     def __init__(self, number: int, size: int) -> None:
         self.number = number
@@ -87,11 +87,11 @@ class Buffer:
         except BaseException:
             os.close(self.fd)
             raise
-        self._reserved: set[int] = set()  # pieces that have their pages
-        self.passed_to: weakref.WeakSet[Borrower] = weakref.WeakSet()  # channels whose other side has mapped it
+        self._reserved: set[int] = set()  # pieces whose pages are allocated
+        self.passed_to: weakref.WeakSet[Borrower] = weakref.WeakSet()  # channels whose peer has mapped it
 
     def reserve(self, offset: int, size: int) -> None:
-        """Take the memory for these bytes, without the GIL. A full machine says so here (OSError)."""
+        """Allocate the pages of these bytes, without holding the GIL. Raises `OSError` if memory is exhausted."""
         for piece in range(offset // PIECE_BYTES, -(-(offset + size) // PIECE_BYTES)):
             if piece not in self._reserved:
                 start = piece * PIECE_BYTES
@@ -99,18 +99,14 @@ class Buffer:
                 self._reserved.add(piece)
 
     def write(self, offset: int, size: int, piece: Any) -> None:
-        """Write a piece that a peer sent and that ought to have ``size`` bytes.
-
-        Raises:
-            MessageError: it is something else.
-        """
+        """Write a piece from a peer. Raises `MessageError` unless it is a uint8 tensor of ``size`` bytes."""
         if not isinstance(piece, Tensor) or piece.dtype != torch.uint8 or piece.shape != (size,):
             raise MessageError("a payload chunk has an unexpected type or size")
         self.reserve(offset, size)
         self.tensor[offset : offset + size].copy_(piece)
 
     def destroy(self) -> None:
-        """Let the memory go; who has mapped it keeps it."""
+        """Drop this process's references. The memory stays valid for others that have mapped it."""
         os.close(self.fd)
         del self.tensor
 
@@ -119,24 +115,21 @@ class BufferPool:
     """The regions that this process sends from.
 
     Args:
-        on_release: called whenever a region has become free, from any thread.
-        max_free_bytes: limit on the total size of the regions kept for reuse.
+        on_release: Called from any thread whenever a region becomes free.
+        max_free_bytes: Limit on the total size of the regions kept for reuse.
     """
 
     def __init__(self, on_release: Callable[[], None] | None = None, max_free_bytes: float = math.inf) -> None:
         self._max_free_bytes = max_free_bytes
         self._lock = threading.Lock()
         self._on_release = on_release
-        self.held_bytes = 0  # size of the regions that somebody still reads or writes
+        self.held_bytes = 0  # total size of the regions in use
         self._numbers = itertools.count(1)
-        self._free: list[Buffer] = []  # the one that was used last comes last
+        self._free: list[Buffer] = []  # least recently used first
         self._closed = False
 
     def take(self, size: int) -> Buffer:
-        """A region of at least ``size`` bytes, held once. The smallest that fits, else a new one.
-
-        Memory is taken as it is reserved, so a peer's announcement alone costs none.
-        """
+        """Return the smallest free region that fits, or a new one. It takes memory only as it is reserved."""
         with self._lock:
             fitting = [buffer for buffer in self._free if size <= buffer.size <= 4 * size + (16 << 20)]
             if fitting:
@@ -152,7 +145,7 @@ class BufferPool:
         return buffer
 
     def lend(self, payload: Tensor, channels: Sequence[Borrower], document: dict[str, Any]) -> None:
-        """Send ``document`` on the channels with one copy of the payload, which is free when all have released it."""
+        """Send ``document`` on the channels, with one shared copy of the payload."""
         assert (payload.dtype, payload.dim()) == (torch.uint8, 1)
         document = {**document, "size": payload.numel()}
         if not payload.numel():
@@ -173,7 +166,7 @@ class BufferPool:
             buffer.holds += 1
 
     def release(self, buffer: Buffer) -> None:
-        """One reader less; without any, the region is free for reuse, and the one unused longest may go."""
+        """Drop one hold. The last one frees the region for reuse, which may evict the least recently used."""
         with self._lock:
             buffer.holds -= 1
             if buffer.holds:
@@ -189,7 +182,7 @@ class BufferPool:
             self._on_release()
 
     def close(self) -> None:
-        """Let all go; those still held go when they are released."""
+        """Destroy the free regions now, and the others when they are released."""
         with self._lock:
             self._closed, excess, self._free = True, self._free, []
         self._destroy(excess)

@@ -1,7 +1,7 @@
-"""Messages, payloads and descriptors between two processes of one host, over a unix socketpair.
+"""Messages, payloads and descriptors between two processes of one host, over a Unix socket pair.
 
-A frame is a length, JSON, and sometimes descriptors (SCM_RIGHTS). A payload does not travel: its region is passed
-once (see :mod:`~hf_diloco.links.host.buffers`), later messages name it, and the receiver says when it has been used.
+A frame is a length, JSON and optional descriptors (SCM_RIGHTS). Payloads are not copied: their region is passed once
+(see :mod:`~hf_diloco.links.host.buffers`), later messages refer to it, and the receiver reports when it is done.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
     from hf_diloco.links.host.buffers import Buffer, BufferPool
 
-MAX_FRAME_BYTES = 32 << 20  # a Hello names every tensor of a model; nothing else comes near
+MAX_FRAME_BYTES = 32 << 20  # a Hello, which names every tensor of a model, is by far the largest
 _HEADER = struct.Struct("!I")
 _MAX_FDS = 16
 
 
 class FrameError(MessageError):
-    """The other side sent something that is no frame."""
+    """The peer sent an invalid frame."""
 
 
 class Frame(NamedTuple):
@@ -45,7 +45,7 @@ class Frame(NamedTuple):
 
 
 class FrameReader:
-    """Takes frames and descriptors off a unix stream socket."""
+    """Reads frames and descriptors from a Unix stream socket."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -53,11 +53,11 @@ class FrameReader:
         self._fds = deque[int]()
 
     def read(self) -> list[Frame] | None:
-        """The frames completed by one recvmsg; None at the end of the stream.
+        """Return the frames that one recvmsg completes, or None at the end of the stream.
 
         Raises:
-            BlockingIOError: nothing there (non-blocking socket).
-            FrameError, OSError, ValueError, RecursionError: the stream is broken.
+            BlockingIOError: The socket is non-blocking and has no data.
+            FrameError, OSError, ValueError, RecursionError: The stream is broken.
         """
         data, ancillary, flags, _ = self._sock.recvmsg(
             1 << 18, socket.CMSG_SPACE(_MAX_FDS * 4), socket.MSG_CMSG_CLOEXEC
@@ -92,17 +92,13 @@ class FrameReader:
         return Frame(message, fds, length)
 
     def close(self) -> None:
-        """Close descriptors that nobody asked for."""
+        """Close the descriptors that no frame has claimed."""
         while self._fds:
             os.close(self._fds.popleft())
 
 
 def encode_frame(message: dict[str, Any], num_fds: int = 0) -> bytes:
-    """The bytes of a frame.
-
-    Raises:
-        FrameError: it is too long.
-    """
+    """Encode a frame. Raises `FrameError` if it is too long."""
     text = json.dumps({**message, "fds": num_fds} if num_fds else message).encode()
     if len(text) > MAX_FRAME_BYTES:
         raise FrameError(f"the message has {len(text)} bytes; at most {MAX_FRAME_BYTES} are allowed")
@@ -110,12 +106,11 @@ def encode_frame(message: dict[str, Any], num_fds: int = 0) -> bytes:
 
 
 class Channel:
-    """One end of the socketpair, served by a :class:`~hf_diloco.links.host.loop.Loop`.
+    """One end of the socket pair, served by a :class:`~hf_diloco.links.host.loop.Loop`.
 
     ``post`` never blocks and may be called from any thread. ``on_message(message, payload, release)`` and
-    ``on_closed(reason)`` run in the loop's thread; ``on_closed`` once, when the other process has gone (or closed
-    its end), after its last message. Only then are the payloads given back that it had not released: until then
-    it may still be reading them.
+    ``on_closed(reason)`` run in the loop's thread. ``on_closed`` runs once, after the peer's last message. Payloads
+    that the peer has not released are freed only then, because it may be reading them until it exits.
     """
 
     def __init__(
@@ -135,17 +130,17 @@ class Channel:
         self._reader = FrameReader(sock)
         self._lock = threading.RLock()
         self._out: deque[tuple[memoryview, list[int]]] = deque()
-        self._lent: dict[int, list[Buffer]] = {}  # regions the other side has not released, once for each message
-        self._mapped: dict[int, Tensor] = {}  # the other side's regions
+        self._lent: dict[int, list[Buffer]] = {}  # regions that the peer has not released, once per message
+        self._mapped: dict[int, Tensor] = {}  # the peer's regions
         self.closed = False
-        self.heard = time.monotonic()  # when the other side last said something
+        self.heard = time.monotonic()  # time of the peer's last message
         self.frame_bytes = 0  # length of the message that is being handled
         loop.call_soon(self._watch)
 
     def post(self, message: dict[str, Any], *, fds: Sequence[int] = (), buffer: Buffer | None = None) -> bool:
-        """Send; False if the channel is closed. ``buffer`` is held until the other side releases it.
+        """Send a message, or return False if the channel is closed.
 
-        Descriptors are duplicated: the caller may close its own at once.
+        ``buffer`` is held until the peer releases it. Descriptors are duplicated, so the caller may close its own.
         """
         with self._lock:
             if self.closed:
@@ -172,7 +167,7 @@ class Channel:
             return True
 
     def flush(self, seconds: float) -> None:
-        """Wait until everything posted is with the kernel."""
+        """Wait until all posted messages are written to the socket."""
         end = time.monotonic() + seconds
         with self._lock:
             poll = select.poll()
@@ -182,14 +177,11 @@ class Channel:
                 self._write()
 
     def finish(self) -> None:
-        """Treat the other side as gone: its process has been reaped. In the loop's thread.
-
-        Its end of the socketpair may live on in a process that was forked while the pair was made.
-        """
+        """Close the channel after the peer was reaped, because a fork may keep its socket open. Loop thread only."""
         self._broken("")
 
     def close(self) -> None:
-        """Close this end. In the loop's thread; ``on_closed`` is not called."""
+        """Close this end without calling ``on_closed``. Loop thread only."""
         self._end()
 
     def _watch(self) -> None:
@@ -205,7 +197,7 @@ class Channel:
                 sent = self._sock.sendmsg([frame], rights)
             except BlockingIOError:
                 return
-            except (BrokenPipeError, ConnectionResetError):  # it is gone: reading its last words will say so
+            except (BrokenPipeError, ConnectionResetError):  # the reader will see the end of the stream
                 return self._drop_output()
             except OSError as error:
                 self._loop.call_soon(partial(self._broken, f"{type(error).__name__}: {error}"))
@@ -256,7 +248,7 @@ class Channel:
             self._mapped.pop(message["buffer"], None)
             return
         payload = None
-        release = _nothing
+        release = _no_release
         if "buffer" in message:
             try:
                 payload, release = self._map(message, fds)
@@ -321,5 +313,5 @@ class Channel:
                     self._pool.release(buffer)
 
 
-def _nothing() -> None:
+def _no_release() -> None:
     pass

@@ -1,6 +1,6 @@
-"""What every process that links start has in common: quiet, deaf to signals, and gone with its parent.
+"""Starts and sets up helper processes, which ignore signals and exit with their parent.
 
-Run as ``python -m hf_diloco.links.<module> <fd> <parent pid>``; the fd is one end of a socketpair. No torch here.
+They run as ``python -m hf_diloco.links.<module> FD PPID``, where FD is one end of a socket pair.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ _PR_SET_NAME = 15
 
 
 def begin(name: str) -> tuple[socket.socket, int]:
-    """Set this process up; the socket to its parent and the parent's pid."""
+    """Set up a helper process, and return the socket to its parent and the parent's pid."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
-        signal.signal(number, signal.SIG_IGN)  # the parent decides when this ends, after it has drained
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # strangers can make a gateway abort; that is no news
+        signal.signal(number, signal.SIG_IGN)  # the parent ends this process after draining
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # stray bytes can abort an RPC process
     raise_file_limit()
     threading.stack_size(_THREAD_STACK_BYTES)  # the default is `ulimit -s`, which counts against the memory limit
     level = os.environ.get("HF_DILOCO_LOG_LEVEL", "WARNING").upper()
@@ -54,27 +54,26 @@ def begin(name: str) -> tuple[socket.socket, int]:
 
 
 def raise_file_limit() -> None:
-    """As many open files as this user may have: the usual 1024 are those of some fifty links at the door."""
+    """Raise the open-file limit to its maximum. The usual 1,024 suffice for only about fifty learners."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid it
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def set_name(name: str) -> None:
-    """The name that ps and top show."""
+    """Set the name that ps and top show."""
     ctypes.CDLL(None).prctl(_PR_SET_NAME, f"hfd-{name}".encode()[:15], 0, 0, 0)
 
 
 def end_with(parent: int) -> None:
-    """Kill this process when its parent ends. For children of a single-threaded parent (it is its *thread* that
-    counts), and only before this process has changed its user."""
+    """Kill this process when the *thread* that forked it ends. A change of user would cancel this."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:
         os._exit(1)
 
 
 def watch_parent(parent: int) -> None:
-    """Leave at once when the parent has gone, however it went. An EOF is not enough: its forks may hold the fd."""
+    """Exit as soon as the parent has ended. EOF is not a reliable sign, because its forks may hold the socket."""
 
     def watch() -> None:
         while os.getppid() == parent:
@@ -88,11 +87,7 @@ _END_SECONDS = 3.0
 
 
 def require_linux() -> None:
-    """Links between processes stand on memfd, SCM_RIGHTS, splice and /proc.
-
-    Raises:
-        UnsupportedError: this is not Linux.
-    """
+    """Raise `UnsupportedError` on other systems than Linux. Links use memfd, SCM_RIGHTS, TCP options and /proc."""
     if not sys.platform.startswith("linux"):
         raise UnsupportedError(
             f"hf-diloco runs on Linux only; this is {sys.platform}. Run the learners and the syncer on Linux, for "
@@ -105,7 +100,7 @@ has_opened_link = threading.Event()  # once set, a standby learner must not rest
 
 
 def start(module: str, arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
-    """Start the process of a :class:`Helper`. Returns it and our end of the channel."""
+    """Start the process of a :class:`Helper`, and return it with this end of its socket pair."""
     ours, theirs = socket.socketpair()
     with theirs:
         command = [sys.executable, "-m", f"hf_diloco.links.{module}", str(theirs.fileno()), str(os.getpid())]
@@ -130,7 +125,7 @@ def end_unused() -> None:
 
 
 class Helper:
-    """A process ``python -m hf_diloco.links.<module>`` and the channel to it. It ends when this process does."""
+    """A helper process and the channel to it."""
 
     def __init__(
         self,
@@ -151,16 +146,16 @@ class Helper:
         return time.monotonic() - self.channel.heard
 
     def look(self) -> None:
-        """Notice its end also where its side of the channel lives on in a fork. In the loop's thread."""
+        """Close the channel if the process has exited, even if a fork keeps its socket open. Loop thread only."""
         if self._process.poll() is not None:
             self.channel.finish()
 
     def kill(self) -> None:
-        """End it now, whatever it does; its children follow."""
+        """Kill the process. Its children exit with it."""
         self._process.kill()
 
     def end(self) -> int:
-        """Let it end, kill it if it takes too long, and reap it. Its exit code."""
+        """Wait for the process, kill it if it takes too long, and return its exit code."""
         try:
             return self._process.wait(_END_SECONDS)
         except subprocess.TimeoutExpired:
@@ -178,12 +173,12 @@ def _environment() -> dict[str, str]:
     return environment | {
         "PYTHONPATH": os.pathsep.join(path),
         "PYTHONWARNINGS": "ignore",  # "error" is meant for the user's program
-        "PYTHONSAFEPATH": "1",  # a torch.py or json.py in the working directory is not ours
+        "PYTHONSAFEPATH": "1",  # ignore a torch.py or json.py in the working directory
         "OMP_NUM_THREADS": "1",
-        "OPENBLAS_NUM_THREADS": "1",  # numpy would start threads: a zygote must have one only
+        "OPENBLAS_NUM_THREADS": "1",  # NumPy would start threads, which makes forking unsafe
         "MKL_NUM_THREADS": "1",
         "MALLOC_MMAP_THRESHOLD_": str(1 << 20),  # otherwise glibc retains about 100 MB of freed pieces per connection
-        "THP_MEM_ALLOC_ENABLE": "1",  # huge pages make up for mapping each piece anew
+        "THP_MEM_ALLOC_ENABLE": "1",  # huge pages make up for mapping each piece separately
         "CUDA_VISIBLE_DEVICES": "",
         "TORCH_CPP_LOG_LEVEL": "ERROR",
     }

@@ -1,4 +1,4 @@
-"""One thread that waits for file descriptors and timers, in each process of a link. Costs nothing while idle."""
+"""An event loop for descriptors and timers, and the heartbeat intervals."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ READ = selectors.EVENT_READ
 WRITE = selectors.EVENT_WRITE
 
 
-DEFAULT_TIMEOUT_SECONDS = 10.0  # what a learner goes by until the door has told it the run's link_timeout_seconds
-SHORTEST_LOCAL_TIMEOUT_SECONDS = 2.0  # between trainer and courier, which ...
-LOCAL_TICK_SECONDS = 0.5  # ... tell each other so often that they live, before and after that
+DEFAULT_TIMEOUT_SECONDS = 10.0  # until the syncer sends the run's link_timeout_seconds
+SHORTEST_LOCAL_TIMEOUT_SECONDS = 2.0  # between the trainer and its RPC client
+LOCAL_TICK_SECONDS = 0.5  # their heartbeat interval
 
 
 def tick_seconds(link_timeout_seconds: float) -> float:
-    """How often two processes tell each other that they live."""
+    """Return the heartbeat interval for a timeout."""
     return min(2.0, link_timeout_seconds / 5)
 
 
 class Loop:
-    """Callbacks run one at a time in the thread that is in :meth:`run`; one that raises is logged, the loop goes on."""
+    """Runs callbacks one at a time in the thread that calls :meth:`run`. Exceptions are logged and ignored."""
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
@@ -52,18 +52,18 @@ class Loop:
         self._thread.start()
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """Run this in the loop's thread. From any thread."""
+        """Schedule a callback from any thread."""
         self._soon.append(callback)
         try:
             self._wake_write.send(b"x")
-        except BlockingIOError:  # it has been woken often enough
+        except BlockingIOError:  # enough wake-ups are pending
             pass
         except OSError:
             if not self._stopping:
                 raise
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
-        """Run this in ``seconds``. From the loop's thread, or before it runs."""
+        """Schedule a callback after a delay. Call this in the loop's thread, or before the loop runs."""
         heapq.heappush(self._timers, (time.monotonic() + seconds, next(self._count), callback))
 
     def every(self, seconds: float, callback: Callable[[], None]) -> None:
@@ -75,14 +75,14 @@ class Loop:
         self.call_later(seconds, again)
 
     def watch(self, sock: socket.socket, events: int, callback: Callable[[int], None]) -> None:
-        """Call back with the events that are there. In the loop's thread, or before it runs."""
+        """Pass a socket's events to a callback. Call this in the loop's thread, or before the loop runs."""
         try:
             self._selector.modify(sock, events, callback)
         except KeyError:
             self._selector.register(sock, events, callback)
 
     def forget(self, sock: socket.socket) -> None:
-        """Stop to watch. In the loop's thread."""
+        """Stop watching a socket. Loop thread only."""
         with contextlib.suppress(KeyError, ValueError):
             self._selector.unregister(sock)
 
@@ -100,7 +100,7 @@ class Loop:
         self._wake_write.close()
 
     def stop(self) -> None:
-        """End :meth:`run` and wait for the thread, if there is one. From any thread."""
+        """Stop the loop from any thread, and wait for the loop's own thread if it has one."""
         self._stopping = True
         if self._thread is None:
             return

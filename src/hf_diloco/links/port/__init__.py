@@ -1,1 +1,1 @@
-"""Who may come in through the syncer's one port."""
+"""The syncer's port: authentication, TLS and the streams beneath both transports."""

@@ -28,7 +28,7 @@ from hf_diloco.links.port.token import Token
 # of _GREETING and _ANSWER never changes, so that any two releases can report the mismatch.
 LINK_PROTOCOL = 3
 _RELEASE_OF_PROTOCOL = {1: "hf-diloco 0.1.0", 2: "hf-diloco 0.2.0"}
-# A learner's liveness connection; one that is relayed to its gateway; a question about the run.
+# Kinds of connection: a learner's control connection, one of its data streams, and a query about the run.
 CONTROL = b"C"
 DATA = b"D"
 INQUIRY = b"I"
@@ -36,7 +36,7 @@ MAX_REQUEST_BYTES = 1 << 14
 UNKNOWN_CONNECTION = "the stream belongs to no current connection"
 _MAX_ROUND_TRIP_SECONDS = 10.0
 
-_MAGIC, _MAGIC_TLS = b"HFDL", b"HFDT"  # the second answers who must come with TLS
+_MAGIC, _MAGIC_TLS = b"HFDL", b"HFDT"  # the second tells the client to use TLS
 _GREETING = struct.Struct("!4sHc1x")  # magic, protocol, kind
 _ANSWER = struct.Struct("!4sH16s")  # magic, protocol, library version
 _NONCE_BYTES = _PROOF_BYTES = 32
@@ -53,7 +53,7 @@ class IncompatiblePeerError(MessageError):
 
 
 def host_key() -> str:
-    """The same for two processes if they can reach each other's loopback. Unlike any other where it cannot be told."""
+    """Return a key that is equal for processes which share a loopback interface. If unknown, it is random."""
     try:
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
             return f"{file.read().strip()} {os.readlink('/proc/self/ns/net')}"
@@ -62,7 +62,7 @@ def host_key() -> str:
 
 
 def keep_alive(sock: socket.socket, timeout_seconds: float) -> None:
-    """Let the kernel notice a peer that vanished, also while data is under way; and no delay for small packets."""
+    """Make the kernel detect a vanished peer, even during a transfer, and send small packets without delay."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     third = max(1, round(timeout_seconds / 3))
@@ -189,13 +189,13 @@ def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> float:
 
 
 def welcome(sock: socket.socket, secret: str, *, may_speak: bool) -> tuple[bytes, dict[str, Any]]:
-    """The door's side of :func:`connect`: the kind of connection and its request.
+    """Run the syncer's side of :func:`connect`, and return the kind of connection and its request.
 
     Raises:
-        OSError: it broke, or took too long.
-        AuthenticationError: wrong secret.
-        IncompatiblePeerError: the learner uses another version of the protocol.
-        MessageError: not a learner, or ``may_speak`` is False (then it is told to speak TLS).
+        OSError: The connection broke or timed out.
+        AuthenticationError: The secret is wrong.
+        IncompatiblePeerError: The learner uses another version of the protocol.
+        MessageError: The client is not a learner, or ``may_speak`` is False, in which case it is told to use TLS.
     """
     magic, protocol, kind = _GREETING.unpack(_receive(sock, _GREETING.size))
     if magic != _MAGIC or kind not in (CONTROL, DATA, INQUIRY):
@@ -238,12 +238,7 @@ def send_document(sock: socket.socket, document: dict[str, Any]) -> None:
 
 
 def receive_document(sock: socket.socket) -> dict[str, Any]:
-    """Receive what :func:`send_document` sent.
-
-    Raises:
-        MessageError: too long, or no JSON object.
-        EOFError: the connection ended.
-    """
+    """Receive a JSON object. Raises `MessageError` if it is invalid or too long, and `EOFError` if it is truncated."""
     (length,) = struct.unpack("!I", _receive(sock, 4))
     if length > MAX_REQUEST_BYTES:
         raise MessageError(f"the request is too large ({length} bytes)")
@@ -270,20 +265,16 @@ def _receive(sock: socket.socket, size: int) -> bytes:
     return data
 
 
-_BIND_SECONDS = 5.0  # the door of a syncer that was killed lets go of the port within moments
+_BIND_SECONDS = 5.0  # the listener of a killed syncer releases the port within this time
 
 
 def join_address(host: str, port: int) -> str:
-    """``host:port``, with brackets around an IPv6 address."""
+    """Return ``host:port``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Listen there; a port that is taken is waited for.
-
-    Raises:
-        ConfigError: the address cannot be listened at.
-    """
+    """Return a listening socket, waiting briefly for a port that is in use. Raises `ConfigError` on failure."""
     deadline = time.monotonic() + _BIND_SECONDS
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     while True:

@@ -1,6 +1,6 @@
-"""How a run is doing, and how fast the way to it is: asked of the syncer's door by whoever holds the run's token.
+"""Queries to the syncer's port: the run's status, a learner id, or a speed test. They require the auth token.
 
-The door answers from the file that the syncer writes once a second, so the syncer itself never notices. No torch here.
+The status comes from the file that the syncer writes every second, so a query never delays a merge.
 """
 
 from __future__ import annotations
@@ -22,19 +22,15 @@ _MOST_MEGABYTES = 64
 
 
 class Answer(NamedTuple):
-    """What :func:`ask` gives."""
+    """The result of :func:`ask`."""
 
     status: dict[str, Any]  # empty if the syncer has written none yet
-    up_seconds: float  # for the bytes there ...
-    down_seconds: float  # ... and back
+    up_seconds: float
+    down_seconds: float
 
 
 def ask(host: str, port: int, token: Token, timeout: float, *, megabytes: int = 0) -> Answer:
-    """The status of the run, and what so many megabytes took to the syncer's machine and back.
-
-    Raises:
-        what :func:`hf_diloco.links.port.handshake.connect` does.
-    """
+    """Return the run's status, and time an optional transfer each way. Raises what `handshake.connect` raises."""
     with connect(host, port, token, INQUIRY, {"megabytes": megabytes}, timeout) as sock:
         began = time.monotonic()
         for _ in range(megabytes):
@@ -73,7 +69,7 @@ def _assign_learner_id(request: dict[str, Any], status: Path) -> dict[str, Any]:
 
 
 def answer(sock: socket.socket, request: dict[str, Any], status: Path | None) -> None:
-    """The door's side of :func:`ask`."""
+    """Answer a query."""
     if "measure" in request:
         return speed_test.serve(sock, str(request["measure"]))
     if "owner" in request and status is not None:

@@ -1,7 +1,4 @@
-"""Bytes from one connection to another: in the kernel where it can (``splice``), or in and out of TLS.
-
-No torch: the door imports it.
-"""
+"""Copies bytes between two sockets: in the kernel with ``splice`` where possible, or into and out of TLS."""
 
 from __future__ import annotations
 
@@ -22,11 +19,11 @@ OUT_OF_FILES = (errno.EMFILE, errno.ENFILE)
 _PIPE_BYTES = 1 << 20
 _TLS_BLOCK_BYTES = 1 << 18
 _F_SETPIPE_SZ = 1031
-MAX_CONNECTIONS = 32  # of one link; its RPC agent makes 9
+MAX_CONNECTIONS = 32  # per learner; RPC opens 9
 
 
 def relay(first: socket.socket, second: socket.socket) -> None:
-    """Relay both ways until one side ends; then both are closed. At most one of them is a TLS connection."""
+    """Relay both ways until one side ends, then close both. At most one of the sockets uses TLS."""
     try:
         if isinstance(first, ssl.SSLSocket):
             _relay_tls(first, second)
@@ -60,7 +57,7 @@ def serve_loopback(port: int, carry: Callable[[socket.socket], None]) -> socket.
 
     def accept() -> None:
         while True:
-            room.acquire()  # any user of this host can connect; who is one too many waits in the backlog
+            room.acquire()  # any local user can connect; excess connections wait in the backlog
             sock, _ = listener.accept()
             threading.Thread(target=serve, args=(sock,), daemon=True).start()
 
@@ -68,11 +65,7 @@ def serve_loopback(port: int, carry: Callable[[socket.socket], None]) -> socket.
     return listener
 
 
-# ------------------------------------------------------------------------------------------------------------- plain
-
-
 def _relay_plain(first: socket.socket, second: socket.socket) -> None:
-    """Takes this thread and one more."""
     for sock in (first, second):
         sock.settimeout(None)
     back = threading.Thread(target=_pump, args=(second, first), daemon=True)
@@ -87,7 +80,7 @@ def _pump(source: socket.socket, sink: socket.socket) -> None:
             transfer = _splice if hasattr(os, "splice") else _copy  # some Python builds lack it
             transfer(source, sink)
         except OSError as error:
-            if error.errno not in (errno.EINVAL, errno.ENOSYS):  # this kernel or sandbox cannot; nothing was moved yet
+            if error.errno not in (errno.EINVAL, errno.ENOSYS):  # splice is unsupported; nothing was moved yet
                 raise
             _copy(source, sink)
     except OSError as error:
@@ -101,7 +94,7 @@ def _pump(source: socket.socket, sink: socket.socket) -> None:
 def _splice(source: socket.socket, sink: socket.socket) -> None:
     read_end, write_end = os.pipe()
     try:
-        with contextlib.suppress(OSError):  # above this user's limit: the default size works too
+        with contextlib.suppress(OSError):  # above the user's limit; the default size works too
             fcntl.fcntl(write_end, _F_SETPIPE_SZ, _PIPE_BYTES)
         while moved := os.splice(source.fileno(), write_end, _PIPE_BYTES):
             while moved:
@@ -117,11 +110,8 @@ def _copy(source: socket.socket, sink: socket.socket) -> None:
         sink.sendall(block[:size])
 
 
-# --------------------------------------------------------------------------------------------------------------- TLS
-
-
 def _relay_tls(secured: ssl.SSLSocket, plain: socket.socket) -> None:
-    """In this one thread: a TLS connection must not be read and written by two at once."""
+    """Relay in one thread, because two must not use a TLS socket at once."""
     secured.setblocking(False)
     plain.setblocking(False)
     flows = incoming, outgoing = _Flow(secured, plain), _Flow(plain, secured)
@@ -138,15 +128,15 @@ def _relay_tls(secured: ssl.SSLSocket, plain: socket.socket) -> None:
 def _wait(*wanted: tuple[socket.socket, int]) -> None:
     poll = select.poll()
     for sock, events in wanted:
-        if events:  # one of which nothing is wanted may have hung up already, and would wake us again and again
+        if events:  # an idle socket that has hung up would wake the loop constantly
             poll.register(sock, events)
     poll.poll()
 
 
 class _Flow:
-    """One direction: a block is filled from ``source`` as far as that goes without waiting, then emptied into ``sink``.
+    """One direction. It fills a block from ``source`` without waiting, then empties it into ``sink``.
 
-    ``source_wants`` and ``sink_wants`` are the events that the next move waits for.
+    ``source_wants`` and ``sink_wants`` are the poll events that the next move needs.
     """
 
     def __init__(self, source: socket.socket, sink: socket.socket) -> None:
@@ -159,7 +149,7 @@ class _Flow:
 
     @property
     def is_over(self) -> bool:
-        """The source has ended, and all it sent has been handed on."""
+        """Whether the source has ended and all its bytes were forwarded."""
         return self._source_ended and self._first == self._last
 
     def move(self) -> bool:
@@ -169,7 +159,7 @@ class _Flow:
         before = self._first
         if self._first < self._last:
             try:
-                # What TLS could not send at once must be offered again unchanged, and is: the block is still full.
+                # TLS requires a retried write to be unchanged, so the block is not refilled until it is empty.
                 self._first += self._sink.send(self._block[self._first : self._last])
             except OSError as error:
                 self.sink_wants = _wanted(error, select.POLLOUT)
@@ -185,16 +175,12 @@ class _Flow:
                 return
             self._source_ended = not size
             self._last += size
-            if not size or not isinstance(self._source, ssl.SSLSocket):  # TLS gives 16 KiB at a time
+            if not size or not isinstance(self._source, ssl.SSLSocket):  # TLS returns 16 KiB at a time
                 return
 
 
 def _wanted(error: OSError, usual: int) -> int:
-    """The event to wait for before the same is tried again.
-
-    Raises:
-        OSError: it was not that; the connection is broken.
-    """
+    """Return the poll event to wait for before retrying, or raise the error if the connection is broken."""
     if isinstance(error, BlockingIOError):
         return usual
     if isinstance(error, ssl.SSLWantReadError):

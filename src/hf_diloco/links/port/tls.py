@@ -1,7 +1,6 @@
-"""TLS 1.3 around a connection between courier and door, with a certificate that is pinned by the token.
+"""TLS 1.3 with a certificate that the auth token pins.
 
-Nothing is ever resumed: a resumed handshake saves no round trip in TLS 1.3 (benchmarks/relay_rate.py has the times).
-No torch here: the door imports it.
+Sessions are not resumed, which would save no round trip in TLS 1.3. benchmarks/relay_rate.py measures both.
 """
 
 from __future__ import annotations
@@ -18,18 +17,18 @@ from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import AuthenticationError, MessageError
 from hf_diloco.links.port.token import fingerprint
 
-_CLIENT_HELLO = b"\x16"  # the first byte of TLS; a greeting of ours begins with a letter
+_CLIENT_HELLO = b"\x16"  # the first byte of TLS; the plain greeting starts with a letter
 
 
 def is_loopback(address: str) -> bool:
-    """Whether bytes to and from this IP address stay on this host."""
+    """Return whether this IP address is a loopback address."""
     ip = ipaddress.ip_address(address.partition("%")[0])
     mapped = ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None
     return (mapped or ip).is_loopback
 
 
 def server_context(certificate: Path) -> ssl.SSLContext:
-    """What the door needs to serve TLS, from a file with its key and certificate."""
+    """Create the syncer's context from a file with its key and certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0
@@ -38,21 +37,17 @@ def server_context(certificate: Path) -> ssl.SSLContext:
 
 
 def speaks_tls(sock: socket.socket) -> bool:
-    """Whether the first byte that the peer sends is that of TLS. The byte stays unread.
-
-    Raises:
-        OSError: the connection broke, or nothing came in time.
-    """
+    """Peek at the first byte, and return whether it starts a TLS handshake. Raises `OSError` on a timeout."""
     return sock.recv(1, socket.MSG_PEEK) == _CLIENT_HELLO
 
 
 def secure(sock: socket.socket, pinned: str, where: str) -> ssl.SSLSocket:
-    """TLS on a connection that was just made, to the one certificate with this fingerprint. ``sock`` is used up.
+    """Start TLS on a new socket, which the result replaces, and verify the certificate's fingerprint.
 
     Raises:
-        AuthenticationError: the peer has another certificate.
-        MessageError: the peer does not speak TLS, or the connection broke.
-        TimeoutError: it says nothing.
+        AuthenticationError: The peer has another certificate.
+        MessageError: The peer does not use TLS, or the connection broke.
+        TimeoutError: The peer does not answer.
     """
     secured = _client_context().wrap_socket(sock, do_handshake_on_connect=False)
     try:
@@ -81,7 +76,7 @@ def secure(sock: socket.socket, pinned: str, where: str) -> ssl.SSLSocket:
 
 @functools.cache
 def _client_context() -> ssl.SSLContext:
-    """No certificate authority is asked: :func:`secure` compares the certificate itself."""
+    """Create a context without certificate authorities, because :func:`secure` compares the fingerprint."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

@@ -1,8 +1,4 @@
-"""The run's token: a secret that proves membership and, with TLS, the fingerprint of the syncer's certificate.
-
-``<secret>.<SHA-256 of the certificate, 64 hex digits>``, or the secret alone where TLS is switched off. One string,
-so that whoever may link also knows to whom. No torch here.
-"""
+"""The run's auth token: ``<secret>.<SHA-256 of the syncer's certificate in hex>``, or only the secret without TLS."""
 
 from __future__ import annotations
 
@@ -18,18 +14,14 @@ _FINGERPRINT = re.compile(r"[0-9a-f]{64}")
 
 
 class Token(NamedTuple):
-    """What the token says."""
+    """The parts of an auth token."""
 
     secret: str
-    fingerprint: str | None  # of the only certificate to be trusted; None: TLS is switched off
+    fingerprint: str | None  # of the only trusted certificate; None without TLS
 
 
 def read_token(text: str) -> Token:
-    """The two parts of a token.
-
-    Raises:
-        ConfigError: it was cut or changed on the way.
-    """
+    """Split a token into its parts. Raises `ConfigError` if it is truncated or damaged."""
     secret, dot, fingerprint = text.strip().partition(".")
     if not secret or (dot and not _FINGERPRINT.fullmatch(fingerprint)):
         raise ConfigError(
@@ -40,7 +32,7 @@ def read_token(text: str) -> Token:
 
 
 def write_token(secret: str, certificate: str | None) -> str:
-    """The token of a run with this secret and this certificate (PEM)."""
+    """Return the token for this secret and PEM certificate."""
     return secret if certificate is None else f"{secret}.{fingerprint(_der(certificate))}"
 
 
@@ -51,16 +43,13 @@ def with_fingerprint(token: str, pinned: str | None) -> str:
 
 
 def fingerprint(certificate: bytes) -> str:
-    """SHA-256 of a certificate (DER), as hex digits."""
+    """Return the SHA-256 of a DER certificate in hex."""
     return hashlib.sha256(certificate).hexdigest()
 
 
 def make_certificate() -> str:
-    """A new private key and a certificate for it, signed by itself (PEM).
-
-    Learners know it by its fingerprint alone, so it names no host and does not expire.
-    """
-    from cryptography import x509  # takes 0.1 s, once in the life of a run directory
+    """Create a PEM key and a self-signed certificate. Learners pin it, so it names no host and never expires."""
+    from cryptography import x509  # takes 0.1 s, and is needed once per run
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
@@ -83,10 +72,6 @@ def make_certificate() -> str:
 
 
 def _der(text: str) -> bytes:
-    """The certificate in a file that also holds its key.
-
-    Raises:
-        ValueError: there is none.
-    """
+    """Extract the DER certificate from a PEM file that also holds the key. Raises `ValueError` if there is none."""
     start = text.index(ssl.PEM_HEADER)
     return ssl.PEM_cert_to_DER_cert(text[start:])

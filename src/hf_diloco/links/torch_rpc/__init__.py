@@ -1,4 +1,4 @@
-"""torch.distributed.rpc, in disposable processes."""
+"""The transport over torch.distributed.rpc, which runs in disposable processes."""
 
 TESTED_TORCH = "2.6 to 2.16"  # by `make test-installs`; RPC is deprecated since 2.16
 FORK_SERVER = "torch_rpc.fork_server"

@@ -1,4 +1,4 @@
-"""A torch.distributed.rpc agent without rendezvous: it is told its peer's address and tells nobody anything.
+"""A torch.distributed.rpc agent without rendezvous, which is given its peer's address directly.
 
 This module and ``wire`` hold all uses of private RPC interfaces. :func:`self_test` detects a release that changes them.
 """
@@ -28,7 +28,7 @@ _TEST_PAYLOAD = b"hf-diloco self-test"
 
 
 class Agent:
-    """The one agent of this process, listening on loopback only. It ends with the process (``os._exit``)."""
+    """The process's only agent. It listens on loopback, and ends with the process (``os._exit``)."""
 
     def __init__(self, name: str, *, num_threads: int) -> None:
         os.environ["TP_SOCKET_IFNAME"] = _NO_INTERFACE
@@ -46,7 +46,7 @@ class Agent:
         self._num_peers = 0
 
     def add_peer(self, port: int) -> str:
-        """A name for the agent at this port of loopback. Each name has connections of its own."""
+        """Return a new name for the agent at this loopback port. Each name gets its own connections."""
         self._num_peers += 1
         name = f"peer{self._num_peers}"
         self._store.set(f"addrs/{name}", f"{_URL_PREFIX}{port}")
@@ -55,7 +55,7 @@ class Agent:
 
 
 def _shared_payload() -> torch.Tensor:
-    """A payload in shared memory, as fragments are."""
+    """Return a test payload in shared memory."""
     size = len(_TEST_PAYLOAD)
     try:
         buffer = Buffer(0, size)
@@ -69,10 +69,10 @@ def _shared_payload() -> torch.Tensor:
 
 
 def self_test(*, sandboxed: bool) -> None:
-    """An agent starts, reaches an agent (itself) without rendezvous, and refuses pickles. In a throw-away process.
+    """Check that an agent starts, reaches itself without rendezvous and rejects pickles. Use a disposable process.
 
     Raises:
-        UnsupportedError: not so with this torch release.
+        UnsupportedError: A check failed.
     """
     payload = _shared_payload()
     if sandboxed:

@@ -1,7 +1,6 @@
-"""The learner's end of one link: carries messages and payloads between the trainer and the gateway.
+"""The RPC client process, which carries one connection's messages between the trainer and the RPC server.
 
-It calls, the gateway answers (learners behind NAT can only call out). Whatever goes wrong, it says why and exits:
-the next courier makes the next link.
+Only the client makes calls, so it works behind NAT. On any failure, it reports the reason and exits.
 """
 
 from __future__ import annotations
@@ -55,11 +54,11 @@ from hf_diloco.links.transports import Destination, explain
 
 logger = logging.getLogger(__name__)
 
-_NO_TIMEOUT = 0.0  # slow is not dead: death is for the beats to find, and for TCP
+_NO_TIMEOUT = 0.0  # slow links are allowed; heartbeats and TCP detect a dead peer
 _REASON_WAIT_SECONDS = 2.0
 _MAX_BATCH_MESSAGES = 64
 _MAX_BATCH_BYTES = 4 << 20
-_MAX_DOWNLOADS = 1000  # announced and not fetched yet; an honest syncer has one a fragment under way
+_MAX_DOWNLOADS = 1000  # announced but not fetched; a syncer normally has one per fragment
 _PADDING_BYTES = 16 << 10
 
 
@@ -67,13 +66,13 @@ _PADDING_BYTES = 16 << 10
 class _Upload:
     number: int
     message: dict[str, Any]
-    after: int  # messages without payload that were sent before
+    after: int  # number of control messages sent before it
     payload: Tensor
     release: Callable[[], None]
 
 
 class RpcClient:
-    """One link, from the door's answer to the first thing that goes wrong."""
+    """Serves one connection, from admission to the first failure."""
 
     def __init__(self, sock: socket.socket, args: dict[str, Any]) -> None:
         self._args = args
@@ -136,8 +135,8 @@ class RpcClient:
             self._failed(error, f"{type(error).__name__} in {work.__name__.strip('_')}")
 
     def _failed(self, error: Exception, what: str) -> NoReturn:
-        """End, but let the syncer say why first, if it ended the link: its word may come after its gateway has gone."""
-        time.sleep(_REASON_WAIT_SECONDS)  # the thread that hears it ends this process
+        """Exit after a pause, because the syncer's reason may arrive after its RPC server has exited."""
+        time.sleep(_REASON_WAIT_SECONDS)  # `_watch_control` exits sooner if the reason arrives
         self._end(self._stream_failure or describe_disconnect(error) or f"{what}: {str(error)[:200]}")
 
     def _end(self, reason: str, kind: str = "lost") -> NoReturn:
@@ -148,7 +147,7 @@ class RpcClient:
     def _tick(self) -> None:
         self._channel.post({"op": "tick"})
         if time.monotonic() - self._channel.heard > max(self._timeout, SHORTEST_LOCAL_TIMEOUT_SECONDS):
-            os._exit(0)  # the trainer is stopped: it shall be missed
+            os._exit(0)  # the trainer hangs, and the syncer must notice
 
     def _start_agent(self, port: int, *, is_local: bool) -> None:
         """Connect to the RPC server. A remote one is impersonated on this machine's loopback, at the same port."""
@@ -196,8 +195,6 @@ class RpcClient:
         self._stream_failure = self._stream_failure or (str(error) if is_explained else "a data stream was lost")
         threading.Thread(target=self._failed, args=(error, ""), daemon=True).start()
 
-    # ------------------------------------------------------------------------------------------------- from the trainer
-
     def _on_trainer_message(self, message: dict[str, Any], payload: Tensor | None, release: Callable[[], None]) -> None:
         op = message["op"]
         if op == "leave":
@@ -229,10 +226,8 @@ class RpcClient:
         if drained:
             self._channel.post({"op": "drained"})
 
-    # ------------------------------------------------------------------------------------------------------- threads
-
     def _beat(self) -> None:
-        timeout = self._timeout - 2 * tick_seconds(self._timeout)  # the gateway hears nothing for as long as that
+        timeout = self._timeout - 2 * tick_seconds(self._timeout)  # expires no later than the server's own timeout
         wire.call(self._ctl, "beat", self._token, timeout_seconds=timeout).wait()
 
     def _watch_control(self, control: socket.socket) -> None:
@@ -316,7 +311,7 @@ class RpcClient:
                 self._deliver(number, 0, message, None)
                 continue
             while in_flight and self._pool.held_bytes >= MAX_HELD_BYTES:
-                finish_oldest()  # what is under way itself may take all the room
+                finish_oldest()  # the pieces in flight may hold all the memory themselves
             with self._memory_released:
                 self._memory_released.wait_for(lambda: self._pool.held_bytes < MAX_HELD_BYTES)
             buffer = self._pool.take(size)
@@ -341,7 +336,7 @@ class RpcClient:
 
 
 def _pieces(upload: _Upload) -> Iterator[tuple[list[Any], bool]]:
-    """Arguments of ``put`` for each piece, and whether it is the last."""
+    """Yield the arguments of ``put`` for each piece, and whether it is the last."""
     total = upload.payload.numel()
     last = [upload.message, upload.after]
     if not total:
@@ -355,12 +350,12 @@ def _pieces(upload: _Upload) -> Iterator[tuple[list[Any], bool]]:
 
 
 def describe_disconnect(error: Exception) -> str | None:
-    """What to say of an error of RPC's transport, whose own text names C++ files; None: another error."""
+    """Return a readable text for a TensorPipe error, whose own names C++ files, or None for other errors."""
     text = str(error)
     logger.info("%s: %s", type(error).__name__, text)
     return "the connection to the syncer ended" if "originated at tensorpipe" in text else None
 
 
 def main(sock: socket.socket, args: dict[str, Any]) -> None:
-    """Be the courier of one link."""
+    """Run the client process."""
     RpcClient(sock, args).run()

@@ -1,7 +1,7 @@
-"""Imports torch once, then forks a disposable courier or gateway for each link, in milliseconds.
+"""Imports torch once, then forks an RPC client or server for each connection within milliseconds.
 
-``python -m hf_diloco.links.torch_rpc.fork_server <fd> <ppid> courier|gateway``. Started by exec, with one thread,
-so the forks are safe whatever the trainer does (CUDA, threads, notebooks).
+Run as ``python -m hf_diloco.links.torch_rpc.fork_server FD PPID ROLE``. It is a fresh, single-threaded process, so
+forking is safe whatever the trainer does with CUDA or threads.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from hf_diloco.links.host import helper
 from hf_diloco.links.host.channel import FrameReader, encode_frame
 from hf_diloco.links.torch_rpc import CLIENT_ROLE, SERVER_ROLE, TESTED_TORCH
 
-_END_SECONDS = 0.5  # children that were told to leave get this long before they are killed
+_END_SECONDS = 0.5  # for children to exit before they are killed
 
 Role = Callable[[socket.socket, dict[str, Any]], None]
 
@@ -36,7 +36,7 @@ class _ForkServer:
         self._parent = parent
         self._name = name
         self._reader = FrameReader(sock)
-        self._pids: dict[int, int] = {}  # of the children that live, by the parent's number for them
+        self._pids: dict[int, int] = {}  # live children, by the parent's number for them
 
     def send(self, **message: Any) -> None:
         try:
@@ -74,7 +74,7 @@ class _ForkServer:
         fork_server = os.getpid()
         try:
             pid = os.fork()
-        except OSError as error:  # too many processes, or no memory: this link fails, the others stay
+        except OSError as error:  # out of processes or memory; only this connection fails
             helper.logger.error("Cannot start an RPC process (%s): %s", self._name, error)
             os.close(fd)
             self.send(op="exited", number=number)
@@ -111,7 +111,7 @@ class _ForkServer:
 
 
 def _self_test(*, sandboxed: bool) -> str | None:
-    """Why RPC (in a sandbox) cannot be used here; None if it can. In a fork, since agents start threads."""
+    """Return why RPC is unusable, or None. The test runs in a fork, because an agent starts threads."""
     from hf_diloco.links.torch_rpc import agent
 
     read_end, write_end = os.pipe()
@@ -132,14 +132,14 @@ def _self_test(*, sandboxed: bool) -> str | None:
 
 
 def _prepare(fork_server: _ForkServer, name: str) -> tuple[str | None, str | None]:
-    """Import and try out all that a link needs. Why links cannot be made; and why they have no sandbox."""
+    """Import and test RPC. Return why it is unusable and why it has no sandbox, each None if all is well."""
     try:
         import torch
         import torch.distributed.rpc.rref_proxy  # C++ imports it at the first call otherwise
 
         from hf_diloco.links.torch_rpc import wire
 
-        torch.ones(1).add_(1)  # the first operation reads about the processor, which the sandbox forbids later
+        torch.ones(1).add_(1)  # the first operation reads CPU information, which the sandbox forbids
         wire.install()
         module = {CLIENT_ROLE: "client", SERVER_ROLE: "server"}[name]
         fork_server.role = importlib.import_module(f"hf_diloco.links.torch_rpc.{module}").main
@@ -153,7 +153,7 @@ def _prepare(fork_server: _ForkServer, name: str) -> tuple[str | None, str | Non
 
 
 def main() -> None:
-    """Be the zygote of this role."""
+    """Run the fork server."""
     name = sys.argv[3]
     sock, parent = helper.begin(f"{name}-0")
     fork_server = _ForkServer(sock, parent, name)
@@ -161,7 +161,7 @@ def main() -> None:
     if problem:
         fork_server.send(op="unsupported", text=problem)
     else:
-        gc.freeze()  # collections in the children would copy the pages they share
+        gc.freeze()  # garbage collection in the children would copy shared pages
         fork_server.send(op="ready", no_sandbox=no_sandbox)
     fork_server.run()
 

@@ -1,12 +1,10 @@
-"""What a gateway or courier may still do once it is linked, should a peer take it over: next to nothing.
+"""A seccomp sandbox that limits the damage if a peer takes over an RPC process.
 
-The RPC codec is ours (``wire``), but torch's C++ runs ATen operators for whoever reaches it, and parses what it is
-sent. So the kernel refuses what neither process needs any more: to open, make or rename files, to run programs, to
-fork, to signal others, and (gateways) to make connections. Refused calls fail with EPERM, nobody is killed.
+PyTorch's C++ code parses what it receives and runs ATen operators for any caller, whatever the codec in ``wire`` does.
+The kernel therefore refuses, with EPERM, to open or change files, run programs, fork, signal others and, in a server,
+connect. The agent needs more while it starts, so there are two stages: :func:`before_agent`, then :func:`lock`.
 
-Two seccomp filters, since the RPC agent needs more while it starts: :func:`before_agent`, then :func:`lock`.
-Linux on x86_64 and aarch64. Whether it works here is tried out in a throw-away process (``agent.self_test``); where it
-does not, links work without, and the log says so.
+It supports x86_64 and aarch64. If ``agent.self_test`` finds it ineffective, RPC runs without it and logs that.
 """
 
 from __future__ import annotations
@@ -23,12 +21,12 @@ from hf_diloco.errors import UnsupportedError
 
 
 class NoSandboxError(UnsupportedError):
-    """There are no seccomp filters here, or they do not hold; the message says why."""
+    """Seccomp filters are unavailable or ineffective."""
 
 
-DATA_BYTES = 1 << 30  # private memory that a peer's bytes may take: calls of 40 MiB as JSON, pieces under way
+DATA_BYTES = 1 << 30  # private memory for a peer's data: 40 MiB of JSON per call, and pieces in flight
 
-# Numbers of system calls: on x86_64, on aarch64 (None: it has no such call).
+# System call numbers on x86_64 and aarch64. None means that the call does not exist.
 _IO_URING = {"io_uring_setup": (425, 425), "io_uring_enter": (426, 426), "io_uring_register": (427, 427)}
 _CONNECTING = {"socket": (41, 198), "connect": (42, 203), "bind": (49, 200), "listen": (50, 201)}
 _FORBIDDEN: dict[str, tuple[int, int | None]] = {
@@ -46,7 +44,7 @@ _FORBIDDEN: dict[str, tuple[int, int | None]] = {
     "kill": (62, 129), "tkill": (200, 130), "rt_sigqueueinfo": (129, 138), "rt_tgsigqueueinfo": (297, 240),
     "pidfd_open": (434, 434), "pidfd_getfd": (438, 438), "pidfd_send_signal": (424, 424), "ptrace": (101, 117),
     "process_vm_readv": (310, 270), "process_vm_writev": (311, 271), "kcmp": (312, 272),
-    # memory that others see, by name
+    # named shared memory
     "shmget": (29, 194), "shmat": (30, 196), "semget": (64, 190), "msgget": (68, 186), "mq_open": (240, 180),
     # the system
     "mount": (165, 40), "umount2": (166, 39), "pivot_root": (155, 41), "chroot": (161, 51), "open_tree": (428, 428),
@@ -65,12 +63,12 @@ _PRLIMIT = (302, 261)
 _SECCOMP = (317, 277)
 _MACHINES = {"x86_64": (0, 0xC000003E), "aarch64": (1, 0xC00000B7)}  # column above, AUDIT_ARCH_*
 
-_LOAD, _EQUAL, _AT_LEAST, _ANY_BIT, _RETURN = 0x20, 0x15, 0x35, 0x45, 0x06  # BPF
+_LOAD, _EQUAL, _AT_LEAST, _ANY_BIT, _RETURN = 0x20, 0x15, 0x35, 0x45, 0x06  # BPF instructions
 _ALLOW = 0x7FFF0000
 _EPERM = 0x00050001
 _ENOSYS = 0x00050026
 _KILL = 0x80000000
-_X32 = 0x40000000  # numbers from here on are those of x86_64's other ABI
+_X32 = 0x40000000  # higher numbers belong to the x32 ABI
 _CLONE_THREAD = 0x10000
 _PR_SET_NO_NEW_PRIVS = 38
 _SET_MODE_FILTER = 1
@@ -78,29 +76,21 @@ _ALL_THREADS = 1
 
 
 def before_agent() -> None:
-    """First stage. libuv would keep an io_uring of its own, which the second stage must not leave open.
-
-    Raises:
-        NoSandboxError: there is no seccomp here.
-    """
+    """Block io_uring, because a ring that libuv opened would bypass the second stage. Raises `NoSandboxError`."""
     _install(_program([*_IO_URING.values()], _ENOSYS, []))
 
 
 def lock(*, may_connect: bool) -> None:
-    """Second stage, for all threads of this process and for ever: everything it needs is imported, open and started.
-
-    Raises:
-        NoSandboxError: there is no seccomp here.
-    """
+    """Lock all threads permanently, once everything is imported, opened and started. Raises `NoSandboxError`."""
     column = _machine()[0]
     forbidden = [*_FORBIDDEN.values(), *({} if may_connect else _CONNECTING).values()]
     special = [
-        # glibc falls back to clone, whose flags can be looked at
+        # glibc falls back to clone, whose flags a filter can inspect
         [(_EQUAL, 0, 1, _CLONE3[column]), (_RETURN, 0, 0, _ENOSYS)],
         _only_if(_CLONE[column], [(_LOAD, 0, 0, _argument(0)), (_ANY_BIT, 1, 0, _CLONE_THREAD)]),
         # abort() signals itself
         _only_if(_TGKILL[column], [(_LOAD, 0, 0, _argument(0)), (_EQUAL, 1, 0, os.getpid())]),
-        # limits may be read: the address of new ones is zero
+        # limits may only be read: the pointer to new ones must be null
         _only_if(
             _PRLIMIT[column],
             [(_LOAD, 0, 0, _argument(2)), (_EQUAL, 0, 2, 0), (_LOAD, 0, 0, _argument(2) + 4), (_EQUAL, 1, 0, 0)],
@@ -110,7 +100,7 @@ def lock(*, may_connect: bool) -> None:
 
 
 def limit_memory() -> None:
-    """Bound the private memory of this process to what it has and DATA_BYTES: an announced length of 10 GB ends it."""
+    """Limit private memory to the current use plus DATA_BYTES, so that a huge announced length ends the process."""
     with open("/proc/self/status", encoding="ascii") as file:
         used = next(int(line.split()[1]) << 10 for line in file if line.startswith("VmData:"))
     inherited = [limit for limit in resource.getrlimit(resource.RLIMIT_DATA) if limit != resource.RLIM_INFINITY]
@@ -119,11 +109,7 @@ def limit_memory() -> None:
 
 
 def check_locked(*, may_connect: bool) -> None:
-    """Try what is forbidden. In a throw-away process that is locked.
-
-    Raises:
-        NoSandboxError: something was possible.
-    """
+    """Attempt the forbidden operations in a disposable process, and raise `NoSandboxError` if one is allowed."""
     attempts: dict[str, Callable[[], object]] = {
         "opening a file": lambda: os.open("/dev/null", os.O_RDONLY),
         "running a program": lambda: os.execv("/nonexistent/program", ["program"]),
@@ -156,12 +142,12 @@ def _machine() -> tuple[int, int]:
 
 
 def _argument(index: int) -> int:
-    """Where the low half of a system call's argument is (little-endian)."""
+    """Return the offset of the low half of a system call's argument (little-endian)."""
     return 16 + 8 * index
 
 
 def _only_if(number: int, test: list[_Instruction]) -> list[_Instruction]:
-    """This call is refused unless ``test`` ends with skipping one instruction."""
+    """Return instructions that refuse a call unless ``test`` ends by skipping one instruction."""
     body = [*test, (_RETURN, 0, 0, _EPERM), (_RETURN, 0, 0, _ALLOW)]
     return [(_EQUAL, 0, len(body), number), *body]
 

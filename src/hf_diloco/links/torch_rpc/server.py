@@ -1,7 +1,4 @@
-"""The syncer's end of one link: what the learner's courier can call. Endpoints copy and return, nothing else.
-
-A gateway holds nothing but the buffers of its link, and dies with it. It is locked in as soon as it listens.
-"""
+"""The RPC server process of one connection. It is sandboxed, holds only that connection's buffers, and never blocks."""
 
 from __future__ import annotations
 
@@ -37,20 +34,20 @@ from hf_diloco.links.torch_rpc.agent import Agent
 logger = logging.getLogger(__name__)
 
 _MAX_POLL_BYTES = 4 << 20
-_MAX_TRANSFERS = 2 * WINDOW  # under way at once
-_MAX_ITEMS = 10_000  # that the learner has not fetched
+_MAX_TRANSFERS = 2 * WINDOW  # in flight at once
+_MAX_ITEMS = 10_000  # messages that the learner has not fetched
 
 
 @dataclass
 class _Transfer:
-    """A payload that comes in."""
+    """An incoming payload."""
 
     total: int
     buffer: Buffer | None
     offsets: set[int] = field(default_factory=set)
     missing: int = 0
     message: dict[str, Any] | None = None
-    after: int = 0  # so many messages without payload were sent before it
+    after: int = 0  # number of control messages sent before it
 
 
 @dataclass
@@ -62,7 +59,7 @@ class _Outgoing:
 
 
 class RpcServer:
-    """The endpoints, and the traffic with the syncer's main process."""
+    """The RPC endpoints, and the channel to the syncer's process."""
 
     def __init__(self, sock: socket.socket, token: str, timeout_seconds: float) -> None:
         self._token = token
@@ -74,8 +71,9 @@ class RpcServer:
         self._next_message = 0
         self._next_transfer = 0
         self._transfers: dict[int, _Transfer] = {}
-        self._unanswered: list[tuple[int, bool, wire.Future]] = []  # puts: payload, whether its last piece, answer
-        self._items: deque[tuple[int, int, dict[str, Any]]] = deque()  # number, bytes, item: not seen by the courier
+        self._unanswered: list[tuple[int, bool, wire.Future]] = []  # payload number, is last piece, answer
+        # number, size, item; until the client has seen it
+        self._items: deque[tuple[int, int, dict[str, Any]]] = deque()
         self._num_items = 0
         self._outgoing: dict[int, _Outgoing] = {}
         self._poll: tuple[int, wire.Future] | None = None
@@ -110,11 +108,9 @@ class RpcServer:
         self._channel.flush(0.4)
         os._exit(0)
 
-    # ------------------------------------------------------------------------------------------------ from the syncer
-
     def _on_syncer_message(self, message: dict[str, Any], payload: Tensor | None, release: Callable[[], None]) -> None:
         if message["op"] == "leave":
-            self._channel.flush(0.4)  # a goodbye may be among it
+            self._channel.flush(0.4)  # the queue may hold a Goodbye
             os._exit(0)
         with self._lock:
             if message["op"] == "drain":
@@ -136,8 +132,6 @@ class RpcServer:
             self._draining = False
             self._channel.post({"op": "drained"})
 
-    # ------------------------------------------------------------------------------------ endpoints, syncer to learner
-
     def _check(self, token: str) -> None:
         if not hmac.compare_digest(str(token), self._token):
             raise MessageError("this call belongs to another connection")
@@ -148,7 +142,7 @@ class RpcServer:
         self._check(token)
 
     def beat(self, token: str) -> None:
-        """The learner lives. The first one makes the link."""
+        """Record a heartbeat. The first one establishes the connection."""
         self._check(token)
         with self._lock:
             if not self._is_up:
@@ -156,7 +150,7 @@ class RpcServer:
                 self._channel.post({"op": "up"})
 
     def poll(self, token: str, seen: int) -> wire.Future:
-        """What the syncer sent after item ``seen``: at once if there is anything, else when there is."""
+        """Return the items after number ``seen``, as soon as there are any."""
         self._check(token)
         future: wire.Future = torch.futures.Future()
         with self._lock:
@@ -164,7 +158,7 @@ class RpcServer:
                 self._items.popleft()
             self._check_drained()
             if self._poll:
-                self._poll[1].set_result([])  # one at a time
+                self._poll[1].set_result([])  # only one poll may be pending
             self._poll = (seen, future)
             self._answer_poll()
         return future
@@ -190,7 +184,7 @@ class RpcServer:
         return exact_piece(payload, offset, size)
 
     def took(self, token: str, number: int) -> None:
-        """The learner has an item's payload."""
+        """Release a payload that the learner has fetched."""
         self._check(token)
         with self._lock:
             outgoing = self._outgoing.pop(number, None)
@@ -199,10 +193,8 @@ class RpcServer:
             outgoing.release()
             self._check_drained()
 
-    # ------------------------------------------------------------------------------------ endpoints, learner to syncer
-
     def tell(self, token: str, first: int, messages: list[dict[str, Any]]) -> None:
-        """Messages without payload, numbered from ``first``. One call is under way at a time."""
+        """Forward control messages, numbered from ``first``. The client makes one such call at a time."""
         self._check(token)
         with self._lock:
             for number, message in enumerate(messages, first):
@@ -220,11 +212,10 @@ class RpcServer:
         last: list[Any] | None = None,
         piece: Tensor | None = None,
     ) -> wire.Future:
-        """A piece of payload ``number``. The last one brings ``[message, after]``. The same again changes nothing.
+        """Store a piece of payload ``number``, idempotently. The last piece carries ``[message, after]``.
 
-        The answer to the last one waits until the syncer has the payload, and any answer but those of the oldest
-        payload until there is room: so the courier, with its WINDOW of unanswered pieces, goes no faster than the
-        syncer takes them.
+        The last piece is answered once the syncer has the payload. Pieces of all but the oldest payload also wait for
+        free memory. With at most WINDOW unanswered pieces, the client therefore cannot outrun the syncer.
         """
         self._check(token)
         future: wire.Future = torch.futures.Future()
@@ -260,7 +251,7 @@ class RpcServer:
         transfer.buffer.write(offset, min(PIECE_BYTES, transfer.total - offset), piece)
 
     def _deliver(self) -> None:
-        """Payloads that are whole, in order, and none before the messages that were sent before it."""
+        """Forward complete payloads in order, each after the control messages that were sent before it."""
         while transfer := self._transfers.get(self._next_transfer):
             if transfer.message is None or transfer.missing or transfer.after > self._next_message:
                 break
@@ -287,5 +278,5 @@ class RpcServer:
 
 
 def main(sock: socket.socket, args: dict[str, Any]) -> None:
-    """Be the gateway of one link."""
+    """Run the server process."""
     RpcServer(sock, args["token"], args["timeout"]).run(sandboxed=args["sandboxed"])

@@ -1,8 +1,7 @@
-"""What RPC calls look like on the wire: JSON and a table of tensors, calls by name from an allow-list. No pickle.
+"""The RPC codec: JSON and a table of tensors, with calls by name from an allowlist.
 
-``torch.distributed.rpc`` unpickles and runs whatever a peer names. :func:`install` replaces its codec before the
-agent starts (C++ keeps the functions it finds then). What C++ still runs for a peer that gets this far (ATen
-operators) is closed by the door, which lets only holders of the token through.
+Stock RPC unpickles and runs whatever a peer names. :func:`install` replaces its codec before the agent starts and
+caches it. C++ still runs ATen operators for a peer, so the listener admits only authenticated ones.
 """
 
 # torch does not annotate these:
@@ -22,7 +21,7 @@ from hf_diloco.errors import MessageError, UnsupportedError
 from hf_diloco.links.torch_rpc import TESTED_TORCH
 
 MAX_CALL_BYTES = 40 << 20  # above channel.MAX_FRAME_BYTES
-MAX_POLL_ITEMS = 64  # in one answer to `poll`: a gateway gives no more, a courier takes no more
+MAX_POLL_ITEMS = 64  # per answer to `poll`
 _MAX_DEPTH = 32
 
 if TYPE_CHECKING:
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 else:
     Future = torch.futures.Future
 
-_endpoints: dict[str, Callable[..., Any]] = {}  # what a peer may call in this process
+_endpoints: dict[str, Callable[..., Any]] = {}  # the allowlist
 
 
 def offer(name: str, function: Callable[..., Any], *, is_async: bool = False) -> None:
@@ -39,12 +38,12 @@ def offer(name: str, function: Callable[..., Any], *, is_async: bool = False) ->
 
 
 def call(to: str, name: str, *args: Any, timeout_seconds: float, is_async: bool = False) -> Future:
-    """Call an endpoint of the peer. ``is_async`` must be as it was offered; timeout 0 is none."""
+    """Call an endpoint of the peer. ``is_async`` must match its `offer`. A timeout of 0 disables it."""
     return rpc.rpc_async(to, _ASYNC_STUBS[name] if is_async else _Stub(name), args=args, timeout=timeout_seconds)
 
 
 class _Stub:
-    """Stands for an endpoint of the peer; only its name travels."""
+    """Represents an endpoint of the peer. Only its name is sent."""
 
     def __init__(self, name: str) -> None:
         self.__name__ = self.__qualname__ = name
@@ -57,7 +56,7 @@ class _Stub:
 class _AsyncStubs(dict[str, _Stub]):
     def __missing__(self, name: str) -> _Stub:
         stub = self[name] = _Stub(name)
-        stub._wrapped_async_rpc_function = stub  # how RPC knows an async endpoint
+        stub._wrapped_async_rpc_function = stub  # marks an async endpoint for RPC
         return stub
 
 
@@ -89,12 +88,12 @@ class _Codec:
                 return internal.RemoteException(str(document["error"]), RemoteError)
             return _decode(document["value"], tensors)
         except Exception as error:
-            # RPC's own way to say that something could not be read; anything raised here would end the process
+            # RPC reports a decoding failure this way. Raising here would abort the process.
             return AttributeError(f"refused: {type(error).__name__}: {str(error)[:100]}")
 
 
 class RemoteError(Exception):
-    """The peer's endpoint raised."""
+    """The peer's endpoint raised an exception."""
 
 
 def _encode(value: Any, tensors: list[torch.Tensor], depth: int = 0) -> Any:
@@ -144,11 +143,7 @@ _REPLACED = ("serialize", "deserialize", "_run_function", "_handle_exception", "
 
 
 def install() -> None:
-    """Replace RPC's codec. Before the agent starts.
-
-    Raises:
-        UnsupportedError: this torch release keeps its codec elsewhere.
-    """
+    """Replace RPC's codec before the agent starts. Raises `UnsupportedError` if PyTorch has moved it."""
     missing = [name for name in _REPLACED if not hasattr(internal, name)]
     missing += [name for name in ("_default_pickler", "_internal_rpc_pickler") if not hasattr(api, name)]
     if missing:
