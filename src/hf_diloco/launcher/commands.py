@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import yaml
 
 from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.config_file import file_for_accelerate, read_config_file
 from hf_diloco.launcher.devices import names_of_gpus as names_of_gpus
 from hf_diloco.launcher.devices import visibility_variable
 from hf_diloco.links.port.handshake import join_address
@@ -84,7 +84,7 @@ class Launcher:
         if self.num_processes > 1 and self.one_process_kind:
             words.append("--multi_gpu")  # also starts several processes on the CPU
         if self.config_file is not None:
-            return [*words, "--config_file", str(self.config_file)]
+            return [*words, "--config_file", str(file_for_accelerate(self.config_file))]
         return [*words, "--mixed_precision", "no", "--dynamo_backend", "no"]
 
     @property
@@ -173,9 +173,7 @@ def read_accelerate_config(config_file: Path | None) -> AccelerateConfig:
     if config_file is None:
         return AccelerateConfig("NO")
     try:
-        return msgspec.convert(yaml.safe_load(config_file.read_text(encoding="utf-8")), AccelerateConfig, strict=False)
-    except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
-        raise ConfigError(f"--accelerate-config {config_file} cannot be read: {error}") from error
+        return msgspec.convert(read_config_file(config_file).accelerate, AccelerateConfig, strict=False)
     except msgspec.ValidationError as error:
         raise ConfigError(
             f"{config_file} is not an Accelerate config file: {error}. Create one with `accelerate config`."
