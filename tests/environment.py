@@ -24,6 +24,8 @@ def _isolate():
         if name.startswith(_PREFIXES) or name in _NAMES:
             del os.environ[name]
     os.environ[_SAVED] = json.dumps(hub)
+    if transport := os.environ.get("TESTS_TRANSPORT"):  # see `make test-direct`
+        os.environ["HF_DILOCO_TRANSPORT"] = transport
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1", TOKENIZERS_PARALLELISM="false")
 
 
