@@ -450,6 +450,8 @@ def test_learners_see_and_delete_only_their_own_checkpoints(run, accelerator, tm
     script.accelerator.load_state(out / "step_4")  # falls back to learner 0's state
     for name in os.listdir(out):
         shutil.rmtree(out / name)
+    script.train_on(next(iter(script.loader)))
+    script.accelerator.save_model(script.model, out)  # lists the directory while it holds its lock
     attached.loop_of(script.accelerator).detach()
     states = sorted(str(path.parent.relative_to(out)) for path in out.rglob(state_directories.STATE_FILE))
     assert states == [f"step_{step}/learner-0-state" for step in (2, 4, 6)]

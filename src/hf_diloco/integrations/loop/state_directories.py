@@ -32,9 +32,9 @@ def own_state(checkpoint: Path, learner_id: int | None) -> Path:
 def create_state(checkpoint: Path, learner_id: int | None) -> Path:
     """Create and return the directory of a learner's state."""
     checkpoint.parent.mkdir(parents=True, exist_ok=True)
+    if any(map(str.isdigit, checkpoint.name)):
+        (checkpoint.parent / _MARKER).touch()
     with _locked(checkpoint.parent):
-        if any(map(str.isdigit, checkpoint.name)):
-            (checkpoint.parent / _MARKER).touch()
         own_state(checkpoint, learner_id).mkdir(parents=True, exist_ok=True)
     return own_state(checkpoint, learner_id)
 
@@ -155,10 +155,13 @@ def _own_rmtree(path: Any, *args: Any, **kwargs: Any) -> None:
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
-    """Exclude the other learners, if the file system supports locks."""
+    """Exclude the other learners, if the file system supports locks.
+
+    The directory itself cannot serve as the lock, because it is listed while results are published under that lock.
+    """
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
-            descriptor = os.open(directory, os.O_RDONLY)
+            descriptor = os.open(directory / _MARKER, os.O_RDWR)
             stack.callback(os.close, descriptor)
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
