@@ -3,6 +3,7 @@
 import sys
 import time
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -61,7 +62,7 @@ def launch(tmp_path, monkeypatch, capsys):
     directory.model.mkdir()
     (directory.model / "old").touch()
 
-    def run(*, syncer=None, shard=None, learner=None, stopped_learner=143, saves=True, lines=()):
+    def run(*, syncer=None, shard=None, learner=None, stopped_learner=143, saves=True, lines=(), flags=()):
         def stop_syncer():
             if saves:
                 if shard is None:
@@ -82,13 +83,12 @@ def launch(tmp_path, monkeypatch, capsys):
 
         results, wait = [], Run.wait
         monkeypatch.setattr(Run, "wait", lambda self: results.append(wait(self)) or results[0])
-        monkeypatch.setattr(
-            supervisor, "Child", lambda name, *_, **__: Scripted(name, "syncer.log", syncer, stop_syncer, lines)
-        )
+        child = Mock(side_effect=lambda name, *_, **__: Scripted(name, "syncer.log", syncer, stop_syncer, lines))
+        monkeypatch.setattr(supervisor, "Child", child)
         monkeypatch.setattr(local.LocalRun, "start_learner", start_learner)
         monkeypatch.setattr(local.LocalRun, "start_shard", start_shard)
         options = ["--num-learners=1", "--gpus-per-learner=0", "--syncer-shards=2", "--run-dir=run"]
-        monkeypatch.setattr(sys, "argv", ["hf-diloco", "launch", *options, "train.py"])
+        monkeypatch.setattr(sys, "argv", ["hf-diloco", "launch", *options, *flags, "train.py"])
         with pytest.raises(SystemExit, match=r"^1$"):
             main()
         before, _, summary = capsys.readouterr().out.partition("The run stopped early")
@@ -103,7 +103,7 @@ def launch(tmp_path, monkeypatch, capsys):
         ({"shard": 2}, {1: 2}, "Syncer shard 1 failed: exit code 2. See shard-1.log"),
         ({"shard": 2, "stopped_learner": 0}, {1: 2}, "Syncer shard 1 failed: exit code 2. See shard-1.log"),
         (
-            {"shard": 2, "saves": False, "lines": ["Error: Stopped while waiting for syncer shards: 1."]},
+            {"shard": 2, "lines": ["Error: Stopped while waiting for syncer shards: 1."]},
             {1: 2},
             "Syncer shard 1 failed: exit code 2. See shard-1.log",
         ),
@@ -120,6 +120,12 @@ def test_the_summary_names_only_the_failed_syncer_process(launch, script, failed
         "No new model was written. run/model is from an earlier launch.",
         "Fix the cause of the failure first. To resume the run",
     ]
+
+
+@pytest.mark.parametrize(("given", "deadline"), [(10, 300), (900, 900)])
+def test_shutdown_seconds_extends_the_syncer_deadline(launch, given, deadline):
+    launch(flags=[f"--shutdown-seconds={given}"])
+    assert supervisor.Child.call_args.kwargs["grace_seconds"] == deadline
 
 
 def test_a_clean_stop_is_not_a_failure(launch):

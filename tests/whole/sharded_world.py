@@ -69,6 +69,7 @@ class ShardedWorld(KillableWorld):
     def stop_waiting_syncer(self) -> None:
         self.stop_syncer()
         assert "Stopped while waiting for syncer shards" in str(self.failures.pop())
+        assert self.tape("finish")[-1]["stopped"]
 
     def await_merges(self, *fragment_indices: int, times: int = 1) -> None:
         """Wait until these fragments, or all, have been merged again."""

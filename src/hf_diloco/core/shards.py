@@ -12,7 +12,6 @@ from hf_diloco.core.settings import MAX_SYNCER_SHARDS
 
 COORDINATOR = 0  # the shard that runs in the coordinator's process
 FIRST_SHARD_LINK_ID = 2**31 - MAX_SYNCER_SHARDS  # shard K connects to the coordinator with this learner id plus K
-# The launcher recognizes these two messages.
 SHARD_DISCONNECTED = "Syncer shard {index} disconnected"
 STOPPED_WAITING = "Stopped while waiting for syncer shards"
 

@@ -65,6 +65,7 @@ class Run:
         max_restarts: Maximum number of consecutive restarts of each learner without a merge in between. Defaults to
             0, or 10 on Ray.
         shutdown_seconds: Time that stopping learners get to send their updates and save before they are killed.
+            The syncer then gets the same time, but at least 300 s, to collect and save the model.
         attach: Attach to the script's `Trainer` or Accelerate loop, unless the script joins the run itself.
         env: Additional environment variables for the learners.
         listen: The syncer's address. Use `0.0.0.0:29600` to let other machines join.

@@ -16,7 +16,6 @@ from typing import Any
 
 import msgspec
 
-from hf_diloco.core.shards import STOPPED_WAITING
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher.commands import CLI, as_flags, drain_environment, syncer_environment
 from hf_diloco.launcher.reporter import LogReporter, Reporter
@@ -72,7 +71,7 @@ class Supervisor(abc.ABC):
     Args:
         directory: The run directory.
         num_learners: Number of learners to start.
-        grace_seconds: Time from SIGTERM to SIGKILL when learners are stopped.
+        grace_seconds: Time from SIGTERM to SIGKILL when learners are stopped. The syncer gets at least 300 s.
         max_restarts: Maximum number of consecutive restarts of each learner without a merge in between.
         listen: Address of the syncer, as `host:port`.
     """
@@ -164,7 +163,7 @@ class Supervisor(abc.ABC):
             syncer_environment(),
             leash=self._leashes[0],
             keeps_alive=self._leashes[1:],
-            grace_seconds=SYNCER_GRACE_SECONDS,
+            grace_seconds=max(SYNCER_GRACE_SECONDS, self._grace_seconds),
             first_arguments=() if rollback_to is None else ("--rollback-to", str(rollback_to)),
         )
         self.syncer = self._syncer_worker(child, partial(self.notices.merged.get, None), self._syncer_has_stopped)
@@ -187,9 +186,8 @@ class Supervisor(abc.ABC):
 
     def _syncer_has_stopped(self) -> bool:
         """The syncer exits with code 1 after an error and after a stop. Tell them apart."""
-        assert self.syncer is not None
         self._report_notices()
-        return self.notices.has_stopped or any(STOPPED_WAITING in line for line in self.syncer.process.tail().lines)
+        return self.notices.has_stopped
 
     def _syncer_worker(
         self, process: Process, last_merged: Callable[[], object], confirms_stop: Callable[[], bool] = lambda: False
