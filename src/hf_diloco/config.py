@@ -24,7 +24,7 @@ from hf_diloco.core.settings import (
     require,
     require_types,
 )
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, Setting
 
 __all__ = [
     "DEFAULT_NUM_FRAGMENTS",
@@ -100,7 +100,8 @@ class DiLoCoPlugin:
             value = getattr(self, name)
             require(self, name, value is None or 0 < value < math.inf, "a finite number above 0")
         if self.num_epochs and self.total_steps:
-            raise ConfigError(f"Both num_epochs={self.num_epochs} and total_steps={self.total_steps} are set. Use one.")
+            epochs, steps = Setting("num_epochs", self.num_epochs), Setting("total_steps", self.total_steps)
+            raise ConfigError("Both ", epochs, " and ", steps, " are set. Use one.")
         self.transport = choose_transport(self.transport)
         if not self.syncer:
             return
@@ -112,9 +113,9 @@ class DiLoCoPlugin:
                 "number that no other learner of this run uses."
             )
         if self.learner_id < 0:
-            raise ConfigError(f"learner_id={self.learner_id} is out of range; it must be at least 0.")
+            raise ConfigError(Setting("learner_id", self.learner_id), " is out of range; it must be at least 0.")
         if self.num_shards is not None and self.num_shards < 1:
-            raise ConfigError(f"num_shards={self.num_shards} is out of range; it must be at least 1.")
+            raise ConfigError(Setting("num_shards", self.num_shards), " is out of range; it must be at least 1.")
 
     def attach(
         self,
@@ -166,7 +167,7 @@ class DiLoCoPlugin:
         token = read_secret_file(os.path.expanduser(self.token_file))
         if not token:
             raise ConfigError(
-                f"token_file={self.token_file!r} is empty. Copy it from the syncer's run directory again."
+                Setting("token_file", self.token_file), " is empty. Copy it from the syncer's run directory again."
             )
         return token
 
@@ -186,7 +187,8 @@ def choose_transport(given: str | None = None) -> str:
     transport = given or os.environ.get(TRANSPORT_VARIABLE) or "auto"
     if transport not in TRANSPORTS:
         raise ConfigError(
-            f"transport={transport!r} is unknown. Set --transport or {TRANSPORT_VARIABLE} to auto, rpc or direct."
+            Setting("transport", transport),
+            f" is unknown. Set --transport or {TRANSPORT_VARIABLE} to auto, rpc or direct.",
         )
     return transport
 
@@ -210,7 +212,7 @@ def split_address(address: str, *, name: str = "syncer", any_port: bool = False)
     lacks_port = _is_ipv6(text) and 0 < port < 1024  # fd00::1:2 is a host, whereas ::1:8080 has a port
     if lacks_port or not _is_host(host) or not (0 if any_port else 1) <= port < 65536:
         raise ConfigError(
-            f"{name}={address!r} is not an address; give host:port, such as 10.0.0.5:29600 or [fd00::5]:29600."
+            Setting(name, address), " is not an address; give host:port, such as 10.0.0.5:29600 or [fd00::5]:29600."
         )
     return host, port
 
@@ -265,4 +267,4 @@ def _parse(name: str, value: str, kind: str) -> Any:
     try:
         return int(value) if kind.startswith("int") else float(value) if kind.startswith("float") else value
     except ValueError:
-        raise ConfigError(f"{name}={value!r} is not a number.") from None
+        raise ConfigError(Setting(name, value), " is not a number.") from None

@@ -2,13 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import NamedTuple
+
 
 class DiLoCoError(Exception):
     """Base class of all hf-diloco exceptions."""
 
 
+class Setting(NamedTuple):
+    """A setting's name, and optionally its value, as part of a `ConfigError` message."""
+
+    name: str
+    value: object = ...
+
+    def render(self, flags: Mapping[str, str]) -> str:
+        """Return `name=value`, or `--flag value` if `flags` has this setting."""
+        name = flags.get(self.name, self.name)
+        return name if self.value is ... else f"{name}{' ' if self.name in flags else '='}{self.value!r}"
+
+
 class ConfigError(DiLoCoError, ValueError):
     """A setting is invalid or conflicts with another setting."""
+
+    def __init__(self, *parts: str | Setting) -> None:
+        self.parts = parts
+        super().__init__(self.render({}))
+
+    def render(self, flags: Mapping[str, str]) -> str:
+        """Return the message, calling settings by the command-line flags that `flags` maps them to."""
+        return "".join(part.render(flags) if isinstance(part, Setting) else str(part) for part in self.parts)
 
 
 class NoTrainableParametersError(DiLoCoError, ValueError):

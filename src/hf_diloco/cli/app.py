@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import re
 from typing import Annotated, Any
 
 import typer
@@ -20,20 +19,9 @@ class _Command(TyperCommand):
         try:
             return super().invoke(ctx)
         except ConfigError as error:
-            error.args = (self._with_flag_names(str(error), ctx),)
+            flags = {param.name or "": param.opts[0] for param in self.params if param.opts[0].startswith("--")}
+            error.args = (error.render(flags),)
             raise
-
-    def _with_flag_names(self, text: str, ctx: Any) -> str:
-        """The library reports a bad value as `field=value`. Name this command's option instead."""
-        for param in self.params:
-            name = param.name or ""
-            flag = param.opts[0]
-            is_user_text = any(f"{name}=" in str(value) for value in ctx.params.values())  # such as a directory name
-            if flag.startswith("--") and not is_user_text:
-                text, num_found = re.subn(rf"(?<!\S){name}=", f"{flag} ", text)
-                if num_found and "_" in name:  # the remedy may repeat it; a single word could be prose
-                    text = re.sub(rf"(?<!\S){name}(?=[,.]?(\s|$))", flag, text)
-        return text
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": []}

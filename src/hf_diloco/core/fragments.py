@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from hf_diloco.errors import ConfigError, NoTrainableParametersError
+from hf_diloco.errors import ConfigError, NoTrainableParametersError, Setting
 
 Shape = tuple[int, ...]
 
@@ -159,8 +159,10 @@ def _check(shapes: Mapping[str, Shape], num_fragments: int) -> None:
         raise ConfigError(f"num_fragments must be at least 1, got {num_fragments}")
     if num_fragments > most:
         raise ConfigError(
-            f"num_fragments={num_fragments}, but the trainable tensors can be split into {most} pieces at most "
-            f"(one a row); set num_fragments to {most} or less"
+            Setting("num_fragments", int(num_fragments)),
+            f", but the trainable tensors can be split into {most} pieces at most (one a row); set ",
+            Setting("num_fragments"),
+            f" to {most} or less",
         )
 
 

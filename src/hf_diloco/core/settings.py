@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, Setting
 
 # Block layout of each wire format in core.codec: (values per block, bytes per block).
 WIRE_FORMATS = {"fp32": (1, 4), "bf16": (1, 2), "int8": (128, 130), "int4": (128, 66), "int2": (128, 36)}
@@ -184,13 +184,21 @@ class SyncerConfig:
         require(self, "syncer_shards", self.syncer_shards <= MAX_SYNCER_SHARDS, f"at most {MAX_SYNCER_SHARDS}")
         if self.syncer_shards > self.num_fragments:
             raise ConfigError(
-                f"syncer_shards={self.syncer_shards} exceeds num_fragments={self.num_fragments}. Each shard needs a "
-                "fragment: lower --syncer-shards or raise --num-fragments."
+                Setting("syncer_shards", self.syncer_shards),
+                " exceeds ",
+                Setting("num_fragments", int(self.num_fragments)),
+                ". Each shard needs a fragment: lower --syncer-shards or raise --num-fragments.",
             )
         if self.min_quorum > self.expected_learners:
             raise ConfigError(
-                f"min_quorum={self.min_quorum} is above expected_learners={self.expected_learners}: no round could "
-                "close. Lower min_quorum, or raise expected_learners to the number of learners you start."
+                Setting("min_quorum", self.min_quorum),
+                " is above ",
+                Setting("expected_learners", self.expected_learners),
+                ": no round could close. Lower ",
+                Setting("min_quorum"),
+                ", or raise ",
+                Setting("expected_learners"),
+                " to the number of learners you start.",
             )
 
     def _resolve_defaults(self) -> None:
@@ -217,7 +225,7 @@ def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     """
     preset = given.get("preset")
     if preset not in (None, *PRESETS):
-        raise ConfigError(f"preset={preset!r} is unknown; it must be one of {', '.join(PRESETS)}.")
+        raise ConfigError(Setting("preset", preset), f" is unknown; it must be one of {', '.join(PRESETS)}.")
     implied = dict(PRESETS[preset]) if preset else {}
     if given.keys() & {"outer_lr", "outer_momentum"}:  # true of every stored run, even one without outer_boost
         implied.setdefault("merge", "rda")
@@ -246,7 +254,7 @@ def annotations_of(config: Any) -> dict[str, str]:
 def require(config: Any, name: str, holds: bool, allowed: str) -> None:
     """Raise a ``ConfigError`` that names the allowed values unless ``holds`` is true."""
     if not holds:
-        raise ConfigError(f"{name}={getattr(config, name)!r} is out of range; it must be {allowed}.")
+        raise ConfigError(Setting(name, getattr(config, name)), f" is out of range; it must be {allowed}.")
 
 
 def config_to_dict(config: SyncerConfig) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.launcher.supervisor import Supervisor
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
@@ -56,4 +56,4 @@ class Backend(Protocol):
 def require_count(name: str, value: object, minimum: int) -> None:
     """Raise `ConfigError` unless `value` is an integer of at least `minimum`."""
     if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
-        raise ConfigError(f"{name}={value!r} must be an integer of at least {minimum}.")
+        raise ConfigError(Setting(name, value), f" must be an integer of at least {minimum}.")

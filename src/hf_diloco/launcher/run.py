@@ -13,7 +13,7 @@ from typing import Any
 
 from hf_diloco.config import split_address
 from hf_diloco.core.settings import SyncerConfig, config_from_dict, minimal_settings
-from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.launcher.backend import Backend, LaunchPlan
 from hf_diloco.launcher.commands import training_command
 from hf_diloco.launcher.config_file import job_defaults, run_settings
@@ -121,7 +121,7 @@ class Run:
         if rollback_to is not None and not resume:
             raise ConfigError("--rollback-to requires --resume.")
         if not isinstance(shutdown_seconds, int | float) or not 0 <= shutdown_seconds < math.inf:
-            raise ConfigError(f"shutdown_seconds={shutdown_seconds!r} must be a finite number of at least 0.")
+            raise ConfigError(Setting("shutdown_seconds", shutdown_seconds), " must be a finite number of at least 0.")
         if epochs is not None and (not isinstance(epochs, int | float) or not 0 < epochs < math.inf):
             raise ConfigError(f"--epochs {epochs!r} must be a finite number above 0.")
         if listen is not None:

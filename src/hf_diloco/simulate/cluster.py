@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig, require
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, Setting
 
 METHODS = ("data-parallel", "elastic data-parallel", "synchronous DiLoCo", "streaming DiLoCo", "decoupled DiLoCo")
 DATA_PARALLEL, ELASTIC, SYNCHRONOUS, STREAMING, DECOUPLED = METHODS
@@ -72,14 +72,15 @@ class Cluster:
         seconds_between_failures = 3600 * self.chip_hours_between_failures / self.num_chips
         if seconds_between_failures < _MIN_STEPS_BETWEEN_FAILURES * min(self.step_seconds):
             raise ConfigError(
-                f"chip_hours_between_failures={self.chip_hours_between_failures:g} means a failure every "
-                f"{seconds_between_failures:.2g} s with {self.num_chips:,} chips, so no step completes. Pass the "
-                "time between two failures of one chip, in hours."
+                Setting("chip_hours_between_failures", self.chip_hours_between_failures),
+                f" means a failure every {seconds_between_failures:.2g} s with {self.num_chips:,} chips, so no step "
+                "completes. Pass the time between two failures of one chip, in hours.",
             )
         if self.num_learners > self.num_slices:
             raise ConfigError(
-                f"num_learners={self.num_learners}, but {self.num_chips:,} chips in slices of {self.chips_per_slice:,} "
-                f"are {self.num_slices} slices, and each learner needs one. Use fewer learners or smaller slices."
+                Setting("num_learners", self.num_learners),
+                f", but {self.num_chips:,} chips in slices of {self.chips_per_slice:,} are {self.num_slices} slices, "
+                "and each learner needs one. Use fewer learners or smaller slices.",
             )
 
     @property

@@ -15,7 +15,7 @@ from hf_diloco.core.fragments import FragmentLayout, first_difference, most_frag
 from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.messages import DIGEST_PREFIX, Hello, Welcome
 from hf_diloco.core.settings import DefaultNumber, SyncerConfig, config_from_dict, config_to_dict
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, Setting
 
 
 @renamed(objection="rejection_reason", lengthen="extend")
@@ -153,14 +153,15 @@ def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> Frag
     return FragmentLayout.build(shapes, num_fragments)
 
 
-def num_fragments_error(config: SyncerConfig, hello: Hello) -> str | None:
-    """Return an error message if an explicit ``num_fragments`` is too large for the learner's model."""
+def num_fragments_error(config: SyncerConfig, hello: Hello) -> ConfigError | None:
+    """Return the error to report if an explicit ``num_fragments`` is too large for the learner's model."""
     most = most_fragments(dict(hello.shapes))
     if isinstance(config.num_fragments, DefaultNumber) or config.num_fragments <= most:
         return None
-    return (
-        f"num_fragments={config.num_fragments}, but this model can be split into {most} pieces at most. Start the "
-        f"syncer with --num-fragments {most} or less."
+    return ConfigError(
+        Setting("num_fragments", config.num_fragments),
+        f", but this model can be split into {most} pieces at most. Start the syncer with --num-fragments {most} or "
+        "less.",
     )
 
 

@@ -276,8 +276,8 @@ class Syncer:
                 )
                 return
             if problem := num_fragments_error(self.config, hello):
-                self._reject(learner_id, problem)
-                raise ConfigError(problem)  # only the syncer's settings can fix this
+                self._reject(learner_id, str(problem))
+                raise problem  # only the syncer's settings can fix this
             self._check_capacity(learner_id, hello)
             try:
                 self._run = self._begin(RunSpec.from_first(self.config, learner_id, hello))

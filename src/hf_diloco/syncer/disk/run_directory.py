@@ -23,7 +23,7 @@ import msgspec
 
 from hf_diloco.config import read_secret_file
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_from_dict, config_to_dict, with_implied_settings
-from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.syncer.disk import events, run_format, status_file
 from hf_diloco.syncer.disk.tape import read_events
@@ -249,12 +249,12 @@ class RunDirectory:
             if name in MAY_CHANGE or (is_longer and self.load_status().state == "finished"):
                 settings[name] = value
             elif value != settings[name]:
-                stored_value = (
-                    f"without {name}, not with" if settings[name] is None else f"with {name}={settings[name]!r}, not"
-                )
+                is_unset = settings[name] is None
                 raise ConfigError(
-                    f"The run in {self.path} was started {stored_value} {value!r}. Omit "
-                    f"--{name.replace('_', '-')} to resume it, or choose another --run-dir for a new run."
+                    f"The run in {self.path} was started {'without' if is_unset else 'with'} ",
+                    Setting(name) if is_unset else Setting(name, settings[name]),
+                    f", not {'with ' if is_unset else ''}{value!r}. Omit --{name.replace('_', '-')} to resume it, or "
+                    "choose another --run-dir for a new run.",
                 )
         return settings
 

@@ -12,7 +12,7 @@ import psutil
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.shards import COORDINATOR, fragments_of
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.syncer.disk.rollback import fallback_step
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import History, SavedRun
@@ -48,8 +48,9 @@ def check_capacity(layout: FragmentLayout, config: SyncerConfig, shard_index: in
     """
     if config.syncer_shards > layout.num_fragments:
         raise ConfigError(
-            f"syncer_shards={config.syncer_shards}, but the model has only {layout.num_fragments} fragments. "
-            f"Use --syncer-shards {layout.num_fragments} or fewer."
+            Setting("syncer_shards", config.syncer_shards),
+            f", but the model has only {layout.num_fragments} fragments. "
+            f"Use --syncer-shards {layout.num_fragments} or fewer.",
         )
     owned = fragments_of(shard_index, config.syncer_shards, layout.num_fragments)
     num_parameters = sum(layout.fragments[index].num_parameters for index in owned)

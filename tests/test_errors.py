@@ -1,0 +1,18 @@
+"""Configuration errors name a setting as the caller knows it."""
+
+import pickle
+
+import pytest
+
+from hf_diloco.errors import ConfigError, Setting
+
+pytestmark = pytest.mark.fast
+
+
+def test_only_settings_are_rendered_as_flags():
+    error = ConfigError(
+        "In runs/min_quorum=2: ", Setting("min_quorum", 0), " is too low. Raise ", Setting("min_quorum")
+    )
+    for one in (error, pickle.loads(pickle.dumps(error))):
+        assert str(one) == "In runs/min_quorum=2: min_quorum=0 is too low. Raise min_quorum"
+        assert one.render({"min_quorum": "--quorum"}) == "In runs/min_quorum=2: --quorum 0 is too low. Raise --quorum"
