@@ -50,6 +50,7 @@ shape_lists = st.lists(st.tuples(st.integers(1, 9), st.integers(1, 300) | st.jus
 def small_tasks():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fused, "_TASK_VALUES", 1024)
+        patch.setattr(fused, "_ROW_TASK_BLOCKS", 3)
         patch.setattr(fused, "_MIN_TASK_BLOCKS", 2)
         yield
 

@@ -1,15 +1,17 @@
 """Kernels that pass once over flat vectors, in blocks of 128 values.
 
-Each takes the number of blocks, then the vectors, then further arguments. An encoded vector is an array of
-bytes. Rows are given by their ends, relative to the first block. The last end lies beyond all blocks.
+An encoded vector is an array of bytes. The kernels that work on rows run for every update and are short, so handing out
+their tasks in Python would make threads wait for the GIL. Each thread calls them once instead, and they take tasks from
+a shared counter.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 from hf_diloco.core.codec import BLOCK_VALUES
-from hf_diloco.kernels.compiler import F32, F64, I32, Array, Builder, Kernel, Value, Variable
+from hf_diloco.kernels.compiler import F32, F64, I32, I64, Array, Builder, Kernel, Value, Variable
 from hf_diloco.kernels.formats import decode_block, encode_block
 
 _LANES = 8  # of the loops over a part of a block
@@ -47,47 +49,75 @@ def advance(
             _store(correction, block, change)
 
 
+class RowTasks(NamedTuple):
+    """The arguments with which a kernel that works on rows finds its tasks. The last row ends beyond all blocks."""
+
+    num_blocks: Value
+    counter: Array
+    task_blocks: Value
+    first_rows: Array  # of each task
+    row_ends: Array
+
+    def claim(self, k: Builder, row: Variable) -> Iterator[tuple[Value, Iterator[Value]]]:
+        """Loop over unclaimed tasks, and give each one's index and the loop over its blocks. Sets ``row``."""
+        task = Variable(self.counter.increment())
+        with k.repeat_while(lambda: task.value * self.task_blocks < self.num_blocks):
+            row.value = self.first_rows.load(task.value)
+            first = task.value * self.task_blocks
+            yield task.value, k.range(first, (first + self.task_blocks).at_most(self.num_blocks))
+            task.value = self.counter.increment()
+
+    def parts(self, k: Builder, block: Value, row: Variable) -> Iterator[tuple[Value, Value, Value]]:
+        """Loop over the rows in a block: where each starts and stops, and whether it ends there. Advances ``row``."""
+        start = Variable(k.constant(0))
+        with k.repeat_while(lambda: start.value < BLOCK_VALUES):
+            end = self.row_ends.load(row.value) - block * BLOCK_VALUES
+            ends_row = end <= BLOCK_VALUES
+            yield start.value, end.at_most(BLOCK_VALUES), ends_row
+            start.value = end
+            row.value += ends_row.to(end.dtype)
+
+
 @Kernel
-def sum_squares(k: Builder, num_blocks: Value, data: Array, wire_format: str, row_ends: Array, out: Array) -> None:
-    """Write each row's sum of squares, in fp64."""
+def sum_squares(k: Builder, data: Array, wire_format: str, out: Array, unfinished: Array, *row_tasks: Any) -> None:
+    """Write each row's sum of squares in fp64. What a task has of a row that ends later goes to ``unfinished``."""
+    tasks = RowTasks(*row_tasks)
     zero = k.constant(0, F64, _SUM_LANES)
     total = Variable(zero)
     row = Variable(k.constant(0))
     scratch = k.scratch(BLOCK_VALUES + _SUM_LANES)
-    for block in k.range(0, num_blocks):
-        values = decode_block(k, wire_format, data, block)
-        end = (block + 1) * BLOCK_VALUES
-        with k.either(row_ends.load(row.value) >= end) as (within_row, across_rows):
-            with within_row:
-                total.value = _add_squares(total.value, values)
-                with k.when(row_ends.load(row.value).equals(end)):
-                    out.store(row.value, total.value.sum())
-                    total.value = zero
-                    row.value += 1
-            with across_rows:
-                scratch.store(0, values)
-                for start, stop, ends_row in _row_parts(k, block, row_ends, row):
-                    for at in k.range(start, stop, _SUM_LANES):
-                        is_inside = k.constant([*range(_SUM_LANES)], I32) < (stop - at).to(I32)
-                        total.value = _add_squares(total.value, scratch.load(at, _SUM_LANES).where(is_inside, 0))
-                    with k.when(ends_row):
-                        out.store(row.value, total.value.sum())
-                        total.value = zero
-    out.store(row.value, total.value.sum())
+
+    def finish_row_if(condition: Value) -> None:
+        with k.when(condition):
+            out.store(row.value, total.value.sum())
+            total.value = zero
+
+    for task, blocks in tasks.claim(k, row):
+        for block in blocks:
+            values = decode_block(k, wire_format, data, block)
+            num_left = tasks.row_ends.load(row.value) - (block + 1) * BLOCK_VALUES
+            with k.either(num_left >= 0) as (within_row, across_rows):
+                with within_row:
+                    total.value = _add_squares(total.value, values)
+                    finish_row_if(num_left.equals(0))
+                    row.value += num_left.equals(0).to(I64)
+                with across_rows:
+                    scratch.store(0, values)
+                    for start, stop, ends_row in tasks.parts(k, block, row):
+                        for at in k.range(start, stop, _SUM_LANES):
+                            is_inside = k.constant([*range(_SUM_LANES)], I32) < (stop - at).to(I32)
+                            total.value = _add_squares(total.value, scratch.load(at, _SUM_LANES).where(is_inside, 0))
+                        finish_row_if(ends_row)
+        unfinished.store(task, total.value.sum())
+        total.value = zero
 
 
 @Kernel
 def combine(
-    k: Builder,
-    num_blocks: Value,
-    data: Array,
-    total: Array,
-    wire_format: str,
-    row_ends: Array,
-    factors: Array,
-    operation: str,
+    k: Builder, data: Array, total: Array, wire_format: str, operation: str, factors: Array, *row_tasks: Any
 ) -> None:
     """Combine values with ``total``, using one factor per row. ``operation`` is "set", "add" or "lerp"."""
+    tasks = RowTasks(*row_tasks)
     row = Variable(k.constant(0))
     scratch = k.scratch(BLOCK_VALUES + _LANES)
 
@@ -99,17 +129,18 @@ def combine(
             old = _load(total, block)
             _store(total, block, old + (values - old if operation == "lerp" else values) * factor)
 
-    for block in k.range(0, num_blocks):
-        end = (block + 1) * BLOCK_VALUES
-        with k.either(row_ends.load(row.value) >= end) as (within_row, across_rows):
-            with within_row:
-                apply(block, factors.load(row.value))
-                row.value += row_ends.load(row.value).equals(end).to(row.value.dtype)
-            with across_rows:
-                for start, stop, _ in _row_parts(k, block, row_ends, row):
-                    for at in k.range(start, stop, _LANES):  # the next row overwrites the surplus
-                        scratch.store(at, factors.load(row.value).broadcast(_LANES))
-                apply(block, scratch.load(0, BLOCK_VALUES))
+    for _, blocks in tasks.claim(k, row):
+        for block in blocks:
+            num_left = tasks.row_ends.load(row.value) - (block + 1) * BLOCK_VALUES
+            with k.either(num_left >= 0) as (within_row, across_rows):
+                with within_row:
+                    apply(block, factors.load(row.value))
+                    row.value += num_left.equals(0).to(I64)
+                with across_rows:
+                    for start, stop, _ in tasks.parts(k, block, row):
+                        for at in k.range(start, stop, _LANES):  # the next row overwrites the surplus
+                            scratch.store(at, factors.load(row.value).broadcast(_LANES))
+                    apply(block, scratch.load(0, BLOCK_VALUES))
 
 
 @Kernel
@@ -164,14 +195,3 @@ def _add_squares(total: Value, values: Value) -> Value:
         wide = values[at : at + _SUM_LANES].to(F64)
         total = wide.multiply_add(wide, total)
     return total
-
-
-def _row_parts(k: Builder, block: Value, row_ends: Array, row: Variable) -> Iterator[tuple[Value, Value, Value]]:
-    """Loop over the rows in a block: where each starts and stops in it, and whether it ends there. Advances ``row``."""
-    start = Variable(k.constant(0))
-    with k.repeat_while(lambda: start.value < BLOCK_VALUES):
-        end = row_ends.load(row.value) - block * BLOCK_VALUES
-        ends_row = end <= BLOCK_VALUES
-        yield start.value, end.at_most(BLOCK_VALUES), ends_row
-        start.value = end
-        row.value += ends_row.to(end.dtype)

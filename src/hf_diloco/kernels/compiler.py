@@ -203,6 +203,10 @@ class Array(NamedTuple):
         assert value.dtype == self.dtype
         self.builder.store(value.raw, self.at(index, value.raw.type).pointer, align=1)
 
+    def increment(self) -> Value:
+        """Add 1 to the first element atomically, and return its previous value."""
+        return Value(self.builder, self.builder.atomic_rmw("add", self.pointer, self.dtype(1), "monotonic"))
+
     def prefetch(self, index: Value | int) -> None:
         """Start loading a cache line. The index may be out of bounds."""
         _call(self.builder, "llvm.prefetch.p0", ir.VoidType(), [self.at(index, I8).pointer, I32(0), I32(2), I32(1)])

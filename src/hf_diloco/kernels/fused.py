@@ -27,17 +27,19 @@ from hf_diloco.core.orthogonalize import BLOCK_ROWS
 from hf_diloco.core.outer import OuterOptimizer, length_ratio
 from hf_diloco.errors import MessageError
 from hf_diloco.kernels import blockwise, matrices
+from hf_diloco.kernels.compiler import Kernel
 from hf_diloco.kernels.formats import torch_sum_width
 from hf_diloco.kernels.pool import Pool
 
 # These sizes determine the order of sums. Like any change to a kernel's rounding, a new one needs a new name below.
 _TASK_VALUES = 1 << 20
+_ROW_TASK_BLOCKS = 1024
 _MIN_TASK_BLOCKS = 8  # of a matrix; a tall one is then read in runs of 1 KB
 _Result = TypeVar("_Result")
 
 
 class _Span(NamedTuple):
-    """The values of one task."""
+    """A range of a vector that starts at a block."""
 
     start: int
     stop: int
@@ -65,19 +67,35 @@ class _Operand:
         return cls(encoded.data, num_values, encoded.wire_format)
 
 
-class _Rows:
-    """The row boundaries of a fragment, with one more row that takes the padding of the last block."""
+class _Rows(NamedTuple):
+    """The rows of a fragment that a kernel visits for a span, including the one after its last block."""
 
-    def __init__(self, fragment: Fragment) -> None:
-        counts = [count_rows(piece.shape) for piece in fragment.slices]
-        widths = [piece.num_parameters // count for piece, count in zip(fragment.slices, counts, strict=True)]
-        self.ends = np.cumsum(np.repeat([*widths, 2 * BLOCK_VALUES], [*counts, 1]), dtype=np.int64)
+    visited: slice
+    num_blocks: int
+    ends: NDArray[np.int64]  # relative to the span
+    task_rows: NDArray[np.int64]  # the first row of each task, and then the last row
 
-    def within(self, span: _Span) -> tuple[slice, NDArray[np.int64]]:
-        """Return the rows that a kernel visits, including the one after its last block, and their relative ends."""
-        first, last = self.ends.searchsorted((span.start, span.start + span.num_blocks * BLOCK_VALUES), side="right")
-        rows = slice(first, last + 1)
-        return rows, self.ends[rows] - span.start
+    @classmethod
+    def of(cls, fragment: Fragment, span: _Span) -> _Rows:
+        ends = _row_ends(fragment)
+        blocks = np.append(np.arange(0, span.num_blocks, _ROW_TASK_BLOCKS), span.num_blocks)
+        rows = ends.searchsorted(span.start + blocks * BLOCK_VALUES, side="right").astype(np.int64)
+        visited = slice(rows[0], rows[-1] + 1)
+        return cls(visited, span.num_blocks, ends[visited] - span.start, rows - rows[0])
+
+    def run(self, pool: Pool, kernel: Kernel, *arguments: Any) -> None:
+        """Call a kernel on each thread, with ``arguments`` and then those of ``blockwise.RowTasks``."""
+        arguments += (self.num_blocks, np.zeros(1, np.int64), _ROW_TASK_BLOCKS, self.task_rows, self.ends)
+        for is_valid in pool.map(lambda _: kernel(*arguments), range(min(pool.num_threads, len(self.task_rows) - 1))):
+            _check(is_valid)
+
+
+@functools.lru_cache(maxsize=16)
+def _row_ends(fragment: Fragment) -> NDArray[np.int64]:
+    """Return where each row ends, with one more row that takes the padding of the last block."""
+    counts = [count_rows(piece.shape) for piece in fragment.slices]
+    widths = [piece.num_parameters // count for piece, count in zip(fragment.slices, counts, strict=True)]
+    return np.cumsum(np.repeat([*widths, 2 * BLOCK_VALUES], [*counts, 1]), dtype=np.int64)
 
 
 class FusedArithmetic(Arithmetic):
@@ -127,17 +145,16 @@ class FusedArithmetic(Arithmetic):
     def row_norms(self, fragment: Fragment, update: Slabs) -> Tensor:
         size = fragment.num_parameters
         encoded = _as_encoded(update, size)
-        rows = _Rows(fragment)
+        squares = np.zeros(len(_row_ends(fragment)))
 
-        def run(span: _Span, data: Any) -> tuple[slice, PerRow]:
-            visited, ends = rows.within(span)
-            part = np.zeros(len(ends))
-            _check(blockwise.sum_squares(span.num_blocks, data, encoded.wire_format, ends, part))
-            return visited, part
+        def run(span: _Span, data: Any) -> None:
+            rows = _Rows.of(fragment, span)
+            finished = np.zeros(len(rows.ends))
+            unfinished = np.zeros(len(rows.task_rows) - 1)
+            rows.run(self._pool, blockwise.sum_squares, data, encoded.wire_format, finished, unfinished)
+            squares[rows.visited] += finished + np.bincount(rows.task_rows[1:], unfinished)
 
-        squares = np.zeros(len(rows.ends))
-        for visited, part in self._map(run, size, [_Operand.of(encoded, size)]):
-            squares[visited] += part
+        self._run(run, size, [_Operand.of(encoded, size)], span_values=size)
         return torch.from_numpy(np.sqrt(squares[:-1]))
 
     def new_accumulator(self, fragment: Fragment, merge: str, room: Tensor | None) -> MergeAccumulator:
@@ -147,15 +164,14 @@ class FusedArithmetic(Arithmetic):
         """Combine an update with a sum, using one factor per row."""
         size = fragment.num_parameters
         encoded = _as_encoded(update, size)
-        rows = _Rows(fragment)
-        padded = np.zeros(len(rows.ends), dtype=np.float32)
+        padded = np.zeros(len(_row_ends(fragment)), dtype=np.float32)
         padded[:-1] = factors
 
         def run(span: _Span, *arrays: Any) -> None:
-            visited, ends = rows.within(span)
-            _check(blockwise.combine(span.num_blocks, *arrays, encoded.wire_format, ends, padded[visited], operation))
+            rows = _Rows.of(fragment, span)
+            rows.run(self._pool, blockwise.combine, *arrays, encoded.wire_format, operation, padded[rows.visited])
 
-        self._run(run, size, [_Operand.of(encoded, size), _Operand(total, size, is_written=True)])
+        self._run(run, size, [_Operand.of(encoded, size), _Operand(total, size, is_written=True)], span_values=size)
 
     def step_and_publish(
         self,
@@ -203,16 +219,19 @@ class FusedArithmetic(Arithmetic):
             for _ in self._pool.map(functools.partial(_equalize_, wire_format=wire_format), batches):
                 pass
 
-    def _run(self, run: Callable[..., None], num_values: int, operands: Sequence[_Operand | None]) -> None:
-        for _ in self._map(run, num_values, operands):
+    def _run(
+        self, run: Callable[..., None], num_values: int, operands: Sequence[_Operand | None], span_values: int = 0
+    ) -> None:
+        for _ in self._map(run, num_values, operands, span_values):
             pass
 
     def _map(
-        self, run: Callable[..., _Result], num_values: int, operands: Sequence[_Operand | None]
+        self, run: Callable[..., _Result], num_values: int, operands: Sequence[_Operand | None], span_values: int = 0
     ) -> Iterator[_Result]:
         """Call ``run`` with each span and its part of each operand. An incomplete block runs on zero-padded copies."""
         num_whole = num_values - num_values % BLOCK_VALUES
-        spans = [_Span(start, min(start + _TASK_VALUES, num_whole)) for start in range(0, num_whole, _TASK_VALUES)]
+        step = span_values or _TASK_VALUES
+        spans = [_Span(start, min(start + step, num_whole)) for start in range(0, num_whole, step)]
 
         def part(operand: _Operand, span: _Span) -> NDArray[Any]:
             start = span.start // BLOCK_VALUES * operand.block_size
