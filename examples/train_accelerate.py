@@ -1,7 +1,7 @@
 """Pre-train a causal language model in a plain Accelerate loop: alone, or as one learner of a Decoupled DiLoCo run.
 
-The same data and models as ``pretrain_clm.py``, without Trainer. Two additions make it a learner:
-``with DiLoCo(...)`` around the loop, and ``diloco.step()`` at its end.
+The same data and models as ``pretrain_clm.py``, without Trainer. The line with ``DiLoCoPlugin`` makes it a learner
+under any launcher. ``hf-diloco launch`` does not need it.
 
     python examples/train_accelerate.py --output_dir out
     hf-diloco launch --num-learners 2 examples/train_accelerate.py --output_dir out
@@ -11,8 +11,6 @@ from __future__ import annotations
 
 import json
 import math
-import sys
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -25,33 +23,23 @@ from torch import nn
 from torch.utils.data import DataLoader
 from transformers import AutoTokenizer, HfArgumentParser, default_data_collator, get_scheduler, set_seed
 
-from hf_diloco import DiLoCo
-from hf_diloco.integrations.trainer.directories import current_learner_directory
+from hf_diloco import DiLoCoPlugin
 
 
 @dataclass
 class LoopArguments:
-    """How to train."""
+    """Training arguments."""
 
-    output_dir: str = field(default="train-accelerate", metadata={"help": "Where models and checkpoints go."})
+    output_dir: str = field(default="train-accelerate", metadata={"help": "Directory for models and checkpoints."})
     max_steps: int = field(default=300, metadata={"help": "Optimizer steps."})
-    batch_size: int = field(default=4, metadata={"help": "Examples of a micro-batch and process."})
-    gradient_accumulation_steps: int = field(default=1, metadata={"help": "Micro-batches of a step."})
+    batch_size: int = field(default=4, metadata={"help": "Examples per micro-batch and process."})
+    gradient_accumulation_steps: int = field(default=1, metadata={"help": "Micro-batches per step."})
     learning_rate: float = field(default=1e-3, metadata={"help": "Peak learning rate of AdamW."})
-    warmup_steps: int = field(default=20, metadata={"help": "Steps until the peak; then a cosine."})
-    logging_steps: int = field(default=20, metadata={"help": "Steps between two lines of the log."})
-    log_with: str | None = field(default=None, metadata={"help": "A tracker, as in Accelerate."})
-    seed: int = field(default=42, metadata={"help": "Of the model and of the order of the data."})
-
-
-def batches(loader: Any) -> Iterator[dict[str, torch.Tensor]]:
-    """Yield epoch after epoch. In a run, the dataloader resumes in place and is empty once the run has ended."""
-    while True:
-        batch = None
-        for batch in loader:
-            yield batch
-        if batch is None:
-            return
+    warmup_steps: int = field(default=20, metadata={"help": "Warm-up steps before the cosine decay."})
+    logging_steps: int = field(default=20, metadata={"help": "Steps between log lines."})
+    save_steps: int = field(default=100, metadata={"help": "Steps between checkpoints."})
+    log_with: str | None = field(default=None, metadata={"help": "An Accelerate tracker."})
+    seed: int = field(default=42, metadata={"help": "Seed of the model and the data order."})
 
 
 def evaluate(accelerator: Accelerator, model: nn.Module, loader: Any) -> dict[str, float]:
@@ -65,8 +53,7 @@ def evaluate(accelerator: Accelerator, model: nn.Module, loader: Any) -> dict[st
 
 def main() -> None:
     script, args = HfArgumentParser((ScriptArguments, LoopArguments)).parse_args_into_dataclasses()
-    output_dir = current_learner_directory(args.output_dir) or Path(args.output_dir)
-    checkpoint = output_dir / "checkpoint"
+    output_dir = Path(args.output_dir)
     set_seed(args.seed)
     accelerator = Accelerator(
         cpu=not torch.accelerator.is_available(),
@@ -75,6 +62,7 @@ def main() -> None:
         log_with=args.log_with,
         project_dir=output_dir,
     )
+    DiLoCoPlugin(total_steps=args.max_steps).attach(accelerator)
     accelerator.init_trackers("train-accelerate")
 
     name = script.tokenizer_name or script.model_name_or_path
@@ -83,7 +71,7 @@ def main() -> None:
     held_out = blocks["eval"].select(range(min(script.max_eval_blocks, len(blocks["eval"]))))
     model = make_model(script, tokenizer)
     optimizer = torch.optim.AdamW(model.parameters(), lr=args.learning_rate)
-    # Accelerate's scheduler steps once a process
+    # Accelerate's scheduler steps once per process.
     steps = (args.warmup_steps * accelerator.num_processes, args.max_steps * accelerator.num_processes)
     scheduler = get_scheduler("cosine", optimizer, *steps)
     train_set, collate = blocks["train"], default_data_collator
@@ -94,47 +82,40 @@ def main() -> None:
         DataLoader(train_set, args.batch_size, shuffle=True, drop_last=True, collate_fn=collate),
         DataLoader(held_out, 16, collate_fn=collate),
     )
-    diloco = DiLoCo(
-        accelerator,
-        model,
-        optimizer,
-        scheduler,
-        total_steps=args.max_steps,
-        dataloader=loader,
-        processing_class=tokenizer,
-        save_checkpoint=lambda: accelerator.save_state(str(checkpoint)),
-    )
-    if checkpoint.is_dir():  # it was preempted
-        accelerator.load_state(str(checkpoint))
+    num_updates = 0
+    if saved := [int(path.name.removeprefix("step-")) for path in output_dir.glob("step-*")]:
+        num_updates = max(saved)
+        accelerator.load_state(str(output_dir / f"step-{num_updates}"))
 
     model.train()
-    num_updates = 0
-    with diloco:
-        for batch in batches(loader):
+    while num_updates < args.max_steps:
+        for batch in loader:
             with accelerator.accumulate(model):
                 loss = model(**batch).loss
                 accelerator.backward(loss)
                 optimizer.step()
                 scheduler.step()
                 optimizer.zero_grad()
-            num_updates += accelerator.sync_gradients
-            logs = accelerator.sync_gradients and num_updates % args.logging_steps == 0
-            goes_on = diloco.step(loss.item() if logs else None)
-            if logs:
-                values = {"loss": loss.item(), "learning_rate": scheduler.get_last_lr()[0], **diloco.metrics()}
+            if not accelerator.sync_gradients:
+                continue
+            num_updates += 1
+            if num_updates % args.logging_steps == 0:
+                values = {"loss": loss.item(), "learning_rate": scheduler.get_last_lr()[0]}
                 accelerator.log(values, step=num_updates)
                 accelerator.print({name: f"{value:.4g}" for name, value in values.items()}, flush=True)
-            if not goes_on or num_updates == args.max_steps:
+            if num_updates == args.max_steps:
                 break
+            if num_updates % args.save_steps == 0:
+                accelerator.save_state(str(output_dir / f"step-{num_updates}"))
 
-    metrics = evaluate(accelerator, model, eval_loader)  # of the global model, if there was a run
+    metrics = evaluate(accelerator, model, eval_loader)  # in a run, this evaluates the global model
     accelerator.print(metrics)
     accelerator.end_training()
     if accelerator.is_main_process:
         accelerator.unwrap_model(model).save_pretrained(output_dir)
         tokenizer.save_pretrained(output_dir)
-        (output_dir / "all_results.json").write_text(json.dumps({**metrics, **diloco.metrics()}, indent=2))
+        (output_dir / "all_results.json").write_text(json.dumps(metrics, indent=2))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -1,4 +1,4 @@
-"""Runs the quickstart and the README's snippets as they are printed."""
+"""Runs the snippets of the README, the quickstart and the Accelerate page as they are printed."""
 
 import json
 import re
@@ -9,7 +9,10 @@ from pathlib import Path
 import pytest
 import torch
 from children import Process
+from distributed.processes import Run
 from safetensors.torch import load_file
+
+from hf_diloco.processes.target import NOT_ATTACHABLE, RUNNER
 
 pytestmark = [pytest.mark.examples, pytest.mark.long]
 
@@ -27,15 +30,19 @@ dataset = [dict(input_ids=torch.tensor([i, 1]), labels=i % 2) for i in range({NU
 seen = []
 model.get_input_embeddings().register_forward_pre_hook(lambda _, inputs: seen.extend(inputs[0][:, 0].tolist()))
 """
-LOOP_SETUPS = {
-    "Trainer(": f"args = TrainingArguments('out', num_train_epochs={NUM_EPOCHS}, use_cpu=True)",
-    "with DiLoCo(": """
+TRAINER_SETUP = f"args = TrainingArguments('out', num_train_epochs={NUM_EPOCHS}, use_cpu=True)"
+LOOP_SETUP = """
 accelerator = Accelerator(cpu=True)
 loader = torch.utils.data.DataLoader(dataset, batch_size=8, shuffle=True)
 optimizer = torch.optim.AdamW(model.parameters())
-scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, 3 * len(loader))
-""",
-}
+scheduler = torch.optim.lr_scheduler.ConstantLR(optimizer, 1.0)
+"""
+RECIPE_SETUP = """
+dataloader = torch.utils.data.DataLoader(dataset, batch_size=8, shuffle=True)
+optimizer = torch.optim.AdamW(model.parameters())
+compute_loss = lambda model, batch: model(**batch).loss
+"""
+LOOP_PAGE = "docs/accelerate.md"
 SAVE = """
 result = pathlib.Path("result-" + os.environ["HF_DILOCO_LEARNER_ID"])
 model.save_pretrained(result)
@@ -68,17 +75,79 @@ def test_quickstart_trains_a_classifier(tmp_path, monkeypatch, hub_environment):
     assert_same_weights(tmp_path / "runs/classifier", tmp_path / "runs/quickstart/model")
 
 
-@pytest.mark.parametrize("call", LOOP_SETUPS, ids=["trainer", "accelerate"])
-def test_snippet_trains_all_epochs(tmp_path, call):
-    snippet = [line[1:] for line in first_block("README.md", call).splitlines() if not line.startswith("-")]
-    (tmp_path / "train.py").write_text("\n".join([SETUP, LOOP_SETUPS[call], *snippet, SAVE]))
-    options = "--no-attach --heartbeat-timeout-seconds 120"  # a disconnected learner would repeat data
-    run(f"hf-diloco launch --num-learners 2 --run-dir run {options} train.py", tmp_path)
+def write_script(directory, setup, snippet, *, keeps=" +"):
+    """Write train.py. Of a diff, the lines that start with one of ``keeps`` are used."""
+    lines = snippet.splitlines()
+    if snippet.startswith("+"):
+        lines = [line[1:] for line in lines if line[0] in keeps]
+    (directory / "train.py").write_text("\n".join([SETUP, setup, *lines, SAVE]))
+
+
+def run_without_launcher(directory, *python_options, **environment):
+    """Start a syncer, and train.py as two learners."""
+    started = Run(directory, expected_learners=2, link_timeout_seconds=120)  # a disconnected learner would repeat data
+    learners = []
+    try:
+        for index in range(2):
+            variables = started.learner_environment(index) | environment
+            command = [sys.executable, *python_options, directory / "train.py"]
+            learners.append(Process(command, directory / f"{index}.log", variables, directory=directory))
+        for process in (*learners, started.syncer):
+            assert process.wait() == 0, process.tail()
+    finally:
+        for process in (*learners, started.syncer):
+            process.kill()
+
+
+def assert_trained_all_epochs(directory):
+    (status,) = directory.glob("run*/**/status.json")
     seen = []
-    for result in (tmp_path / "result-0", tmp_path / "result-1"):
-        assert_same_weights(result, tmp_path / "run/model")
+    for result in (directory / "result-0", directory / "result-1"):
+        assert_same_weights(result, status.with_name("model"))
         seen += json.loads((result / "seen.json").read_text())
     assert min(map(seen.count, range(NUM_EXAMPLES))) >= NUM_EPOCHS
     # On busy cores, a learner whose lease is late repeats some data. The run must report exactly that.
-    (coverage,) = json.loads((tmp_path / "run/status.json").read_text())["coverage"]
+    (coverage,) = json.loads(status.read_text())["coverage"]
     assert coverage["num_trained"] == NUM_EXAMPLES * NUM_EPOCHS == len(seen) - coverage["num_repeated"]
+    return status.parent
+
+
+@pytest.mark.parametrize(
+    ("page", "setup", "marker"),
+    [
+        ("README.md", TRAINER_SETUP, "Trainer("),
+        ("README.md", LOOP_SETUP, ".attach(accelerator)"),
+        (LOOP_PAGE, LOOP_SETUP, "with DiLoCo("),
+    ],
+    ids=["callback", "one line", "context manager"],
+)
+def test_snippet_trains_all_epochs(tmp_path, page, setup, marker):
+    write_script(tmp_path, setup, first_block(page, marker))
+    run_without_launcher(tmp_path)
+    assert_trained_all_epochs(tmp_path)
+
+
+@pytest.mark.parametrize("marker", ["--epochs 3", "--accelerate-config job.yaml"])
+def test_command_trains_an_unedited_loop(tmp_path, marker):
+    write_script(tmp_path, LOOP_SETUP, first_block("README.md", ".attach(accelerator)"), keeps=" ")
+    (tmp_path / "job.yaml").write_text(first_block("README.md", "diloco_config:"))
+    run(first_block("README.md", marker).replace("launch", "launch --heartbeat-timeout-seconds 120"), tmp_path)
+    settings = json.loads((assert_trained_all_epochs(tmp_path) / "config.json").read_text())
+    assert settings["sync_every"] == (12 if "job.yaml" in marker else None)
+
+
+def test_readme_and_manual_show_the_same_loop_snippets():
+    for marker in ("--epochs 3", ".attach(accelerator)", "diloco_config:", "--accelerate-config job.yaml"):
+        assert first_block("README.md", marker) == first_block(LOOP_PAGE, marker)
+
+
+def test_refusal_recipe_works(tmp_path):
+    write_script(tmp_path, RECIPE_SETUP, "compute_loss(model, next(iter(dataloader))).backward()\noptimizer.step()")
+    command = [sys.executable, "-m", RUNNER, "train.py"]
+    environment = {"HF_DILOCO_SYNCER": "127.0.0.1:1", "HF_DILOCO_LEARNER_ID": "0"}
+    refused = Process(command, tmp_path / "refused.log", environment, directory=tmp_path)
+    assert refused.wait() == NOT_ATTACHABLE, refused.tail()
+    message = refused.tail().partition("cannot attach")[2]
+    write_script(tmp_path, RECIPE_SETUP, "\n".join(re.findall(r"^    (.*)", message, re.MULTILINE)))
+    run_without_launcher(tmp_path, "-m", RUNNER, HF_DILOCO_EPOCHS=re.search(r"--epochs (\d+)", message)[1])
+    assert_trained_all_epochs(tmp_path)

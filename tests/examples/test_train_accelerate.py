@@ -39,17 +39,14 @@ def test_alone(tmp_path):
 @pytest.mark.long
 def test_two_learners(tmp_path):
     command = (sys.executable, "-m", "hf_diloco.cli.main", "launch", "--num-learners", "2", "--run-dir", "run")
-    settings = ("--num-fragments", "6", "--sync-every", "6")
+    settings = ("--num-fragments", "6", "--sync-every", "6", "--no-attach")
     printed = run(tmp_path, *command, *settings, str(SCRIPT), "--output_dir", "out", *SHORT, "--max_steps", "60")
     assert "global step 60 of 60" in printed
     model = load_file(tmp_path / "run" / "model" / "model.safetensors")
-    for learner_id in (0, 1):
-        out = tmp_path / "out" / f"learner-{learner_id}"
-        ours = load_file(out / "model.safetensors")
-        assert all(torch.equal(value, model[name]) for name, value in ours.items()), learner_id
-        results = json.loads((out / "all_results.json").read_text())
-        assert results["diloco/goodput"] == pytest.approx(1.0, abs=1e-3)
-        assert results["diloco/bytes_sent"] > 0
+    torch.testing.assert_close(load_file(tmp_path / "out" / "model.safetensors"), model, rtol=0, atol=0)
+    for learner in json.loads((tmp_path / "run" / "status.json").read_text())["learners"]:
+        assert learner["tokens_merged"] == pytest.approx(learner["tokens_trained"], rel=1e-3)
+        assert learner["tokens_merged"] > 0
     assert (tmp_path / "run" / "model" / "tokenizer.json").is_file()
     rounds = [line for line in read_tape(tmp_path / "run" / "tape.jsonl") if line["kind"] == "round"]
     assert any(len(line["participants"]) == 2 for line in rounds)

@@ -94,6 +94,13 @@ else:
     assert "joined for [6]" in log
 
 
+def test_script_that_never_joins_after_a_local_stage_fails(start):
+    code, log = start(STEP + "if '--diloco' in sys.argv:\n    DiLoCoCallback()")
+    assert code == NOT_ATTACHABLE, log
+    assert "this training stage is not synchronized" in log
+    assert "ended without joining the run" in log
+
+
 def test_optimizer_may_run_before_the_trainer(start):
     code, log = start(STEP + "Trainer = make_trainer\nTrainer(Path()).train()")
     assert code == 0, log
@@ -104,6 +111,8 @@ def test_optimizer_may_run_before_the_trainer(start):
     ("body", "words", "remedy"),
     [
         (STEP, ["train.py"], "accelerator.prepare("),
+        ("def unused():\n    DiLoCoCallback(), make_trainer(Path()).train()\n" + STEP, ["train.py"], "--epochs"),
+        ("DiLoCo = dict\n" + STEP + "DiLoCo()", ["train.py"], "--epochs"),
         ("make_trainer(Path()).train(trial={})", ["train.py"], "one run per trial"),
         (TWO_STAGES.format("pass"), ["train.py"], "one run per stage"),
         ("", ["accelerate-launch", "--num_processes", "2", "train.py"], "passes --num_processes to"),

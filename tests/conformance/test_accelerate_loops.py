@@ -1,0 +1,132 @@
+"""Unedited Accelerate loops, run as `hf-diloco launch` runs them, on one and two ranks per learner."""
+
+import json
+import os
+import signal
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import torch
+from children import Process, wait_until
+from distributed.processes import TWO_RANKS, Run
+from safetensors.torch import load_file
+from two_ways import SETTINGS, intended
+
+from hf_diloco.integrations import runner
+from hf_diloco.processes.target import LOOP_ATTACHED, RUNNER
+
+pytestmark = pytest.mark.distributed
+
+SCRIPTS = Path(__file__).parents[1] / "dropin" / "scripts"
+NUM_EXAMPLES, NUM_EPOCHS = 192, 2
+CPU = {"ACCELERATE_USE_CPU": "true"}
+
+
+def records(path, key, learner="*"):
+    lines = [line for file in sorted(path.glob(f"records-{learner}-*.jsonl")) for line in file.read_text().splitlines()]
+    return [record[key] for record in map(json.loads, lines) if key in record]
+
+
+def examples(path):
+    return Counter(number for batch in records(path, "examples") for number in batch)
+
+
+def train(path, script, *arguments, num_ranks=1, **environment):
+    """Run two learners to the end, restarting one that was killed. Returns the run's coverage of the data."""
+    run = Run(path, **SETTINGS, link_timeout_seconds=120, linger_seconds=600)  # a restart may outlast the run
+    launcher = [*TWO_RANKS, runner.__file__] if num_ranks == 2 else [sys.executable, "-m", RUNNER]
+
+    def start(index, **extra):
+        variables = {**run.learner_environment(index), **CPU, **environment, **extra}
+        command = [*launcher, SCRIPTS / script, *arguments]
+        fork_server = "courier" if num_ranks == 1 else None
+        return Process(command, path / f"learner-{index}.log", variables, directory=path, zygote=fork_server)
+
+    learners = [start(0), start(1)]
+    try:
+        if "KILL_AT_BATCH" in environment:
+            victim = int(wait_until(lambda: (path / "killed").is_symlink() and os.readlink(path / "killed"), "a kill"))
+            learners[victim].wait()
+            learners[victim] = start(victim)
+        for process in learners:
+            assert process.wait() == 0, process.tail()
+        run.syncer.signal(signal.SIGTERM)
+        assert run.syncer.wait() == 0, run.syncer.tail()
+    finally:
+        for process in learners:
+            process.kill()
+        run.end()
+    (coverage,) = run.status()["coverage"]
+    return coverage
+
+
+def assert_saved_the_global_model(path, name):
+    torch.testing.assert_close(load_file(path / "out" / name), load_file(path / "run/model" / name), rtol=0, atol=0)
+
+
+def test_no_trainer_script_matches_ddp(tmp_path):
+    ddp, path = tmp_path / "ddp", tmp_path / "learners"
+    ddp.mkdir()
+    ranks = Process([*TWO_RANKS, SCRIPTS / "no_trainer.py"], ddp / "log", CPU, directory=ddp)
+    assert ranks.wait() == 0, ranks.tail()
+    coverage = train(path, "no_trainer.py")
+    assert f"{LOOP_ATTACHED} of LlamaForCausalLM. The run has 2 epochs" in (path / "learner-0.log").read_text()
+    intended("Repeated examples")  # on busy cores, a learner whose lease is late repeats some, and the run reports it
+    assert examples(path) >= examples(ddp) == Counter([*range(NUM_EXAMPLES)] * NUM_EPOCHS)
+    assert examples(path).total() - coverage["num_repeated"] == examples(ddp).total()
+    assert_saved_the_global_model(path, "model.safetensors")
+    for learner in (0, 1):
+        rates = records(path, "rate", learner)
+        assert rates == sorted(rates, reverse=True)
+    assert min(records(path, "rate")) <= 4 * min(records(ddp, "rate"))
+    first, second = (records(path, "eval_loss", learner) for learner in (0, 1))
+    assert len(first) == len(second) == len(records(ddp, "eval_loss")) // 2
+    assert first[-1] == second[-1] < first[0], "the last evaluation sees the global model"
+    intended("Loop checkpoints")
+    assert {state.name for state in path.glob("out/step_*/*")} == {"learner-0-state", "learner-1-state"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("command", "num_ranks", "weights"),
+    [
+        ("no_trainer.py", 1, "model.safetensors"),
+        ("no_trainer.py", 2, "model.safetensors"),
+        ("diffusion.py --lora", 1, "pytorch_lora_weights.safetensors"),
+        ("diffusion.py", 2, "diffusion_pytorch_model.safetensors"),
+    ],
+)
+def test_script_survives_a_kill(tmp_path, command, num_ranks, weights):
+    length = {"HF_DILOCO_EPOCHS": str(NUM_EPOCHS)} if "diffusion" in command else {}  # its schedule is constant
+    coverage = train(tmp_path, *command.split(), num_ranks=num_ranks, KILL_AT_BATCH="8", **length)
+    assert "Resuming from step" in (tmp_path / f"learner-{os.readlink(tmp_path / 'killed')}.log").read_text()
+    assert (coverage["num_trained"], coverage["num_unread"]) == (NUM_EXAMPLES * NUM_EPOCHS, 0)
+    assert examples(tmp_path) >= Counter([*range(NUM_EXAMPLES)] * NUM_EPOCHS)
+    assert examples(tmp_path).total() < 1.5 * NUM_EXAMPLES * NUM_EPOCHS
+    assert_saved_the_global_model(tmp_path, weights)
+    if "diffusion" in command:
+        states = Counter(state.name for state in tmp_path.glob("out/checkpoint-*/*"))
+        assert states == {"learner-0-state": 2, "learner-1-state": 2}, "each learner keeps its own last two"
+        loader = Process([sys.executable, __file__, *command.split()[1:]], tmp_path / "load.log", directory=tmp_path)
+        assert loader.wait() == 0, loader.tail()
+
+
+def load_with_diffusers(is_lora):
+    """Check that diffusers loads the export, and that it computes what the script's own save does."""
+    sys.path.insert(0, str(SCRIPTS))
+    from diffusion import UNet, make_unet
+
+    outputs = []
+    for directory in ("out", "run/model"):
+        unet = make_unet() if is_lora else UNet.from_pretrained(directory)
+        if is_lora:
+            unet.load_lora_adapter(directory, prefix=None, weight_name="pytorch_lora_weights.safetensors")
+        outputs.append(unet(torch.ones(1, 2, 4, 4), 1).sample)
+    assert torch.equal(*outputs)
+    assert not torch.equal(outputs[0], make_unet()(torch.ones(1, 2, 4, 4), 1).sample)
+
+
+if __name__ == "__main__":
+    load_with_diffusers("--lora" in sys.argv)
