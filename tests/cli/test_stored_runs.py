@@ -73,7 +73,7 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     assert after.merges > before.merges
     assert min(row.loss for row in after.learners if row.loss) < min(row.loss for row in before.learners)
     if release == "58eaa23":
-        assert (after.coverage.examples_trained, after.coverage.examples_unread) == (1024, 0)
+        assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]
     else:
         assert contents(run.path / "backup-format-1") == original
 
