@@ -14,6 +14,8 @@ import re
 import threading
 from pathlib import Path
 
+import torch
+import torch.distributed as dist
 from children import DEADLINE_SECONDS, wait_until
 from distributed.processes import TWO_RANKS, Run, start_script
 from in_process import InProcessHub
@@ -141,11 +143,11 @@ def _main():
     module, name, options = args.case
     learner_id = os.environ.get("HF_DILOCO_LEARNER_ID")
     worker = Worker(int(learner_id or os.environ["RANK"]), args.result.parent, is_learner=learner_id is not None)
+    # Transformers 5.0 loads the optimizer of a CPU rank to "cpu:0", which torch does not know.
+    torch.serialization.register_package(11, lambda _: None, lambda storage, at: storage if at == "cpu:0" else None)
     record = getattr(importlib.import_module(module), name)(worker, **options)
     (worker.path / f"record-{worker.index}.json").write_text(json.dumps(record))
     if not worker.is_learner:
-        import torch.distributed as dist
-
         with contextlib.suppress(ValueError):  # the script has no process group
             dist.barrier()
             dist.destroy_process_group()
