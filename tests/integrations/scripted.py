@@ -36,6 +36,7 @@ class ScriptedLearner:
         ranks,
         data,
     ):
+        self.learner_id = plugin.learner_id
         self.optimizer = optimizer
         self.parameters = parameters
         self.total_steps = total_steps or 0
