@@ -39,9 +39,9 @@ def isolate(fd: int) -> int:
 
 def syncer(port: int, timeout: float) -> None:
     from hf_diloco.links.base import LinkDown, LinkUp, Received
-    from hf_diloco.links.syncer_end import RpcSyncerLinks
+    from hf_diloco.links.syncer_end import NetworkSyncerLinks
 
-    links = RpcSyncerLinks("127.0.0.1", port, os.environ["TEST_TOKEN"], link_timeout_seconds=timeout)
+    links = NetworkSyncerLinks("127.0.0.1", port, os.environ["TEST_TOKEN"], link_timeout_seconds=timeout)
     links.open()
     report(address=links.address)
     while True:
@@ -59,15 +59,13 @@ def trainer(port: int, learner_id: int, timeout: float, size: int) -> None:
     from links_world import is_whole, payload_of, signed
 
     from hf_diloco.links.base import LinkDown, LinkUp, Received
-    from hf_diloco.links.learner_end import RpcLearnerLink
+    from hf_diloco.links.learner_end import NetworkLearnerLink
 
     token = os.environ["TEST_TOKEN"]
-    link = RpcLearnerLink("127.0.0.1", port, token, learner_id, f"{os.getpid()}")
+    link = NetworkLearnerLink("127.0.0.1", port, token, learner_id, f"{os.getpid()}")
     link.open()
     payload, number = payload_of(size, learner_id), 0
-    if os.environ.get("TEST_FORK") and os.fork() == 0:  # like a DataLoader worker, it inherits all descriptors
-        sys.stdin.read()
-        os._exit(0)
+    forks = bool(os.environ.get("TEST_FORK"))
     while True:
         event = link.receive(60)
         if isinstance(event, LinkDown):
@@ -75,6 +73,12 @@ def trainer(port: int, learner_id: int, timeout: float, size: int) -> None:
             continue
         if isinstance(event, LinkUp):
             report(up=learner_id)
+            if forks:
+                forks = False
+                if os.fork() == 0:  # like a DataLoader worker, it inherits all descriptors
+                    sys.stdin.read()
+                    os._exit(0)
+                report(forked=True)
         elif isinstance(event, Received):
             report(back=number, whole=event.payload is None or is_whole(event))
             event.release()

@@ -21,8 +21,9 @@ class FarEnd(Process):
     def __init__(self, log: Path, *arguments: object, fds: Sequence[int] = ()) -> None:
         here, self._stdin = os.pipe()  # closing it ends the trainer's fork
         command = [sys.executable, Path(__file__).with_name("far_end.py"), *arguments]
-        zygote = {"syncer": "gateway", "trainer": "courier"}.get(str(arguments[0]))
-        super().__init__(command, log, {"TEST_TOKEN": TOKEN}, stdin=here, zygote=zygote, fds=fds)
+        uses_rpc = os.environ.get("HF_DILOCO_TRANSPORT") != "direct"
+        role = {"syncer": "gateway", "trainer": "courier"}.get(str(arguments[0])) if uses_rpc else None
+        super().__init__(command, log, {"TEST_TOKEN": TOKEN}, stdin=here, zygote=role, fds=fds)
         os.close(here)
         self._said = log.open(encoding="utf-8")
 
@@ -41,11 +42,12 @@ class FarEnd(Process):
 
         return wait_until(heard, f"{wanted} from {self.log.name}")
 
-    def end(self) -> None:
-        """Kill the process, and wait for its descendants."""
+    def end(self, then: Callable[[], object] = lambda: None) -> None:
+        """Kill the process, call ``then`` while its fork is still alive, and wait for its descendants."""
         family = psutil.Process(self.pid).children(recursive=True)
         ours = [process for process in family if "hf_diloco" in _command_of(process)]
         self.kill()
+        then()
         _, alive = psutil.wait_procs(ours, timeout=10)
         os.close(self._stdin)
         self._said.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import resource
 import signal
@@ -32,16 +33,24 @@ from links_world import (
 from hf_diloco.core.messages import Notice
 from hf_diloco.errors import AuthenticationError, LearnerRefusedError
 from hf_diloco.links.base import LinkDown, LinkUp, Received
-from hf_diloco.links.learner_end import RpcLearnerLink
+from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.port import handshake
 from hf_diloco.links.port.relay import relay
 from hf_diloco.links.port.token import Token
-from hf_diloco.links.syncer_end import RpcSyncerLinks
+from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.links.torch_rpc import dialer
 
 pytestmark = pytest.mark.distributed
 
 TIMEOUT = 4.0  # heartbeat timeout
+on_both_transports = pytest.mark.parametrize("transport", ["rpc", "direct"], indirect=True)
+
+
+@pytest.fixture(autouse=True)
+def transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    name = getattr(request, "param", "rpc")
+    monkeypatch.setenv("HF_DILOCO_TRANSPORT", name)
+    return name
 
 
 @pytest.fixture
@@ -59,19 +68,19 @@ def far(tmp_path: Path) -> Iterator[Callable[..., FarEnd]]:
 
 
 @pytest.fixture
-def syncer() -> Iterator[RpcSyncerLinks]:
-    links = RpcSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=TIMEOUT)
+def syncer() -> Iterator[NetworkSyncerLinks]:
+    links = NetworkSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=TIMEOUT)
     links.open()
     yield links
     links.close()
 
 
 @pytest.fixture
-def connect() -> Iterator[Callable[..., RpcLearnerLink]]:
-    links: list[RpcLearnerLink] = []
+def connect() -> Iterator[Callable[..., NetworkLearnerLink]]:
+    links: list[NetworkLearnerLink] = []
 
-    def start(port: int, learner_id: int = 0, incarnation: str = "a", token: str = TOKEN) -> RpcLearnerLink:
-        link = RpcLearnerLink("127.0.0.1", port, token, learner_id, incarnation)
+    def start(port: int, learner_id: int = 0, incarnation: str = "a", token: str = TOKEN) -> NetworkLearnerLink:
+        link = NetworkLearnerLink("127.0.0.1", port, token, learner_id, incarnation)
         links.append(link)
         link.open()
         return link
@@ -82,7 +91,9 @@ def connect() -> Iterator[Callable[..., RpcLearnerLink]]:
 
 
 @pytest.fixture
-def pair(syncer: RpcSyncerLinks, connect: Callable[..., RpcLearnerLink]) -> tuple[RpcSyncerLinks, RpcLearnerLink]:
+def pair(
+    syncer: NetworkSyncerLinks, connect: Callable[..., NetworkLearnerLink]
+) -> tuple[NetworkSyncerLinks, NetworkLearnerLink]:
     link = connect(port_of(syncer))
     until(link, LinkUp)
     until(syncer, LinkUp)
@@ -90,7 +101,7 @@ def pair(syncer: RpcSyncerLinks, connect: Callable[..., RpcLearnerLink]) -> tupl
     return syncer, link
 
 
-def check_reconnects(syncer: RpcSyncerLinks, link: RpcLearnerLink) -> None:
+def check_reconnects(syncer: NetworkSyncerLinks, link: NetworkLearnerLink) -> None:
     """Check that both ends see a disconnect and a reconnect, and that payloads then pass both ways."""
     until(syncer, LinkDown)
     until(link, LinkDown)
@@ -147,7 +158,8 @@ def test_drop_reason_survives_a_slow_listener(pair: tuple) -> None:
 
 
 @pytest.mark.long
-def test_interrupted_transfers_corrupt_nothing(pair: tuple) -> None:
+@on_both_transports
+def test_interrupted_transfers_corrupt_nothing(pair: tuple, transport: str) -> None:
     syncer, link = pair
     payloads = [payload_of(40 << 20, seed) for seed in range(2)]
     number, arrived = 0, 0
@@ -164,6 +176,8 @@ def test_interrupted_transfers_corrupt_nothing(pair: tuple) -> None:
             event.release()
         for process in victim:
             process.kill()
+        if transport == "direct":
+            link._dialer._connection.stripe._streams[0].shut_down()
         for end in (syncer, link):
             last = -1
             for event in collect(end, LinkUp):
@@ -178,6 +192,7 @@ def test_interrupted_transfers_corrupt_nothing(pair: tuple) -> None:
     assert is_whole(until(syncer, lambda event: isinstance(event, Received) and number_of(event) == number))
 
 
+@on_both_transports
 def test_reconnects_to_a_restarted_syncer(far: Callable, connect: Callable) -> None:
     first = far("syncer", 0, TIMEOUT)
     port = int(first.hear("address")["address"].rpartition(":")[2])
@@ -196,12 +211,14 @@ def test_reconnects_to_a_restarted_syncer(far: Callable, connect: Callable) -> N
 
 
 @pytest.mark.parametrize("fork", ["", pytest.param("1", marks=pytest.mark.long)])
+@on_both_transports
 def test_killed_trainer_is_detected(
-    syncer: RpcSyncerLinks, far: Callable, fork: str, monkeypatch: pytest.MonkeyPatch
+    syncer: NetworkSyncerLinks, far: Callable, fork: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TEST_FORK", fork)
     trainer = far("trainer", port_of(syncer), 0, TIMEOUT, 1 << 20)
     until(syncer, LinkUp)
+    trainer.hear("forked" if fork else "up")
     trainer.end()  # checks that no child outlives it
     until(syncer, LinkDown)
     far("trainer", port_of(syncer), 0, TIMEOUT, 0)
@@ -209,6 +226,7 @@ def test_killed_trainer_is_detected(
 
 
 @pytest.mark.parametrize("who", ["trainer", "syncer"])
+@on_both_transports
 def test_stopped_process_is_detected(who: str, far: Callable) -> None:
     syncer = far("syncer", 0, TIMEOUT)
     port = int(syncer.hear("address")["address"].rpartition(":")[2])
@@ -253,7 +271,8 @@ GARBAGE = {
 }
 
 
-def test_listener_survives_garbage(pair: tuple, connect: Callable) -> None:
+@on_both_transports
+def test_listener_survives_garbage(pair: tuple, connect: Callable, transport: str) -> None:
     syncer, link = pair
     socks = []
     for garbage in GARBAGE.values():
@@ -271,6 +290,9 @@ def test_listener_survives_garbage(pair: tuple, connect: Callable) -> None:
         sock.close()
     link.send(Notice(text="well"))
     until(syncer, lambda event: isinstance(event, Received) and event.message == Notice(text="well"))
+    if transport == "direct":  # a control socket and a data stream for each learner
+        wait_until(lambda: len(syncer._acceptor._sockets) == 4, "the syncer to free them")
+        return
     (listener,) = descendants("hf_diloco.links.port.listener")
     wait_until(lambda: listener.num_fds() < 30 and listener.num_threads() < 20, "the listener to free them")
 
@@ -283,11 +305,15 @@ def test_garbage_at_the_rpc_server_ends_one_connection(pair: tuple) -> None:
         check_reconnects(*pair)
 
 
-def test_refusal_names_its_cause(syncer: RpcSyncerLinks, connect: Callable, monkeypatch: pytest.MonkeyPatch) -> None:
+@on_both_transports
+def test_wrong_token_is_refused(syncer: NetworkSyncerLinks, connect: Callable) -> None:
     down = until(connect(port_of(syncer), token="of another run"), LinkDown)
     assert isinstance(down.fatal, AuthenticationError)
     assert "HF_DILOCO_TOKEN_FILE" in str(down.fatal)
     assert syncer.receive(0.0) is None
+
+
+def test_other_protocol_is_refused(syncer: NetworkSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake, "LINK_PROTOCOL", 99)
     with pytest.raises(LearnerRefusedError, match=r"protocol 99.*protocol 3\b"):
         handshake.connect("127.0.0.1", port_of(syncer), Token(TOKEN, None), handshake.CONTROL, {}, 10)
@@ -311,6 +337,7 @@ def test_syncer_must_prove_the_token() -> None:
         thread.join()
 
 
+@on_both_transports
 def test_closed_port_is_reported(connect: Callable) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
@@ -321,7 +348,7 @@ def test_closed_port_is_reported(connect: Callable) -> None:
 
 @pytest.mark.long
 def test_long_timeout_tolerates_a_long_pause(connect: Callable) -> None:
-    syncer = RpcSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=60)
+    syncer = NetworkSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=60)
     syncer.open()
     try:
         link = connect(port_of(syncer))
@@ -337,7 +364,7 @@ def test_long_timeout_tolerates_a_long_pause(connect: Callable) -> None:
         syncer.close()
 
 
-def test_recovers_from_descriptor_exhaustion(syncer: RpcSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recovers_from_descriptor_exhaustion(syncer: NetworkSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
     failures = [OSError(24, "Too many open files")]
 
     def socketpair() -> tuple[socket.socket, socket.socket]:
@@ -347,7 +374,7 @@ def test_recovers_from_descriptor_exhaustion(syncer: RpcSyncerLinks, monkeypatch
 
     parts = types.SimpleNamespace(socketpair=socketpair)
     monkeypatch.setattr(dialer, "socket", parts)
-    link = RpcLearnerLink("127.0.0.1", port_of(syncer), TOKEN, 0, "a")
+    link = NetworkLearnerLink("127.0.0.1", port_of(syncer), TOKEN, 0, "a")
     link.open()
     try:
         until(link, LinkUp)
@@ -359,7 +386,7 @@ def test_recovers_from_descriptor_exhaustion(syncer: RpcSyncerLinks, monkeypatch
 def test_open_file_limit_is_raised() -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(512, before[1]), before[1]))
-    syncer = RpcSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=TIMEOUT)
+    syncer = NetworkSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=TIMEOUT)
     try:
         syncer.open()
         for process in (psutil.Process(), *descendants("hf_diloco.links")):
@@ -369,9 +396,9 @@ def test_open_file_limit_is_raised() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_local_route_is_retried(syncer: RpcSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_route_is_retried(syncer: NetworkSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a failure, the client tries the relay, which fails on the syncer's host, and then loopback again."""
-    link = RpcLearnerLink("127.0.0.1", port_of(syncer), TOKEN, 0, "a")
+    link = NetworkLearnerLink("127.0.0.1", port_of(syncer), TOKEN, 0, "a")
     run = dialer.RpcDialer.run
     attempts = []
 
@@ -389,7 +416,7 @@ def test_local_route_is_retried(syncer: RpcSyncerLinks, monkeypatch: pytest.Monk
         link.close()
 
 
-def test_remote_learner_uses_the_relay(syncer: RpcSyncerLinks, far: Callable) -> None:
+def test_remote_learner_uses_the_relay(syncer: NetworkSyncerLinks, far: Callable) -> None:
     """The learner is in another namespace, from which only the syncer's port is reachable."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
@@ -428,3 +455,14 @@ def test_remote_learner_uses_the_relay(syncer: RpcSyncerLinks, far: Callable) ->
         thread.join()
     for thread in relays:
         thread.join()
+
+
+def test_fork_does_not_keep_a_direct_connection_open(far: Callable, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_DILOCO_TRANSPORT", "direct")
+    monkeypatch.setenv("TEST_FORK", "1")
+    with contextlib.closing(NetworkSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=3600)) as syncer:
+        syncer.open()
+        trainer = far("trainer", port_of(syncer), 0, TIMEOUT, 0)
+        until(syncer, LinkUp)
+        trainer.hear("forked")
+        trainer.end(then=lambda: until(syncer, LinkDown))
