@@ -29,7 +29,7 @@ class ScriptedLearners:
         self._shapes = shapes
         self._learner_ids = range(num_learners)
         self._merges_left = num_merges
-        self._events: deque[LinkEvent] = deque()
+        self.events: deque[LinkEvent] = deque()
         self._held: dict[tuple[int, int], ms.Version] = {}  # by learner and fragment
         self._payload = _EMPTY  # shared by all updates
         self._step = 0
@@ -39,12 +39,14 @@ class ScriptedLearners:
 
     def open(self) -> None:
         for learner_id in self._learner_ids:
-            hello = ms.Hello(
-                incarnation=f"{time.time_ns()}", host="here", shapes=tuple(self._shapes.items()),
-                constants_digest="", total_steps=10**6, num_shards=len(self._learner_ids), global_step=0, held=(),
-                library_version=hf_diloco.__version__,
-            )  # fmt: skip
-            self._events += [LinkUp(learner_id), Received(learner_id, hello)]
+            self.events += [LinkUp(learner_id), Received(learner_id, self.hello(str(time.time_ns())))]
+
+    def hello(self, incarnation: str) -> ms.Hello:
+        return ms.Hello(
+            incarnation=incarnation, host="here", shapes=tuple(self._shapes.items()), constants_digest="",
+            total_steps=10**6, num_shards=len(self._learner_ids), global_step=0, held=(),
+            library_version=hf_diloco.__version__,
+        )  # fmt: skip
 
     def send(self, learner_ids: list[int], message: ms.Message, payload: Tensor | None = None) -> None:
         for learner_id in learner_ids:
@@ -107,11 +109,11 @@ class ScriptedLearners:
             self._emit(learner, ms.Progress(global_step=steps, steps=steps, tokens=1000 * steps, step_seconds=0.01))
 
     def _emit(self, learner_id: int, message: ms.Message, payload: Tensor | None = None) -> None:
-        self._events.append(Received(learner_id, message, payload))
+        self.events.append(Received(learner_id, message, payload))
 
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
-        if self._events:
-            return self._events.popleft()
+        if self.events:
+            return self.events.popleft()
         time.sleep(min(timeout_seconds, 0.01))
         return None
 

@@ -1,26 +1,38 @@
 """Measure how many merges per second a real syncer completes, and compare that with the estimate of `plan`.
 
-    python benchmarks/syncer_rate.py [--against 58eaa23] [--layers 12] [--learners 8] [--wire-format int4]
+    python benchmarks/syncer_rate.py [--against 58eaa23] [--layers 12] [--learners 8] [--wire-format int4] [--network]
 
-The syncer runs its protocol, journal, tape and checkpoints, and uses all cores. The learners are scripted in the same
-process and always have an update ready, so the network and its CPU time are left out, also from the estimate. Each
-layer has a Llama's shapes and 16.8 M parameters. The rate is read from the tape, after each fragment's first merge.
+The syncer runs its protocol, journal, tape and checkpoints, and uses all cores. Each layer has a Llama's shapes and
+16.8 M parameters. The learners are scripted and always have an update ready. The rate is read from the tape, after each
+fragment's first merge.
+
+By default the learners are in the syncer's process, so the network and its CPU time are left out, also from the
+estimate. With --network they connect over TLS on loopback. Their ends of the connections then share the syncer's cores,
+so the estimate counts transfers twice.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
 import statistics
 import subprocess
 import sys
 import tempfile
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 from baseline import environments
 from scripted_learners import ScriptedLearners
 
-from hf_diloco import SyncerConfig
+from hf_diloco import DiLoCoPlugin, SyncerConfig
+from hf_diloco.learner.joining import rpc_link
+from hf_diloco.links.base import LinkUp, Received
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.service import Syncer
 
@@ -48,6 +60,13 @@ def config_of(options: argparse.Namespace) -> SyncerConfig:
     )
 
 
+def scripted(options: argparse.Namespace, stop: Callable[[], None]) -> ScriptedLearners:
+    # Two steps per merge keep the next fragment due, so that the syncer never waits.
+    learners = ScriptedLearners(shapes_of(options), options.learners, NUM_FRAGMENTS + options.merges, steps_per_merge=2)
+    learners.stop = stop
+    return learners
+
+
 class Measured(BaseException):
     """Ends the syncer without its final checkpoint and export."""
 
@@ -56,13 +75,63 @@ def serve(options: argparse.Namespace) -> None:
     def stop() -> None:
         raise Measured
 
-    # Two steps per merge keep the next fragment due, so that the syncer never waits.
-    learners = ScriptedLearners(shapes_of(options), options.learners, NUM_FRAGMENTS + options.merges, steps_per_merge=2)
-    learners.stop = stop
     try:
-        Syncer(config_of(options), learners, RunDirectory(options.worker)).run()
+        Syncer(config_of(options), scripted(options, stop), RunDirectory(options.worker)).run()
     except Measured:
         return
+
+
+def serve_on_network(options: argparse.Namespace) -> None:
+    run_dir = RunDirectory(options.worker)
+    flags = (
+        f"--listen 127.0.0.1:0 --expected-learners {options.learners} --min-quorum {options.learners} "
+        f"--wire-format {options.wire_format} --num-fragments {NUM_FRAGMENTS} --sync-every {NUM_FRAGMENTS} "
+        "--link-timeout-seconds 60 --run-dir"
+    )
+    command = [sys.executable, "-m", "hf_diloco.cli.main", "syncer", *flags.split(), options.worker]
+    with ExitStack() as stack:
+        syncer = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
+        stack.callback(syncer.kill)
+
+        def wait_until(condition: Callable[[], bool]) -> None:
+            while not condition():
+                if syncer.poll() is not None:
+                    sys.exit("The syncer failed.")
+                time.sleep(0.05)
+
+        wait_until(lambda: run_dir.tape.exists() and run_dir.tape.read_text().endswith("\n"))
+        address = json.loads(run_dir.tape.read_text().splitlines()[0])["address"]
+        done = threading.Event()
+        learners = scripted(options, done.set)
+        lock = threading.Lock()
+        links = []
+        for learner_id in range(options.learners):
+            plugin = DiLoCoPlugin(syncer=address, learner_id=learner_id, token_file=str(run_dir.token))
+            links.append(rpc_link(plugin, str(learner_id)))
+
+        def answer(learner_id: int) -> None:
+            while not done.is_set():
+                event = links[learner_id].receive(0.1)
+                with lock:
+                    if isinstance(event, LinkUp):
+                        links[learner_id].send(learners.hello(str(learner_id)))
+                    elif isinstance(event, Received):
+                        learners.send([learner_id], event.message)
+                        event.release()
+                    while learners.events:
+                        reply = learners.events.popleft()
+                        links[reply.learner_id].send(reply.message, reply.payload)
+
+        for link in links:
+            link.open()
+            stack.callback(link.close)
+        pool = stack.enter_context(ThreadPoolExecutor(options.learners))
+        stack.callback(done.set)
+        threads = [pool.submit(answer, learner_id) for learner_id in range(options.learners)]
+        wait_until(lambda: any(thread.done() for thread in threads))
+        done.set()
+        for thread in threads:
+            thread.result()
 
 
 def estimate(options: argparse.Namespace) -> float:
@@ -70,7 +139,8 @@ def estimate(options: argparse.Namespace) -> float:
     from hf_diloco.simulate.plan import Needs
 
     needs = Needs(shapes_of(options), config_of(options), options.learners)
-    return 1 / needs.cpu_seconds(SyncerCpu()).merging
+    seconds = needs.cpu_seconds(SyncerCpu())
+    return 1 / (seconds.merging + (2 * seconds.transfer if options.network else 0))
 
 
 def main() -> None:
@@ -80,11 +150,12 @@ def main() -> None:
     parser.add_argument("--learners", type=int, default=8)
     parser.add_argument("--wire-format", default="int4")
     parser.add_argument("--merges", type=int, default=48)
+    parser.add_argument("--network", action="store_true", help="connect the learners over loopback")
     parser.add_argument("--against", metavar="COMMIT", help="also measure this commit")
     parser.add_argument("--worker", type=Path, metavar="RUN_DIR", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
-        serve(options)
+        (serve_on_network if options.network else serve)(options)
         return
     rates = {}
     with environments(options.against) as trees:
@@ -93,14 +164,15 @@ def main() -> None:
             with tempfile.TemporaryDirectory() as directory:
                 command = [sys.executable, __file__, *sys.argv[1:], "--worker", directory]
                 subprocess.run(command, env=environment, check=True)
-                lines = [json.loads(line) for line in Path(directory, "tape.jsonl").read_text().splitlines()]
+                lines = [json.loads(line) for line in Path(directory, "tape.jsonl").read_text().split("\n")[:-1]]
             size = next(line["num_parameters"] for line in lines if line["kind"] == "layout")
             merges = [line for line in lines if line["kind"] == "round"][NUM_FRAGMENTS - 1 :]
             rates[name] = (len(merges) - 1) / (merges[-1]["seconds"] - merges[0]["seconds"])
+            busy = statistics.median(line["merge_seconds"] + line.get("update_seconds", math.nan) for line in merges)
             print(
                 f"{name}: {rates[name]:.2f} merges per second of {size / 1e6:.0f} M parameters, "
-                f"{rates[name] / next(iter(rates.values())):.2f} times {next(iter(rates))}; "
-                f"outer step {1e3 * statistics.median(line['merge_seconds'] for line in merges):.0f} ms",
+                f"{rates[name] / next(iter(rates.values())):.2f} times {next(iter(rates))}"
+                + ("" if math.isnan(busy) else f"; arithmetic takes {1e3 * busy:.0f} ms per merge"),
                 flush=True,
             )
     planned = estimate(options)
