@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from children import Process, wait_until
 
-pytestmark = pytest.mark.distributed
+pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
 SCRIPT = Path(__file__).with_name("sharded_tensors.py")
 
