@@ -6,7 +6,6 @@ import contextlib
 import shlex
 import time
 from pathlib import Path
-from types import TracebackType
 
 from rich.console import Console, ConsoleRenderable, Group
 from rich.constrain import Constrain
@@ -62,9 +61,7 @@ class Display:
             self._live.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         if self._live:
             self._live.stop()
 

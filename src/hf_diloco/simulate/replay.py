@@ -6,7 +6,6 @@ repeats the event and resumes the learner. Digests verify each merge, unless the
 
 from __future__ import annotations
 
-import logging
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -28,14 +27,12 @@ from hf_diloco.simulate.recording import Arrival, Cut, LearnerProcess, Merge, Re
 from hf_diloco.syncer.admission import RunSpec, layout_of
 from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.merging import MergeExecutor
+from hf_diloco.syncer.shards.transfer import IN_ORDER
 from hf_diloco.syncer.state import GlobalState, SavedFragment
-
-logger = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.5
 _CLOSE_DRAIN_SECONDS = 5.0
 _UNLIMITED = 1 << 40  # steps
-_EMPTY = torch.empty(0, dtype=torch.uint8)  # messages with a payload keep their order
 
 
 class Processes(Protocol):
@@ -323,7 +320,7 @@ class Replay:
             )  # fmt: skip
             self._send(learner, publication, value.view(torch.uint8))
 
-    def _send(self, learner: _Learner, message: ms.Message, payload: Tensor = _EMPTY) -> None:
+    def _send(self, learner: _Learner, message: ms.Message, payload: Tensor = IN_ORDER) -> None:
         self._links.send([learner.learner_id], message, payload)
 
     def _replace_process(self, learner: _Learner) -> None:

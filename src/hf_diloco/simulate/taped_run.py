@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,7 +19,6 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.simulate.cluster import DECOUPLED, Cluster
 from hf_diloco.simulate.cluster_run import ClusterRun
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
-from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.tape import Tape
 
@@ -98,7 +97,9 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
     failures = ClusterRun(cluster, DECOUPLED, config, seed=seed, on_stop=schedule_stop)
     longest_seconds = max(cluster.shrink_seconds, cluster.grow_seconds, cluster.restart_seconds)
     with closing(tape):
-        _begin_tape(record, run.run_spec)
+        start = events.Start(config=config_to_dict(run.run_spec.config))  # no wall clock, so the tape is reproducible
+        for event in (start, run.run_spec.layout_event(is_simulated=True)):
+            record(**events.to_line(event))
         for until in itertools.count(0.0, 10 * min(cluster.step_seconds)):
             failures.run(until + longest_seconds)  # every pause that begins before `until` has then ended
             run.run(until)
@@ -106,25 +107,6 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
                 break
             yield run.outer_step
         record(**events.to_line(events.Finish(merges=run.participants.total(), stopped=False)))
-
-
-def _begin_tape(record: Callable[..., None], run_spec: RunSpec) -> None:
-    layout = run_spec.layout
-    config = run_spec.config
-    # No wall clock: the same seed gives the same tape.
-    record(**events.to_line(events.Start(time=0.0, incarnation=1, address="", config=config_to_dict(config))))
-    record(
-        **events.to_line(
-            events.Layout(
-                fingerprint=layout.fingerprint,
-                num_fragments=layout.num_fragments,
-                total_steps=config.total_steps,
-                num_shards=config.num_shards,
-                num_parameters=layout.num_parameters,
-                shapes=None,
-            )
-        )
-    )
 
 
 if not TYPE_CHECKING:

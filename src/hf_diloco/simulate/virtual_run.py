@@ -18,6 +18,7 @@ from torch import Tensor
 import hf_diloco
 from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
+from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.codec import digest, encode, encoded_size
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.fragments import Fragment
@@ -33,7 +34,7 @@ from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.merging import MergeExecutor
 from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.updates import participant
+from hf_diloco.syncer.updates import participant, round_event
 
 
 class Model(Protocol):
@@ -170,15 +171,8 @@ class VirtualRun:
         """Handle a learner's message on the syncer."""
         if isinstance(message, ms.Hello):
             welcome = self.run_spec.welcome(self._rounds.incarnation, self._rounds.outer_step)
-            self._record(
-                events.Join(
-                    learner_id=learner.learner_id,
-                    incarnation=message.incarnation,
-                    host="",
-                    tokens_lost=0,
-                    held=message.arrivals,
-                )
-            )
+            join = events.Join(learner_id=learner.learner_id, incarnation=message.incarnation, held=message.arrivals)
+            self._record(join)
             self._send(ms.Send((learner.learner_id,), welcome))
         elif isinstance(message, ms.Supplied):
             for fragment in self.run_spec.layout.fragments:
@@ -189,15 +183,7 @@ class VirtualRun:
         elif isinstance(message, ms.Update):
             self._arrived = learner, message, payload
         elif isinstance(message, ms.Applied):
-            self._record(
-                events.Applied(
-                    learner_id=learner.learner_id,
-                    fragment_index=message.fragment_index,
-                    version=message.version,
-                    digest=message.digest,
-                    at_step=message.at_step,
-                )
-            )
+            self._record(events.Applied.from_message(learner.learner_id, message))
         elif isinstance(message, ms.Goodbye):
             self._leave(learner.learner_id, message)
             return
@@ -245,24 +231,9 @@ class VirtualRun:
         index = merge.fragment_index
         participants = self._participants.pop(merge.round)
         num_bytes = encoded_size(self.run_spec.layout.fragments[index].num_parameters, self.run_spec.config.wire_format)
-        self._record(
-            events.Round(
-                round=merge.round,
-                fragment_index=index,
-                version=merge.version,
-                digest=self.state.digests[index],
-                participants=participants,
-                num_asked=merge.num_asked,
-                bytes_received=num_bytes * len(participants),
-                bytes_published=num_bytes,
-                journal=None,
-                quorum_seconds=round(merge.quorum_seconds, 4),
-                grace_seconds=round(merge.grace_seconds, 4),
-                merge_seconds=0.0,
-                journal_seconds=0.0,
-                arithmetic=self.state.arithmetic.name,
-            )
-        )
+        arithmetic = self.state.arithmetic.name
+        report = sm.Merged(merge.round, self.state.digests[index], [], num_bytes, None, 0.0, arithmetic=arithmetic)
+        self._record(round_event(merge, report, participants, num_bytes * len(participants)))
 
     def _send(self, action: ms.Send) -> None:
         message = action.message

@@ -88,7 +88,7 @@ class Account:
         self.loss = self.loss if progress.loss is None else progress.loss
 
     def trained_by(self, update_id: str) -> int:
-        return self.trained.get(_incarnation_of(update_id), 0)
+        return self.trained.get(update_id.partition("/")[0], 0)
 
     def merge(self, participant: events.Participant, num_fragments: int) -> None:
         process = participant.incarnation
@@ -138,11 +138,6 @@ class Account:
             updates_late=self.num_late,
             updates_refused=self.num_refused,
         )
-
-
-def _incarnation_of(update_id: str) -> str:
-    """Return the incarnation of the learner that made an update."""
-    return update_id.partition("/")[0]
 
 
 class Ledger:

@@ -16,6 +16,7 @@ from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.messages import DIGEST_PREFIX, Hello, Welcome
 from hf_diloco.core.settings import DefaultNumber, SyncerConfig, config_from_dict, config_to_dict
 from hf_diloco.errors import ConfigError, Setting
+from hf_diloco.syncer.disk import events
 
 
 @renamed(objection="rejection_reason", lengthen="extend")
@@ -71,6 +72,17 @@ class RunSpec:
     @property
     def _legacy_digest(self) -> str:
         return "" if self.hello.constants_digest.startswith(DIGEST_PREFIX) else self.hello.constants_digest
+
+    def layout_event(self, *, is_simulated: bool = False) -> events.Layout:
+        """Describe the model for the event tape."""
+        return events.Layout(
+            fingerprint=self.layout.fingerprint,
+            num_fragments=self.layout.num_fragments,
+            total_steps=self.config.total_steps,
+            num_shards=self.config.num_shards,
+            num_parameters=self.layout.num_parameters,
+            shapes=None if is_simulated else dict(self.layout.shapes),
+        )
 
     def welcome(self, incarnation: int, outer_step: int, plan: DataPlan | None = None) -> Welcome:
         """Build the reply to an admitted learner."""

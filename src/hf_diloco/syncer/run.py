@@ -245,15 +245,7 @@ class Run:
     def _on_applied(self, learner_id: int, message: ms.Applied) -> None:
         if not 0 <= message.fragment_index < len(self.rounds.current):
             return
-        self._tape.record(
-            events.Applied(
-                learner_id=learner_id,
-                fragment_index=message.fragment_index,
-                version=message.version,
-                digest=message.digest,
-                at_step=message.at_step,
-            )
-        )
+        self._tape.record(events.Applied.from_message(learner_id, message))
         self._handle(learner_id, message)
 
     def _is_connected(self, learner_id: int) -> bool:

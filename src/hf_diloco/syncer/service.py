@@ -316,16 +316,7 @@ class Syncer:
                 run_spec.lowered_from,
                 run_spec.config.num_fragments,
             )
-        self._tape.record(
-            events.Layout(
-                fingerprint=run_spec.layout.fingerprint,
-                num_fragments=run_spec.config.num_fragments,
-                total_steps=run_spec.config.total_steps,
-                num_shards=run_spec.config.num_shards,
-                num_parameters=run_spec.layout.num_parameters,
-                shapes=dict(run_spec.layout.shapes),
-            )
-        )
+        self._tape.record(run_spec.layout_event())
         return Run(run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation)
 
     def _reopen(self, hello: ms.Hello) -> Run:

@@ -10,8 +10,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
-from torch import Tensor
-
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.fragments import FragmentLayout
@@ -58,6 +56,29 @@ def participant(
     )
 
 
+def round_event(
+    action: MergeRound, report: sm.Merged, participants: list[events.Participant], bytes_received: int
+) -> events.Round:
+    """Describe a completed merge for the event tape."""
+    return events.Round(
+        round=action.round,
+        fragment_index=action.fragment_index,
+        version=action.version,
+        digest=report.digest,
+        participants=participants,
+        num_asked=action.num_asked,
+        bytes_received=bytes_received,
+        bytes_published=report.num_bytes,
+        journal=report.place,
+        quorum_seconds=round(action.quorum_seconds, 4),
+        grace_seconds=round(action.grace_seconds, 4),
+        merge_seconds=round(report.merge_seconds, 4),
+        journal_seconds=round(report.journal_seconds, 4),
+        update_seconds=round(report.update_seconds, 4),
+        arithmetic=report.arithmetic,
+    )
+
+
 class Updates:
     """Follows the updates of all open rounds and commands the owners of their fragments.
 
@@ -91,10 +112,6 @@ class Updates:
     def is_merging(self) -> bool:
         """Whether a merge has started and is not committed yet."""
         return bool(self._merging)
-
-    def arrive(self, learner_id: int, message: ms.Update, payload: Tensor | None) -> ms.Update:
-        """Take an update that was sent to the coordinator itself. See :meth:`judge`."""
-        return self.judge(self.owner.receive(learner_id, message, payload))
 
     def judge(self, arrived: sm.UpdateArrived) -> ms.Update:
         """Judge an update that its owner holds. Call :meth:`accept` or :meth:`drop` next.
@@ -176,23 +193,7 @@ class Updates:
         collected = self._collected.pop(report.round)
         for one, norm in zip(collected.participants, report.norms, strict=True):
             one.norm = norm  # differs from the norm on arrival if the anchor was stale
-        event = events.Round(
-            round=action.round,
-            fragment_index=action.fragment_index,
-            version=action.version,
-            digest=report.digest,
-            participants=collected.participants,
-            num_asked=action.num_asked,
-            bytes_received=collected.bytes_received,
-            bytes_published=report.num_bytes,
-            journal=report.place,
-            quorum_seconds=round(action.quorum_seconds, 4),
-            grace_seconds=round(action.grace_seconds, 4),
-            merge_seconds=round(report.merge_seconds, 4),
-            journal_seconds=round(report.journal_seconds, 4),
-            update_seconds=round(report.update_seconds, 4),
-            arithmetic=report.arithmetic,
-        )
+        event = round_event(action, report, collected.participants, collected.bytes_received)
         started_at = time.monotonic()
         self._tape.record(event, durable=True)
         now = time.monotonic()

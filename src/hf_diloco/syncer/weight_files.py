@@ -39,15 +39,10 @@ def write_weights(
     may_shard: bool = True,
     metadata: Mapping[str, str] | None = None,
 ) -> None:
-    """Write ``target``, or its shards and their index if the model exceeds 5 GB.
+    """Write ``target``, such as ``model.safetensors``, or shards and their index if ``may_shard`` and it exceeds 5 GB.
 
-    Args:
-        shapes: Shape of each tensor by name.
-        save: Writes the named tensors as safetensors files into an empty directory, and may rename, split or fuse them.
-            The tensors of one layer are always in the same call.
-        target: Path of the unsharded file, such as ``model.safetensors``.
-        may_shard: Whether the loader supports shards.
-        metadata: Entries for the header of each file.
+    ``save`` writes the named tensors as safetensors files into an empty directory, and may rename, split or fuse them.
+    The tensors of one layer are always in the same call.
     """
     layers: dict[str, list[str]] = {}
     for name in sorted(shapes):

@@ -29,6 +29,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
+from hf_diloco.syncer.disk.run_directory import link_or_copy
 
 logger = logging.getLogger(__name__)
 
@@ -85,32 +86,34 @@ def save_checkpoint(
     for name in files:
         check_plain_name(name)
     target = directory / step_name(outer_step)
-    aside = directory / f".{target.name}.{os.getpid()}"
+    temporary = directory / f".{target.name}.{os.getpid()}"
     try:
         directory.mkdir(parents=True, exist_ok=True)
         _remove_leftovers(directory)
-        (aside / "files").mkdir(parents=True)
+        (temporary / "files").mkdir(parents=True)
         checksums = {}
         for group, earlier in (unchanged or {}).items():
             name = f"{group}.safetensors"
-            _link(earlier / name, aside / name)
+            link_or_copy(earlier / name, temporary / name)
             checksums[name] = json.loads((earlier / _INDEX).read_text(encoding="utf-8"))["files"][name]
         for group, values in groups:
             check_plain_name(group)
             if isinstance(values, Path):
-                _link(values, aside / f"{group}.safetensors")
+                link_or_copy(values, temporary / f"{group}.safetensors")
             else:
-                _save_tensors(aside / f"{group}.safetensors", values)
+                _save_tensors(temporary / f"{group}.safetensors", values)
         for name, content in files.items():
-            (aside / "files" / name).write_bytes(content)
-        for path in sorted(aside.rglob("*")):
-            if path.is_file() and (name := str(path.relative_to(aside))) not in checksums:
+            (temporary / "files" / name).write_bytes(content)
+        for path in sorted(temporary.rglob("*")):
+            if path.is_file() and (name := str(path.relative_to(temporary))) not in checksums:
                 checksums[name] = _checksum(path)
         index = {"format": _FORMAT, "outer_step": outer_step, "meta": dict(meta), "files": checksums}
-        (aside / _INDEX).write_text(json.dumps(index, indent=2, default=msgspec.to_builtins) + "\n", encoding="utf-8")
-        replace_directory(aside, target)
+        (temporary / _INDEX).write_text(
+            json.dumps(index, indent=2, default=msgspec.to_builtins) + "\n", encoding="utf-8"
+        )
+        replace_directory(temporary, target)
     except BaseException as error:
-        shutil.rmtree(aside, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
         if not isinstance(error, OSError | SafetensorError):
             raise
         raise DiLoCoError(
@@ -133,13 +136,6 @@ def replace_meta(checkpoint: Checkpoint, meta: dict[str, Any]) -> Checkpoint:
     except OSError as error:
         raise DiLoCoError(f"The checkpoint {checkpoint.path} could not be updated and is intact: {error}") from error
     return replace(checkpoint, meta=meta)
-
-
-def _link(source: Path, target: Path) -> None:
-    try:
-        os.link(source, target)
-    except OSError:  # not every file system has hard links
-        shutil.copyfile(source, target)
 
 
 def read_meta(path: Path) -> dict[str, Any]:
@@ -240,18 +236,18 @@ def check_plain_name(name: str) -> None:
         raise DiLoCoError(f"{name[:80]!r} is not a plain file name (letters, digits and _ . + - only)")
 
 
-def replace_directory(aside: Path, target: Path) -> None:
-    """Sync ``aside`` to disk and replace ``target`` with it. After an ``OSError``, ``target`` is unchanged.
+def replace_directory(temporary: Path, target: Path) -> None:
+    """Sync ``temporary`` to disk and replace ``target`` with it. After an ``OSError``, ``target`` is unchanged.
 
     A crash leaves the old directory, the new one or, between the two renames, both under hidden names.
     """
-    for path in [*aside.rglob("*"), aside]:
+    for path in [*temporary.rglob("*"), temporary]:
         flush(path)
     old = target.with_name(f".{target.name}.old.{os.getpid()}")
     if target.exists():
         target.rename(old)
     try:
-        aside.rename(target)
+        temporary.rename(target)
     except OSError:
         if old.exists():
             old.rename(target)

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
+from hf_diloco.core import messages as ms
 from hf_diloco.core.coverage import Coverage
 from hf_diloco.core.data_records import DataPlan, DataSpec
 from hf_diloco.core.messages import DataReport, RoundId, Version
@@ -119,6 +120,11 @@ class Applied(Event, kw_only=True, tag="applied"):
     version: Version
     digest: str = ""
     at_step: int = 0
+
+    @classmethod
+    def from_message(cls, learner_id: int, message: ms.Applied) -> Applied:
+        index, version, digest = message.fragment_index, message.version, message.digest
+        return cls(learner_id=learner_id, fragment_index=index, version=version, digest=digest, at_step=message.at_step)
 
 
 class DataJoin(Event, kw_only=True, tag="data_join"):

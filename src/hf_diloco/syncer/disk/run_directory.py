@@ -77,19 +77,9 @@ class RunDirectory:
             raise ConfigError(f"There is no run directory {self.path}. Pass the --run-dir of a run.")
 
     def _create(self) -> None:
-        own = (
-            self.checkpoints,
-            self.logs,
-            self._lock,
-            self.token,
-            self.certificate,
-            self.tape,
-            self.format,
-            self.status,
-            self.address,
-            self.advertised,
-        )
-        self._created = [path for path in (*own, self.path, *self.path.parents) if not path.exists()]
+        own = [self.checkpoints, self.logs, self._lock, self.token, self.certificate, self.tape, self.format]
+        own += [self.status, self.address, self.advertised, self.path, *self.path.parents]
+        self._created = [path for path in own if not path.exists()]
         try:
             for directory in (self.checkpoints, self.logs):
                 directory.mkdir(parents=True, exist_ok=True)
@@ -335,10 +325,11 @@ class RunDirectory:
 def link_tree(source: Path, target: Path) -> None:
     """Copy a directory atomically, with hard links where the file system supports them."""
     with _building(target) as temporary:
-        shutil.copytree(source, temporary, copy_function=_link_or_copy, dirs_exist_ok=True)
+        shutil.copytree(source, temporary, copy_function=link_or_copy, dirs_exist_ok=True)
 
 
-def _link_or_copy(source: str, target: str) -> None:
+def link_or_copy(source: str | Path, target: str | Path) -> None:
+    """Hard-link a file, or copy it if the file system has no hard links."""
     try:
         os.link(source, target)
     except OSError:
