@@ -107,7 +107,7 @@ def test_early_stopping_waits_for_new_merges(tmp_path, scripted):
 
 
 def test_best_checkpoint_survives_a_second_save_of_its_step(tmp_path, scripted):
-    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), max_steps=1, **BEST)
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), max_steps=1, eval_steps=1, save_steps=1, **BEST)
     trainer.train()
     torch.nn.init.zeros_(trainer.model.lm_head.weight)
     trainer._save_checkpoint(trainer.model, None)
