@@ -80,7 +80,7 @@ def test_no_trainer_script_matches_ddp(tmp_path):
     for learner in (0, 1):
         rates = records(path, "rate", learner)
         assert rates == sorted(rates, reverse=True)
-    assert min(records(path, "rate")) <= 4 * min(records(ddp, "rate"))
+    assert min(records(path, "rate")) < 0.4 * max(records(ddp, "rate")), "half of the steps would leave half the rate"
     first, second = (records(path, "eval_loss", learner) for learner in (0, 1))
     assert len(first) == len(second) == len(records(ddp, "eval_loss")) // 2
     assert first[-1] == second[-1] < first[0], "the last evaluation sees the global model"
