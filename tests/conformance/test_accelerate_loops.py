@@ -35,14 +35,14 @@ def examples(path):
 
 def train(path, script, *arguments, num_ranks=1, **environment):
     """Run two learners to the end, restarting one that was killed. Returns the run's coverage of the data."""
-    run = Run(path, **SETTINGS, link_timeout_seconds=120, linger_seconds=600)  # a restart may outlast the run
+    # The direct transport starts no further interpreters. The syncer lingers because a restart may outlast the run.
+    run = Run(path, **SETTINGS, transport="direct", link_timeout_seconds=120, linger_seconds=600)
     launcher = [*TWO_RANKS, runner.__file__] if num_ranks == 2 else [sys.executable, "-m", RUNNER]
 
-    def start(index, **extra):
-        variables = {**run.learner_environment(index), **CPU, **environment, **extra}
+    def start(index):
+        variables = {**run.learner_environment(index), **CPU, "HF_DILOCO_TRANSPORT": "direct", **environment}
         command = [*launcher, SCRIPTS / script, *arguments]
-        fork_server = "courier" if num_ranks == 1 else None
-        return Process(command, path / f"learner-{index}.log", variables, directory=path, zygote=fork_server)
+        return Process(command, path / f"learner-{index}.log", variables, directory=path)
 
     learners = [start(0), start(1)]
     try:

@@ -85,11 +85,12 @@ def write_script(directory, setup, snippet, *, keeps=" +"):
 
 def run_without_launcher(directory, *python_options, **environment):
     """Start a syncer, and train.py as two learners."""
-    started = Run(directory, expected_learners=2, link_timeout_seconds=120)  # a disconnected learner would repeat data
+    # A disconnected learner would repeat data. The direct transport starts no further interpreters.
+    started = Run(directory, expected_learners=2, link_timeout_seconds=120, transport="direct")
     learners = []
     try:
         for index in range(2):
-            variables = started.learner_environment(index) | environment
+            variables = started.learner_environment(index) | environment | {"HF_DILOCO_TRANSPORT": "direct"}
             command = [sys.executable, *python_options, directory / "train.py"]
             learners.append(Process(command, directory / f"{index}.log", variables, directory=directory))
         for process in (*learners, started.syncer):

@@ -52,9 +52,10 @@ def write(tmp_path, monkeypatch):
         TEXT.replace(": 3", ": '3'").replace(": 10", ': "10"').replace("0.001", "'0.001'").replace("false", "'No'"),
         TEXT.replace("0.001", "1e-3").replace(": 10", ": 010").replace(": 3", ": 3.0").replace("'NO'", "NO"),
         TEXT.replace("sync_every", "sync-every").replace("epochs", "num_epochs") + "  save_every:\n",
+        TEXT.replace("  ", "\t").replace(": ", ":\xa0"),
         json.dumps({**ACCELERATE, "diloco_config": SECTION}, indent="\t"),
     ],
-    ids=["plain", "BOM and CRLF", "UTF-16", "quoted", "other numbers", "other names", "JSON"],
+    ids=["plain", "BOM and CRLF", "UTF-16", "quoted", "other numbers", "other names", "odd spaces", "JSON"],
 )
 def test_saved_forms_give_the_same_job(write, content):
     path = write(content)

@@ -7,9 +7,11 @@ import dataclasses
 import difflib
 import functools
 import os
+import re
 import tempfile
 import types
 import typing
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -70,11 +72,12 @@ def read_config_file(path: Path) -> ConfigFile:
     """
     try:
         content = path.read_bytes()
-        if content.lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"{"):
-            content = content.replace(b"\t", b" ")  # JSON may be indented with tabs, but YAML may not
-        values = yaml.safe_load(content)
+        text = content.decode("utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
+        # YAML allows neither tabs for indentation nor the no-break spaces of text that was copied from a web page.
+        text = re.sub(r"(?m)^[ \t]+", lambda indent: indent[0].expandtabs(2), text.replace("\xa0", " "))
+        values = yaml.safe_load(text)
         # The section is read as text: YAML would turn `1e-3` into a string, `010` into 8 and `12:30` into 750.
-        root = yaml.compose(content, yaml.SafeLoader)
+        root = yaml.compose(text, yaml.SafeLoader)
     except (OSError, ValueError, yaml.YAMLError) as error:
         raise ConfigError(f"--accelerate-config {path} cannot be read: {error}") from error
     if not isinstance(values, dict):
@@ -88,7 +91,8 @@ def read_config_file(path: Path) -> ConfigFile:
     values.pop(SECTION, None)
     lacks_type = values.get("distributed_type") is False or bool(sections and not values)  # False: an unquoted NO
     values |= {"distributed_type": "NO"} if lacks_type else {}
-    return ConfigFile(values, _read_section(path, sections), content[:1].isascii() and not (sections or lacks_type))
+    is_plain = text.encode() == content and not (sections or lacks_type)
+    return ConfigFile(values, _read_section(path, sections), is_plain)
 
 
 def job_defaults(paths: Sequence[Path]) -> dict[str, Any]:
