@@ -1,13 +1,13 @@
 """Measure the pinned and total host memory that a learner on CUDA devices adds, in bytes per parameter.
 
-    python benchmarks/device_memory.py [--millions 300] [--num-ranks 2] [--num-workers 2]
+    python benchmarks/device_memory.py [--millions 400] [--num-ranks 2] [--num-workers 2]
 
 Without GPUs, put `tests/cuda_emulator` before the script's name. The memory of the emulated devices is then subtracted.
 
 Each rank holds the whole model, as with DDP, and forks DataLoader workers after joining. The learner starts a new run,
 trains, pauses for an evaluation and finishes. The other end is that of learner_memory.py. Host memory is the growth of
 a rank's resident memory, sampled every 5 ms, plus what only its workers hold. It includes the pinned memory, which is
-the size of PyTorch's cache. The exit code is 1 if rank 0 exceeds a limit or differs from `plan` by more than 10%.
+the size of PyTorch's cache. The exit code is 1 if rank 0 exceeds a limit or differs from `plan` by more than 10 %.
 """
 
 from __future__ import annotations
@@ -108,19 +108,21 @@ def run_rank(options: argparse.Namespace) -> bool:
     dist.destroy_process_group()
     if rank:
         return pinned <= MAX_PINNED
-    needs = Needs({name: parameter.shape for name, parameter in model.named_parameters()}, SyncerConfig(), 1)
-    planned = (needs.paused_learner_memory - needs.learner_network_memory) / num_parameters
+    needs = Needs(
+        {name: parameter.shape for name, parameter in model.named_parameters()}, SyncerConfig(), 1, options.num_ranks
+    )
+    planned = (needs.learner_memory - needs.learner_network_memory) / num_parameters
     print(f"plan estimates {planned:.2f} for rank 0 ({planned / host - 1:+.0%})")
     return pinned <= MAX_PINNED and host <= MAX_HOST and abs(planned / host - 1) <= 0.1
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--millions", type=float, default=300, help="model size in millions of parameters")
+    parser.add_argument("--millions", type=float, default=400, help="model size in millions of parameters")
     parser.add_argument("--num-ranks", type=int, default=2)
     parser.add_argument("--num-workers", type=int, default=2, help="DataLoader workers per rank")
-    parser.add_argument("--num-steps", type=int, default=16)
-    parser.add_argument("--step-seconds", type=float, default=1.0, help="duration of an inner step")
+    parser.add_argument("--num-steps", type=int, default=12)
+    parser.add_argument("--step-seconds", type=float, default=0.5, help="duration of an inner step")
     parser.add_argument("--rank", nargs=3, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.rank:

@@ -1,6 +1,6 @@
 """Measure how long a LoRA learner takes to hash its frozen weights, in memory copies of those weights.
 
-    python benchmarks/frozen_digest.py [--millions 200]
+    python benchmarks/frozen_digest.py [--millions 100]
 
 Times are the best CPU time of five runs on one thread. The exit code is 1 if hashing costs more than three copies.
 """
@@ -43,7 +43,7 @@ def measure(dtype: torch.dtype, num_parameters: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--millions", type=float, default=200, help="frozen parameters, in millions")
+    parser.add_argument("--millions", type=float, default=100, help="frozen parameters, in millions")
     options = parser.parse_args()
     torch.set_num_threads(1)
     copies = [measure(dtype, round(options.millions * 1e6)) for dtype in (torch.bfloat16, torch.float32)]

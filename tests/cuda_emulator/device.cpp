@@ -54,9 +54,10 @@ Pool& pinned_pool = *new Pool;
 
 void* allocate_block(size_t size) {
   if (size < kMapFromBytes) return std::aligned_alloc(64, size);
-  // Shared, so that a forked DataLoader worker holds no copy. It would not of real device or pinned memory either.
-  void* data = mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+  void* data = mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
   TORCH_CHECK_WITH(OutOfMemoryError, data != MAP_FAILED, "CUDA out of memory");
+  madvise(data, size, MADV_WIPEONFORK);  // a DataLoader worker inherits neither device nor pinned memory
+  madvise(data, size, MADV_HUGEPAGE);
   return data;
 }
 

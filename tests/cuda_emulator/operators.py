@@ -1,6 +1,7 @@
 """Runs the operators of CUDA tensors on the CPU."""
 
 import functools
+import weakref
 
 import torch
 import xxhash
@@ -122,10 +123,15 @@ def _upload(target, source, is_async):
             stream.synchronize()
         on_host(target).copy_(source)
         return
-    site, address = call_site(), source.untyped_storage().data_ptr()
+    site = call_site()
+    address = source.untyped_storage().data_ptr()
+    storage = weakref.ref(source.untyped_storage())  # freeing is safe: PyTorch reuses the block only after the copy
+    dtype = source.dtype
+    view = (source.storage_offset(), source.shape, source.stride())
 
     def check_source():
-        if _fingerprint(source) != before:
+        alive = storage()
+        if alive is not None and _fingerprint(torch.empty(0, dtype=dtype, device="cpu").set_(alive, *view)) != before:
             report("changed source", site)
 
     with lock:

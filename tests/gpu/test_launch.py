@@ -69,5 +69,6 @@ def test_tokens_are_merged_or_lost_after_kill(tmp_path, hub_environment):
         assert account["tokens_merged"] == pytest.approx(on_tape, abs=1)
         assert on_tape + lost == pytest.approx(trained, abs=1)
         assert lost == 0 or account["learner_id"] == 1
-    print(f"accuracy: {accuracy(directory.model):.2f}")
-    assert accuracy(directory.model) > 0.8
+    score = accuracy(directory.model)
+    print(f"accuracy: {score:.2f}")
+    assert score > 0.8

@@ -12,6 +12,8 @@ from host_waits import host_waits
 from trainers import make_model
 from transformers import AutoModelForCausalLM, TrainerCallback
 
+from hf_diloco.core.progress import Progress
+
 SCRIPT = Path(__file__).with_name("train_once.py")
 
 
@@ -42,6 +44,24 @@ def check_two_learners(run, settings, arguments):
 )
 def test_two_learners_end_with_global_model(run, settings, arguments):
     check_two_learners(run, settings, arguments)
+
+
+@pytest.mark.fast
+@pytest.mark.usefixtures("one_device")
+def test_large_reads_are_spread_out(run, monkeypatch):
+    def plan(progress, *args, original=Progress.plan):
+        operations = original(progress, *args)
+        num_cuts.append(progress.num_cuts)
+        return operations
+
+    num_cuts = []
+    monkeypatch.setattr("hf_diloco.learner.exchange._BURST_SIZE", 0)
+    monkeypatch.setattr(Progress, "plan", plan)
+    run = run()
+    trainer = run.trainer(0, use_cpu=False, max_steps=4)
+    run.train(trainer)
+    assert_global_model(run, [trainer])
+    assert max(num_cuts) == 1
 
 
 class SteadyState(TrainerCallback):

@@ -130,6 +130,11 @@ class Progress:
         return work or bool(self._priority_operations) or self._needs_reset
 
     @property
+    def num_cuts(self) -> int:
+        """The number of local updates that are planned but not yet encoded."""
+        return sum(fragment.cut is not None for fragment in self.fragments)
+
+    @property
     def halts(self) -> bool:
         """Whether a replay has paused this learner."""
         return self._pause_at_step is not None and self.steps >= self._pause_at_step
@@ -321,8 +326,11 @@ class Progress:
         self._sent_reason = reason
         return [self.report(), *([ms.Leaving(reason=reason)] if reason else [])]
 
-    def plan(self, room: int, now: float) -> list[Operation]:
-        """Return up to ``room`` operations. A fragment's global update is applied before the fragment is read."""
+    def plan(self, room: int, now: float, max_cuts: int | None = None) -> list[Operation]:
+        """Return up to ``room`` operations. A fragment's global update is applied before the fragment is read.
+
+        With ``max_cuts``, only that many requests are answered, the oldest first.
+        """
         if not room or self._is_resetting:
             return []
         if self._priority_operations:
@@ -332,6 +340,9 @@ class Progress:
             is_decoding = any(fragment.arrival is not None and not fragment.has_arrived for fragment in self.fragments)
             return [] if is_decoding else [self._plan_reset()]
         planned: list[Operation] = []
+        # The previous update may still be encoding, and may already answer a request.
+        requests = sorted((one.ask[1], one.index) for one in self.fragments if one.ask is not None and one.cut is None)
+        answered = {index for _, index in requests[:max_cuts]}
         # Requested fragments come first: a round waits for them, and there may not be room for everything.
         for fragment in sorted(self.fragments, key=lambda fragment: fragment.ask is None):
             if fragment.has_arrived and len(planned) < room:
@@ -340,8 +351,7 @@ class Progress:
                 assert fragment.arrival is not None
                 fragment.arrival.is_read = True
                 planned.append(Operation(Kind.CUT, fragment.index, offer=fragment.arrival))
-            # The previous update may still be encoding, and may already answer this request.
-            if fragment.ask is not None and fragment.cut is None and len(planned) < room:
+            if fragment.ask is not None and fragment.index in answered and len(planned) < room:
                 (ask, arrived_at), fragment.ask = fragment.ask, None
                 if fragment.version is not None:
                     fragment.cut = Cut(ask, now - arrived_at, fragment.anchor, fragment.version)

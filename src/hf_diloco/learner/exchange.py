@@ -7,6 +7,7 @@ boundaries leave behind. ``progress`` changes only under one lock, which is neve
 from __future__ import annotations
 
 import logging
+import math
 import queue
 import threading
 import time
@@ -38,6 +39,7 @@ logger = logging.getLogger(__name__)
 _RECEIVE_SECONDS = 0.5
 _PAUSE_SECONDS = 0.2  # between boundaries while idle
 _SHORT_PAUSE_SECONDS = 0.005  # while operations are pending on other ranks
+_BURST_SIZE = 12 << 20  # parameters that may always be read from an accelerator at once
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 _new_values = partial(new_buffer, is_inherited=False)
 
@@ -149,9 +151,19 @@ class Exchange:
         with self._changed:
             self.progress.step(loss, time.monotonic())
 
-    def plan(self, room: int) -> list[Operation]:
+    def plan(self, room: int, *, has_lag: bool = False) -> list[Operation]:
+        """Plan a boundary. ``has_lag`` means that a training step will pass before the operations are executed."""
         with self._changed:
-            return self.progress.plan(room, time.monotonic())
+            return self.progress.plan(room, time.monotonic(), self._max_cuts(has_lag))
+
+    def _max_cuts(self, has_lag: bool) -> int | None:
+        """Spread a burst of large reads over several boundaries, because PyTorch keeps pinned memory at its peak."""
+        welcome = self.progress.welcome
+        if not self._pins or welcome is None:
+            return None
+        largest = max(fragment.num_parameters for fragment in self.fragments)
+        per_step = max(math.ceil(len(self.fragments) / welcome.sync_every), _BURST_SIZE // largest)
+        return max(min(per_step, (1 + has_lag) * per_step - self.progress.num_cuts), 0)
 
     def settle(self, steps: int, tokens: int, done: Sequence[tuple[Operation, Snapshot | None]]) -> None:
         """Record a boundary: the newly counted steps and tokens, and the executed operations with their reads."""
@@ -186,7 +198,8 @@ class Exchange:
         with self._changed:
             has_news = self._has_news
             self._has_news = False
-            if not is_idle or not (self.progress.has_work or has_news):
+            has_work = self.progress.has_work and self._max_cuts(has_lag=False) != 0
+            if not is_idle or not (has_work or has_news):
                 self._changed.wait(_PAUSE_SECONDS if is_idle else _SHORT_PAUSE_SECONDS)
 
     def last_words(self, reason: str = "") -> list[ms.Message]:

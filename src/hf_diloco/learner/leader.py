@@ -203,7 +203,8 @@ class Leader(Rank):
             exchange.do_later(partial(self._check_overwrite, seen))
         exchange.step(loss)
         word = Word.FAILED if exchange.fatal is not None else Word.STOP if self._is_over else Word.GO_ON
-        word = self._boundary(Plan(word, exchange.plan(self._ranks.room), steps=steps, tokens=tokens)).word
+        operations = exchange.plan(self._ranks.room, has_lag=self._ranks.size > 1)
+        word = self._boundary(Plan(word, operations, steps=steps, tokens=tokens)).word
         if progress.halts:
             self._until(self._replay_paused)
             word = Word.STOP if progress.stopped else word

@@ -152,6 +152,7 @@ class Needs:
         due.advance(0, 1)
         num_first = math.ceil(min(len(sizes) / due.interval, self._protocol_merges_per_step))
         self._num_in_transit = min(max(flow.steady_window(members.present[0]), num_first), self._window)
+        self._num_planned = min(round(lag_steps * len(sizes) / config.sync_every), self._num_in_transit)
         num_open = min(flow.max_open_rounds(), 2 * self._num_in_transit)
         self._open_fraction = min(math.ceil(num_open / config.syncer_shards), num_owned) / len(sizes)
 
@@ -181,7 +182,9 @@ class Needs:
     @property
     def learner_memory(self) -> int:
         """The peak host memory added to rank 0: the anchor, the fragments in transit and the RPC processes."""
-        return self._learner_memory(self._num_in_transit)
+        # While an update passes to the other ranks, rank 0 keeps only its correction.
+        released = self._num_planned * (self.join + self.merges) // self._num_fragments
+        return self._learner_memory(self._num_in_transit) - released
 
     @property
     def paused_learner_memory(self) -> int:
