@@ -34,6 +34,7 @@ nav:
       - accelerate.md
       - frameworks.md
       - data.md
+      - gpu.md
       - launch.md
       - recovery.md
       - monitoring.md
