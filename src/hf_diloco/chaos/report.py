@@ -95,7 +95,7 @@ def _process_accounts(
                 "overwritten": account.overwritten.get(process, 0),
                 "voided": voided[process] / _num_fragments(tape),
             }
-            outcomes["unmerged"] = max(trained - sum(outcomes.values()), 0.0)
+            outcomes["unmerged"] = max(round(trained - sum(outcomes.values()), 6), 0.0)
             finished = account.learner_id in survivors and process == account.incarnation
             identity = {"learner_id": account.learner_id, "incarnation": process}
             rows.append({**identity, "trained": trained, **outcomes, "finished": finished})
