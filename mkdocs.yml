@@ -39,6 +39,7 @@ nav:
       - recovery.md
       - monitoring.md
       - tuning.md
+      - performance.md
       - plan.md
       - shards.md
       - simulate.md

@@ -62,8 +62,8 @@ def _settings() -> Iterator[str]:
         ),
     )
     yield (
-        "See also [`HF_DILOCO_DISTRIBUTE_DATA`](data.md#training-without-distribution) and "
-        "[`HF_DILOCO_LOG_LEVEL`](monitoring.md#logs)."
+        "See also [`HF_DILOCO_DISTRIBUTE_DATA`](data.md#training-without-distribution), "
+        "[`HF_DILOCO_LOG_LEVEL`](monitoring.md#logs) and the [thread settings](performance.md#threads)."
     )
 
 
