@@ -70,7 +70,8 @@ ShutdownSeconds = Annotated[
         "--grace-seconds",
         metavar="SECONDS",
         min=0,
-        help="Time that a stopping learner gets before it is killed: a third to send its updates, the rest to save.",
+        help="Time that a stopping learner gets before it is killed: a third to send its updates, the rest to save. "
+        "A launched syncer gets the same time, but at least 300 s.",
         rich_help_panel=LEARNERS,
     ),
 ]
