@@ -12,6 +12,10 @@ import weakref
 
 from hf_diloco.errors import MessageError
 
+_TLS_RECORD_BYTES = 16 << 10  # OpenSSL may already have taken up to one record from the socket
+_MAX_BATCH_BYTES = 256 << 10
+_BATCH_SECONDS = 0.5
+
 _open_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
@@ -59,7 +63,8 @@ class Stream:
                 with self._lock:
                     count = self._sock.recv_into(missing)
             except (BlockingIOError, ssl.SSLWantReadError):
-                self._wait(select.POLLIN, self._timeout_seconds)
+                if not self._wait_for_batch(len(missing) - _TLS_RECORD_BYTES):
+                    self._wait(select.POLLIN, self._timeout_seconds)
                 continue
             except ssl.SSLWantWriteError:
                 self._wait(select.POLLOUT, self._timeout_seconds)
@@ -82,6 +87,23 @@ class Stream:
                 self._wait(select.POLLOUT, None)
             except ssl.SSLWantReadError:
                 self._wait(select.POLLIN, None)
+
+    def _wait_for_batch(self, num_bytes: int) -> bool:
+        """Wait briefly until this many bytes have arrived, and return whether they have.
+
+        Waking up for every packet would take the GIL from the trainer several times as often.
+        """
+        if num_bytes <= 0:
+            return False
+        try:
+            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(num_bytes, _MAX_BATCH_BYTES))
+            try:
+                self._wait(select.POLLIN, min(_BATCH_SECONDS, self._timeout_seconds))
+            finally:
+                self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+        except OSError:  # a timeout, or a kernel without the option
+            return False
+        return True
 
     def _wait(self, event: int, timeout_seconds: float | None) -> None:
         poll = select.poll()
