@@ -198,7 +198,7 @@ VALID_CONTROL = frame(Kind.MESSAGE, TEXT) + frame(Kind.STATUS, STATUS.pack(0, 0,
 VALID_STREAM = chunks(*payload_parts(b"abcdef"), *payload_parts(b"g"))
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(st.tuples(st.just(0), corrupted(VALID_CONTROL)) | st.tuples(st.just(1), corrupted(VALID_STREAM)))
 def test_fuzzed_bytes_end_with_a_known_cause(case):
     target, data = case

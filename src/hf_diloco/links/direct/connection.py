@@ -94,7 +94,7 @@ class Connection:
         deliver: Callable[[Arrival], None],
     ) -> None:
         self._control = Stream(control, timeout_seconds)
-        self.stripe = Stripe(round_trip_seconds, timeout_seconds, self._fail)
+        self.stripe = Stripe(round_trip_seconds, timeout_seconds, self._on_stream_failure)
         self._peer = peer
         self._timeout_seconds = timeout_seconds
         self._deliver = deliver
@@ -176,13 +176,13 @@ class Connection:
             self._queue_frame(Kind.STATUS_REQUEST, b"")
             self._progress.wait_for(lambda: self._reason is not None or is_drained(), seconds)
 
-    def end(self, reason: str, *, tell_peer: str | None = None) -> None:
-        """End the connection without waiting. The peer is sent `tell_peer`, or else the reason."""
+    def end(self, reason: str) -> None:
+        """End the connection without waiting. The peer is sent the reason."""
         with self._lock:
             if self._reason is not None:
                 return
             self._reason = reason
-            self._queue_frame(Kind.BYE, (tell_peer or reason).encode(errors="replace")[:_MAX_REASON_BYTES])
+            self._queue_frame(Kind.BYE, reason.encode(errors="replace")[:_MAX_REASON_BYTES])
             self._has_payload.notify()
             self._progress.notify_all()
             self._ended.set()
@@ -193,13 +193,16 @@ class Connection:
         except Exception as error:
             self._fail(error)
 
+    def _on_stream_failure(self, error: Exception) -> None:
+        self._fail(StreamError("a data stream was lost") if isinstance(error, OSError | EOFError) else error)
+
     def _fail(self, error: Exception) -> None:
         if isinstance(error, TimeoutError):
             self.end(f"no heartbeat from the {self._peer} for {self._timeout_seconds:g} s")
         elif isinstance(error, MessageError):
             self.end(str(error))
         elif isinstance(error, OSError | EOFError):
-            self.end(f"the connection to the {self._peer} was lost", tell_peer="a stream of the connection was lost")
+            self.end(f"the connection to the {self._peer} was lost")
         else:
             self.end(f"{type(error).__name__}: {error}")
 
