@@ -73,10 +73,8 @@ def replay(
         replayed.state.tensors(), replayed.initial_model.constants, replayed.initial_model.files, directory.model
     )
     outcome = "followed the simulation" if recording.is_simulated else "are bitwise identical"
-    console.print(
-        f"All {len(recording.merges):,} merges {outcome}"
-        f"{'' if recording.is_whole else f'; after them, {recording.ends}'}. The model is in {shorter(directory.model)}"
-    )
+    outcome += "" if recording.is_complete else f"; after them, {recording.ends}"
+    console.print(f"All {len(recording.merges):,} merges {outcome}. The model is in {shorter(directory.model)}")
 
 
 class _Learners:
