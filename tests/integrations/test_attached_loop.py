@@ -2,6 +2,7 @@
 
 import copy
 import functools
+import itertools
 import json
 import os
 import shutil
@@ -16,7 +17,7 @@ from children import DEADLINE_SECONDS
 from safetensors.torch import load_file
 from torch import nn
 from torch.optim import lr_scheduler
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 from transformers import get_scheduler
 
 from hf_diloco import DiLoCoPlugin
@@ -37,6 +38,11 @@ def make_model():
     return nn.Sequential(nn.Embedding(SIZE, 4), nn.BatchNorm1d(4), nn.Linear(4, 4))
 
 
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(range(SIZE))
+
+
 def linear(optimizer, num_steps=NUM_EPOCHS * PER_EPOCH):
     return get_scheduler("linear", optimizer, 2, num_steps)
 
@@ -44,7 +50,7 @@ def linear(optimizer, num_steps=NUM_EPOCHS * PER_EPOCH):
 class Script:
     """The objects of a script, with a record of what it trains on."""
 
-    def __init__(self, accelerator, make_scheduler=linear, shuffle=False):
+    def __init__(self, accelerator, make_scheduler=linear):
         self.accelerator = accelerator
         model = make_model()
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
@@ -52,7 +58,7 @@ class Script:
             DataLoader(range(8), BATCH_SIZE),
             model,
             optimizer,
-            DataLoader(range(SIZE), BATCH_SIZE, shuffle=shuffle),
+            DataLoader(range(SIZE), BATCH_SIZE),
             make_scheduler(optimizer),
         )
         self.seen, self.rates, self.evaluated = [], [], []
@@ -388,15 +394,45 @@ def test_data_parallel_checkpoint_continues_at_its_step(run, accelerator, tmp_pa
     assert_holds_global(run, script.model)
 
 
-def test_restarted_loop_has_no_empty_epoch(run, accelerator):
+def test_lost_steps_do_not_use_up_an_epoch_of_the_resumed_script(run, accelerator, tmp_path):
     run = run()
     first = Script(accelerator(run))
+    for batch in first.loader:
+        first.train_on(batch)
+    first.accelerator.save_state(tmp_path / "epoch_0")
+    attached.loop_of(first.accelerator).detach()  # a crash: the last steps are not merged
+    second = Script(accelerator(run))
+    second.accelerator.load_state(tmp_path / "epoch_0")
+    for _ in range(1, NUM_EPOCHS):
+        for batch in second.loader:
+            second.train_on(batch)
+    assert len(second.rates) > (NUM_EPOCHS - 1) * PER_EPOCH
+    assert_holds_global(run, second.model)
+    assert coverage(run)[0][::2] == (SIZE * NUM_EPOCHS, 0)
+
+
+def test_stream_is_distributed(run, accelerator):
+    run = run()
+    script = Script(accelerator(run, length={"total_steps": 8}))
+    script.loader = script.accelerator.prepare(DataLoader(Stream(), BATCH_SIZE))
+    while len(script.rates) < 8:
+        for batch in itertools.islice(script.loader, 8 - len(script.rates)):
+            script.train_on(batch)
+    assert script.seen == [*range(SIZE), *range(2 * BATCH_SIZE)]
+    assert_holds_global(run, script.model)
+    assert coverage(run)[0][:2] == (len(script.seen), 0)
+
+
+def test_restarted_loop_has_no_empty_epoch(run, accelerator):
+    run = run()
+    one_cycle = functools.partial(lr_scheduler.OneCycleLR, max_lr=0.01, total_steps=NUM_EPOCHS * PER_EPOCH)
+    first = Script(accelerator(run), one_cycle)
     for _ in range(2):
         for batch in first.loader:
             first.train_on(batch)
     attached.loop_of(first.accelerator).leave(for_good=False)
     attached.loop_of(first.accelerator).detach()
-    second = Script(accelerator(run))
+    second = Script(accelerator(run), one_cycle)
     sizes = []
     for _ in range(NUM_EPOCHS):
         sizes.append(len([second.train_on(batch) for batch in second.loader]))
@@ -443,7 +479,8 @@ def save_as(accelerator, run, learner_id, paths, **options):
 
 def test_learners_see_and_delete_only_their_own_checkpoints(run, accelerator, tmp_path):
     run, out = run(), tmp_path / "out"
-    save_as(accelerator, run, 0, [out / "step_2", out / "step_4", out / "step_6"])
+    other = save_as(accelerator, run, 0, [out / "step_2", out / "step_4", out / "step_6"])
+    attached.loop_of(other.accelerator).detach()
     script = save_as(accelerator, run, 1, [out / "step_2", out / "step_3", out / "step_6"])
     (state_directories.own_state(out / "step_6", 1) / state_directories.STATE_FILE).unlink()  # killed while saving
     assert sorted(os.listdir(out)) == sorted(path.name for path in out.glob("step_*")) == ["step_2", "step_3"]

@@ -85,6 +85,7 @@ class AttachedLoop:
         self._is_reading = False  # a loop over a prepared dataloader is running
         self._has_trained = False  # on the last batch
         self._num_local_steps = 0  # before joining
+        self._trains_on_others = False  # dataloaders
         self._was_in_training_mode = False
         self._trusts_mode = True
         self._max_lookahead: int | None = accelerator.gradient_accumulation_steps + 1  # batches
@@ -132,8 +133,7 @@ class AttachedLoop:
 
     def _batches(self, loader: Any, num_skipped: int, own_batches: OwnBatches) -> Generator[Any, None, None]:
         """Yield the run's batches while the loop trains on the training dataloader, and its own batches otherwise."""
-        if self.training is not None:
-            self.training.end_batch()
+        self._end_batch(loader, is_fed=False)
         is_fed = self._expects_training(loader) and self._join(loader)
         number = 0
         was_reading = self._is_reading
@@ -146,8 +146,7 @@ class AttachedLoop:
                         self._is_reading = True
                         self._has_trained = False
                         yield batch
-                        if self.training is not None:
-                            self.training.end_batch(is_fed=is_fed)
+                        self._end_batch(loader, is_fed=is_fed)
                         if self._only_reads() if is_fed else self._starts_training(loader):
                             break
                     else:
@@ -162,6 +161,12 @@ class AttachedLoop:
         finally:
             self._is_reading = was_reading
 
+    def _end_batch(self, loader: Any, *, is_fed: bool) -> None:
+        # A step involves all ranks, but rank 0 may evaluate alone.
+        training = self.training
+        if training and (loader is training.dataloader or training.num_ranks == 1 or self._trains_on_others):
+            training.end_batch(is_fed=is_fed)
+
     def _source(self, is_fed: bool, own: OwnBatches, num_skipped: int, number: int) -> Generator[Any, None, None]:
         if is_fed and self.training is not None:
             yield from self.training.batches(own, num_skipped, number)
@@ -169,8 +174,8 @@ class AttachedLoop:
             yield from islice(own(), number, None)
 
     def _in_training_mode(self) -> bool:
-        accelerator = self._accelerator
-        models = [self.training.model] if self.training else map(accelerator.unwrap_model, accelerator._models)
+        unwrap = partial(self._accelerator.unwrap_model, keep_torch_compile=False)
+        models = [self.training.model] if self.training else map(unwrap, self._accelerator._models)
         is_training = any(part.training for model in models for part in list(model.children()) or [model])
         self._was_in_training_mode |= is_training
         return is_training
@@ -195,6 +200,7 @@ class AttachedLoop:
         if not self._has_trained:
             return False
         if loader is not training.dataloader:
+            self._trains_on_others = True
             say_once(
                 "the loop trains on several dataloaders. Only the first is distributed and counts towards the epochs. "
                 "Each learner reads the others in an order of its own."

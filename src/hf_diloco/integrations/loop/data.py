@@ -28,6 +28,7 @@ class LoopData:
         accelerator: The learner's accelerator.
         dataloader: The prepared training dataloader.
         member: The learner's membership in a run that distributes data.
+        first_epoch: The epoch at which a resumed script may start. Lost steps of earlier ones join its first pass.
 
     Attributes:
         may_skip: Whether the script may skip batches. It then receives the batches of its first step repeatedly.
@@ -35,11 +36,11 @@ class LoopData:
             an epoch, that pass then takes one step from the next epoch, which keeps the script's count of epochs right.
     """
 
-    def __init__(self, accelerator: Any, dataloader: Any, member: Membership) -> None:
+    def __init__(self, accelerator: Any, dataloader: Any, member: Membership, first_epoch: int = 0) -> None:
         assert member.feed is not None
         self.may_skip = member.learner.global_step > 0
         self.counts_passes = False
-        self._epoch = 0  # of the current pass
+        self._epoch = first_epoch  # of the current pass
         self._accelerator = accelerator
         self._loader = dataloader
         self._member = member
@@ -49,6 +50,7 @@ class LoopData:
         self._is_probing = True  # the loop has not trained in the current pass
         self._is_reading_ahead = False  # the loop has not trained on the last batch
         self._has_stepped = False  # since the last batch
+        self._is_in_pass = False
         self._has_checked_reads = False
 
     @property
@@ -60,6 +62,11 @@ class LoopData:
     def is_at_break(self) -> bool:
         """Whether the last batch ended an epoch or the leased data."""
         return self._feed.is_at_break and not self._returned
+
+    @property
+    def resume_epoch(self) -> int:
+        """The latest epoch at which the script may resume from a checkpoint that it saves now."""
+        return max(self._epoch + (self.counts_passes and not self._is_in_pass), self._feed.next_epoch)
 
     def mark_trained(self) -> None:
         """Record that the loop has computed gradients."""
@@ -86,7 +93,7 @@ class LoopData:
         elif not self._is_probing:
             self._epoch += 1
         self._put_back()
-        self._is_probing = True
+        self._is_probing = self._is_in_pass = True
         self._loader.begin()
         try:
             for number in count(num_skipped + 1):
@@ -102,6 +109,7 @@ class LoopData:
                 if self._ends_pass(is_last, number):
                     return
         finally:
+            self._is_in_pass = False
             self._loader.end()
 
     def _put_back(self) -> None:

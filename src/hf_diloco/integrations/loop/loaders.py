@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from accelerate import Accelerator
-from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard, SkipBatchSampler, get_sampler
+from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard, SkipBatchSampler
 from torch.utils.data import IterableDataset, SequentialSampler
 
 OwnBatches = Callable[[], Iterator[Any]]
@@ -78,6 +78,8 @@ def likely_training_loader(loaders: Sequence[Any]) -> Any:
     def rank(loader: Any) -> tuple[int, int]:
         if isinstance(loader.dataset, IterableDataset):
             return 1, 0
-        return 0 if isinstance(get_sampler(loader), SequentialSampler) else 2, len(loader.dataset)
+        batches = getattr(loader.batch_sampler, "batch_sampler", loader.batch_sampler)  # before division among ranks
+        is_in_order = isinstance(getattr(batches, "sampler", None), SequentialSampler)
+        return 0 if is_in_order else 2, len(loader.dataset)
 
     return max(loaders, key=rank, default=None)

@@ -51,7 +51,7 @@ class LoopSchedule:
         """Follow the run from the start, because the schedulers' length shows that they step with the optimizer."""
         self._is_trusted = True
         self.per_step = list(map(ScheduleFollower, self._schedulers))
-        self._follow()
+        self.follow()
         self._counts = self._read_counts()
 
     def after_update(self, num_batches: int) -> None:
@@ -63,12 +63,13 @@ class LoopSchedule:
             counts = zip(self._schedulers, self._counts, self._read_counts(), strict=True)
             self.per_step = [ScheduleFollower(one) for one, before, after in counts if after != before]
         if self._num_observed > 1 or self._is_trusted:  # `if step % n == 0` makes the first update a short one
-            self._follow()
+            self.follow()
 
     def _read_counts(self) -> list[int | None]:
         return [num_steps(scheduler) for scheduler in self._schedulers]
 
-    def _follow(self) -> None:
+    def follow(self) -> None:
+        """Set the schedulers that step with the optimizer to the run's step."""
         member = self._member
         for follower in self.per_step:
             follower.follow(member.schedule_step // (self.accumulation if member.is_by_epochs else 1))

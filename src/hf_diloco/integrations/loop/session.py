@@ -86,7 +86,8 @@ class LoopSession:
             member.end()
             raise
         self.is_open = True
-        self.data = LoopData(setup.accelerator, setup.dataloader, member) if member.feed else None
+        first_epoch = state.get("epoch", 0)
+        self.data = LoopData(setup.accelerator, setup.dataloader, member, first_epoch) if member.feed else None
 
     def reseed(self, dataloader: Any) -> None:
         """Give a dataloader this learner's own order, which a resumed learner repeats."""
@@ -96,7 +97,8 @@ class LoopSession:
 
     def state_dict(self) -> dict[str, int]:
         """Return the order of the data, the position in it and the run's step."""
-        position = {"position": self.member.feed.progress} if self.member.feed else {}
+        feed = self.member.feed
+        position = {"position": feed.progress, "epoch": self.data.resume_epoch} if feed and self.data else {}
         return {**self._order, "global_step": self.member.learner.global_step, **position}
 
     def step(self, loss: float | torch.Tensor | None) -> bool:

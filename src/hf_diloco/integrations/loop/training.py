@@ -174,7 +174,9 @@ class AttachedTraining:
         num_extra_passes = self._num_passes - self._planned_passes
         # A learner that merely got no data of the last epochs must not read examples that others have trained on.
         if self._after_run and not number and (num_extra_passes > 0 or not self._starts_with_run):
-            yield from self._after_run.batches(own_batches, num_extra_passes)
+            for batch in self._after_run.batches(own_batches, num_extra_passes):
+                self._schedule.follow()  # a finite scheduler raises if it is stepped past its end
+                yield batch
 
     def backward(self, backward: Callable[[], Any], loss: Any) -> Any:
         """Run the script's backward pass."""
