@@ -51,7 +51,7 @@ def merge(owner, index):
 def test_the_next_merge_runs_while_the_journal_is_synced(owner, monkeypatch):
     disk = threading.Event()
     monkeypatch.setattr(journal, "_OVERLAP_FROM_BYTES", 0)
-    monkeypatch.setattr(journal, "flush", lambda _path: disk.wait(DEADLINE_SECONDS))
+    monkeypatch.setattr(journal.os, "fdatasync", lambda _file: disk.wait(DEADLINE_SECONDS))
     merge(owner, 0)
     merge(owner, 1)
     before_sync = list(owner.state.versions), owner.poll()
@@ -85,9 +85,33 @@ def test_evicted_difference_falls_back_to_journal_or_full_value(owner, monkeypat
     publication = ms.Publication(fragment_index=0, version=SECOND, base=FIRST, merged_updates=(), closed_round=None)
     merge(owner, 0)
     _, difference = owner.state.fill(publication)
+    owner.poll()
     merge(owner, 1)
     assert torch.equal(owner.state.fill(publication)[1], difference)
     (tmp_path / "step-00000000").unlink()
     filled, payload = owner.state.fill(publication)
     assert filled.base is None
     assert torch.equal(payload.view(torch.float32), owner.state.published[0])
+
+
+@pytest.mark.parametrize("num_failures", [0, 1, 2])
+def test_failed_background_write_is_retried_once(owner, monkeypatch, num_failures):
+    errors = [OSError("No space left on device")] * num_failures
+    warnings = []
+
+    def sync(_file):
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setattr(journal, "_OVERLAP_FROM_BYTES", 0)
+    monkeypatch.setattr(journal.os, "fdatasync", sync)
+    monkeypatch.setattr(owner.journal, "warn", warnings.append)
+    merge(owner, 0)
+    owner.journal.close()
+    (report,) = owner.poll()
+    assert len(warnings) == min(num_failures, 1)
+    if num_failures == 2:
+        assert report.place is None
+    else:
+        assert report.place[1] == 0
+        assert torch.equal(owner.journal.read(report.place, report.num_bytes), owner.state.payload(0, full=False)[0])

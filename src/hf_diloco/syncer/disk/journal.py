@@ -10,11 +10,12 @@ if the latest checkpoint is damaged.
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -36,16 +37,24 @@ class Warns(Protocol):
         """Report one warning."""
 
 
+class Written(NamedTuple):
+    """The result of :meth:`Journal.submit`."""
+
+    place: Place | None  # None if the disk is full
+    background_seconds: float = 0.0
+
+
 class Journal:
     """Appends published differences. Use it from one thread.
 
-    With ``overlap``, :meth:`submit` syncs large writes in the background, so that the next merge can start.
+    With ``overlap``, :meth:`submit` writes large differences in the background, so that the next merge can start.
     """
 
     def __init__(self, directory: Path, tape: Warns, *, overlap: bool = False) -> None:
         self._directory = directory
         self._tape = tape
         self._background = ThreadPoolExecutor(1, "hf-diloco journal") if overlap else None
+        self._writing = threading.Lock()
         self._path: Path | None = None  # None after a failed write: merges are not durable until the next `begin`
         self.size_bytes = 0  # written since `begin`
 
@@ -61,55 +70,60 @@ class Journal:
             self._path = None
             self.warn(error)
 
-    def submit(self, difference: Tensor) -> tuple[Place | None, Future[float]]:
-        """Like :meth:`append`, but the difference is durable only when the returned future is done.
-
-        The future's result is the time spent in the background, in seconds.
-        """
-        background = self._background if difference.numel() >= _OVERLAP_FROM_BYTES else None
-        place = self.append(difference, sync=background is None)
-        if background is not None and place is not None:
-            return place, background.submit(_timed_flush, self._directory / place[0])
-        synced: Future[float] = Future()
-        synced.set_result(0.0)
-        return place, synced
+    def submit(self, difference: Tensor) -> Future[Written]:
+        """Start to :meth:`append` a difference. If the future fails, call :meth:`retry`."""
+        if self._background is None or self._path is None or difference.numel() < _OVERLAP_FROM_BYTES:
+            written: Future[Written] = Future()
+            written.set_result(Written(self.append(difference)))
+            return written
+        self.size_bytes += difference.numel()
+        return self._background.submit(self._write_timed, self._path, difference)
 
     def read(self, place: Place, num_bytes: int) -> Tensor | None:
         """Return a difference that was appended, or ``None`` if its file is gone."""
         return _read(self._directory, place, num_bytes)
 
     def close(self) -> None:
-        """Wait for background syncs."""
+        """Wait for background writes."""
         if self._background is not None:
             self._background.shutdown()
 
-    def append(self, difference: Tensor, *, sync: bool = True) -> Place | None:
-        """Write a difference and return its location, or ``None`` if the disk is full."""
+    def append(self, difference: Tensor) -> Place | None:
+        """Write a difference durably and return its location, or ``None`` if the disk is full."""
         if self._path is None:
             return None
+        self.size_bytes += difference.numel()
         try:
-            return self._write(self._path, difference, sync)
+            return self._write(self._path, difference)
         except OSError as error:
-            self.warn(error)  # blocks until there is space if the tape is on the same full disk
+            return self.retry(difference, error)
+
+    def retry(self, difference: Tensor, error: BaseException) -> Place | None:
+        """Report a failed write and try once more. After a second failure, nothing is written until :meth:`begin`."""
+        if self._path is None:
+            return None
+        self.warn(error)  # blocks until there is space if the tape is on the same full disk
         try:
-            return self._write(self._path, difference, sync)
+            return self._write(self._path, difference)
         except OSError:
             self._path = None
             return None
 
-    def _write(self, path: Path, difference: Tensor, sync: bool) -> Place:
-        with path.open("ab", buffering=0) as file:
+    def _write_timed(self, path: Path, difference: Tensor) -> Written:
+        started_at = time.monotonic()
+        return Written(self._write(path, difference), time.monotonic() - started_at)
+
+    def _write(self, path: Path, difference: Tensor) -> Place:
+        with self._writing, path.open("ab", buffering=0) as file:
             first_byte = file.seek(0, os.SEEK_END)
             try:
                 content = difference.numpy().data
                 while content:
                     content = content[file.write(content) :]
-                if sync:
-                    os.fdatasync(file.fileno())
+                os.fdatasync(file.fileno())
             except OSError:
                 file.truncate(first_byte)  # free the space for the tape
                 raise
-        self.size_bytes += difference.numel()
         return path.name, first_byte
 
     def warn(self, error: BaseException) -> None:
@@ -118,12 +132,6 @@ class Journal:
             f"Cannot write the journal in {self._directory}: {error}. Merging continues, but new merges are lost if "
             "the syncer fails before its next checkpoint. Free disk space."
         )
-
-
-def _timed_flush(path: Path) -> float:
-    started_at = time.monotonic()
-    flush(path)
-    return time.monotonic() - started_at
 
 
 def journal_entry(merge: events.Round) -> JournalEntry:

@@ -18,7 +18,7 @@ from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.memory import MERGE_CACHE_BYTES
 from hf_diloco.errors import MessageError
-from hf_diloco.syncer.disk.journal import Journal, Place
+from hf_diloco.syncer.disk.journal import Journal, Place, Written
 from hf_diloco.syncer.merging import CheckedUpdate, MergeExecutor
 from hf_diloco.syncer.state import GlobalState
 
@@ -41,7 +41,9 @@ class _Round:
 class _Syncing(NamedTuple):
     report: sm.Merged
     merged_at: float
-    synced: Future[float]
+    fragment_index: int
+    difference: Tensor
+    written: Future[Written]
 
 
 class FragmentOwner:
@@ -107,12 +109,16 @@ class FragmentOwner:
         for command in waiting:
             self._merge(command)
         reports = []
-        while self._syncing and self._syncing[0].synced.done():
-            report, merged_at, synced = self._syncing.popleft()
-            if error := synced.exception():
-                self.journal.warn(error)
-            disk_seconds = report.disk_seconds + (0.0 if error else synced.result())
-            reports.append(replace(report, journal_seconds=time.monotonic() - merged_at, disk_seconds=disk_seconds))
+        while self._syncing and self._syncing[0].written.done():
+            report, merged_at, index, difference, written = self._syncing.popleft()
+            error = written.exception()
+            place, seconds = Written(self.journal.retry(difference, error)) if error else written.result()
+            if place is not None:
+                self._cached[index] = place, difference.numel()
+            waited = time.monotonic() - merged_at
+            reports.append(
+                replace(report, place=place, journal_seconds=waited, disk_seconds=report.disk_seconds + seconds)
+            )
         return reports
 
     def close(self) -> None:
@@ -148,21 +154,19 @@ class FragmentOwner:
         del self._rounds[command.round]
         merged_at = time.monotonic()
         difference, _ = self.state.payload(index, full=False)
-        place, synced = self.journal.submit(difference)
-        if place is not None:
-            self._cached[index] = place, difference.numel()
+        written = self.journal.submit(difference)
         report = sm.Merged(
             round=command.round,
             digest=self.state.digests[index],
             norms=collected.norms,
             num_bytes=difference.numel(),
-            place=place,
+            place=None,
             merge_seconds=merged_at - started_at,
             update_seconds=collected.update_seconds,
             disk_seconds=started_at - collected.requested_at + time.monotonic() - merged_at,
             arithmetic=self.state.arithmetic.name,
         )
-        self._syncing.append(_Syncing(report, merged_at, synced))
+        self._syncing.append(_Syncing(report, merged_at, index, difference, written))
 
     def _evict_differences(self) -> None:
         while sum(num_bytes for _, num_bytes in self._cached.values()) > MERGE_CACHE_BYTES:
