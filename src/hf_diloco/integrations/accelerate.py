@@ -109,7 +109,7 @@ class DiLoCo:
         check_loop(accelerator, model, optimizer, scheduler, dataloader, save_checkpoint)
         plugin = self._plugin = plugin_of(plugin)
         steps = updates_of(total_steps)
-        own_epochs = epochs_of(num_epochs, total_steps, dataloader)
+        own_epochs: float | None = epochs_of(num_epochs, total_steps, dataloader)
         if own_epochs is None and steps is None:
             own_epochs, steps = plugin.num_epochs, plugin.total_steps
         length = given_length(accelerator, dataloader, (plugin.syncer and plugin.epochs) or own_epochs, steps)

@@ -61,7 +61,7 @@ class ConfigFile:
 
     def to_text(self) -> str:
         """Return the content as plain YAML."""
-        return yaml.safe_dump({**self.accelerate, **({SECTION: self.section} if self.section else {})})
+        return str(yaml.safe_dump({**self.accelerate, **({SECTION: self.section} if self.section else {})}))
 
 
 def read_config_file(path: Path) -> ConfigFile:

@@ -55,7 +55,7 @@ def attach(
 
 def loop_of(accelerator: Accelerator) -> AttachedLoop | None:
     """Return the loop that is attached to an accelerator, if any."""
-    return vars(accelerator).get(_ATTRIBUTE)
+    return getattr(accelerator, _ATTRIBUTE, None)
 
 
 def detach(accelerator: Accelerator) -> None:

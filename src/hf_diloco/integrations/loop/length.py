@@ -90,7 +90,7 @@ def _declared_steps(scheduler: Any) -> int | None:
     for function in getattr(scheduler, "lr_lambdas", ()):
         variables = inspect.getclosurevars(function).nonlocals if inspect.isfunction(function) else {}
         found.append(getattr(function, "keywords", variables).get("num_training_steps"))
-    steps = {int(value) for value in found if isinstance(value, Integral) and value > 0}
+    steps = {int(value) for value in found if isinstance(value, Integral) and int(value) > 0}
     return steps.pop() if len(steps) == 1 else None
 
 
