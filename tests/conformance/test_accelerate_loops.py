@@ -47,7 +47,9 @@ def train(path, script, *arguments, num_ranks=1, **environment):
     learners = [start(0), start(1)]
     try:
         if "KILL_AT_BATCH" in environment:
-            victim = int(wait_until(lambda: (path / "killed").is_symlink() and os.readlink(path / "killed"), "a kill"))
+            wait_until(lambda: not all(process.running() for process in learners), "a kill")
+            assert (path / "killed").is_symlink(), learners[0].tail() + learners[1].tail()
+            victim = int(os.readlink(path / "killed"))
             learners[victim].wait()
             learners[victim] = start(victim)
         for process in learners:

@@ -44,9 +44,7 @@ def main(args):
     lr_scheduler = get_scheduler(
         args.lr_scheduler, optimizer, num_warmup_steps=0, num_training_steps=max_train_steps * accelerator.num_processes
     )
-    unet, encoder, optimizer, dataloader, lr_scheduler = accelerator.prepare(
-        unet, encoder, optimizer, dataloader, lr_scheduler
-    )
+    unet, optimizer, dataloader, lr_scheduler = accelerator.prepare(unet, optimizer, dataloader, lr_scheduler)
 
     def checkpoints():
         names = [name for name in os.listdir(args.output_dir) if name.startswith("checkpoint")]

@@ -58,9 +58,15 @@ def remove_state(checkpoint: Path, learner_id: int | None) -> None:
     """Delete a learner's state, and the checkpoint if that was its last one."""
     own = own_state(checkpoint, learner_id)
     (own / STATE_FILE).unlink(missing_ok=True)
-    if own.exists():
-        _rmtree(own)
+    for path in own.iterdir() if own.exists() else ():
+        if path.is_dir() and not path.is_symlink():
+            _rmtree(path)
+        else:
+            path.unlink()
+    # Without any state, the checkpoint would look like one from DDP, which other learners count among their own.
     with _locked(checkpoint.parent):
+        if own.exists():
+            own.rmdir()
         if checkpoint.exists() and not _state_names(checkpoint):
             _rmtree(checkpoint)
 
