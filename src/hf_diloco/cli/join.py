@@ -56,15 +56,6 @@ def join(
             help="Number of processes of this learner.",
         ),
     ] = None,
-    gpus_per_learner: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            min=1,
-            show_default="1 per process, if available",
-            help="GPUs of this learner, with one process on each unless --nproc-per-learner is lower.",
-        ),
-    ] = None,
     module: options.Module = False,
     max_restarts: Annotated[int, options.max_restarts_option(True)] = DEFAULT_MAX_RESTARTS,
     shutdown_seconds: options.ShutdownSeconds = 30.0,
@@ -79,6 +70,15 @@ def join(
         ),
     ] = None,
     epochs: options.Epochs = None,
+    gpus_per_learner: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            show_default="1 per process, if available",
+            help="GPUs of this learner, with one process on each unless --nproc-per-learner is lower.",
+        ),
+    ] = None,
 ) -> None:
     """Add a learner on this machine to a run, and restart it if it fails.
 
