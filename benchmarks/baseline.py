@@ -21,4 +21,5 @@ def environments(against: str | None) -> Iterator[dict[str, dict[str, str]]]:
             archive = subprocess.check_output(["git", "archive", against, "src"], cwd=ROOT)
             subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
             trees = {against: Path(directory), **trees}
-        yield {name: os.environ | {"PYTHONPATH": str(tree / "src")} for name, tree in trees.items()}
+        passive = {"OMP_WAIT_POLICY": "PASSIVE"}  # as `hf-diloco launch` starts a syncer
+        yield {name: passive | os.environ | {"PYTHONPATH": str(tree / "src")} for name, tree in trees.items()}

@@ -21,7 +21,7 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from types import SimpleNamespace
@@ -58,7 +58,7 @@ def main() -> None:
         return
     size = layout_of(options).num_parameters
     print(f"{size / 1e6:.1f} M parameters, {options.learners} learners")
-    for wire_format, results in measure(options).items():
+    for wire_format, results in measure(options):
         copy = statistics.median(seconds["copy"] for seconds in results.values())
         payload = codec.encoded_size(size, wire_format) / size
         # In bytes per parameter, a copy moves 8. A merge reads and writes the value, the published value and momentum.
@@ -77,28 +77,26 @@ def main() -> None:
             )
 
 
-def measure(options: argparse.Namespace) -> dict[str, dict[str, dict[str, float]]]:
-    """Return the median seconds by wire format, commit and action."""
+def measure(options: argparse.Namespace) -> Iterator[tuple[str, dict[str, dict[str, float]]]]:
+    """Yield each wire format with the median seconds by commit and action."""
     with ExitStack() as stack:
         command = [sys.executable, __file__, *sys.argv[1:], "--worker"]
         start = partial(subprocess.Popen, command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         trees = stack.enter_context(environments(options.against))
         workers = {name: stack.enter_context(start(env=environment)) for name, environment in trees.items()}
-        samples = {wire_format: defaultdict(list) for wire_format in options.wire_format}
         for wire_format in options.wire_format:
+            samples = defaultdict(list)
             for _ in range(1 + options.merges):  # the first merge allocates buffers and compiles kernels
                 for name, worker in workers.items():
                     print(wire_format, file=worker.stdin, flush=True)
                     if not (line := worker.stdout.readline()):
                         raise SystemExit(f"The process that measures {name} failed.")
-                    samples[wire_format][name].append(json.loads(line))
-    return {
-        wire_format: {
-            name: {action: statistics.median(row[action] for row in rows[1:]) for action in rows[0]}
-            for name, rows in by_name.items()
-        }
-        for wire_format, by_name in samples.items()
-    }
+                    samples[name].append(json.loads(line))
+            yield wire_format, {name: medians(rows[1:]) for name, rows in samples.items()}
+
+
+def medians(rows: list[dict[str, float]]) -> dict[str, float]:
+    return {action: statistics.median(row[action] for row in rows) for action in rows[0]}
 
 
 def layout_of(options: argparse.Namespace) -> FragmentLayout:
@@ -132,7 +130,9 @@ class Work:
         self.wire_format = wire_format
         self.anchor = new_buffer(self.size).normal_(std=0.02)
         self.live = new_buffer(self.size).normal_(std=1e-3)
-        self.payloads = [codec.encode(self.live.roll(1 + shift), wire_format) for shift in range(options.learners)]
+        self.payloads = [codec.encode(self.live, wire_format)]
+        shifts = (shift * codec.encoded_size(128, wire_format) for shift in range(1, options.learners))
+        self.payloads += [self.payloads[0].roll(shift) for shift in shifts]  # other updates, by whole blocks
         self.live += self.anchor
         self.room = new_buffer(self.size)
         self.state = GlobalState(layout, SyncerConfig(wire_format=wire_format, merge=options.merge))

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from dataclasses import dataclass
 
 import torch
 import xxhash
@@ -40,7 +40,8 @@ INT8_MAX_STEP = 2.0**121 * 129 / 128
 NOT_FINITE = "int8, int4 and int2 cannot carry NaN or infinity; has the training diverged?"
 
 
-class Encoded(NamedTuple):
+@dataclass(frozen=True, eq=False)
+class Encoded:
     """An encoded vector, not yet validated. Calling it decodes it, so it serves as :data:`Slabs`."""
 
     data: Tensor

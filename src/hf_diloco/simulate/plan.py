@@ -42,6 +42,7 @@ _CONNECTION_BYTES = 5 * 10**6  # the RPC process at one end
 _SCRATCH_BYTES = 24 * 10**6  # for encoding and merging
 _NUM_SEND_BUFFERS = 2  # published differences on their way to the learners
 _NUM_UPLOAD_BUFFERS = 4  # fp32 fragments, kept for reuse after the initial upload
+_PROTOCOL_SECONDS_PER_UPDATE = 1.5e-3  # for messages and the tape; calibrated with benchmarks/syncer_rate.py
 _JOURNAL_SECONDS_PER_BYTE = 0.7e-9  # of one core, to write a difference
 _TRANSFER_SECONDS_PER_BYTE = 1.5e-9  # of one core, for TLS and the copies of a payload
 _TAPE_BYTES_PER_MERGE = 350
@@ -218,8 +219,9 @@ class Needs:
         cost = cpu.cost(self.config.wire_format, orthogonalizes=orthogonalizes)
         size = self.layout.num_parameters / self._num_fragments
         journal = self.traffic(1) * _JOURNAL_SECONDS_PER_BYTE / cpu.cores
+        per_update = size * cost.update + _PROTOCOL_SECONDS_PER_UPDATE
         return CpuSeconds(
-            merging=size * (self.num_learners * cost.update + cost.step) + journal,
+            merging=self.num_learners * per_update + size * cost.step + journal,
             transfer=self.traffic(2 * self.num_learners) * _TRANSFER_SECONDS_PER_BYTE / cpu.cores,
             learner=size * cost.learner,
         )
