@@ -2,12 +2,13 @@
 
 import re
 import shlex
+import signal
 import sys
 from pathlib import Path
 
 import pytest
 import torch
-from children import Process
+from children import Process, wait_until
 from host_waits import host_waits
 from trainers import make_model
 from transformers import AutoModelForCausalLM, TrainerCallback
@@ -135,3 +136,29 @@ def test_multi_gpu_advice_works(tmp_path):
     for process in (start("all", *launcher), start("one", CUDA_VISIBLE_DEVICES=devices)):
         assert process.wait() == 0, process.tail()
         assert "the run has finished" in process.log.read_text()
+
+
+@pytest.mark.fast
+@pytest.mark.usefixtures("one_device")
+def test_sigterm_merges_last_step(run):
+    class Preempt(TrainerCallback):
+        def on_optimizer_step(self, args, state, control, **kwargs):
+            if state.global_step == 4:  # the first step of the second epoch
+                signal.raise_signal(signal.SIGTERM)
+
+    run = run(wire_format="fp32")
+    trainer = run.trainer(0, Preempt(), use_cpu=False, max_steps=100)
+    masks = []
+    trainer.model.register_forward_pre_hook(
+        lambda _, __, inputs: masks.append(inputs["attention_mask"]), with_kwargs=True
+    )
+    run.thread.start()
+    with pytest.raises(SystemExit):
+        trainer.train()
+    wait_until(lambda: run.lines("leave"), "the learner to leave")
+    run.end()
+    (account,) = run.directory.read_status()["learners"]
+    assert account["tokens_merged"] == account["tokens_trained"] == sum(int(mask.sum()) for mask in masks)
+    values, _, _ = run.syncer.model()
+    for name, parameter in trainer.model.named_parameters():
+        torch.testing.assert_close(values[name], parameter.cpu(), rtol=0, atol=1e-6)
