@@ -1,15 +1,13 @@
-"""What the callback costs the training thread, as a share of the step, on a real run over real links.
-
-One learner (a Llama of about 27 M parameters on one thread of the CPU, or of 0.4 B on a GPU) trains with a syncer in a
-process of its own, P = H, so that one fragment leaves and one arrives at every step. Everything that the callback does
-in the training thread is timed (its step boundary and the forward hook that counts tokens), and so is each whole step.
-On a GPU, where that is not all there is to it, the same steps are made without the callback first.
+"""Measure the callback's cost in the training thread, as a fraction of the step, in a real run.
 
     python benchmarks/callback_overhead.py [--steps 60] [--wire_format bf16]
 
-Prints mean and 95th percentile of both, the longest time in the callback, and the ratio to the mean step. Exit code 1
-if the ratio is above 2 % for the mean or the 95th percentile. The longest is not judged: whatever else the machine does
-falls into some step. That no step waits for the network is a test (tests/integrations/test_stalled_link.py).
+One learner trains a Llama (27 M parameters on one CPU thread, or 0.4 B on a GPU) with a syncer in another process.
+P = H, so one fragment is sent and one received at every step. The callback's step boundary and token-counting hook are
+timed, and so is each whole step. On a GPU, which also has asynchronous costs, the steps first run without the callback.
+
+Exits with 1 if the mean or the 95th percentile exceeds 2 % of the mean step. The maximum is printed but not checked,
+because it depends on other load. tests/integrations/test_stalled_link.py checks that no step waits for the network.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ WARM_UP_STEPS = 26  # until every fragment has been merged once and all buffers 
 
 
 class Timed(DiLoCoCallback):
-    """The callback, with a stop-watch around everything it does while training."""
+    """A callback that times its own work."""
 
     def __init__(self, plugin: DiLoCoPlugin) -> None:
         super().__init__(plugin)
@@ -61,12 +59,12 @@ class StepClock(TrainerCallback):
         self.times.append(time.perf_counter())
 
     def steps(self) -> list[float]:
-        """Seconds of each, once all buffers exist."""
+        """Return the step times after the warmup."""
         return [later - earlier for earlier, later in itertools.pairwise(self.times)][WARM_UP_STEPS:]
 
 
 def time_hook(callback: Timed) -> None:
-    """Put the stop-watch around the forward hook as well."""
+    """Also time the forward hook."""
     inner = tokens.TokenCounter._before_forward
 
     def before_forward(self: tokens.TokenCounter, *args: Any) -> None:
@@ -92,7 +90,7 @@ def start_syncer(directory: Path, wire_format: str) -> tuple[subprocess.Popen[by
 
 
 def train(num_steps: int, *callbacks: TrainerCallback) -> int:
-    """So many steps of a model made anew; its parameters."""
+    """Train a new model and return its number of parameters."""
     torch.manual_seed(0)
     on_gpu = torch.cuda.is_available()
     width, depth = (1536, 14) if on_gpu else (512, 7)
@@ -114,7 +112,7 @@ def train(num_steps: int, *callbacks: TrainerCallback) -> int:
 
 
 def gpu_memory() -> str:
-    """The most that has been in use since this was last asked."""
+    """Return the peak GPU memory since the previous call."""
     used = torch.cuda.max_memory_allocated()
     torch.cuda.reset_peak_memory_stats()
     return f"{used / 1e9:.2f} GB of GPU memory"

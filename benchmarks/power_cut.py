@@ -69,12 +69,12 @@ def resume_manually(path: Path, training: list[str]) -> None:
 
 def cut(process: psutil.Popen) -> None:
     """Kill all processes, suspending them first so that none notices another's exit."""
-    everybody = [process, *process.children(recursive=True)]
-    for one in everybody:
+    processes = [process, *process.children(recursive=True)]
+    for one in processes:
         one.suspend()
-    for one in everybody:
+    for one in processes:
         one.kill()
-    psutil.wait_procs(everybody)
+    psutil.wait_procs(processes)
 
 
 def report(path: Path, name: str, without_cut: float | None = None) -> float:

@@ -1,10 +1,10 @@
-"""How fast are bytes on their way from courier to gateway: a plain socket, the relay, the relay in TLS?
+"""Measure the throughput of a plain socket, the relay, and the relay with TLS.
 
     python benchmarks/relay_rate.py [--megabytes 512] [--repeats 7]
 
-Each way ends in this process, which sends and receives. Between lie, as in a link through the door, two processes that
-relay: the courier's and the door's. The three take turns. Prints MB/s (best and median), the ratio to the plain socket,
-and what a TLS handshake costs: in full, as each connection of a link makes it, and resumed, as none does.
+This process sends and receives. As in an RPC connection, the data passes through two relays: the client's and the
+listener's. The three variants take turns. Prints MB/s (best and median), the ratio to the plain socket, and the cost of
+a full and of a resumed TLS handshake. Connections always use the full one.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from hf_diloco.links.port.token import make_certificate, read_token, write_token
 _BLOCK_BYTES = 8 << 20
 
 
-def be_courier(port: int, certificate: str) -> None:
-    """Relay from a port, which is printed, to the door's ``port``."""
+def run_client(port: int, certificate: str) -> None:
+    """Print a new port and relay it to the listener's ``port``."""
 
     def dial() -> socket.socket:
         sock = socket.create_connection(("127.0.0.1", port))
@@ -41,8 +41,8 @@ def be_courier(port: int, certificate: str) -> None:
     sys.stdin.read()
 
 
-def be_door(port: int, certificate: str) -> None:
-    """Relay from a port, which is printed, to ``port``."""
+def run_listener(port: int, certificate: str) -> None:
+    """Print a new port and relay it to ``port``."""
     context = tls.server_context(Path(certificate)) if certificate else None
     with socket.create_server(("127.0.0.1", 0)) as listener:
         print(listener.getsockname()[1], flush=True)
@@ -54,9 +54,9 @@ def be_door(port: int, certificate: str) -> None:
 
 @contextlib.contextmanager
 def relays(port: int, certificate: str) -> Iterator[int]:
-    """A courier and a door that relay to ``port``; the courier's port."""
+    """Start both relays in front of ``port``, and yield the client's port."""
     with contextlib.ExitStack() as stack:
-        for role in ("door", "courier"):
+        for role in ("listener", "client"):
             process = subprocess.Popen(
                 [sys.executable, __file__, "--be", role, str(port), certificate],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
@@ -68,7 +68,7 @@ def relays(port: int, certificate: str) -> Iterator[int]:
 
 
 def seconds_for(num_bytes: int, listener: socket.socket, port: int) -> float:
-    """From the first byte sent to ``port`` to the last one that arrives at ``listener``."""
+    """Return the time from sending the first byte to ``port`` until the last arrives at ``listener``."""
     with socket.create_connection(("127.0.0.1", port)) as source:
         source.sendall(b"x")
         sink, _ = listener.accept()
@@ -86,7 +86,7 @@ def seconds_for(num_bytes: int, listener: socket.socket, port: int) -> float:
 
 
 def handshake_seconds(certificate: str, *, resumed: bool) -> float:
-    """Median of a hundred handshakes over loopback, both ends in this process."""
+    """Return the median time of 100 handshakes over loopback, with both ends in this process."""
     server = tls.server_context(Path(certificate))
     server.num_tickets = 1 if resumed else 0
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -115,7 +115,7 @@ def _greet(server: ssl.SSLContext, sock: socket.socket) -> None:
 
 def main() -> None:
     if sys.argv[1:2] == ["--be"]:
-        {"courier": be_courier, "door": be_door}[sys.argv[2]](int(sys.argv[3]), sys.argv[4])
+        {"client": run_client, "listener": run_listener}[sys.argv[2]](int(sys.argv[3]), sys.argv[4])
         return
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--megabytes", type=int, default=512)

@@ -79,15 +79,15 @@ def recovery_seconds(tape: list[Line], at: float, learner_id: int | None) -> flo
 def inject(run: VirtualRun, fault: dict[str, Any], tape: list[Line], at: float) -> None:
     """Apply a real run's fault to the simulated run. Faults that only cause an immediate reconnect are skipped."""
     (kind, victim), lasted, drawn = fault["fault"].split()[0].split(":"), fault["lasted_seconds"], fault["drawn"]
-    everybody = range(NUM_LEARNERS)
+    learner_ids = range(NUM_LEARNERS)
     if kind == "late" or victim == "door" or (kind == "kill" and victim in ("syncer", "syncer+learner", "everything")):
-        for learner_id in everybody:
+        for learner_id in learner_ids:
             run.cut(learner_id, recovery_seconds(tape, at, None))
     if kind == "kill" and victim in ("learner", "rank", "syncer+learner", "everything"):
-        for learner_id in everybody if victim == "everything" else [drawn]:
+        for learner_id in learner_ids if victim == "everything" else [drawn]:
             run.crash(learner_id, recovery_seconds(tape, at, learner_id))
     elif kind == "stop" and victim == "syncer":
-        for learner_id in everybody:
+        for learner_id in learner_ids:
             run.cut(learner_id, lasted)
     elif (kind == "stop" and victim == "learner") or kind in ("cut", "one_way", "late"):
         run.cut(drawn, lasted)

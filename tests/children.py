@@ -58,7 +58,7 @@ server = functools.cache(_Server)
 class Process:
     """One child process with its output in a file.
 
-    ``fds`` are its descriptors from 3 on. ``zygote``: it will have links, at the end of a "courier" or a "gateway".
+    ``fds`` become its descriptors from 3 upwards. With ``rpc_role``, a fork server for that role is started in advance.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Process:
         directory: Path | None = None,
         stdin: int | None = None,
         session: bool = False,
-        zygote: str | None = None,
+        rpc_role: str | None = None,
         fds: Sequence[int] = (),
     ) -> None:
         self.log, self._exit_code = log, None
@@ -80,7 +80,7 @@ class Process:
                 "environment": {**os.environ, **(environment or {})},
                 "directory": str(directory or Path.cwd()),
                 "session": session,
-                "zygote": zygote,
+                "rpc_role": rpc_role,
             }
             stdin = nothing.fileno() if stdin is None else stdin
             self.pid: int = server().ask(request, [stdin, output.fileno(), output.fileno(), *fds])

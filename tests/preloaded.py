@@ -105,7 +105,7 @@ class Fork:
         deadline = time.monotonic() + timeout
         while self.poll() is None:
             if time.monotonic() > deadline:
-                raise subprocess.TimeoutExpired("zygote", timeout)
+                raise subprocess.TimeoutExpired("fork server", timeout)
             time.sleep(0.01)
         return self.poll()
 
@@ -114,8 +114,8 @@ class Fork:
             os.kill(self.pid, signal.SIGKILL)
 
 
-def fork_zygote(role: str) -> None:
-    """Make the process that forks couriers or gateways while there is one thread: it need not import torch either."""
+def start_fork_server(role: str) -> None:
+    """Start the RPC fork server while this process has one thread, so that it need not import torch."""
     from hf_diloco.links.host import helper
 
     ours, theirs = socket.socketpair()
@@ -135,7 +135,7 @@ def fork_zygote(role: str) -> None:
 
 
 def become(
-    command: list[str], environment: dict[str, str], directory: str, session: bool, zygote: str | None, fds: list[int]
+    command: list[str], environment: dict[str, str], directory: str, session: bool, rpc_role: str | None, fds: list[int]
 ) -> None:
     """Run the command as if it had been executed."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -149,8 +149,8 @@ def become(
         for number in (signal.SIGPIPE, signal.SIGXFSZ):  # which Python ignores
             signal.signal(number, signal.SIG_DFL)
         os.execvpe(command[0], command, environment)
-    if zygote:
-        fork_zygote(zygote)
+    if rpc_role:
+        start_fork_server(rpc_role)
     run(command, environment, directory)
 
 

@@ -23,7 +23,7 @@ PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *s
 VARIABLES = {f"HF_DILOCO_{field.name.upper()}" for field in dataclasses.fields(DiLoCoPlugin)}
 RETIRED = (
     "anew|foret[eo]l[ld]|nobody|somebody|everybody|whoever|data sets?|thin lines?|go(?:es)? on|takes? leave|for good|"
-    "called off|told to stop|the screen|same bits|strangers?|storms?|door|couriers?|gateways?|zygote"
+    "called off|told to stop|the screen|same bits|strangers?|storms?|door|couriers?|gateways?|rpc_role"
 )
 
 
@@ -57,7 +57,7 @@ def test_links_resolve():
     assert [(page.name, link) for page, link in links if not (page.parent / link).exists()] == []
 
 
-def test_the_readme_links_every_page():
+def test_readme_links_every_page():
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     assert [page.name for page in PAGES[1:] if f"]({page.relative_to(ROOT)}" not in readme] == []
 
@@ -116,7 +116,7 @@ def test_quoted_messages_exist():
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_retired_words_do_not_return(page):
+def test_pages_avoid_retired_words(page):
     """Code, fault names such as kill:door and terms that are being defined in italics are exempt."""
     prose = re.sub(r"```.*?```|`[^`]*`|\*\w+\*|\w+:\w+", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
     assert re.findall(rf"\b(?:{RETIRED})\b", prose, re.I) == []

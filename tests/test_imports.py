@@ -82,7 +82,7 @@ def test_no_import_cycles():
 @pytest.mark.parametrize(
     "path", [path for path in MODULES if part_of(path) == "core"], ids=lambda path: str(path.relative_to(SOURCE))
 )
-def test_the_core_is_pure(path):
+def test_core_is_pure(path):
     impure = {name for name in imported_names(path) for no in IMPURE if name == no or name.startswith(no + ".")}
     assert not impure
 

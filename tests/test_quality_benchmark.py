@@ -29,7 +29,7 @@ def train(quality, **changes):
     return quality.train(replace(quality.SMALL, settings={"num_fragments": 1}, **changes), 4e-3, 0)
 
 
-def test_the_page_shows_the_recorded_results(quality):
+def test_page_shows_the_recorded_results(quality):
     for name, table in quality.tables(quality.Results(BENCHMARKS / "quality_results.jsonl")).items():
         assert f"<!-- table: {name} -->\n{table}\n" in quality.PAGE.read_text("utf-8")
 
@@ -52,7 +52,7 @@ def test_variants_take_effect_for_one_run(quality):
     assert len(set(losses)) == len(set(variants))
 
 
-def test_the_search_brackets_the_best_rate_and_resumes(quality, monkeypatch, tmp_path):
+def test_learning_rate_search_brackets_and_resumes(quality, monkeypatch, tmp_path):
     calls = []
 
     def parabola(setup, lr, seed):

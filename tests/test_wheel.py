@@ -25,7 +25,7 @@ def python(*words, directory=ROOT, **environment):
     return done.stdout
 
 
-def test_the_command_line_works_from_an_installed_wheel(tmp_path):
+def test_command_line_works_from_an_installed_wheel(tmp_path):
     python("-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path)
     (wheel,) = tmp_path.glob("*.whl")
     site = tmp_path / "site"
@@ -37,5 +37,5 @@ def test_the_command_line_works_from_an_installed_wheel(tmp_path):
     assert "The report is in" in said
 
 
-def test_the_changelog_names_this_version():
+def test_changelog_names_this_version():
     assert f"\n## [{hf_diloco.__version__}]" in (ROOT / "CHANGELOG.md").read_text()

@@ -1,4 +1,4 @@
-"""Training that survives its hardware, for Transformers and Accelerate (Decoupled DiLoCo, arXiv 2604.21428).
+"""Fault-tolerant, low-bandwidth training for Transformers and Accelerate with Decoupled DiLoCo.
 
 Importing this package loads neither torch nor transformers; the names below are loaded when first used.
 """

@@ -36,7 +36,7 @@ def test_arrivals_are_poisson():
     assert sum(pause > mean for pause in pauses) / len(pauses) == pytest.approx(0.368, abs=0.05)  # 1/e
 
 
-def test_stops_and_cuts_last_10_to_30_seconds():
+def test_pauses_and_disconnects_last_10_to_30_seconds():
     lasting = [fault.seconds for fault in long_schedule() if fault.kind in ("stop", "cut", "late", "one_way", "slow")]
     assert 10 <= min(lasting) < 12
     assert 28 < max(lasting) <= 30

@@ -18,8 +18,8 @@ TRAIN = Path(__file__).parent / "launched.py"
 def test_all_fault_kinds(tmp_path: Path) -> None:
     """This seed injects each fault kind once. Every token is accounted for, and no process is left."""
     settings = ("--num-learners", 2, "--num-fragments", 4, "--sync-every", 4, "--link-timeout-seconds", 5)
-    storm = ("--minutes", 1, "--every-seconds", 3, "--seed", 107, "--no-compare")
-    command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", tmp_path / "chaos", *settings, *storm]
+    faults = ("--minutes", 1, "--every-seconds", 3, "--seed", 107, "--no-compare")
+    command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", tmp_path / "chaos", *settings, *faults]
     process = Process([*command, TRAIN, "--slow", "--steps", 1600], tmp_path / "output.txt", directory=tmp_path)
     assert process.wait(1700) == 0, process.tail(20_000)
     output = process.tail()
@@ -35,8 +35,8 @@ def test_sharded_run_survives_kills(tmp_path: Path) -> None:
     """With this seed, each fault has a target even if the previous one has not restarted yet."""
     kinds = ["kill:shard", "kill:syncer", "kill:everything"]
     settings = ("--num-learners", 2, "--syncer-shards", 2, "--num-fragments", 4, "--checkpoint-every-seconds", 3)
-    storm = ("--kinds", ",".join(kinds), "--minutes", 0.4, "--every-seconds", 6, "--seed", 131, "--no-compare")
-    command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", tmp_path / "chaos", *settings, *storm]
+    faults = ("--kinds", ",".join(kinds), "--minutes", 0.4, "--every-seconds", 6, "--seed", 131, "--no-compare")
+    command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", tmp_path / "chaos", *settings, *faults]
     process = Process([*command, TRAIN, "--slow", "--steps", 600], tmp_path / "output.txt", directory=tmp_path)
     assert process.wait() == 0, process.tail(20_000)
     report = json.loads((tmp_path / "chaos" / "report.json").read_text())

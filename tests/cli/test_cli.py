@@ -178,7 +178,7 @@ def test_failed_restart_keeps_the_port(hf_diloco, untouched_process, tmp_path, m
     assert directory.read_address() == address
 
 
-def test_an_unwritable_run_directory_exits_with_1(hf_diloco):
+def test_unwritable_run_directory_exits_with_1(hf_diloco):
     code, _, err = hf_diloco("syncer", "--listen", "127.0.0.1:0", "--run-dir", "/proc/a")
     assert code == 1
     assert "cannot be written" in err

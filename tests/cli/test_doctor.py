@@ -91,9 +91,7 @@ def test_wrong_token_is_reported(hf_diloco, address, monkeypatch):
         ("secret\r\n".encode("utf-16"), 0o600, "ok      token"),
     ],
 )
-def test_a_copied_token_works_or_its_problem_is_named(
-    hf_diloco, address, tmp_path, monkeypatch, content, mode, expected
-):
+def test_copied_token_is_accepted_or_diagnosed(hf_diloco, address, tmp_path, monkeypatch, content, mode, expected):
     (tmp_path / "copy").write_bytes(content)
     (tmp_path / "copy").chmod(mode)
     monkeypatch.delenv("HF_DILOCO_TOKEN")
@@ -101,7 +99,7 @@ def test_a_copied_token_works_or_its_problem_is_named(
     assert re.search(expected, hf_diloco("doctor", address)[1])
 
 
-def test_a_failed_transfer_is_reported(hf_diloco, check_transfer):
+def test_failed_transfer_is_reported(hf_diloco, check_transfer):
     check_transfer.side_effect = OSError("no shared memory")
     code, out, _ = hf_diloco("doctor")
     assert code == 1

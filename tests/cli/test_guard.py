@@ -56,4 +56,4 @@ def test_nohup_is_respected(tmp_path):
         assert process.stdout.readline() == "ready\n"
         process.send_signal(signal.SIGHUP)
         (tmp_path / "end").touch()
-        assert process.wait(60) == 0, "it was not told to stop"
+        assert process.wait(60) == 0, "no stop was requested"

@@ -78,7 +78,7 @@ def test_ids_are_distinct_and_survive_restarts(start, tmp_path):
 
 @pytest.mark.distributed
 @pytest.mark.long
-def test_the_printed_command_trains_an_unedited_script(start, tmp_path):
+def test_printed_command_trains_an_unedited_script(start, tmp_path):
     syncer, join = start_syncer(start)
     learner = start(*join, TRAIN.with_name("unedited.py"), 8)
     assert learner.wait() == 0, learner.tail()
@@ -88,7 +88,7 @@ def test_the_printed_command_trains_an_unedited_script(start, tmp_path):
 
 
 @pytest.mark.distributed
-def test_an_unreachable_syncer_is_reported(hf_diloco, tmp_path, monkeypatch):
+def test_unreachable_syncer_is_reported(hf_diloco, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HF_DILOCO_TOKEN", "secret")
     monkeypatch.setenv("HF_DILOCO_JOIN_TIMEOUT_SECONDS", "0")

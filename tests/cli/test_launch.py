@@ -285,7 +285,7 @@ def test_single_and_multi_process_learners(launch, tmp_path):
     run.trainer(1, rank=1).kill()
     (again,) = wait_until(lambda: set(run.joins(1)) - set(before), "learner 1 to be back")
     wait_until(lambda: any(again in update_id for update_id in run.merged()), "it to be merged")
-    assert len(set(run.joins(0))) == 1, "learner 0 goes on as if nothing had happened"
+    assert len(set(run.joins(0))) == 1, "learner 0 is unaffected"
     assert len(run.trainers()) == 3
     run.signal(signal.SIGTERM)
     assert run.wait() == 1, run.text()

@@ -23,7 +23,7 @@ def model(tmp_path):
     return tmp_path
 
 
-def test_a_model_is_planned_without_its_weights(hf_diloco, model):
+def test_model_is_planned_without_its_weights(hf_diloco, model):
     code, out, error = hf_diloco("plan", model, "--learners", 3)
     assert (code, error) == (0, "")
     assert "146,240 trained parameters, 3 learners" in out
@@ -64,7 +64,7 @@ def test_cpu_is_measured_by_default(hf_diloco):
     assert float(re.search(r"1 needed, ([\d.]+) possible", out)[1]) > 0
 
 
-def test_a_short_run_shows_its_early_merges(hf_diloco):
+def test_short_run_shows_its_early_merges(hf_diloco):
     assert "first 60 steps" in hf_diloco("plan", "1M", "--total-steps", 60)[1]
     assert "first 60 steps" not in hf_diloco("plan", "1M", "--total-steps", 60, "--sync-every", 24)[1]
 
@@ -73,7 +73,7 @@ def test_a_short_run_shows_its_early_merges(hf_diloco):
     ("changes", "expected"),
     [({}, "every 40 steps in int2"), ({"sync_every": 77, "wire_format": "int8"}, "every 77 steps in int8")],
 )
-def test_a_preset_is_kept(hf_diloco, monkeypatch, changes, expected):
+def test_preset_is_kept(hf_diloco, monkeypatch, changes, expected):
     preset = PRESETS["low-bandwidth"] | changes
     monkeypatch.setitem(PRESETS, "low-bandwidth", preset)
     out = hf_diloco("plan", "1M", "--preset", "low-bandwidth", "--bandwidth-mbps", 50)[1]
@@ -84,7 +84,7 @@ def test_a_preset_is_kept(hf_diloco, monkeypatch, changes, expected):
 @pytest.mark.parametrize(
     "config", [{"model_type": "llama", "hidden_size": 1000}, {**LLAMA, "vocab_size": -1}, {"model_type": "vit"}, [1]]
 )
-def test_an_unusable_config_is_a_usage_error(hf_diloco, model, config):
+def test_unusable_config_is_a_usage_error(hf_diloco, model, config):
     (model / "config.json").write_text(json.dumps(config))
     code, _, error = hf_diloco("plan", model)
     assert code == 2
@@ -110,7 +110,7 @@ def test_usage_errors(hf_diloco, monkeypatch, words, said):
 
 
 @pytest.mark.parametrize(("column", "size"), [(2, "7B"), (3, "70B")])
-def test_the_documented_layouts_are_current(hf_diloco, column, size):
+def test_documented_layouts_are_current(hf_diloco, column, size):
     page = (Path(__file__).parents[2] / "docs" / "plan.md").read_text(encoding="utf-8")
     out = hf_diloco(*re.search(rf"hf-diloco (plan {size} .*)", page)[1].split())[1]
     rows = re.search(r"--:\|\n(.+?)\n\n", page, re.DOTALL)[1].splitlines()

@@ -65,7 +65,7 @@ def test_stopped_run(hf_diloco, run):
     assert "there is no syncer to join" in hf_diloco("status", run.path, "--join")[2]
 
 
-def test_watching_ends_with_the_run(run, capsys, monkeypatch):
+def test_watch_exits_when_the_run_ends(run, capsys, monkeypatch):
     run.status.unlink()
     seen = statuses(str(run.path), watch=True, every_seconds=0.001)
     with monkeypatch.context() as patch:  # the syncer appears after the first poll

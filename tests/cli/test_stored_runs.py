@@ -79,7 +79,7 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
 
 
 @pytest.mark.fast
-def test_a_failed_upgrade_changes_nothing_and_can_be_repeated(tmp_path, monkeypatch):
+def test_failed_upgrade_changes_nothing_and_can_be_repeated(tmp_path, monkeypatch):
     run = RunDirectory(unpack("2546aff", "interrupted", tmp_path))
     original = contents(run.path)
 
@@ -110,7 +110,7 @@ def test_token_totals_of_a_restarted_learner_are_preserved(tmp_path):
     ("content", "message"),
     [('{"format": 99, "written_by": "9.0.0"}', "has format 99, written by hf-diloco 9.0.0"), ("[", "cannot be read")],
 )
-def test_an_unknown_format_is_rejected_by_every_command(hf_diloco, tmp_path, content, message):
+def test_unknown_format_is_rejected_by_every_command(hf_diloco, tmp_path, content, message):
     run = unpack("2546aff", "interrupted", tmp_path)
     (run / "format.json").write_text(content)
     original = contents(run)

@@ -9,7 +9,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.local_fragment import Arrival, Cut, Settled, Shipped
+from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Kind, Operation, Progress
 
@@ -120,7 +120,7 @@ class Learner:
         self._perform(self.progress.decoded(arrival, value, correction))
         self.poll()
 
-    def _encode(self, cut: Cut) -> None:
+    def _encode(self, cut: PendingUpdate) -> None:
         payload = plus(cut.anchor, cut.live, -1)
         assert payload.keys() <= {self.incarnation, BROKEN}
         assert self.speed.lag or payload.get(self.incarnation, 0) == -cut.update.steps
@@ -137,11 +137,11 @@ class Learner:
         match action:
             case Arrival():
                 self.in_background(lambda: lambda: self._compare(action))
-            case Shipped():
+            case SentUpdate():
                 self.send(action.update, action.payload or {})
-            case Cut():
+            case PendingUpdate():
                 self.in_background(lambda: lambda: self._encode(action))
-            case Settled(fragment_index=index, version=version):
+            case AppliedVersion(fragment_index=index, version=version):
                 self.overwritten[index] += action.overwritten_steps
                 accounted = self.live(index).get(self.incarnation, 0) + self.overwritten[index]
                 assert self.speed.lag or accounted == self.steps or (self.started_over and accounted > self.steps)
@@ -203,7 +203,7 @@ class Learner:
             progress.begin(self.world.now)
             self.schedule_step()
         elif self.activity == "finish" and not progress.released:
-            for report in progress.last_words():
+            for report in progress.final_messages():
                 self.send(report, {})
         elif self.activity == "finish" and progress.has_final_values and self._is_idle:
             self.activity, self.released = "nothing", True
@@ -212,7 +212,7 @@ class Learner:
             self.activity, self.alive = "nothing", False
             self.send(ms.Goodbye(reason="enough"), {})
         elif self.activity == "leave":
-            for message in progress.last_words("enough"):
+            for message in progress.final_messages("enough"):
                 self.send(message)
         return self.activity in ("train", "nothing")
 
@@ -243,7 +243,7 @@ class Learner:
                 self.started_over = True
                 for own in progress.fragments:
                     self._write(own.index, own.anchor)
-        progress.clock.keep_up(operation.outer_step)
+        progress.clock.advance_to(operation.outer_step)
         ours = (self.incarnation, BROKEN)
         for settled in operation.settled:  # the model must hold exactly the published steps of other learners
             live = self.live(settled.fragment_index)

@@ -113,7 +113,7 @@ def test_int4_takes_the_nearest_level(values):
         (0.74, 0.5), (0.76, 1.0), (0.0, 0.0),
     ],
 )  # fmt: skip
-def test_int4_borders_between_levels(value, expected):
+def test_int4_level_boundaries(value, expected):
     assert roundtrip(torch.tensor([1.0, value, -value]), "int4").tolist() == [1.0, expected, -expected]
 
 
@@ -147,7 +147,7 @@ def test_int2_error_is_shorter_than_the_block(power):
     assert ((roundtrip(blocks, "int2") - blocks).norm(dim=1) < 0.7 * blocks.norm(dim=1)).all()
 
 
-def test_the_largest_values_stay_finite():
+def test_largest_values_stay_finite():
     for value in (FP32_MAX, -FP32_MAX):
         for wire_format, tolerance in (("fp32", 0), ("bf16", 2**-8), ("int8", 1e-4), ("int4", 2**-8)):
             assert roundtrip(torch.tensor([value]), wire_format).item() == pytest.approx(value, rel=tolerance)

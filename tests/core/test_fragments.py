@@ -134,7 +134,7 @@ def test_every_value_is_in_exactly_one_slice(shapes, data):
     st.dictionaries(st.text("abc", min_size=1, max_size=3), st.tuples(st.integers(1, 400), st.integers(1, 9))),
     st.data(),
 )
-def test_balanced_whenever_rows_are_short(shapes, data):
+def test_fragments_are_balanced_if_rows_are_short(shapes, data):
     total, row = sum(map(math.prod, shapes.values())), max((columns for _, columns in shapes.values()), default=1)
     if total < 10 * row:
         return
@@ -144,7 +144,7 @@ def test_balanced_whenever_rows_are_short(shapes, data):
 
 @settings(deadline=None)
 @given(SHAPES, st.randoms(use_true_random=False), st.data())
-def test_the_order_of_the_tensors_does_not_matter(shapes, rng, data):
+def test_order_of_the_tensors_does_not_matter(shapes, rng, data):
     num_fragments = data.draw(st.integers(1, most_fragments(shapes)))
     shuffled = list(shapes.items())
     rng.shuffle(shuffled)

@@ -93,7 +93,7 @@ def test_tiny_and_huge_updates(factor):
     )
 
 
-def test_the_norm_of_a_large_tensor_is_exact():
+def test_norm_of_a_large_tensor_is_exact():
     # In fp32, adding the squares of 1e-4 to that of 1 one by one would lose them all.
     update = torch.full((3_000_000,), 1e-4)
     update[0] = 1.0
@@ -217,7 +217,7 @@ def test_arrival_order_affects_only_rounding(seed, weights, rng):
 
 
 @pytest.mark.parametrize("slab", [1, 7, 12, 66])
-def test_slabs_may_end_within_a_row(slab):
+def test_slab_boundary_inside_a_row(slab):
     flat, accumulator = updates(0, 3, (FRAGMENT.num_parameters,)), MergeAccumulator(FRAGMENT, "rda")
     for update, weight in zip(flat, [1.0, 2.0, 3.0], strict=True):
         accumulator.add(partial(torch.split, update, slab), weight)
@@ -242,7 +242,7 @@ def test_accumulator_counts_weighted_updates():
     assert torch.equal(accumulator.result(), flat[0])
 
 
-def test_updates_are_neither_kept_nor_changed():
+def test_accumulator_does_not_retain_or_modify_updates():
     update = updates(0, 1, (FRAGMENT.num_parameters,))[0]
     before = update.clone()
     accumulator = MergeAccumulator(FRAGMENT, "rda")

@@ -40,7 +40,7 @@ def test_blocks_become_scaled_polar_factors(shape, scale):
 
 
 @pytest.mark.parametrize("shape", [(8, 4, 3, 3), (8, 20, 3)])
-def test_a_convolution_has_one_row_per_output_channel(shape):
+def test_convolution_has_one_row_per_output_channel(shape):
     kernel = random(*shape)
     assert torch.allclose(orthogonalized(kernel).flatten(1), by_svd(kernel.flatten(1)), atol=1e-4)
 
@@ -99,7 +99,7 @@ def test_result_is_independent_of_thread_count():
         ({"merge": "orthogonal"}, 2, "classifier", True),
     ],
 )
-def test_which_outer_steps_are_orthogonalized(settings, num_learners, head, is_orthogonal):
+def test_merge_rule_selects_orthogonalization(settings, num_learners, head, is_orthogonal):
     update, value = random(8, 20), torch.zeros(160)
     layout = FragmentLayout.build({"a.weight": update.shape, f"{head}.weight": update.shape}, 2)
     optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, SyncerConfig(**settings))

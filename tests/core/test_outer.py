@@ -112,7 +112,7 @@ def test_empty_state_resets_momentum():
     assert values["a"].item() == -1.5
 
 
-def test_a_loaded_state_is_a_copy():
+def test_loaded_state_is_a_copy():
     outer = OuterOptimizer({"a": torch.zeros(1)}, 1.0, 0.5)
     state = {"a": torch.ones(1)}
     outer.load_state_dict(state)

@@ -57,7 +57,7 @@ def test_outer_step_length(given, num_learners, length):
 
 
 @pytest.mark.parametrize("boost", [-0.1, float("inf"), float("nan")])
-def test_an_invalid_boost_is_rejected(boost):
+def test_invalid_boost_is_rejected(boost):
     with pytest.raises(ConfigError, match=r"outer_boost=.* is out of range"):
         SyncerConfig(outer_boost=boost)
 
@@ -78,7 +78,7 @@ def test_explicit_default_overrides_the_preset():
     assert (config.sync_every, config.wire_format) == (40, "bf16")
 
 
-def test_an_unknown_preset_is_rejected():
+def test_unknown_preset_is_rejected():
     with pytest.raises(ConfigError, match="preset='fast' is unknown; it must be one of low-bandwidth, paper"):
         SyncerConfig(preset="fast")
 

@@ -62,7 +62,7 @@ def test_only_permanent_departure_lowers_the_quorum():
     assert syncer.lose(2, for_good=True).got(MergeRound)
 
 
-def test_the_quorum_counts_an_answer_whose_sender_has_left():
+def test_answer_of_departed_learner_counts_for_the_quorum():
     syncer, round = at_first_round(3, min_quorum=2)
     syncer.answer(0, round).lose(0).answer(1, round)
     assert syncer.rounds.open_rounds[0].quorum_at == 0.0
@@ -135,7 +135,7 @@ def test_round_with_too_few_updates_is_discarded():
     assert syncer.got(ms.RoundClosed) == [Send((0, 1), ms.RoundClosed(round=round, fragment_index=0))]
 
 
-def test_a_round_without_weight_is_discarded():
+def test_round_without_weight_is_discarded():
     syncer, round = at_first_round(2)
     before = list(syncer.rounds.current)
     syncer.answer(0, round, steps=0).answer(1, round, steps=0)
@@ -195,7 +195,7 @@ def test_request_is_repeated_after_an_unnoticed_disconnect():
     assert asked(syncer.join(1, held=tuple(syncer.rounds.current))) == [(0, (1,))]
 
 
-def test_a_new_incarnation_replaces_the_old_one():
+def test_new_incarnation_replaces_the_old_one():
     syncer, round = at_first_round(2)
     syncer.join(1, incarnation="b", g=4)
     assert not asked(syncer)  # it holds nothing
@@ -227,7 +227,7 @@ def test_learner_is_not_counted_before_its_first_step():
     assert asked(syncer.step(2, 5)) == [(0, (2,))]  # its first step: asked while the round is open
 
 
-def test_an_idle_learner_is_neither_waited_for_nor_counted():
+def test_idle_learner_is_neither_waited_for_nor_counted():
     syncer, round = at_first_round(2)
     syncer.now = 29.0
     syncer.step(0, 5).answer(0, round)

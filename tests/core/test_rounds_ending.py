@@ -66,7 +66,7 @@ def test_straggler_is_stopped_after_finish_wait():
     assert syncer.step(1, 10, finished=True).rounds.phase == "draining"
 
 
-def test_a_finished_learner_is_never_idle():
+def test_finished_learner_is_never_idle():
     syncer = Syncer(2, finish_wait_seconds=500)
     syncer.step(0, 20, finished=True)
     for g in range(2, 20):

@@ -261,6 +261,6 @@ def check_conservation(world: World, hit: set[int]) -> None:
 
 @settings(relaxed, max_examples=25)
 @given(worlds())
-def test_a_run_without_faults_merges_everything(world):
+def test_run_without_faults_merges_everything(world):
     world.run(400)
     check_conservation(world, hit=set())

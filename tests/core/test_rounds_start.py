@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 # Starting
 
 
-def test_the_first_learner_is_asked_for_the_values():
+def test_first_learner_is_asked_for_the_values():
     syncer = Syncer().join(3)
     assert syncer.recipients(ms.SendValues) == [3]
     assert not syncer.got(ms.Publication)

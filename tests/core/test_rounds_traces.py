@@ -83,7 +83,7 @@ def test_one_distant_learner(slow_trip):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_two_processes_on_two_busy_cores(seed):
+def test_learners_with_jittery_steps_are_merged_together(seed):
     speed = Speed(step_seconds=0.01, jitter=2.0, up_seconds=0.002, down_seconds=0.002, link_jitter=4.0)
     world = make_world([speed] * 2, total_steps=500, seed=seed, num_fragments=6)
     world.run(60)
@@ -164,7 +164,7 @@ def test_full_quorum_pauses_merges_while_a_learner_is_stopped():
 
 def test_outer_step_jumps_by_five():
     def jump(clock):
-        clock.keep_up(clock.global_step + 5)
+        clock.advance_to(clock.global_step + 5)
 
     world = make_world([Speed()] * 2, total_steps=150, sync_every=24)
     world.at(60.2, lambda: jump(world.learners[0].progress.clock))
@@ -176,7 +176,7 @@ def test_outer_step_jumps_by_five():
     assert {merge.action.version.outer_step for merge in world.merges} >= set(range(24, 150))
 
 
-def test_a_learner_late_twice_in_a_row_loses_nothing():
+def test_repeatedly_late_learner_loses_nothing():
     near, far = Speed(jitter=1.05), Speed(jitter=1.05, up_seconds=5.0)
     world = make_world([near] * 2, total_steps=120, num_fragments=2, sync_every=12, max_grace_seconds=2)
     world.at(34.0, lambda: setattr(world.learners[1], "speed", far))

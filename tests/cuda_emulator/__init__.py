@@ -5,7 +5,7 @@
 
 runs Python with two emulated devices, which child processes inherit. Tensors really have the device ``cuda``, but their
 memory is host memory and operators run on the CPU. As on a GPU, mixing devices and calling ``.numpy()`` raise,
-``CUDA_VISIBLE_DEVICES`` and ``torch.cuda.set_sync_debug_mode`` work, and pinned memory is cached for good.
+``CUDA_VISIBLE_DEVICES`` and ``torch.cuda.set_sync_debug_mode`` work, and pinned memory is cached indefinitely.
 
 The device is as late as CUDA allows: the target of a non-blocking download holds NaN until the host has waited for it.
 Races that a GPU would only sometimes expose are always reported (see ``faults.py``).

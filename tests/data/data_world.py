@@ -16,7 +16,7 @@ from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.data_ledger import DataState
 from hf_diloco.core.data_records import DataSpec
 from hf_diloco.core.ending import SaveFinal
-from hf_diloco.core.local_fragment import Arrival, Cut, Settled, Shipped
+from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.open_rounds import MergeRound
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Kind, Progress
@@ -263,12 +263,12 @@ class Learner:
     def perform(self, action):
         if isinstance(action, Arrival):
             self.perform(self.progress.decoded(action, "value", "correction"))
-        elif isinstance(action, Cut):
+        elif isinstance(action, PendingUpdate):
             self.perform(self.progress.encoded(action, "payload"))
-        elif isinstance(action, Settled):
+        elif isinstance(action, AppliedVersion):
             self.send(ms.Applied(fragment_index=action.fragment_index, version=action.version, digest=""))
         else:
-            self.send(action.update if isinstance(action, Shipped) else action)
+            self.send(action.update if isinstance(action, SentUpdate) else action)
 
     def boundary(self, batch=None):
         progress = self.progress
@@ -285,7 +285,7 @@ class Learner:
         for operation in operations:
             if operation.kind is Kind.WELCOME:
                 progress.clock.total_steps = progress.welcome.total_steps
-            progress.clock.keep_up(operation.outer_step)
+            progress.clock.advance_to(operation.outer_step)
         for action in progress.settle(steps, steps, [(operation, "live") for operation in operations]):
             self.perform(action)
         if self.cursor is None and progress.has_begun:
@@ -305,7 +305,7 @@ class Learner:
     def next_batch(self):
         progress, queue = self.progress, self.reader.queue
         if self.cursor.is_complete or progress.stopped or progress.clock.global_step >= progress.clock.total_steps:
-            for message in progress.last_words():
+            for message in progress.final_messages():
                 self.send(message)
             return None
         allotment = self.cursor.allot(self.spec.step_size - len(queue), is_linked=progress.linked)

@@ -167,7 +167,7 @@ def test_discarded_steps_are_trained_again():
 
 
 @ORDERS
-def test_a_run_by_steps_covers_an_epoch_before_it_repeats(order):
+def test_step_based_run_covers_each_epoch_before_repeating(order):
     world = make_world(order, total_steps=100)
     world.after(3, world.kill, 1)
     world.run()
@@ -215,7 +215,7 @@ SPANS = st.tuples(st.integers(0, 20), st.integers(0, 20))
 
 
 @given(st.lists(st.tuples(st.booleans(), SPANS)), SPANS)
-def test_a_span_set_behaves_like_a_set(changes, query):
+def test_span_set_behaves_like_a_set(changes, query):
     spans, expected = SpanSet(), set()
     for adds, span in changes:
         (spans.add if adds else spans.remove)([span])
@@ -226,7 +226,7 @@ def test_a_span_set_behaves_like_a_set(changes, query):
 
 
 @pytest.mark.parametrize("size", [1000, 1024, 1025])
-def test_the_computed_permutation_is_complete_and_mixes_sorted_data(size):
+def test_computed_permutation_is_complete_and_mixes_sorted_data(size):
     first, second = ([permute(index, size=size, seed=seed) for index in range(size)] for seed in (0, 1))
     assert sorted(first) == sorted(second) == list(range(size))
     assert first != second

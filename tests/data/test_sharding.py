@@ -165,7 +165,7 @@ def test_shards_of_any_pipeline_are_disjoint_and_complete(data, num_learners):
     assert values(whole) == expected
 
 
-def test_held_out_examples_reach_no_rank_or_worker():
+def test_held_out_examples_are_never_read():
     stream = stream_of([range(start, start + 10) for start in range(0, 40, 10)])
     read = []
     for learner_id in range(2):
@@ -190,7 +190,7 @@ def test_shards_are_representative_of_sorted_and_periodic_data(file_starts, num_
         assert Counter(x % 4 for x in shard) == pytest.approx(expected, rel=0.15)
 
 
-def test_a_stream_keeps_its_features_format_workers_and_reshuffling():
+def test_stream_keeps_its_features_format_workers_and_reshuffling():
     whole = make("8 files").shuffle(seed=0).with_format("torch")
     shard = pickle.loads(pickle.dumps(shard_dataset(whole, num_shards=2, shard=0)))
     assert (shard.features, shard.num_shards) == (whole.features, whole.num_shards)
@@ -200,14 +200,14 @@ def test_a_stream_keeps_its_features_format_workers_and_reshuffling():
     assert values(shard) != first
 
 
-def test_an_earlier_map_runs_only_on_the_examples_of_the_shard():
+def test_upstream_map_runs_only_on_the_shard():
     mapped = []
     whole = make("3 files").skip(2).map(lambda row: mapped.append(row["x"]) or row)
     assert values(shard_dataset(whole, num_shards=3, shard=1)) == mapped
 
 
 @pytest.mark.parametrize("num_read", [0, 2, 7])
-def test_a_stream_resumes_from_its_state_dict(num_read):
+def test_stream_resumes_from_its_state_dict(num_read):
     for whole in (make("3 files"), make("3 files").skip(1), stream_of([range(9), range(9, SIZE)])):
         first, second = (shard_dataset(whole, num_shards=2, shard=1) for _ in range(2))
         read = values(islice(first, num_read))
@@ -215,12 +215,12 @@ def test_a_stream_resumes_from_its_state_dict(num_read):
         assert read + values(second) == values(first)
 
 
-def test_an_endless_stream_is_read_lazily():
+def test_endless_stream_is_read_lazily():
     shards = [shard_dataset(stream_of([range(2**62)]), num_shards=2, shard=one) for one in range(2)]
     assert sorted(chain(*(values(shard.take(5)) for shard in shards))) == list(range(10))
 
 
-def test_by_files_gives_whole_files_or_an_error():
+def test_by_files_assigns_whole_files_or_raises():
     whole = stream_of([range(start, start + 10) for start in range(0, 60, 10)])
     shards = [values(shard_dataset(whole, num_shards=3, shard=one, by_files=True)) for one in range(3)]
     assert sorted(chain(*shards)) == list(range(60))
@@ -231,7 +231,7 @@ def test_by_files_gives_whole_files_or_an_error():
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_explicit_shard_needs_no_syncer_and_overrides_the_learner_id(kind):
+def test_explicit_shard_needs_no_syncer_and_overrides_the_learner_id(kind):
     expected = values(shard_dataset(make(kind), plugin=plugin(2, 3)))
     assert values(shard_dataset(make(kind), num_shards=3, shard=2)) == expected
     assert values(shard_dataset(make(kind), shard=2, plugin=plugin(0, 3))) == expected

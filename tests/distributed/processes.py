@@ -35,7 +35,7 @@ class Run:
 
     def start_syncer(self, *flags: str) -> None:
         """Start the syncer, or restart it after it has exited."""
-        self.syncer = Process([*self._syncer_command, *flags], self.path / "syncer.log", zygote="gateway")
+        self.syncer = Process([*self._syncer_command, *flags], self.path / "syncer.log", rpc_role="gateway")
         self._all.append(self.syncer)
 
     def status(self) -> dict[str, Any]:
@@ -114,6 +114,6 @@ def start_script(
     path.mkdir(parents=True, exist_ok=True)
     flags = [text for key, value in options.items() for text in (f"--{key}", str(value))]
     command = [*(launcher or [sys.executable]), str(script), "--output_dir", str(path / "out")]
-    zygote = None if launcher else "courier"
+    rpc_role = None if launcher else "courier"
     command += ["--result", str(path / f"{name}.json"), *flags]
-    return Process(command, path / f"{name}.log", environment, zygote=zygote)
+    return Process(command, path / f"{name}.log", environment, rpc_role=rpc_role)

@@ -56,7 +56,7 @@ class Preempted:
         for process in (psutil.Process(self.process.pid), *psutil.Process(self.process.pid).children(recursive=True)):
             if process.cmdline()[1:2] in ([str(SCRIPT)], ["-u"]) and "launch" not in process.cmdline():
                 return process
-        raise AssertionError(f"nobody trains:\n{self.process.tail()}")
+        raise AssertionError(f"no learner is training:\n{self.process.tail()}")
 
     def check_end(self, since: float) -> None:
         """Check that the learner left, saved its current step, skipped the rest of the script and leaked nothing."""

@@ -27,7 +27,7 @@ def test_every_token_is_accounted_for(start_run, tmp_path, request):
         environment = run.learner_environment(0)
         words = ["shard", environment["HF_DILOCO_SYNCER"], "--index", 1, "--shard-dir", tmp_path / "shard"]
         token = {"HF_DILOCO_TOKEN_FILE": environment["HF_DILOCO_TOKEN_FILE"]}
-        process = Process([sys.executable, *SYNCER, *words], tmp_path / "shard.log", token, zygote="courier")
+        process = Process([sys.executable, *SYNCER, *words], tmp_path / "shard.log", token, rpc_role="courier")
         request.addfinalizer(process.kill)
         return process
 

@@ -108,7 +108,7 @@ def check_chain(tape: Tape, applied: set[tuple[int, Version]]) -> None:
     assert not lost, f"merges that a learner had applied are void: {lost}"
 
 
-def test_five_kills(start_run: Any) -> None:
+def test_run_survives_five_syncer_kills(start_run: Any) -> None:
     """tests/whole covers many more kills with in-process syncers."""
     run = start_run(expected_learners=2, **SETTINGS)
     for learner_id in (0, 1):

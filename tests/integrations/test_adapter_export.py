@@ -149,7 +149,7 @@ def test_inactive_adapter_is_not_exported(base):
     assert not [name for name in ModelParameters(model).adapter_names.values() if "reference" in name]
 
 
-def test_a_missing_tensor_is_an_error(base, tmp_path):
+def test_missing_tensor_is_an_error(base, tmp_path):
     values, constants, files = export_inputs(adapted(base, KINDS["lora"]))
     name = sorted(values)[0]
     del values[name]

@@ -85,7 +85,7 @@ def coverage(run):
         (stream, {"max_steps": 25, "dataloader_drop_last": True}),
     ],
 )
-def test_a_run_of_one_learner_equals_plain_training(run, make, arguments):
+def test_run_of_one_learner_equals_plain_training(run, make, arguments):
     run = run(wire_format="fp32")
     plain = learner(run, None, make(42), **arguments)
     plain.train()
@@ -141,7 +141,7 @@ def test_learners_share_an_endless_stream(run):
     assert coverage(run) == [(reads(*trainers).total(), 0, None)]
 
 
-def test_a_new_run_continues_the_epoch_of_a_checkpoint(run):
+def test_new_run_continues_the_epoch_of_a_checkpoint(run):
     run = run()
     plain = learner(run, None, table(42), save_strategy="steps", save_steps=14)
     plain.train()
@@ -168,7 +168,7 @@ def test_distribution_off_and_loss_without_logging(run, monkeypatch):
     assert run.syncer.status()["learners"][0]["loss"] == trainer.state.log_history[-1]["train_loss"]
 
 
-def test_an_empty_stream_is_an_error_before_joining(run):
+def test_empty_stream_is_an_error_before_joining(run):
     with pytest.raises(ConfigError, match="stream is empty"):
         learner(run(), 0, stream(6).filter(lambda row: False), max_steps=2).train()
 
@@ -244,7 +244,7 @@ class Loop:
 @pytest.mark.parametrize(
     ("make", "length"), [(table, {"num_epochs": 3}), (table, {"total_steps": 9}), (stream, {"total_steps": 9})]
 )
-def test_an_epoch_loop_trains_all_its_epochs(run, make, length):
+def test_epoch_loop_trains_all_its_epochs(run, make, length):
     run = run()
     loop = Loop(run, 0, make(18), accumulation=2, **length)
     run.train(loop)
@@ -256,7 +256,7 @@ def test_an_epoch_loop_trains_all_its_epochs(run, make, length):
 
 @pytest.mark.parametrize("by_hand", [False, True])
 @pytest.mark.parametrize("is_sharded", [False, True])
-def test_a_loop_that_skips_batches_on_resume_loses_no_data(run, tmp_path, monkeypatch, by_hand, is_sharded):
+def test_loop_that_skips_batches_on_resume_loses_no_data(run, tmp_path, monkeypatch, by_hand, is_sharded):
     monkeypatch.setattr("hf_diloco.integrations.accelerate.num_shards_of", lambda plugin: 1 if is_sharded else None)
     read = []
 
@@ -309,7 +309,7 @@ def test_fingerprint_depends_only_on_content(tmp_path):
     assert torch.equal(state, torch.get_rng_state())
 
 
-def test_a_stream_that_can_be_read_once_is_left_untouched():
+def test_one_shot_stream_is_not_consumed():
     class Once(IterableDataset):
         def __init__(self):
             self.rows = iter(range(5))

@@ -59,7 +59,7 @@ class StopsEarly(TrainerCallback):
         ({}, "push_to_hub", "out"),
     ],
 )
-def test_the_global_model_is_saved_and_uploaded_once_without_learner_0(run, hub, arguments, method, repository):
+def test_global_model_is_saved_and_uploaded_once_without_learner_0(run, hub, arguments, method, repository):
     run = run(expected_learners=3)
     early = run.trainer(0, StopsEarly(), **arguments)
     first = run.trainer(1, save_strategy="steps", save_steps=3, **arguments)
@@ -76,7 +76,7 @@ def test_the_global_model_is_saved_and_uploaded_once_without_learner_0(run, hub,
     assert not list((run.path / "out").glob("checkpoint-*"))
 
 
-def test_files_of_an_earlier_training_do_not_mix_with_the_new_model(tmp_path, scripted):
+def test_stale_model_files_are_removed(tmp_path, scripted):
     out = tmp_path / "out"
     (out / "learner-2").mkdir(parents=True)
     for name in ("learner-2/adapter_config.json", "model.safetensors.index.json", "config.json", "notes.txt"):
@@ -90,14 +90,14 @@ def test_files_of_an_earlier_training_do_not_mix_with_the_new_model(tmp_path, sc
     assert "\n# out\n" in (out / "README.md").read_text()
 
 
-def test_nothing_is_written_outside_a_learner_directory_that_the_script_named(tmp_path, scripted):
+def test_explicit_learner_directory_is_not_copied(tmp_path, scripted):
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), output_dir=str(tmp_path / "learner-2"))
     trainer.train()
     trainer.save_model()
     assert os.listdir(tmp_path) == ["learner-2"]
 
 
-def test_a_failed_copy_names_the_intact_model(tmp_path, scripted):
+def test_copy_error_points_to_the_intact_model(tmp_path, scripted):
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
     trainer.train()
     (tmp_path / "out" / "config.json").mkdir()
@@ -108,7 +108,7 @@ def test_a_failed_copy_names_the_intact_model(tmp_path, scripted):
     assert_same(weights(tmp_path / "out"), weights(trainer.args.output_dir))
 
 
-def test_a_replay_neither_reads_nor_writes_the_original_outputs(tmp_path, scripted, monkeypatch):
+def test_replay_neither_reads_nor_writes_the_original_outputs(tmp_path, scripted, monkeypatch):
     out = tmp_path / "out"
     make_trainer(tmp_path, DiLoCoCallback(plugin()), save_strategy="steps").train()
     before = {path: path.stat().st_mtime_ns for path in out.rglob("*")}

@@ -280,7 +280,7 @@ def test_second_train_closes_the_first_link(tmp_path, scripted):
     assert [learner.calls for learner in scripted.instances] == [["join", "finish", "close"]] * 2
 
 
-def test_an_out_of_memory_retry_joins_again(tmp_path, scripted):
+def test_out_of_memory_retry_joins_again(tmp_path, scripted):
     class OutOfMemory(TrainerCallback):
         raised = False
 

@@ -18,7 +18,7 @@ def test_loopback_hosts():
     assert not any(is_loopback(host) for host in ("0.0.0.0", "10.0.0.1", "::", "host.example"))
 
 
-def test_the_command_can_be_pasted_and_hides_the_token(tmp_path):
+def test_command_can_be_pasted_and_hides_the_token(tmp_path):
     directory = RunDirectory(tmp_path / "it's a run (2)")
     token = directory.read_or_make_token()
     text = join_instructions("[::1]:29600", directory)
@@ -27,7 +27,7 @@ def test_the_command_can_be_pasted_and_hides_the_token(tmp_path):
     assert token not in text + join_instructions("0.0.0.0:29600", directory)
 
 
-def test_a_wildcard_is_replaced_by_the_machines_addresses(tmp_path, monkeypatch):
+def test_wildcard_is_replaced_by_the_machines_addresses(tmp_path, monkeypatch):
     addresses = [SimpleNamespace(family=socket.AF_INET, address=one) for one in ("127.0.0.1", "10.9.0.7", "10.8.0.7")]
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: {"lan": addresses})
     text = join_instructions("0.0.0.0:1", RunDirectory(tmp_path))
@@ -40,7 +40,7 @@ def test_a_wildcard_is_replaced_by_the_machines_addresses(tmp_path, monkeypatch)
     ("advertise", "shown"),
     [("host.example", "host.example:29600"), ("1.2.3.4:80", "1.2.3.4:80"), ("fd00::2", "'[fd00::2]:29600'")],
 )
-def test_the_advertised_address_is_shown(tmp_path, advertise, shown):
+def test_advertised_address_is_shown(tmp_path, advertise, shown):
     directory = RunDirectory(tmp_path)
     directory.advertised.write_text(advertise)
     assert f"join {shown} " in join_instructions("0.0.0.0:29600", directory)

@@ -22,20 +22,20 @@ def test_concurrent_requests_get_distinct_ids_and_keep_them(tmp_path):
     assert list(map(assign, "hgfedcba")) == ids[::-1]
 
 
-def test_a_replaced_learner_gets_a_new_id(tmp_path):
+def test_replaced_learner_gets_a_new_id(tmp_path):
     ids = LearnerIds(tmp_path)
     assert [ids.assign("old", ()), ids.assign("new", (), wanted=0), ids.assign("old", ())] == [0, 0, 1]
     ids.reserve(range(2))  # the run is resumed with more local learners
     assert ids.assign("old", ()) == 2
 
 
-def test_a_damaged_file_is_named(tmp_path):
+def test_corrupt_id_file_is_reported(tmp_path):
     (tmp_path / "learner_ids.json").write_text("[")
     with pytest.raises(DiLoCoError, match=r"learner_ids\.json.*Delete it"):
         LearnerIds(tmp_path).assign("a", ())
 
 
-def test_an_identity_is_reused_only_after_its_release(tmp_path):
+def test_identity_is_reused_only_after_its_release(tmp_path):
     with hold_identity(tmp_path) as first:
         with hold_identity(tmp_path) as second:
             assert first != second

@@ -28,18 +28,18 @@ def specs(nodes_per_learner=1, **arguments):
         ({"gpus_per_learner": 16, "nodes_per_learner": 2}, {"CPU": 8, "GPU": 8}, 1),
     ],
 )
-def test_resources_of_a_learner(arguments, bundle, num_fitting):
+def test_learner_resources(arguments, bundle, num_fitting):
     assert specs(**arguments)[0].bundle == bundle
     assert count_fitting(specs(**arguments), NODES) == num_fitting
 
 
 @pytest.mark.fast
-def test_other_jobs_reduce_the_room():
+def test_other_jobs_reduce_available_capacity():
     assert count_fitting(specs(gpus_per_learner=8), NODES, {"CPU": 100, "GPU": 9}) == 1
 
 
 @pytest.mark.fast
-def test_impossible_requests_are_rejected_with_the_numbers():
+def test_impossible_resource_requests_are_rejected():
     with pytest.raises(ConfigError, match=r"needs 1 x \(16 GPU, 16 CPU\).* 3 x \(8 GPU, 64 CPU\)"):
         require_feasible(specs(gpus_per_learner=16), NODES)
     with pytest.raises(ConfigError, match="8 processes cannot be divided evenly among 3 nodes"):
@@ -49,7 +49,7 @@ def test_impossible_requests_are_rejected_with_the_numbers():
 @pytest.mark.distributed
 @pytest.mark.long
 @pytest.mark.alone
-def test_a_node_is_replaced_and_ctrl_c_leaves_nothing(cluster):
+def test_node_replacement_and_ctrl_c_cleanup(cluster):
     head, doomed = cluster.add_node(), cluster.add_node()
     note = "import pathlib, socket; pathlib.Path(socket.gethostname()).write_text('from a learner')\n"
     (cluster.project / "train.py").write_text(note + TRAIN.read_text())

@@ -25,7 +25,7 @@ def read(root):
     return {str(path.relative_to(root)): path.read_text() for path in root.rglob("*") if path.is_file()}
 
 
-def test_the_latest_results_are_copied_once(tmp_path, monkeypatch):
+def test_latest_results_are_copied_once(tmp_path, monkeypatch):
     monkeypatch.setattr(outputs, "_CHUNK_BYTES", 2)
     results = {"out/model": "global", "out/learner-0/log": "0", "empty": ""}
     skipped = {"out/learner-0/model": "global", "out/learner-0/checkpoint-5/model": "5", "run/token": "secret"}

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.fast
 
 
 class Scripted:
-    """Has exited with `code`, or runs until it is stopped and then exits with the result of `on_stop`."""
+    """A fake process that has exited with `code`, or exits with the result of `on_stop` when stopped."""
 
     grace_seconds = 1.0
 
@@ -112,7 +112,7 @@ def launch(tmp_path, monkeypatch, capsys):
         ({"saves": False}, {0: 1}, "The syncer failed: exit code 1. See syncer.log"),
     ],
 )
-def test_the_summary_names_only_the_failed_syncer_process(launch, script, failed, cause):
+def test_summary_names_only_the_failed_syncer_process(launch, script, failed, cause):
     result, _, summary = launch(**script)
     assert (result.failed_syncers, result.failed_learners, result.model_is_stale) == (failed, {}, True)
     assert summary == [
@@ -128,7 +128,7 @@ def test_shutdown_seconds_extends_the_syncer_deadline(launch, given, deadline):
     assert supervisor.Child.call_args.kwargs["grace_seconds"] == deadline
 
 
-def test_a_clean_stop_is_not_a_failure(launch):
+def test_clean_stop_is_not_a_failure(launch):
     result, before, summary = launch()
     assert (result.failed_syncers, result.failed_learners, result.model_is_stale) == ({}, {}, False)
     assert "The syncer has stopped." in before
@@ -136,14 +136,14 @@ def test_a_clean_stop_is_not_a_failure(launch):
 
 
 @pytest.mark.parametrize("script", [{"learner": 1}, {"learner": 1, "shard": 2}, {"stopped_learner": 1}])
-def test_a_learners_own_failure_is_reported(launch, script):
+def test_learners_own_failure_is_reported(launch, script):
     result, _, summary = launch(**script)
     assert result.failed_learners == {0: 1}
     assert "Learner 0 failed: exit code 1. See learner-0.log" in summary
 
 
 @pytest.mark.parametrize("option", [["--rollback-to", "7"], ["--rollback-to=7"]])
-def test_neither_a_restart_nor_the_resume_command_repeats_a_rollback(tmp_path, monkeypatch, capsys, option):
+def test_rollback_is_not_repeated_on_restart(tmp_path, monkeypatch, capsys, option):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "500")
     (tmp_path / "train.py").touch()

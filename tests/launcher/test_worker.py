@@ -12,14 +12,14 @@ from hf_diloco.processes.target import NOT_ATTACHABLE
 
 
 @pytest.mark.fast
-def test_delays_grow_until_the_limit():
+def test_restart_delays_grow_to_the_limit():
     policy = RestartPolicy(9)
     assert [policy.delay(was_merged=False) for _ in range(11)] == [0, 1, 2, 4, 8, 16, 32, 60, 60, None, None]
     assert RestartPolicy(0).delay(was_merged=True) is None
 
 
 @pytest.mark.fast
-def test_a_merge_resets_the_count():
+def test_merge_resets_the_failure_count():
     policy = RestartPolicy(2)
     merged = (True, True, False, True, False, False)
     assert [policy.delay(was_merged=was_merged, error="same") for was_merged in merged] == [0, 0, 1, 0, 1, None]
@@ -27,17 +27,17 @@ def test_a_merge_resets_the_count():
 
 @pytest.mark.fast
 @pytest.mark.parametrize(
-    ("errors", "gives_up"),
+    ("errors", "discards_progress"),
     [
         (["pid 1 at 0xab", "pid 22 at 0xcd", "pid 3 at 0xef"], True),
         (["a", "b", "a"], False),
         (["a", "a", None, "a"], False),
     ],
 )
-def test_only_a_repeated_error_ends_restarts_early(errors, gives_up):
+def test_only_a_repeated_error_ends_restarts_early(errors, discards_progress):
     policy = RestartPolicy(10)
     delays = [policy.delay(was_merged=False, error=error) for error in errors]
-    assert [delay is None for delay in delays] == [False] * (len(errors) - 1) + [gives_up]
+    assert [delay is None for delay in delays] == [False] * (len(errors) - 1) + [discards_progress]
 
 
 def supervise(code, log, max_restarts):
@@ -53,7 +53,7 @@ def supervise(code, log, max_restarts):
 
 
 @pytest.mark.distributed
-def test_a_deterministic_error_ends_with_its_traceback(tmp_path):
+def test_deterministic_error_ends_with_its_traceback(tmp_path):
     log = tmp_path / "log"
     first, second, restart, last = supervise("raise ValueError('oh')", log, 10)
     assert log.read_text().count("ValueError: oh") == 3

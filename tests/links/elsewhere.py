@@ -82,7 +82,7 @@ class Network:
 
 
 class DistantLearnerLink(NetworkLearnerLink):
-    """A learner's end in another network."""
+    """A learner endpoint in another network namespace."""
 
     network: Network
 

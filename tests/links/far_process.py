@@ -1,4 +1,4 @@
-"""far_end.py in a process of its own."""
+"""Runs far_end.py in a separate process."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class FarEnd(Process):
         command = [sys.executable, Path(__file__).with_name("far_end.py"), *arguments]
         uses_rpc = os.environ.get("HF_DILOCO_TRANSPORT") != "direct"
         role = {"syncer": "gateway", "trainer": "courier"}.get(str(arguments[0])) if uses_rpc else None
-        super().__init__(command, log, {"TEST_TOKEN": TOKEN}, stdin=here, zygote=role, fds=fds)
+        super().__init__(command, log, {"TEST_TOKEN": TOKEN}, stdin=here, rpc_role=role, fds=fds)
         os.close(here)
         self._said = log.open(encoding="utf-8")
 

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.fast
 
 
 def test_signal_at_the_timeout_does_not_hang():
-    """SIGTERM to a syncer without learners: nothing else would wake it."""
+    """Only the signal can wake a syncer that has no learners."""
     before = signal.signal(signal.SIGUSR1, lambda *_: time.sleep(0.2))
     main = threading.main_thread().ident
     sender = threading.Timer(0.1, lambda: signal.pthread_kill(main, signal.SIGUSR1))

@@ -31,7 +31,7 @@ def test_transfer_without_os_memfd(monkeypatch):
 
 
 @pytest.mark.long
-def test_doctor_transfers_with_large_stacks_and_ipv6_first_on_loopback():
+def test_doctor_works_with_large_stacks_and_ipv6_loopback():
     if not shutil.which("ip") or subprocess.run(["unshare", "--net", "true"], check=False).returncode:
         pytest.skip("needs ip and permission to create a network namespace")
     # Under another label, 127.0.0.1 still works but ::1 becomes the first address of "lo".
@@ -46,7 +46,7 @@ def test_doctor_transfers_with_large_stacks_and_ipv6_first_on_loopback():
     assert "ok      transfer" in done.stdout, done.stdout + done.stderr
 
 
-def test_site_packages_stays_behind_the_standard_library(monkeypatch, tmp_path):
+def test_standard_library_precedes_site_packages(monkeypatch, tmp_path):
     monkeypatch.delenv("PYTHONPATH", raising=False)
     monkeypatch.setattr(hf_diloco, "__file__", f"{site.getsitepackages()[0]}/hf_diloco/__init__.py")
     assert helper._environment()["PYTHONPATH"] == ""

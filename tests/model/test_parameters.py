@@ -327,7 +327,7 @@ def test_statistics_include_changed_buffers():
     assert torch.equal(found["counter"], torch.ones(2))
 
 
-def test_trainable_and_constant_tensors_make_a_state_dict():
+def test_trainable_and_constant_tensors_cover_the_state_dict():
     for make in MODELS.values():
         model = make()
         for parameter in list(model.parameters())[:3]:

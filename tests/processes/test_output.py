@@ -33,7 +33,7 @@ LOST_PEER = traceback("RuntimeError: Connection closed by peer", prefix="[rank0]
     ],
     ids=["bar", "deep", "ranks", "usage", "handled", "lost peer", "killed rank", "outage", "empty"],
 )
-def test_the_tail_ends_with_the_cause(tmp_path, text, last_line):
+def test_log_tail_ends_with_the_error(tmp_path, text, last_line):
     earlier = traceback("OSError: of an earlier start")
     (tmp_path / "log").write_text(earlier + text)
     tail = LogTail.read(tmp_path / "log", len(earlier))
@@ -42,7 +42,7 @@ def test_the_tail_ends_with_the_cause(tmp_path, text, last_line):
     assert tail.error == last_line
 
 
-def test_a_follower_reads_new_output_once(tmp_path):
+def test_log_follower_reads_new_output_once(tmp_path):
     log = tmp_path / "log"
     log.write_text("old")
     follower = LogFollower(log)

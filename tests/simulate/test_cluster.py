@@ -58,7 +58,7 @@ def test_synchronous_methods_share_failure_costs():
     assert max(goodputs.values()) == goodputs[DECOUPLED] > max(goodputs[ELASTIC], goodputs[STREAMING]) + 5
 
 
-def test_the_same_seed_gives_the_same_failures():
+def test_same_seed_gives_the_same_failures():
     first, second, other = (measure(Cluster(**STORMY), DECOUPLED, days=0.2, seed=seed) for seed in (1, 1, 2))
     assert first == second != other
 

@@ -49,7 +49,7 @@ def test_memory_and_disk_match_a_real_syncer(tmp_path, num_learners, on_arrival,
         (300, {"preset": "low-bandwidth"}),
     ],
 )
-def test_the_number_of_merges_matches_the_protocol(num_steps, settings):
+def test_number_of_merges_matches_the_protocol(num_steps, settings):
     config = SyncerConfig(total_steps=num_steps, expected_learners=2, **settings)
     models = [TokenCounter(config.num_fragments) for _ in range(2)]
     run = VirtualRun(config, models, [Speed(step_seconds=1.0)] * 2)
@@ -59,7 +59,7 @@ def test_the_number_of_merges_matches_the_protocol(num_steps, settings):
     assert estimate == pytest.approx(run.participants.total(), rel=0.1)
 
 
-def test_the_coordinator_has_room_for_complete_checkpoints():
+def test_coordinator_has_room_for_complete_checkpoints():
     config = SyncerConfig(syncer_shards=4, keep_checkpoints=2, wire_format="int4", sync_every=1000)  # small journals
     needs = Needs({"all": (10**9,)}, config, 2)
     own = 3e9
@@ -71,7 +71,7 @@ def test_the_coordinator_has_room_for_complete_checkpoints():
     assert needs.disk(1) == pytest.approx(2 * own + 2 * complete + export, rel=0.02)
 
 
-def test_only_a_stop_adds_the_last_merges_to_full_checkpoints():
+def test_stopped_run_needs_extra_disk_space():
     config = SyncerConfig(syncer_shards=2, keep_checkpoints=1, wire_format="fp32", checkpoint_every_seconds=12)
     needs = Needs({"all": (24 * 10**6,)}, config, 2)
     checkpoint = 144e6
@@ -81,7 +81,7 @@ def test_only_a_stop_adds_the_last_merges_to_full_checkpoints():
     assert needs.shard_disk(1) == pytest.approx(2 * checkpoint + journal + last_merges)
 
 
-def test_a_pause_costs_memory_only_while_fragments_are_small():
+def test_pause_needs_extra_memory_only_for_small_fragments():
     small, large = (Needs({"all": (size,)}, SyncerConfig(sync_every=24), 2) for size in (24 * 10**6, 10**9))
     fragment, payload = 4e6, 2e6  # 24 instead of 2 fragments arrive, and 24 instead of 4 updates await their merge
     assert small.paused_learner_memory - small.learner_memory == pytest.approx(22 * 2 * fragment + 20 * payload)
@@ -101,7 +101,7 @@ def test_early_merges_stay_within_the_bandwidth():
 
 
 @pytest.mark.parametrize("memory_bytes", [32e9, 256e9])
-def test_the_fewest_shards_that_fit_in_memory_are_recommended(memory_bytes):
+def test_fewest_shards_that_fit_in_memory_are_recommended(memory_bytes):
     shapes = {"all": (70 * 10**9,)}
     site = Site(num_learners=2, step_seconds=1, learner_mbit=1e9, syncer_mbit=1e9, syncer_memory_bytes=memory_bytes)
     config = recommended(shapes, {}, site)
@@ -110,7 +110,7 @@ def test_the_fewest_shards_that_fit_in_memory_are_recommended(memory_bytes):
     assert Needs(shapes, fewer, 2).memory > memory_bytes
 
 
-def test_shards_relieve_the_network_of_the_syncer():
+def test_shards_reduce_bandwidth_per_syncer_host():
     shapes = {"all": (7 * 10**9,)}
     site = Site(num_learners=8, step_seconds=2, learner_mbit=1000, syncer_mbit=1000)
     sharded, single = recommended(shapes, {}, site), recommended(shapes, {"syncer_shards": 1}, site)

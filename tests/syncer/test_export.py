@@ -88,7 +88,7 @@ class Lazy(UserDict):
 
 @pytest.mark.parametrize("is_sharded", [False, True])
 @pytest.mark.parametrize("kind", ["llama tied", "mixtral", "bert"])
-def test_the_export_holds_one_batch_of_layers_at_a_time(tmp_path, monkeypatch, kind, is_sharded):
+def test_export_holds_one_batch_of_layers_at_a_time(tmp_path, monkeypatch, kind, is_sharded):
     monkeypatch.setattr(weight_files, "_BATCH_BYTES", 1)
     monkeypatch.setattr(weight_files, "_COPY_BYTES", 100)
     if is_sharded:
@@ -103,7 +103,7 @@ def test_the_export_holds_one_batch_of_layers_at_a_time(tmp_path, monkeypatch, k
     assert_equal(auto_class.from_pretrained(out), model)
 
 
-def test_the_card_reports_data_coverage(tmp_path):
+def test_card_reports_data_coverage(tmp_path):
     coverage = Coverage(dataset="a", learner_ids=(0, 1), num_examples=100, num_trained=90, num_unread=10)
     facts = run_facts(SyncerConfig(), [], outer_step=1, num_merges=0, num_participants=0, coverage=[coverage])
     export_model({"weight": torch.ones(1)}, {}, {}, tmp_path / "model", facts)
@@ -134,7 +134,7 @@ def test_mixtral_uses_hub_tensor_names(tmp_path):
         assert "model.layers.0.block_sparse_moe.experts.0.w1.weight" in file.keys()  # noqa: SIM118
 
 
-def test_a_bf16_run_is_written_in_fp32(tmp_path):
+def test_bf16_run_is_written_in_fp32(tmp_path):
     model, auto_class = tiny("llama tied")
     values, constants, files = parts(model, tmp_path)
     config = json.loads(files["config.json"])
@@ -205,6 +205,6 @@ def test_weight_files_are_skipped_and_file_names_validated(tmp_path):
 
 
 @pytest.mark.parametrize("config", [b"{", b"[]", b"\xff"])
-def test_a_broken_config_is_an_error(tmp_path, config):
+def test_broken_config_is_an_error(tmp_path, config):
     with pytest.raises(DiLoCoError, match=r"config\.json"):
         export_model({}, {}, {"config.json": config}, tmp_path / "model")

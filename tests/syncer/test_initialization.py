@@ -37,7 +37,7 @@ def test_statistics_are_token_weighted_and_counters_copied():
 
 def test_missing_statistics_warn():
     ours = initial_model()
-    assert ours.settle({0: 0}) is None, "nobody has trained"
+    assert ours.settle({0: 0}) is None, "no learner has trained"
     take(ours, 0, "frozen", torch.full((3,), 2.0))
     assert "(norm.count, norm.running_mean)" in ours.settle({0: 10})
     assert torch.equal(ours.constants["norm.running_mean"], torch.zeros(2))

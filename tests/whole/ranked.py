@@ -59,7 +59,7 @@ class RankedLearner:
         self._until = until
         self.models = [make() for _ in range(num_ranks)]
         self.optimizers = [make_optimizer(model.parameters()) for model in self.models]
-        self.told_to_stop = [threading.Event() for _ in range(num_ranks)]
+        self.stop_requested = [threading.Event() for _ in range(num_ranks)]
         self.learners: list[Leader | Follower | None] = [None] * num_ranks
         self.seen: list[list[tuple[int, torch.Tensor]]] = [[] for _ in range(num_ranks)]  # after each step
         self.ended: list[str] = [""] * num_ranks
@@ -95,7 +95,7 @@ class RankedLearner:
         learner = self.learners[rank] = self._make(rank)
         gradients = self._group("gradients", rank)
         try:
-            if not learner.join(interrupted=self.told_to_stop[rank].is_set):
+            if not learner.join(interrupted=self.stop_requested[rank].is_set):
                 learner.leave("told to stop")
                 self.ended[rank] = "at the gate"
                 return

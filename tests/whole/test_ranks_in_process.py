@@ -160,7 +160,7 @@ def test_all_ranks_reset_at_the_same_step(tmp_path: Path) -> None:
 def test_preempting_one_rank_stops_all(tmp_path: Path, told: int) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=3, sync_every=60)
     ranked = RankedLearner(
-        world, 0, steps=ENDLESS, at={(told, 20): lambda ranked: ranked.told_to_stop[told].set()}
+        world, 0, steps=ENDLESS, at={(told, 20): lambda ranked: ranked.stop_requested[told].set()}
     ).start()
     other_trains = threading.Event()
     world.start(train, world, 1, steps=ENDLESS, at={1: other_trains.set}, ends=False)
@@ -182,7 +182,7 @@ def test_preemption_before_the_run_starts(tmp_path: Path) -> None:
     ranked = RankedLearner(world, 0).start()
     while not world.directory.tape.exists() or not world.tape("join"):
         threading.Event().wait(0.01)
-    ranked.told_to_stop[1].set()
+    ranked.stop_requested[1].set()
     while not all(ranked.ended):
         threading.Event().wait(0.01)
     world.syncer.stop()

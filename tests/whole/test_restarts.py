@@ -79,7 +79,7 @@ def test_killed_syncer_resumes(tmp_path: Path, on_arrival: str, seed: int) -> No
     values, _, _ = world.syncer.model()
     assert all(torch.equal(values[name], value) for name, value in world.models[0].named_parameters())
     adopted = [[fragment["digest"] for fragment in line["fragments"]] for line in recovered]
-    assert adopted == before, "it goes on from exactly what it had published last"
+    assert adopted == before, "it resumes from the last published values"
     if on_arrival == "carry":
         for row in world.accounts().values():
             assert row["tokens_merged"] + row["tokens_overwritten"] == pytest.approx(row["tokens_trained"], abs=1), row
@@ -321,8 +321,8 @@ def test_new_run_length_reaches_running_learners(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=2, sync_every=4)
     first = world.learner(0, steps=20, steps_from_epochs=True)
     first.join()
-    anew = {10: lambda: wait_until(lambda: len(world.tape("join")) == 3, "the second attempt")}
-    world.start(train, world, 1, steps=20, steps_from_epochs=True, at=anew)
+    wait_for_retry = {10: lambda: wait_until(lambda: len(world.tape("join")) == 3, "the second attempt")}
+    world.start(train, world, 1, steps=20, steps_from_epochs=True, at=wait_for_retry)
     wait_until(lambda: len(world.tape("join")) == 2, "the other learner")
     first.close()
     world.start(train, world, 0, steps=40, steps_from_epochs=True)

@@ -17,7 +17,7 @@ from hf_diloco.syncer.service import Syncer
 pytestmark = pytest.mark.fast
 
 
-def test_a_lingering_syncer_sends_the_final_model_to_a_late_learner(tmp_path):
+def test_lingering_syncer_sends_the_final_model_to_a_late_learner(tmp_path):
     exported = threading.Event()
 
     class Observed(Syncer):

@@ -32,8 +32,8 @@ def start_learners(world, **options):
 
 
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
-def test_a_tape_of_four_shards_replays_on_one(tmp_path, monkeypatch, on_arrival):
-    """The restarted shard loses its momentum since the last checkpoint, and so must the replay."""
+def test_four_shard_tape_replays_on_one_shard(tmp_path, monkeypatch, on_arrival):
+    """The replay must reproduce the momentum that the restarted shard lost."""
     monkeypatch.setattr(test_replay, "STEPS", 100_000)
     world, enough = ShardedWorld(tmp_path, syncer_shards=4, on_arrival=on_arrival, **SETTINGS), threading.Event()
     start_learners(world, steps=test_replay.STEPS, until=enough)
@@ -49,7 +49,7 @@ def test_a_tape_of_four_shards_replays_on_one(tmp_path, monkeypatch, on_arrival)
     assert torch.equal(parameters(threads.models[0]), parameters(world.models[0]))
 
 
-def test_the_merges_of_one_shard_replay_on_four(tmp_path, monkeypatch):
+def test_single_shard_merges_replay_on_four_shards(tmp_path, monkeypatch):
     received, receive = {}, FragmentOwner.receive
 
     def record(self, learner_id, update, payload, *rest):

@@ -57,7 +57,7 @@ class Training(ShardedWorld):
 
 
 @fast
-def test_a_dead_shard_delays_only_its_fragments(tmp_path):
+def test_dead_shard_delays_only_its_fragments(tmp_path):
     world = Training(tmp_path, checkpoint_every_seconds=0.1, keep_checkpoints=1)
     world.kill_shards(1)
     world.await_warning("shard 1 disconnected")
@@ -75,7 +75,7 @@ def test_a_dead_shard_delays_only_its_fragments(tmp_path):
 
 
 @fast
-def test_the_end_of_the_run_waits_for_a_dead_shard(tmp_path):
+def test_end_of_the_run_waits_for_a_dead_shard(tmp_path):
     world = Training(tmp_path)
     world.kill_shards(2)
     world.enough.set()

@@ -113,7 +113,7 @@ def _network(address: str) -> Iterator[Finding]:
 
 
 def _clock(ahead_seconds: float) -> Finding:
-    """Against the syncer's, which writes its own down once a second. No merge depends on it."""
+    """Compare this machine's clock with the syncer's. The difference only affects log timestamps."""
     way = "ahead of" if ahead_seconds > 0 else "behind"
     if abs(ahead_seconds) < _CLOCK_SECONDS:
         return "clock", "in sync with the syncer's machine", ""
@@ -122,7 +122,7 @@ def _clock(ahead_seconds: float) -> Finding:
 
 
 def _bandwidth(status: Status, up: float, down: float) -> Finding:
-    """Enough is what the learners that train take."""
+    """Compare the measured bandwidth with what the run's learners currently need."""
     *needs, early = network_of_learner(status)
     found = f"{decimal(int(up))}/s up, {decimal(int(down))}/s down"
     if any(needs):

@@ -14,18 +14,18 @@ _CARRY_LIMIT = 4  # local progress is discarded if it is still unmerged this man
 
 
 @dataclass(frozen=True)
-class Shipped:
+class SentUpdate:
     """An encoded update. It is kept for resending, and to subtract it from the model once it is merged."""
 
     update: ms.Update
     payload: Any = None  # None if the update has no steps
 
-    def without_steps(self) -> Shipped:
-        return Shipped(replace(self.update, steps=0, tokens=0, wire_format="fp32"))
+    def without_steps(self) -> SentUpdate:
+        return SentUpdate(replace(self.update, steps=0, tokens=0, wire_format="fp32"))
 
 
 @dataclass(eq=False)
-class Cut:
+class PendingUpdate:
     """An outgoing update, to be encoded and passed to ``Progress.encoded``."""
 
     ask: ms.Ask
@@ -43,7 +43,7 @@ class Arrival:
 
     publication: ms.Publication
     anchor: Any  # the value that a difference is added to
-    merged: Shipped | None  # the local update that this publication includes
+    merged: SentUpdate | None  # the local update that this publication includes
     value: Any = None  # the next anchor, once decoded
     correction: Any = None  # the amount to add to the live parameters
     is_read: bool = False  # for an offer: a read of the live parameters is planned
@@ -51,21 +51,21 @@ class Arrival:
 
 
 @dataclass(eq=False)
-class Settled:
+class AppliedVersion:
     """A version that was applied to the model and must be acknowledged with its digest."""
 
     fragment_index: int
     version: ms.Version
     digest: str
     merged: ms.Update | None = None  # the local update that it includes
-    gives_up: bool = False  # whether it replaced all unmerged progress
+    discards_progress: bool = False  # whether it replaced all unmerged progress
     overwritten_steps: int = 0  # the number of steps that it replaced
     at_step: int = 0  # inner steps completed when it was applied
     live: Any = None  # the parameters, if they were read back
 
 
 @dataclass
-class OwnFragment:
+class LocalFragment:
     """The learner's state for one fragment."""
 
     index: int
@@ -74,8 +74,8 @@ class OwnFragment:
     digest: str = ""  # of the anchor, verified on arrival
     arrival: Arrival | None = None
     ask: tuple[ms.Ask, float] | None = None  # the pending request and its arrival time
-    cut: Cut | None = None  # the update that is being read or encoded
-    shipped: Shipped | None = None  # the sent update, while it may still be merged
+    cut: PendingUpdate | None = None  # the update that is being read or encoded
+    shipped: SentUpdate | None = None  # the sent update, while it may still be merged
     asked_at: int | None = None  # inner step of the first request on this connection since the last merge
     accounted_steps: int = 0  # merged or discarded
     accounted_tokens: int = 0
@@ -91,10 +91,10 @@ class OwnFragment:
         """Whether an offer must be compared with the live parameters at the next step boundary."""
         return self.arrival is not None and self.arrival.publication.is_offer and not self.arrival.is_read
 
-    def publish(self, message: ms.Publication, learner_id: int) -> Arrival | Settled | ms.NeedFull | None:
+    def publish(self, message: ms.Publication, learner_id: int) -> Arrival | AppliedVersion | ms.NeedFull | None:
         self.arrival = None  # replaced by the newer one; both are relative to the anchor
         if self.version is not None and message.version <= self.version:
-            known = Settled(self.index, self.version, self.digest, at_step=self.applied_at)
+            known = AppliedVersion(self.index, self.version, self.digest, at_step=self.applied_at)
             return known if message.version == self.version else None
         if message.base is not None and message.base != self.version:
             return ms.NeedFull(fragment_index=self.index)
@@ -106,13 +106,13 @@ class OwnFragment:
         self.arrival = Arrival(message, self.anchor, shipped if is_merged else None)
         return self.arrival
 
-    def ask_for(self, ask: ms.Ask, steps: int, now: float) -> Shipped | None:
+    def ask_for(self, ask: ms.Ask, steps: int, now: float) -> SentUpdate | None:
         """Record a request, or return the update that already answered it."""
         if self.asked_at is None:
             self.asked_at = steps
         if self.shipped is not None and self.shipped.update.round == ask.round:
             # The answer was lost with a connection, so resend identical bytes.
-            return Shipped(replace(self.shipped.update, held_seconds=0.0), self.shipped.payload)
+            return SentUpdate(replace(self.shipped.update, held_seconds=0.0), self.shipped.payload)
         self.ask = ask, now
         return None
 
@@ -133,7 +133,7 @@ class OwnFragment:
             return False
         return steps - max(self.accounted_steps, self.asked_at) > _CARRY_LIMIT * sync_every
 
-    def take(self, *, gives_up: bool) -> Settled:
+    def take(self, *, discards_progress: bool) -> AppliedVersion:
         """Make the pending publication, if any, the new anchor."""
         arrival = self.arrival
         self.arrival = None
@@ -145,24 +145,26 @@ class OwnFragment:
         if merged is not None and self.shipped is merged:
             self.shipped = None
         assert self.version is not None
-        return Settled(self.index, self.version, self.digest, merged.update if merged else None, gives_up)
+        return AppliedVersion(
+            self.index, self.version, self.digest, merged.update if merged else None, discards_progress
+        )
 
-    def start_over(self) -> Settled:
+    def start_over(self) -> AppliedVersion:
         """Discard all local progress. Forget updates in transit, so that a later merge of them is applied in full."""
-        settled = self.take(gives_up=True)
+        settled = self.take(discards_progress=True)
         self.shipped = None
         if self.cut is not None:
             self.cut.is_void = True
         return settled
 
-    def encoded(self, payload: Any) -> Shipped:
+    def encoded(self, payload: Any) -> SentUpdate:
         cut = self.cut
         self.cut = None
         assert cut is not None
         assert cut.update is not None
         self.forget_ask(cut.ask.round)  # a repeated request on a new connection is answered by this update
         cut.anchor = cut.live = None  # the caller may keep the cut, but its tensors are no longer needed
-        shipped = Shipped(cut.update, payload)
+        shipped = SentUpdate(cut.update, payload)
         if cut.is_void or not cut.update.steps:
             return shipped.without_steps()
         self.shipped = shipped

@@ -143,11 +143,11 @@ class Members(dict[int, Member]):
     def __init__(self, config: SyncerConfig) -> None:
         super().__init__()
         self._config = config
-        self.present: list[Member] = []  # as of the last :meth:`look`
+        self.present: list[Member] = []  # as of the last :meth:`refresh`
         # the present learner with the K-th largest global step, or the smallest if fewer
         self.pace_setter: Member | None = None
 
-    def look(self, now: float) -> None:
+    def refresh(self, now: float) -> None:
         """Update ``present`` and ``pace_setter``. They are cached because a run may have hundreds of learners."""
         self.present = [member for member in self.values() if member.present(now)]
         training = [member for member in self.present if not member.out_of_data] or self.present

@@ -270,7 +270,7 @@ class DueFragments(dict[int, int]):
             return round(ramp_steps * (1 + math.log(step / _RAMP_DIVISOR)))
         return round(step + ramp_steps * math.log(self._sync_every))
 
-    def hasten(self, present: Iterable[Member], open_fragments: Iterable[int], outer_step: int) -> None:
+    def expedite(self, present: Iterable[Member], open_fragments: Iterable[int], outer_step: int) -> None:
         """Make the fragments of leaving learners due immediately."""
         for member in present:
             if not member.to_merge:

@@ -101,7 +101,7 @@ class Clock:
         """Count one inner step, without exceeding ``total_steps``."""
         self.global_step = min(self.global_step + 1, self.total_steps)
 
-    def keep_up(self, outer_step: int) -> None:
+    def advance_to(self, outer_step: int) -> None:
         """Advance to the outer step of an applied version, or to the syncer's step after reconnecting."""
         self.global_step = max(self.global_step, min(outer_step, self.total_steps))
 

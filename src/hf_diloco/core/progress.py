@@ -4,7 +4,7 @@
 
 - Global update: ``handle`` returns an ``Arrival`` to decode. After ``decoded``, ``plan`` turns it into an operation.
 - Offer: ``plan`` schedules a read, ``settle`` returns the ``Arrival`` to compare, and ``decoded`` takes the result.
-- Local update: ``plan`` schedules a read, ``settle`` returns a ``Cut`` to encode, and ``encoded`` takes the result.
+- Local update: ``plan`` schedules a read, ``settle`` returns a ``PendingUpdate``, and ``encoded`` takes its payload.
 
 An operation is planned at one step boundary and executed at that boundary (one rank) or a later one (several ranks).
 Planning advances the fragment's ``anchor`` and ``version``. Steps and tokens are counted on execution, because the
@@ -20,7 +20,7 @@ from enum import IntEnum
 from typing import Any
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.local_fragment import Arrival, Cut, OwnFragment, Settled, Shipped
+from hf_diloco.core.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
 from hf_diloco.core.pace import Clock
 from hf_diloco.errors import LearnerRefusedError, MessageError
 
@@ -38,7 +38,7 @@ class Kind(IntEnum):
     WRITE = 4  # payload: the published value, which replaces the live one
     CUT = 5  # read the fragment, for an update or an offer
     START_OVER = 6  # write the published values of all fragments
-    KEEP_UP = 7  # advance the clock to the syncer's outer step after connecting
+    ADVANCE_CLOCK = 7  # advance the clock to the syncer's outer step after connecting
     EVALUATE = 8  # evaluate the published values after this boundary
     MIX = 9  # payload: the published value, which is interpolated with the live one (local_mix)
 
@@ -60,13 +60,13 @@ class Operation:
     fragment_index: int = 0
     outer_step: int = 0  # of the version to apply, or the clock's new value
     payload: Any = None
-    settled: list[Settled] = field(default_factory=list)
-    cut: Cut | None = None
+    settled: list[AppliedVersion] = field(default_factory=list)
+    cut: PendingUpdate | None = None
     offer: Arrival | None = None
 
 
 # Work for the driver: send a message or an update, decode, encode, or acknowledge a version.
-Action = ms.Message | Shipped | Arrival | Cut | Settled
+Action = ms.Message | SentUpdate | Arrival | PendingUpdate | AppliedVersion
 
 
 class Progress:
@@ -82,7 +82,7 @@ class Progress:
 
     def __init__(self, learner_id: int, hello: ms.Hello, clock: Clock) -> None:
         self.clock = clock
-        self.fragments: list[OwnFragment] = []
+        self.fragments: list[LocalFragment] = []
         self.welcome: ms.Welcome | None = None
         self.linked = self.ever_linked = False
         self.num_connections = 0
@@ -219,7 +219,9 @@ class Progress:
                 self._priority_operations[Kind.SUPPLY] = Operation(Kind.SUPPLY)
             case ms.Start():
                 self.started_at = message.outer_step
-                self._priority_operations[Kind.KEEP_UP] = Operation(Kind.KEEP_UP, outer_step=message.outer_step)
+                self._priority_operations[Kind.ADVANCE_CLOCK] = Operation(
+                    Kind.ADVANCE_CLOCK, outer_step=message.outer_step
+                )
             case ms.Publication():
                 return self._on_publication(message)
             case ms.Ask():
@@ -245,7 +247,7 @@ class Progress:
 
     def _on_welcome(self, message: ms.Welcome) -> None:
         if self.welcome is None:
-            self.fragments = [OwnFragment(index) for index in range(message.num_fragments)]
+            self.fragments = [LocalFragment(index) for index in range(message.num_fragments)]
         elif self.welcome.num_fragments != message.num_fragments:
             raise LearnerRefusedError(
                 f"The syncer now serves a different run, with {message.num_fragments} fragments instead of "
@@ -269,7 +271,7 @@ class Progress:
         # Reset all fragments at one boundary, because a diverged fragment would corrupt the others again.
         self._needs_reset = self._needs_reset or message.start_over
 
-    def _fragment(self, index: int) -> OwnFragment:
+    def _fragment(self, index: int) -> LocalFragment:
         if not 0 <= index < len(self.fragments):
             raise MessageError(f"The syncer referred to fragment {index}, but there are only {len(self.fragments)}.")
         return self.fragments[index]
@@ -293,7 +295,7 @@ class Progress:
         self.fragments[index].arrival = None
         return ms.NeedFull(fragment_index=index)
 
-    def encoded(self, cut: Cut, payload: Any) -> Action:
+    def encoded(self, cut: PendingUpdate, payload: Any) -> Action:
         """Record the encoded payload of ``cut`` and return the update to send."""
         return self.fragments[cut.ask.fragment_index].encoded(payload)
 
@@ -314,7 +316,7 @@ class Progress:
         self._step_seconds += _WEIGHT_OF_NEWEST_STEP * (seconds - self._step_seconds)
         self._stepped_at = now
 
-    def last_words(self, reason: str = "") -> list[ms.Message]:
+    def final_messages(self, reason: str = "") -> list[ms.Message]:
         """Return the messages that follow the last step, once per connection because the syncer may have restarted.
 
         Args:
@@ -354,20 +356,20 @@ class Progress:
             if fragment.ask is not None and fragment.index in answered and len(planned) < room:
                 (ask, arrived_at), fragment.ask = fragment.ask, None
                 if fragment.version is not None:
-                    fragment.cut = Cut(ask, now - arrived_at, fragment.anchor, fragment.version)
+                    fragment.cut = PendingUpdate(ask, now - arrived_at, fragment.anchor, fragment.version)
                     planned.append(Operation(Kind.CUT, fragment.index, cut=fragment.cut))
         if self.must_evaluate and len(planned) < room:  # after applying the pending global updates
             self.must_evaluate = False
             planned.append(Operation(Kind.EVALUATE))
         return planned
 
-    def _apply(self, fragment: OwnFragment) -> Operation:
+    def _apply(self, fragment: LocalFragment) -> Operation:
         assert self.welcome is not None
         assert fragment.arrival is not None
         carries = self.welcome.on_arrival == "carry"
         arrival = fragment.arrival
         keeps = carries and self.has_trained and not fragment.carries_too_much(self.steps, self.welcome.sync_every)
-        settled = fragment.take(gives_up=not keeps)
+        settled = fragment.take(discards_progress=not keeps)
         kind, payload = (Kind.ADD, arrival.correction) if keeps else (Kind.WRITE, arrival.value)
         if not carries and arrival.correction is not None:
             payload = arrival.correction  # a pinned copy of the value
@@ -415,14 +417,14 @@ class Progress:
             actions.append(self.report())
         return actions
 
-    def _account(self, settled: Settled) -> None:
+    def _account(self, settled: AppliedVersion) -> None:
         fragment = self.fragments[settled.fragment_index]
         fragment.applied_at = settled.at_step = self.steps
         if settled.merged is not None:
             fragment.accounted_steps += settled.merged.steps
             fragment.accounted_tokens += settled.merged.tokens
             fragment.asked_at = None
-        if settled.gives_up:
+        if settled.discards_progress:
             settled.overwritten_steps = self.steps - fragment.accounted_steps
             self.steps_overwritten += settled.overwritten_steps / len(self.fragments)
             self.tokens_overwritten += (self.tokens - fragment.accounted_tokens) / len(self.fragments)
@@ -430,7 +432,7 @@ class Progress:
             fragment.accounted_tokens = self.tokens
             fragment.asked_at = None
 
-    def _answer(self, cut: Cut) -> Action:
+    def _answer(self, cut: PendingUpdate) -> Action:
         """Return the update to encode, or an empty update if the fragment has no unmerged step."""
         assert self.welcome is not None
         fragment = self.fragments[cut.ask.fragment_index]

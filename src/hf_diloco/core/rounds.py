@@ -336,7 +336,7 @@ class Rounds:
     def _settle(self, now: float) -> list[Action]:
         self._request_values()
         self._open_start_gate(now)
-        self.members.look(now)
+        self.members.refresh(now)
         self._advance_clock()
         self._finish(now)
         self._actions += self.open_rounds.close(now)
@@ -415,7 +415,7 @@ class Rounds:
             return
         self._due.advance(self.outer_step, pace_setter.global_step)
         self.outer_step = max(self.outer_step, pace_setter.global_step)
-        self._due.hasten(self.members.present, self.open_rounds, self.outer_step)
+        self._due.expedite(self.members.present, self.open_rounds, self.outer_step)
 
     def _finish(self, now: float) -> None:
         self._actions += self._ending.stop_stragglers(now)

@@ -1,1 +1,1 @@
-"""The ways into hf-diloco from Transformers and Accelerate."""
+"""Integrations with Transformers and Accelerate."""

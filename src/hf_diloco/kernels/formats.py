@@ -1,4 +1,4 @@
-"""Emits the code that decodes and encodes one block of 128 values, with the same bits as ``core.codec``."""
+"""Emits the code that decodes and encodes one block of 128 values, bitwise equal to ``core.codec``."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""A learner: what one training process does for the run."""
+"""The learner's side of a run."""

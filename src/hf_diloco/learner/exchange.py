@@ -22,7 +22,7 @@ from hf_diloco.core.arithmetic import write_correction
 from hf_diloco.core.codec import Encoded, decoded_slabs, digest
 from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.fragments import Fragment, FragmentLayout
-from hf_diloco.core.local_fragment import Arrival, Cut, Settled, Shipped
+from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.pace import Clock
@@ -172,7 +172,7 @@ class Exchange:
                 self._work.put(live.result)  # even if unused: other ranks may be sending it
         with self._changed:
             actions = self.progress.settle(steps, tokens, done)
-        settled = [action for action in actions if isinstance(action, Settled)]
+        settled = [action for action in actions if isinstance(action, AppliedVersion)]
         for one in settled:
             logger.debug(
                 "[learner %d] holds version (%d, %d) of fragment %d",
@@ -202,9 +202,9 @@ class Exchange:
             if not is_idle or not (has_work or has_news):
                 self._changed.wait(_PAUSE_SECONDS if is_idle else _SHORT_PAUSE_SECONDS)
 
-    def last_words(self, reason: str = "") -> list[ms.Message]:
+    def final_messages(self, reason: str = "") -> list[ms.Message]:
         with self._changed:
-            return self.progress.last_words(reason)
+            return self.progress.final_messages(reason)
 
     def metrics(self) -> dict[str, float]:
         """Return :meth:`Progress.metrics` and the payload bytes sent and received."""
@@ -322,18 +322,18 @@ class Exchange:
             self._perform(action)
 
     def _perform(self, action: Action) -> None:
-        if isinstance(action, Shipped):
+        if isinstance(action, SentUpdate):
             self.send(action.update, _EMPTY if action.payload is None else action.payload)
-        elif isinstance(action, Cut):
+        elif isinstance(action, PendingUpdate):
             self._work.put(partial(self._encode, action))
-        elif isinstance(action, Settled):
+        elif isinstance(action, AppliedVersion):
             self._work.put(partial(self._confirm, action))
         elif isinstance(action, Arrival):
             self._work.put(partial(self._compare, action))
         else:
             self.send(action)
 
-    def _confirm(self, settled: Settled) -> None:
+    def _confirm(self, settled: AppliedVersion) -> None:
         applied = ms.Applied(
             fragment_index=settled.fragment_index,
             version=settled.version,
@@ -367,7 +367,7 @@ class Exchange:
         # The anchor is a copy, because PyTorch never returns pinned memory to the system.
         self._arrive(offer, _new_values(len(value)).copy_(value) if is_equal else None)
 
-    def _encode(self, cut: Cut) -> None:
+    def _encode(self, cut: PendingUpdate) -> None:
         assert cut.update is not None
         arithmetic = arithmetic_for("learner", len(cut.anchor))
         try:

@@ -55,7 +55,7 @@ class Follower(Rank):
         """Return rank 0's result."""
         return self._ranks.any(False)
 
-    def tell_evaluation(self, loss: float | None, score: float | None) -> None:
+    def report_evaluation(self, loss: float | None, score: float | None) -> None:
         """Do nothing, because rank 0 reports evaluations."""
 
     def finish(self, *, interrupted: Callable[[], bool] = never) -> bool:

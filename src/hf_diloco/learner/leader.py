@@ -275,7 +275,7 @@ class Leader(Rank):
         best = self._exchange.progress.best_score
         return self._ranks.any(best is None or score < best)
 
-    def tell_evaluation(self, loss: float | None, score: float | None) -> None:
+    def report_evaluation(self, loss: float | None, score: float | None) -> None:
         self._exchange.send(ms.Evaluated(outer_step=self.global_step, loss=loss, score=score))
 
     def _replay_paused(self) -> Word:
@@ -359,7 +359,7 @@ class Leader(Rank):
         self._parameters.load_buffers(self._ranks.share(self._exchange.final_buffers))
         check_healed(self._exchange, self._parameters)
         logger.info("[learner %d · step %d] the model holds the global parameters", self.learner_id, self.global_step)
-        self._say_goodbye(ms.Goodbye(reason="the run is over"))
+        self._send_goodbye(ms.Goodbye(reason="the run is over"))
         return True
 
     def _waits_for_release(self) -> Word:
@@ -370,7 +370,7 @@ class Leader(Rank):
         if self.interrupted:
             return Word.GIVE_UP
         exchange.check()
-        for report in exchange.last_words():
+        for report in exchange.final_messages():
             send_files(exchange, self._changed_files)
             send_statistics(exchange, self._parameters)
             exchange.send(report, _EMPTY)  # keeps its place behind the statistics
@@ -401,7 +401,7 @@ class Leader(Rank):
         if self._exchange.progress.has_trained:
             send_files(self._exchange, self._changed_files)
             send_statistics(self._exchange, self._parameters)
-        self._say_goodbye(ms.Goodbye(reason=reason, for_good=for_good))
+        self._send_goodbye(ms.Goodbye(reason=reason, for_good=for_good))
 
     def _drain(self, reason: str, deadline: float) -> None:
 
@@ -411,7 +411,7 @@ class Leader(Rank):
         def ended() -> Word:
             if exchange.fatal is not None or time.monotonic() >= deadline or not progress.unmerged_steps():
                 return Word.DONE
-            for message in exchange.last_words(reason):
+            for message in exchange.final_messages(reason):
                 exchange.send(message)
             return Word.GO_ON
 
@@ -421,7 +421,7 @@ class Leader(Rank):
         else:
             logger.info("[learner %d] all steps are merged", self.learner_id)
 
-    def _say_goodbye(self, goodbye: ms.Goodbye) -> None:
+    def _send_goodbye(self, goodbye: ms.Goodbye) -> None:
         self._exchange.send(self._exchange.progress.report())  # the final token counts
         self._exchange.send_last(goodbye)
         self._exchange.close(drain_seconds=_GOODBYE_SECONDS)

@@ -192,12 +192,12 @@ class Rank(ABC):
             self._supply()
         elif operation.kind is Kind.START_OVER:
             self.restore()
-            self.clock.keep_up(operation.outer_step)
+            self.clock.advance_to(operation.outer_step)
             self._starts_over = True
         elif operation.kind is Kind.EVALUATE:
             self._evaluates = True
-        elif operation.kind is Kind.KEEP_UP:
-            self.clock.keep_up(operation.outer_step)
+        elif operation.kind is Kind.ADVANCE_CLOCK:
+            self.clock.advance_to(operation.outer_step)
         elif operation.kind is Kind.CUT:
             return self._parameters.read(self._fragments[operation.fragment_index])
         else:
@@ -225,7 +225,7 @@ class Rank(ABC):
         else:
             self._parameters.write_(fragment, operation.payload)
         operation.payload = None  # free it before the next operation of this boundary allocates
-        self.clock.keep_up(operation.outer_step)
+        self.clock.advance_to(operation.outer_step)
         logger.debug(
             "[learner %d · step %d] rank %d applied fragment %d of outer step %d",
             self.learner_id,
@@ -244,7 +244,7 @@ class Rank(ABC):
         """Return whether the score is lower than all earlier ones of the run."""
 
     @abstractmethod
-    def tell_evaluation(self, loss: float | None, score: float | None) -> None:
+    def report_evaluation(self, loss: float | None, score: float | None) -> None:
         """Report an evaluation of the global model. None means that there is no evaluation set."""
 
     @abstractmethod

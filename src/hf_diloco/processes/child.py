@@ -23,7 +23,7 @@ NODE_LOST = -1  # replaces the exit code of a remote process that can no longer 
 
 
 class Leash:
-    """A guard's standard input. The guard stops its command when the leash is cut, or all its holders have died."""
+    """The write end of a guard's standard input. The guard stops its command when the pipe is closed."""
 
     def __init__(self) -> None:
         self.holder_end, self.guard_end = socket.socketpair()

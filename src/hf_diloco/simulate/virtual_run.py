@@ -22,7 +22,7 @@ from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.codec import digest, encode, encoded_size
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.fragments import Fragment
-from hf_diloco.core.local_fragment import Arrival, Cut, Settled, Shipped
+from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.merge import token_weight
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound
 from hf_diloco.core.pace import Clock
@@ -316,16 +316,16 @@ class VirtualLearner:
         return self._progress.welcome.on_arrival == "carry"
 
     def _perform(self, action: Action | None) -> None:
-        if isinstance(action, Shipped):
+        if isinstance(action, SentUpdate):
             self._send_to_syncer(action.update, action.payload)
-        elif isinstance(action, Cut):
+        elif isinstance(action, PendingUpdate):
             assert action.update is not None
             payload = encode(action.anchor, action.update.wire_format, minus=action.live)
             self._perform(self._progress.encoded(action, payload))
         elif isinstance(action, Arrival):
             is_known = digest(action.live) == action.publication.digest
             self._perform(self._progress.decoded(action, action.live if is_known else None))
-        elif isinstance(action, Settled):
+        elif isinstance(action, AppliedVersion):
             self._send_to_syncer(
                 ms.Applied(
                     fragment_index=action.fragment_index, version=action.version, digest=action.digest,
@@ -341,7 +341,7 @@ class VirtualLearner:
         while progress.has_work:
             self._boundary(steps=0, tokens=0)
         if self._has_finished:
-            for message in progress.last_words():
+            for message in progress.final_messages():
                 self._send_to_syncer(message)
             if progress.has_final_values:
                 self._send_to_syncer(ms.Goodbye(reason="the run is over"))
@@ -393,5 +393,5 @@ class VirtualLearner:
             self.model.write_(fragment, operation.payload.lerp(self.model.read(fragment), progress.welcome.local_mix))
         elif operation.kind is Kind.WRITE:
             self.model.write_(fragment, operation.payload)
-        progress.clock.keep_up(operation.outer_step)
+        progress.clock.advance_to(operation.outer_step)
         return None

@@ -59,7 +59,7 @@ def test_save_and_load_round_trip(tmp_path):
     assert [item.name for item in tmp_path.iterdir()] == ["step-00000123"]
 
 
-def test_latest_is_the_newest_by_number(tmp_path):
+def test_latest_checkpoint_has_the_highest_step(tmp_path):
     assert latest_checkpoint(tmp_path / "missing") is None
     for step in (5, 123456789, 40):
         save(tmp_path, step, value=step)
@@ -119,7 +119,7 @@ def test_corrupt_index_is_reported(tmp_path, index):
         latest_checkpoint(tmp_path)  # no warning, because there is no earlier checkpoint to fall back to
 
 
-def test_an_unwritable_directory_is_an_error(tmp_path):
+def test_unwritable_directory_is_an_error(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(DiLoCoError, match="could not be written"):
         save(tmp_path / "file", 1)
@@ -163,7 +163,7 @@ def test_meta_is_readable_json(tmp_path):
     assert set(index["files"]["global.safetensors"]) == {"sha256", "size_bytes"}
 
 
-def test_only_the_newest_are_kept(tmp_path):
+def test_old_checkpoints_are_pruned(tmp_path):
     for step in (1, 2, 3, 4):
         save(tmp_path, step, value=step)
     prune_checkpoints(tmp_path, keep=2)

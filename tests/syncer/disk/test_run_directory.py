@@ -102,7 +102,7 @@ def test_first_learners_values_become_run_settings(tmp_path):
     told = {"kind": "layout", "num_shards": 3, "num_fragments": 4}
     layout = [json.dumps({**told, "total_steps": steps}) for steps in (40, 100)]
     directory.tape.write_text('{"kind": "start"}\n' + "\n".join(layout) + "\n")
-    assert directory.settings_of_run({})["total_steps"] is None, "nobody has supplied the values"
+    assert directory.settings_of_run({})["total_steps"] is None, "no learner has uploaded the values"
     assert directory.settings_of_run({"total_steps": 500})["total_steps"] == 500, "nothing has begun"
     assert config_from_dict(directory.settings_of_run({})) == SyncerConfig(), "what was not given is still not given"
     with directory.tape.open("a") as tape:
@@ -153,7 +153,7 @@ def test_second_syncer_is_locked_out(tmp_path):
 
 
 @pytest.mark.parametrize("content", ["", "{", "[1]", "\x00"])
-def test_a_broken_status_reads_as_empty(tmp_path, content):
+def test_broken_status_reads_as_empty(tmp_path, content):
     directory = RunDirectory(tmp_path)
     assert directory.read_status() == {}
     directory.status.write_text(content)
@@ -181,7 +181,7 @@ def test_heartbeat_replaces_unsupported_locks(tmp_path, monkeypatch, caplog, has
         assert ("cannot be locked" in caplog.text) != has_locks
 
 
-def test_a_file_system_without_rename_is_rejected_at_the_start(tmp_path, monkeypatch):
+def test_file_system_without_rename_is_rejected_at_the_start(tmp_path, monkeypatch):
     monkeypatch.setattr(Path, "rename", not_implemented)
     with pytest.raises(DiLoCoError, match="must support appending and renaming"):
         RunDirectory(tmp_path / "run")
@@ -189,7 +189,7 @@ def test_a_file_system_without_rename_is_rejected_at_the_start(tmp_path, monkeyp
 
 
 @pytest.mark.parametrize("content", ["", "[]", "null", '{"sync_every": "8"}', '{"model_type": "llama"}'])
-def test_a_damaged_config_is_named(tmp_path, content):
+def test_corrupt_config_is_reported(tmp_path, content):
     directory = RunDirectory(tmp_path)
     directory.config.write_text(content)
     with pytest.raises(ConfigError, match=r"config\.json cannot be read: .* Restore it"):

@@ -161,7 +161,7 @@ def program() -> Iterator[None]:
 
 def _after_success() -> None:
     for loop in list(_hooks.loops):
-        loop.leave(for_good=True)
+        loop.leave(permanently=True)
     if refusals.has_earlier_stage() and not has_joined():
         reject("the script ended without joining the run, so nothing that it trained was synchronized.")
 

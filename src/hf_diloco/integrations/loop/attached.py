@@ -308,21 +308,21 @@ class AttachedLoop:
 
     def _end_training(self, end_training: Callable[[], None]) -> None:
         if sys.exc_info()[0] is None:
-            self.leave(for_good=True)
+            self.leave(permanently=True)
         elif self.training is not None:
             self.training.close()
         end_training()
 
-    def leave(self, *, for_good: bool) -> None:
+    def leave(self, *, permanently: bool) -> None:
         """Send the unmerged steps and disconnect, if the script stops training before the run has ended."""
         if self.training is not None and (self.training.num_ranks == 1 or dist.is_initialized()):
-            self.training.leave(for_good=for_good)
+            self.training.leave(permanently=permanently)
 
     def _at_exit(self) -> None:
         # The exit code is not known here, so the run has to expect a restart. After an exception, the other ranks may
         # be anywhere.
         if not hasattr(sys, "last_value"):
-            self.leave(for_good=False)
+            self.leave(permanently=False)
 
     def _reset(self) -> None:
         atexit.unregister(self._at_exit)

@@ -126,14 +126,14 @@ class LoopSession:
 
     def finish(self) -> None:
         """End the loop: wait until the run has ended and the model holds the global parameters."""
-        if not self.member.has_ended and not self.member.told_to_stop:
+        if not self.member.has_ended and not self.member.stop_requested:
             self.member.end_loop()
         self.exit_if_preempted()
         self.member.keep_global()
 
     def exit_if_preempted(self) -> None:
         """After a stop request, send the unmerged steps, save a checkpoint and exit."""
-        if self.member.told_to_stop:
+        if self.member.stop_requested:
             self._exit()
 
     def close(self) -> None:

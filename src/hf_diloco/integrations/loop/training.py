@@ -211,13 +211,13 @@ class AttachedTraining:
             except BaseException as error:  # Python ignores what a generator raises while it is collected
                 self._error = error
 
-    def leave(self, *, for_good: bool) -> None:
+    def leave(self, *, permanently: bool) -> None:
         """Send the unmerged steps and disconnect, unless the run has ended."""
         self.end_batch()
         if not self.is_open:
             return
         try:
-            self._session.member.leave("the script stopped training", for_good=for_good)
+            self._session.member.leave("the script stopped training", for_good=permanently)
         finally:
             self.close()
         say(

@@ -255,14 +255,14 @@ class Membership:
 
     def evaluate(self, evaluate: Callable[[], tuple[float, float] | None] | None) -> None:
         """Evaluate the global model if the syncer asked. ``evaluate`` returns loss and score (lower is better)."""
-        if not self.learner.evaluates() or self.has_ended or self.told_to_stop:
+        if not self.learner.evaluates() or self.has_ended or self.stop_requested:
             return
         found = None
         if evaluate is not None:
             with self.learner.published():
                 found = evaluate()
-        if not self.told_to_stop:  # preemption may have aborted it
-            self.learner.tell_evaluation(*(found or (None, None)))
+        if not self.stop_requested:  # preemption may have aborted it
+            self.learner.report_evaluation(*(found or (None, None)))
 
     def _update_files(self) -> None:
         """Send the syncer all configuration files after the first step, and later those that have changed."""
@@ -284,7 +284,7 @@ class Membership:
             )
 
     @property
-    def told_to_stop(self) -> bool:
+    def stop_requested(self) -> bool:
         """Whether this learner is being preempted. Several ranks agree on that at each step boundary."""
         return self.preemption.requested() if self._ranks.size == 1 else self.learner.interrupted
 
@@ -314,7 +314,7 @@ class Membership:
         """Wait for the final global parameters, unless preempted."""
         self._update_files()
         self.holds_global = self.learner.finish(interrupted=self.preemption.requested)
-        self.has_ended = self.holds_global or not self.told_to_stop
+        self.has_ended = self.holds_global or not self.stop_requested
         if self.holds_global:
             has_ended(self._plugin.syncer)
 

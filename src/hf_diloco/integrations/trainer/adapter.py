@@ -141,19 +141,19 @@ class TrainerAdapter:
         member.evaluate(partial(self._evaluations.evaluate_for_syncer, member))
         if member.learner.take_save_wanted():
             control.should_save = True
-        if member.told_to_stop:
+        if member.stop_requested:
             member.drain()
             control.should_training_stop = control.should_save = True
             control.should_evaluate = False
 
     def after_epoch(self) -> None:
         """Skip the evaluation if the learner is being preempted."""
-        if self.member is not None and self.member.told_to_stop:
+        if self.member is not None and self.member.stop_requested:
             self.trainer.control.should_evaluate = False
 
     def after_prediction(self) -> None:
         """Abort the evaluation if the learner is being preempted."""
-        if self.member is not None and self.member.told_to_stop:
+        if self.member is not None and self.member.stop_requested:
             if self._evaluations.is_swapped:
                 raise EvaluationAborted
             self._exit_preempted(self.member, after=None)
@@ -184,7 +184,7 @@ class TrainerAdapter:
             return
         self._end_loop(member)
         member.keep_global(self.trainer.state.best_model_checkpoint if self._has_loaded_best else None)
-        if member.told_to_stop:
+        if member.stop_requested:
             self._exit_preempted(member, after=self._callback())
         assert self._outputs is not None
         score = self._evaluations.best_score if self._has_loaded_best else None
@@ -241,7 +241,7 @@ class TrainerAdapter:
     def _load_best_model(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         if self.member is not None:
             self._end_loop(self.member)  # the unmerged steps are in the model that is about to be replaced
-            if self.member.told_to_stop:
+            if self.member.stop_requested:
                 return
         if not is_split_at_load(self.trainer.model):
             original(*args, **kwargs)
@@ -251,7 +251,7 @@ class TrainerAdapter:
     def _end_loop(self, member: Membership) -> None:
         """Flush the unmerged steps, because Trainer makes no more updates. Idempotent."""
         trainer = self.trainer
-        is_training = not (member.told_to_stop or member.has_ended)
+        is_training = not (member.stop_requested or member.has_ended)
         if is_training and trainer.control.should_training_stop:
             member.leave("training ended early at this learner")
             best = trainer.state.best_model_checkpoint if trainer.args.load_best_model_at_end else None
@@ -265,7 +265,7 @@ class TrainerAdapter:
             )
         elif is_training:  # the data ran out
             member.end_loop()
-        if member.told_to_stop:
+        if member.stop_requested:
             member.drain()
 
     def _order_data(self, member: Membership, dataloader: Any) -> None:

@@ -53,7 +53,7 @@ def _position_of(state: TrainerState, source: Source) -> int:
 
 
 class _UnboundedEpochs(int):
-    """No bound for Trainer's epoch loop, but the requested number in the summary that Trainer logs."""
+    """An unbounded epoch count for Trainer's loop, which prints as the requested number in its summary."""
 
     requested: int
 

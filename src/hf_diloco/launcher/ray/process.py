@@ -164,8 +164,8 @@ class RayProcess:
                     failure = failure or code
         return failure
 
-    def _get(self, call: Any, gives_up: Callable[[], bool]) -> Any:
-        while not gives_up():
+    def _get(self, call: Any, discards_progress: Callable[[], bool]) -> Any:
+        while not discards_progress():
             with contextlib.suppress(ray.exceptions.GetTimeoutError):
                 return ray.get(call, timeout=_POLL_SECONDS)
         raise _Abandoned

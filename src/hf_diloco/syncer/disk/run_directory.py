@@ -315,7 +315,7 @@ class RunDirectory:
         return status_file.as_status(self.read_status())
 
     def read_status(self) -> dict[str, Any]:
-        """Like :meth:`load_status`, but return JSON values."""
+        """Return the latest status as JSON values."""
         try:
             return status_file.load_status(self.status)
         except (OSError, TypeError, ValueError):
