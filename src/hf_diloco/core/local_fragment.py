@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
 
 _CARRY_LIMIT = 4  # local progress is discarded if it is still unmerged this many times H steps after a request
@@ -50,6 +51,7 @@ class Arrival:
     live: Any = None  # for an offer: the live parameters to compare
 
 
+@renamed(gives_up="discards_progress")
 @dataclass(eq=False)
 class AppliedVersion:
     """A version that was applied to the model and must be acknowledged with its digest."""

@@ -6,6 +6,7 @@ import heapq
 import math
 from dataclasses import dataclass, field
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.core.messages import RoundId, Version
 from hf_diloco.core.pace import Average
 from hf_diloco.core.settings import SyncerConfig
@@ -137,6 +138,7 @@ class Member:
         return self.absent_because if state in ("absent", "left") else ""
 
 
+@renamed(look="refresh")
 class Members(dict[int, Member]):
     """All learners that have ever joined, by id."""
 

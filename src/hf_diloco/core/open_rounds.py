@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.core.flow import Flow
 from hf_diloco.core.members import Member, Members
 from hf_diloco.core.messages import Ask, RoundClosed, RoundId, Send, Version
@@ -234,6 +235,7 @@ class OpenRounds(dict[int, OpenRound]):
         ]
 
 
+@renamed(hasten="expedite")
 class DueFragments(dict[int, int]):
     """The fragments that are waiting for a round, oldest first, each with the outer step of its next version.
 

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from hf_diloco._deprecated import moved_attributes
+from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.settings import SyncerConfig
 
 MOST_OPEN_ROUNDS = int(SyncerConfig.max_open_rounds)  # the default
@@ -90,6 +90,7 @@ class Pace:
         return min(max(rounds, self._config.overlap_steps), limit)
 
 
+@renamed(keep_up="advance_to")
 @dataclass
 class Clock:
     """A learner's global step, identical across ranks."""

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Any
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
 from hf_diloco.core.pace import Clock
@@ -41,6 +42,7 @@ class Kind(IntEnum):
     ADVANCE_CLOCK = 7  # advance the clock to the syncer's outer step after connecting
     EVALUATE = 8  # evaluate the published values after this boundary
     MIX = 9  # payload: the published value, which is interpolated with the live one (local_mix)
+    KEEP_UP = ADVANCE_CLOCK  # deprecated alias
 
     @property
     def has_payload(self) -> bool:
@@ -69,6 +71,7 @@ class Operation:
 Action = ms.Message | SentUpdate | Arrival | PendingUpdate | AppliedVersion
 
 
+@renamed(last_words="final_messages")
 class Progress:
     """Tracks the steps that were trained, sent and merged, and plans the work of each step boundary.
 

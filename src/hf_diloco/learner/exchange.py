@@ -17,6 +17,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core.arithmetic import write_correction
 from hf_diloco.core.codec import Encoded, decoded_slabs, digest
@@ -76,6 +77,7 @@ def decoded(
     return value, to_apply if carries or to_apply is None else to_apply.copy_(value)
 
 
+@renamed(last_words="final_messages")
 class Exchange:
     """Owns the link, the background threads and the learner's progress."""
 

@@ -11,6 +11,7 @@ from functools import partial
 from torch import Tensor
 from torch.optim import Optimizer
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import DataPlan
@@ -35,6 +36,7 @@ def never() -> bool:
     return False
 
 
+@renamed(tell_evaluation="report_evaluation")
 class Rank(ABC):
     """One process of a learner. All ranks call the same methods in the same order, from the training thread."""
 

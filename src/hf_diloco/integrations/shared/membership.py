@@ -18,6 +18,7 @@ import torch.distributed as dist
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.readers import Batch, Source
 from hf_diloco.data.sharding import num_shards_of
@@ -55,6 +56,7 @@ def check_token(plugin: DiLoCoPlugin) -> None:
         read_token(plugin.read_token())
 
 
+@renamed(told_to_stop="stop_requested")
 class Membership:
     """A learner's part in a run, from joining to leaving.
 
