@@ -5,8 +5,10 @@ from __future__ import annotations
 import ast
 import dataclasses
 import functools
+import io
 import pkgutil
 import re
+import tokenize
 from pathlib import Path
 
 import pytest
@@ -115,8 +117,32 @@ def test_quoted_messages_exist():
     assert [text for text, pattern in patterns.items() if not re.search(pattern, source_strings(), re.I)] == []
 
 
+def retired_words(text: str) -> list[str]:
+    """Return the retired words in a text. Code and fault names such as ``kill:door`` are exempt."""
+    prose = re.sub(r"```.*?```|``.*?``|`[^`]*`|\w+:\w+", "", text, flags=re.DOTALL)
+    return re.findall(rf"\b(?:{RETIRED})\b", " ".join(prose.split()), re.I)
+
+
+def python_prose(path: Path) -> list[str]:
+    """Return the docstrings and comments of a file, and the names of the file and its definitions as words."""
+    source = path.read_text(encoding="utf-8")
+    texts = [path.stem.replace("_", " ")]
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            texts.append(str(node.value.value))
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            texts.append(re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", node.name))
+    tokens = tokenize.generate_tokens(io.StringIO(source).readline)
+    return texts + [token.string for token in tokens if token.type == tokenize.COMMENT]
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_pages_avoid_retired_words(page):
-    """Code, fault names such as kill:door and terms that are being defined in italics are exempt."""
-    prose = re.sub(r"```.*?```|`[^`]*`|\*\w+\*|\w+:\w+", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
-    assert re.findall(rf"\b(?:{RETIRED})\b", prose, re.I) == []
+    assert retired_words(page.read_text(encoding="utf-8")) == []
+
+
+@pytest.mark.parametrize("directory", ["src", "tests", "benchmarks", "examples"])
+def test_code_avoids_retired_words(directory):
+    texts = [(path.name, text) for path in (ROOT / directory).rglob("*.py") for text in python_prose(path)]
+    assert texts
+    assert [(name, text) for name, text in texts if retired_words(text)] == []
