@@ -17,7 +17,7 @@ import itertools
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import llvmlite.binding as llvm
 import numpy as np
@@ -256,11 +256,11 @@ class Builder:
 
     def when(self, condition: Value) -> AbstractContextManager[Any]:
         """Emit a conditional block."""
-        return self._builder.if_then(condition.raw)
+        return cast(AbstractContextManager[Any], self._builder.if_then(condition.raw))
 
     def either(self, condition: Value) -> AbstractContextManager[Any]:
         """Emit two branches. The context gives one further context for each."""
-        return self._builder.if_else(condition.raw)
+        return cast(AbstractContextManager[Any], self._builder.if_else(condition.raw))
 
     @contextmanager
     def repeat_while(self, condition: Callable[[], Value]) -> Iterator[None]:
@@ -294,7 +294,7 @@ class Kernel:
     :meth:`Builder.require` held.
     """
 
-    def __init__(self, function: Callable[..., None]) -> None:
+    def __init__(self, function: Callable[..., object]) -> None:
         self._function = function
         self._variants: dict[tuple[Any, ...], Callable[..., bool]] = {}
 
@@ -334,7 +334,8 @@ class Kernel:
         kernel = Builder(builder)
         self._function(kernel, *(next(parameters) if isinstance(kind, type) else kind for kind in kinds))
         kernel.finish()
-        c_types = [{int: ctypes.c_int64, float: ctypes.c_float}.get(kind, ctypes.c_void_p) for kind in passed]
+        c_scalars: dict[type, Any] = {int: ctypes.c_int64, float: ctypes.c_float}
+        c_types = [c_scalars.get(kind, ctypes.c_void_p) for kind in passed]
         return ctypes.CFUNCTYPE(ctypes.c_bool, *c_types)(_load(module, function.name))
 
 
