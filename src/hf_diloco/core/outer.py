@@ -28,6 +28,7 @@ from torch import Tensor
 
 from hf_diloco.core.codec import slabs
 from hf_diloco.core.fragments import Fragment, FragmentLayout
+from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.merge import squared_norm
 from hf_diloco.core.orthogonalize import is_orthogonalized, orthogonalize_
 from hf_diloco.core.settings import SyncerConfig
@@ -129,7 +130,7 @@ class OuterOptimizer:
         if not momentum:
             self._buffers.pop(name, None)
         elif is_first:
-            self._buffers[name] = torch.zeros_like(value)
+            self._buffers[name] = _new_like(value).zero_()
         return OuterStep(
             value=value,
             buffer=self._buffers.get(name),
@@ -152,7 +153,7 @@ class OuterOptimizer:
         """
         if state:
             self._check(state, "momentum")
-        self._buffers = {name: buffer.detach().clone() for name, buffer in state.items()}
+        self._buffers = {name: _new_like(buffer).copy_(buffer.detach()) for name, buffer in state.items()}
 
     def _check(self, tensors: Mapping[str, Tensor], what: str) -> None:
         if differing := sorted(tensors.keys() ^ self._values.keys()):
@@ -165,6 +166,11 @@ class OuterOptimizer:
                     f"{what} of {name!r} must be {tuple(value.shape)} of {value.dtype}, "
                     f"got {tuple(got.shape)} of {got.dtype}"
                 )
+
+
+def _new_like(tensor: Tensor) -> Tensor:
+    """Allocate outside the heap, so that the export can reuse the memory of freed momentum."""
+    return new_buffer(tensor.numel(), device=tensor.device).view(tensor.shape)
 
 
 def _slabs(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
