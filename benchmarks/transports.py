@@ -9,10 +9,10 @@ connects with an MTU of 9,000 bytes.
 `throughput` sends the same bytes over one plain socket, eight plain sockets and each transport, on new connections. CPU
 time and memory (PSS) cover an end and its helper processes. Memory is what the idle connection adds after the transfer.
 
-`steps` trains a small network on one thread, in alternating phases without traffic and with a saturated link. Its small
-operations stand in for a trainer that launches GPU kernels and so needs the GIL all the time. The training thread has a
-core to itself, and time lost to other programs on that core is subtracted. With `--transports rpc`,
-the script also runs on earlier releases.
+`steps` trains a small network on one thread while the link is saturated in both directions. Its small operations stand
+in for a trainer that launches GPU kernels and so needs the GIL all the time. It takes turns with an identical process
+without a link, on a core that only these two threads use. Time lost to other programs is subtracted. With
+`--transports rpc`, the script also runs on earlier releases.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import multiprocessing
 import os
 import socket
 import subprocess
@@ -29,6 +30,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +47,8 @@ from hf_diloco.links.port.token import make_certificate, write_token
 NEAR = "10.91.0.1"
 FAR = "10.91.0.2"
 PLAIN_PORT = 7000
+STEPS_PER_TURN = 10
+NUM_IN_FLIGHT = 6
 COMMAND = [sys.executable, str(Path(__file__).resolve()), *sys.argv[1:]]
 
 
@@ -139,55 +144,72 @@ def learner_throughput(link: Any, options: argparse.Namespace) -> dict[str, floa
     return {"up": seconds_of(upload), "down": seconds_of(download), "cpu": cpu_seconds() - before}
 
 
-def learner_steps(link: Any, options: argparse.Namespace) -> dict[str, float]:
+def make_trainer(core: int) -> Callable[[], tuple[int, float]]:
+    """Return a function that trains for one turn, and returns its steps and seconds."""
     model = torch.nn.Sequential(*(layer for _ in range(16) for layer in (torch.nn.Linear(128, 128), torch.nn.GELU())))
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)
     batch = torch.randn(32, 128)
-    payload = torch.ones(round(options.mbps * 1e6 / 8 / 4), dtype=torch.uint8)  # a quarter of a second
-    num_echoes = 0
-    other_cores = os.sched_getaffinity(0)
 
-    def train() -> float:
-        os.sched_setaffinity(0, {options.training_core})  # of this thread only
-        began = time.monotonic()
-        preempted = preempted_seconds()
-        num_steps = 0
-        while time.monotonic() - began < options.phase_seconds:
+    def train() -> tuple[int, float]:
+        os.sched_setaffinity(0, {core})  # of this thread only
+        began = time.monotonic() - preempted_seconds()
+        for _ in range(STEPS_PER_TURN):
             model(batch).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
-            num_steps += 1
-        seconds = time.monotonic() - began - (preempted_seconds() - preempted)
-        os.sched_setaffinity(0, other_cores)
-        return num_steps / seconds
+        return STEPS_PER_TURN, time.monotonic() - preempted_seconds() - began
 
-    def exchange(is_over: threading.Event) -> None:
-        nonlocal num_echoes
-        num_in_flight = 4
-        for _ in range(num_in_flight):
+    return train
+
+
+def start_control(train: Callable[[], tuple[int, float]]) -> Connection:
+    """Fork a process that trains for one turn whenever it is asked."""
+    ours, theirs = multiprocessing.Pipe()
+
+    def serve() -> None:
+        while theirs.recv():
+            theirs.send(train())
+
+    multiprocessing.get_context("fork").Process(target=serve, daemon=True).start()
+    return ours
+
+
+def learner_steps(
+    link: Any, options: argparse.Namespace, train: Callable[[], tuple[int, float]], control: Connection
+) -> dict[str, float]:
+    payload = torch.ones(round(options.mbps * 1e6 / 8 / 2), dtype=torch.uint8)  # half a second
+    is_over = threading.Event()
+    arrivals = []
+
+    def exchange() -> None:
+        for _ in range(NUM_IN_FLIGHT):
             link.send(Notice(text="echo"), payload)
-        while num_in_flight:
+        while not is_over.is_set():
             wait_for(link, Received).release()
-            num_echoes += 1
-            if is_over.is_set():
-                num_in_flight -= 1
-            else:
-                link.send(Notice(text="echo"), payload)
+            arrivals.append(time.monotonic())
+            link.send(Notice(text="echo"), payload)
+        for _ in range(NUM_IN_FLIGHT):
+            wait_for(link, Received).release()
 
-    train()
-    idle = busy = exchange_seconds = 0.0
-    for _ in range(options.num_phases):
-        idle += train()
-        is_over = threading.Event()
-        thread = threading.Thread(target=exchange, args=(is_over,))
-        began = time.monotonic()
-        thread.start()
-        busy += train()
-        is_over.set()
-        thread.join()
-        exchange_seconds += time.monotonic() - began
-    mbps = 8e-6 * num_echoes * payload.numel() / exchange_seconds
-    return {"idle": idle / options.num_phases, "busy": busy / options.num_phases, "mbps": mbps}
+    def take_turns() -> list[tuple[int, float]]:
+        control.send(True)
+        return [control.recv(), train()]
+
+    thread = threading.Thread(target=exchange)
+    thread.start()
+    while len(arrivals) < 2:
+        take_turns()
+    first = len(arrivals) - 1
+    turns = []
+    while arrivals[-1] - arrivals[first] < options.seconds:
+        turns.append(take_turns())
+    mbps = 8e-6 * payload.numel() * (len(arrivals) - 1 - first) / (arrivals[-1] - arrivals[first])
+    is_over.set()
+    thread.join()
+    idle, busy = (
+        sum(steps for steps, _ in own) / sum(seconds for _, seconds in own) for own in zip(*turns, strict=True)
+    )
+    return {"idle": idle, "busy": busy, "mbps": mbps}
 
 
 def run_learner(options: argparse.Namespace) -> None:
@@ -197,6 +219,10 @@ def run_learner(options: argparse.Namespace) -> None:
         result = {"1 up": plain_seconds("up", 1, num_bytes)}
         print(json.dumps(result | {f"8 {way}": plain_seconds(way, 8, num_bytes) for way in ("up", "down")}))
         return
+    work = learner_throughput
+    if options.part == "steps":
+        train = make_trainer(options.training_core)
+        work = partial(learner_steps, train=train, control=start_control(train))
     before = memory_bytes()
     arguments = (NEAR, int(port), token, 0, "benchmark")
     if transport == "rpc":
@@ -206,7 +232,7 @@ def run_learner(options: argparse.Namespace) -> None:
     with contextlib.closing(link):
         link.open()
         wait_for(link, LinkUp)
-        result = {"throughput": learner_throughput, "steps": learner_steps}[options.part](link, options)
+        result = work(link, options)
         link.send(Notice(text="done"))
         wait_for(link, Received)
         print(json.dumps(result | {"memory": memory_bytes() - before}))
@@ -258,7 +284,7 @@ def compare(options: argparse.Namespace) -> None:
             found = run_syncer(transport, namespace, certificate, options)
             if options.part == "steps":
                 print(
-                    f"{transport}: {found['idle']:.1f} steps/s idle, {found['busy']:.1f} steps/s with "
+                    f"{transport}: {found['idle']:.1f} steps/s without a link, {found['busy']:.1f} steps/s with "
                     f"{found['mbps']:.1f} Mbit/s each way, ratio {found['busy'] / found['idle']:.3f}"
                 )
                 continue
@@ -278,8 +304,7 @@ def main() -> None:
     parser.add_argument("--round-trip-ms", type=float, default=100)
     parser.add_argument("--megabytes", type=int, default=64, help="Size of a payload, for throughput.")
     parser.add_argument("--num-payloads", type=int, default=6)
-    parser.add_argument("--phase-seconds", type=float, default=2, help="For steps.")
-    parser.add_argument("--num-phases", type=int, default=4)
+    parser.add_argument("--seconds", type=float, default=8, help="Duration of the measurement, for steps.")
     parser.add_argument("--training-core", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--learner", nargs=3, help=argparse.SUPPRESS)
     options = parser.parse_args()

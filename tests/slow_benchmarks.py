@@ -108,8 +108,8 @@ def test_device_memory(tmp_path):
 
 def test_transports(tmp_path):
     output = run_benchmark("transports.py throughput --megabytes 2 --num-payloads 2 --round-trip-ms 30", tmp_path)
-    output += run_benchmark("transports.py steps --mbps 20 --phase-seconds 0.5 --num-phases 1", tmp_path)
+    output += run_benchmark("transports.py steps --mbps 20 --seconds 1", tmp_path)
     for transport in ("direct", "rpc"):
         for way in ("up", "down"):
             assert min(figures(output, f"{transport} {way}: # Mbit/s, # of 8 sockets")) > 0
-        assert min(figures(output, f"{transport}: # steps/s idle, # steps/s with # Mbit/s")) > 0
+        assert min(figures(output, f"{transport}: # steps/s without a link, # steps/s with # Mbit/s")) > 0

@@ -1,0 +1,73 @@
+"""Whole runs without RPC, and with both transports at once."""
+
+import sys
+
+import pytest
+from children import Process, wait_until
+from launches import TRAIN
+from safetensors.torch import load_file
+
+pytestmark = [pytest.mark.distributed, pytest.mark.long]
+
+WORDS = ["--steps", 60]
+# `import torch` runs this plugin in every new process.
+REMOVE_RPC = """
+import sys, types
+
+def remove():
+    import torch.distributed
+    prefixes = ("torch.distributed.rpc", "torch._C._distributed_rpc")
+    for name in [name for name in sys.modules if name.startswith(prefixes)]:
+        sys.modules[name] = None
+    stub = sys.modules["torch.distributed.rpc"] = torch.distributed.rpc = types.ModuleType("torch.distributed.rpc")
+    stub.is_available = lambda: False
+"""
+DIRECT_FOR_LEARNER_1 = """
+import os
+if os.environ.get("HF_DILOCO_LEARNER_ID") == "1":
+    os.environ["HF_DILOCO_TRANSPORT"] = "direct"
+"""
+
+
+def train_through_a_kill(launch, tmp_path, options, environment):
+    """Run two learners to the end, and kill learner 1 on the way. Return the run and who used RPC."""
+    gates = [tmp_path / f"gate-{learner_id}-30" for learner_id in (0, 1)]
+    for gate in gates:
+        gate.touch()
+    run = launch(*WORDS, options=("--restart", *options), **environment)
+    run.until_training()
+    helpers = [{child.name() for child in run.trainer(learner_id).children(recursive=True)} for learner_id in (0, 1)]
+    run.trainer(1).kill()
+    wait_until(lambda: len({*run.joins(1)}) == 2, "the restart")
+    for gate in gates:
+        gate.unlink()
+    assert run.wait() == 0, run.text()
+    return run, ["hfd-courier" in names for names in helpers]
+
+
+def test_launch_without_rpc_survives_a_kill(launch, tmp_path):
+    site = tmp_path / "site"
+    (info := site / "without_rpc-0.dist-info").mkdir(parents=True)
+    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: without_rpc\nVersion: 0\n")
+    (info / "entry_points.txt").write_text("[torch.backends]\nwithout_rpc = without_rpc:remove\n")
+    (site / "without_rpc.py").write_text(REMOVE_RPC)
+    run, uses_rpc = train_through_a_kill(launch, tmp_path, (), {"PYTHONPATH": str(site)})
+    assert uses_rpc == [False, False]
+    for name in ("syncer.log", "learner-0.log"):
+        assert (run.directory.logs / name).read_text().count("Using the direct transport: torch") == 1
+    assert (run.directory.model / "model.safetensors").exists()
+
+
+def test_mixed_sharded_run_replays_bitwise(launch, tmp_path):
+    (site := tmp_path / "site").mkdir()
+    (site / "sitecustomize.py").write_text(DIRECT_FOR_LEARNER_1)
+    _, uses_rpc = train_through_a_kill(launch, tmp_path, ("--syncer-shards", 2), {"PYTHONPATH": str(site)})
+    assert uses_rpc == [True, False]
+
+    (again := tmp_path / "again").mkdir()
+    command = [sys.executable, "-m", "hf_diloco.cli.main", "replay", tmp_path / "run", "--transport", "direct"]
+    process = Process([*command, "--run-dir", "run", "--", TRAIN, *WORDS], again / "output.txt", directory=again)
+    assert process.wait() == 0, process.tail()
+    expected, found = (load_file(path / "run" / "model" / "model.safetensors") for path in (tmp_path, again))
+    assert expected.keys() == found.keys()
+    assert all(expected[name].equal(found[name]) for name in expected)
