@@ -177,7 +177,8 @@ class Replay:
         learner.is_connected = True
         learner.halts_at = 0
         learner.requested.clear()  # requests in flight were lost with the previous connection
-        self._send(learner, run_spec.welcome(self._recording.incarnation, learner.recorded.begins_at or 0, plan))
+        welcome = run_spec.welcome(self._recording.incarnation, learner.recorded.begins_at or 0, plan)
+        self._send(learner, replace(welcome, syncer_shards=1))  # the replay owns all fragments itself
         if learner.recorded is self._recording.initializer and not self.initial_model.complete:
             self._send(learner, ms.SendValues())
 
