@@ -20,7 +20,7 @@ from hf_diloco.errors import ConfigError, MessageError
 from hf_diloco.links import inbox
 from hf_diloco.links.base import LinkUp, Received
 from hf_diloco.links.host import buffers
-from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES, PIECE_BYTES, WINDOW, BufferPool, map_region
+from hf_diloco.links.host.buffers import DISTANT_WINDOW, MAX_PAYLOAD_BYTES, PIECE_BYTES, BufferPool, map_region
 from hf_diloco.links.host.channel import Channel, FrameReader
 from hf_diloco.links.host.loop import Loop
 from hf_diloco.links.port import tls
@@ -197,10 +197,10 @@ def test_failed_fork_ends_only_its_connection(monkeypatch: pytest.MonkeyPatch) -
 
 def test_pieces_in_flight_are_limited(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "MAX_HELD_BYTES", 1)
-    for number in range(WINDOW):
+    for number in range(DISTANT_WINDOW):
         assert not syncer.put(number, 1 << 16).done()
     with pytest.raises(MessageError, match="in flight"):
-        syncer.put(WINDOW, 1 << 16)
+        syncer.put(DISTANT_WINDOW, 1 << 16)
 
 
 def test_inbox_is_bounded_per_connection(monkeypatch: pytest.MonkeyPatch) -> None:

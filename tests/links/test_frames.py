@@ -1,13 +1,11 @@
 """The direct transport and its stripes against a hand-written peer, over socket pairs."""
 
 import contextlib
-import itertools
 import json
 import queue
 import re
 import socket
 import threading
-import types
 
 import pytest
 import torch
@@ -19,7 +17,6 @@ from hf_diloco.links.direct import connection as direct
 from hf_diloco.links.direct.connection import CONTROL_HEADER, PAYLOAD_HEADER, STATUS, Connection, Kind, Outgoing
 from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES
 from hf_diloco.links.host.channel import MAX_FRAME_BYTES
-from hf_diloco.links.port import stripe
 from hf_diloco.links.port.stream import StreamError
 from hf_diloco.links.port.stripe import CHUNK_BYTES, CHUNK_HEADER, MAX_STREAMS, Stripe, num_streams_for
 
@@ -215,16 +212,11 @@ def test_number_of_streams_follows_the_round_trip(seconds, expected):
     assert num_streams_for(seconds) == expected
 
 
-def test_slow_link_uses_one_stream_until_it_speeds_up(monkeypatch):
+def test_slow_link_uses_one_stream_until_it_speeds_up():
     lane = Stripe(0.1, 10.0, lambda _error: None)
-    now = 0.0
     for mbps, expected in ((20, 1), (220, 6), (1000, 24), (2, 1)):
-        clock = itertools.count(now, 8 * CHUNK_BYTES / (mbps * 1e6))
-        monkeypatch.setattr(stripe, "time", types.SimpleNamespace(monotonic=clock.__next__))
-        with lane._lock:
-            for _ in range(2000):
-                lane._adapt(CHUNK_BYTES)
-        now = next(clock)
+        for _ in range(40):
+            lane._adapt(mbps * 10**6 // 80, 0.1)
         assert lane.num_active == expected
 
 

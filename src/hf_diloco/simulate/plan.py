@@ -20,7 +20,6 @@ from hf_diloco.core.orthogonalize import is_orthogonalized
 from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_implied_settings
 from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import ConfigError
-from hf_diloco.links.host.buffers import PIECE_BYTES, WINDOW
 from hf_diloco.links.port.stripe import STREAM_WINDOW_BYTES, num_streams_for
 from hf_diloco.simulate.cluster import ELASTIC, Cluster
 from hf_diloco.simulate.cluster_run import measure
@@ -84,7 +83,7 @@ class Site:
         """The most that one connection carries with Linux's default TCP buffers, whatever the bandwidth."""
         if not self.round_trip_seconds:
             return math.inf
-        in_flight = min(num_streams_for(self.round_trip_seconds) * STREAM_WINDOW_BYTES, WINDOW * PIECE_BYTES)
+        in_flight = num_streams_for(self.round_trip_seconds) * STREAM_WINDOW_BYTES
         return in_flight * 8 / 1e6 / self.round_trip_seconds
 
     @property

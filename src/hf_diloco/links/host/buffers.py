@@ -24,6 +24,7 @@ from hf_diloco.errors import MessageError
 
 PIECE_BYTES = 8 << 20  # the part of a payload that one RPC call carries
 WINDOW = 4  # pieces in flight per direction
+DISTANT_WINDOW = 2 * WINDOW  # keeps several streams busy while one recovers from a loss
 MAX_HELD_BYTES = memory.MAX_HELD_BYTES
 # a run with larger payloads would not fit on this host
 MAX_PAYLOAD_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2

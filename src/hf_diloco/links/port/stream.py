@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import select
 import socket
 import ssl
+import sys
+import termios
 import threading
 import weakref
 
@@ -110,6 +113,13 @@ class Stream:
         poll.register(self._sock, event)
         if not poll.poll(None if timeout_seconds is None else 1000 * timeout_seconds):
             raise TimeoutError
+
+    def unacknowledged_bytes(self) -> int:
+        """Return how many written bytes the kernel still holds, or 0 if it does not say."""
+        try:
+            return int.from_bytes(fcntl.ioctl(self._sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+        except (OSError, ValueError):
+            return 0
 
     def shut_down(self) -> None:
         """Interrupt the threads that use the stream."""

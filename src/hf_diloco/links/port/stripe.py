@@ -25,10 +25,11 @@ MAX_STREAMS = 16
 CHUNK_BYTES = 256 << 10
 STREAM_WINDOW_BYTES = 2_750_000  # measured per round trip, with Linux's default send buffer limit of 4 MiB
 CHUNK_HEADER = struct.Struct("!QI")  # number, size
-_MAX_CHUNKS_AHEAD = 64  # bounds the memory for reordering
+_MAX_CHUNKS_AHEAD = 192  # bounds the memory for reordering, while other streams continue during a retransmission
 _ROUND_TRIP_SECONDS_PER_STREAM = 0.0125
 _BYTES_IN_FLIGHT_PER_STREAM = 512 << 10
-_RATE_WINDOW_ROUND_TRIPS = 15  # longer than TCP's slow start
+_RATE_WINDOW_ROUND_TRIPS = 12  # longer than TCP's slow start
+_MIN_SAMPLE_SECONDS = 0.05
 _MAX_PARALLEL_DIALS = 8  # the listener limits unauthenticated connections
 _NUM_DIAL_ATTEMPTS = 3
 
@@ -69,14 +70,14 @@ class Stripe:
         self._has_room = threading.Condition(self._lock)
         self._streams: list[Stream] = []
         self._threads: list[threading.Thread] = []
-        self._is_over = False
+        self._over = threading.Event()
         self._closed = threading.Event()
         self._unsent = memoryview(b"")
         self._num_sent = self._num_received = 0
         self._arrived: dict[int, bytearray] = {}
         self.num_active = MAX_STREAMS  # further streams carry only keepalives
-        self._busy_since = self._busy_seconds = 0.0
-        self._busy_bytes = 0
+        self._busy_seconds = 0.0
+        self._busy_bytes = self._num_bytes_taken = 0
 
     @property
     def num_streams(self) -> int:
@@ -85,12 +86,13 @@ class Stripe:
     def add(self, sock: socket.socket) -> None:
         """Take over an authenticated socket. Raises `StreamError` if the stripe is closed or full."""
         with self._lock:
-            if self._is_over or len(self._streams) == MAX_STREAMS:
+            if self._over.is_set() or len(self._streams) == MAX_STREAMS:
                 sock.close()
                 raise StreamError("the connection has ended or has too many streams")
             stream = Stream(sock, self._stall_seconds)
             self._streams.append(stream)
-            for work in (self._write, self._read):
+            monitor = [self._watch_rate] if len(self._streams) == 2 else []
+            for work in (self._write, self._read, *monitor):
                 arguments = (work, stream, len(self._streams) - 1)
                 thread = threading.Thread(target=self._run, args=arguments, name="hf-diloco-stream", daemon=True)
                 thread.start()
@@ -101,7 +103,7 @@ class Stripe:
 
         def add_stream(_index: int) -> None:
             for _ in range(_NUM_DIAL_ATTEMPTS):
-                if self._is_over:
+                if self._over.is_set():
                     return
                 try:
                     return self.add(dial())
@@ -119,10 +121,9 @@ class Stripe:
         """
         with self._lock:
             self._unsent = memoryview(data)
-            self._busy_since = time.monotonic()
             self._has_unsent.notify_all()
-            self._all_sent.wait_for(lambda: self._is_over or not self._unsent)
-            if self._is_over:
+            self._all_sent.wait_for(lambda: self._over.is_set() or not self._unsent)
+            if self._over.is_set():
                 raise EOFError
 
     def receive(self) -> bytearray:
@@ -132,7 +133,7 @@ class Stripe:
             EOFError: The stripe has failed or was closed.
         """
         with self._lock:
-            self._has_next.wait_for(lambda: self._is_over or self._num_received in self._arrived)
+            self._has_next.wait_for(lambda: self._over.is_set() or self._num_received in self._arrived)
             if self._num_received not in self._arrived:
                 raise EOFError
             self._num_received += 1
@@ -142,9 +143,9 @@ class Stripe:
     def shut_down(self) -> bool:
         """Interrupt all streams and waiting calls. Return whether the stripe was still open."""
         with self._lock:
-            if self._is_over:
+            if self._over.is_set():
                 return False
-            self._is_over = True
+            self._over.set()
             for condition in (self._has_unsent, self._all_sent, self._has_next, self._has_room):
                 condition.notify_all()
             for stream in self._streams:
@@ -176,12 +177,12 @@ class Stripe:
 
     def _write(self, stream: Stream, index: int) -> None:
         def may_send() -> bool:
-            return self._is_over or (bool(self._unsent) and index < self.num_active)
+            return self._over.is_set() or (bool(self._unsent) and index < self.num_active)
 
         while True:
             with self._lock:
                 has_work = self._has_unsent.wait_for(may_send, self._keepalive_seconds)
-                if self._is_over:
+                if self._over.is_set():
                     return
                 number = self._num_sent
                 chunk = self._take_chunk() if has_work else memoryview(b"")
@@ -193,22 +194,35 @@ class Stripe:
         chunk = self._unsent[:CHUNK_BYTES]
         self._unsent = self._unsent[CHUNK_BYTES:] or memoryview(b"")
         self._num_sent += 1
-        self._adapt(len(chunk))
+        self._num_bytes_taken += len(chunk)
         if not self._unsent:
             self._all_sent.notify()
         return chunk
 
-    def _adapt(self, num_bytes: int) -> None:
-        """Use only as many streams as the rate needs. On a slow link, more would only lengthen its queue."""
-        now = time.monotonic()
-        self._busy_seconds += now - self._busy_since
-        self._busy_since = now
+    def _watch_rate(self, _stream: Stream, _index: int) -> None:
+        """Measure the delivery rate while data is queued. Writes do not show it, because the kernel buffers them."""
+        sampled_at = time.monotonic()
+        num_delivered = 0
+        while not self._over.wait(max(self._round_trip_seconds, _MIN_SAMPLE_SECONDS)):
+            num_written = self._num_bytes_taken
+            is_idle = num_written == num_delivered
+            backlog = 0 if is_idle else sum(stream.unacknowledged_bytes() for stream in self._streams)
+            now = time.monotonic()
+            if backlog > CHUNK_BYTES or self._unsent:
+                self._adapt(num_written - backlog - num_delivered, now - sampled_at)
+            sampled_at = now
+            num_delivered = num_written - backlog
+
+    def _adapt(self, num_bytes: int, seconds: float) -> None:
+        """Use only as many streams as the rate needs. On a slow link, more would only overflow its queue."""
         self._busy_bytes += num_bytes
+        self._busy_seconds += seconds
         if self._busy_seconds > _RATE_WINDOW_ROUND_TRIPS * self._round_trip_seconds:
             in_flight = self._busy_bytes / self._busy_seconds * self._round_trip_seconds
-            self.num_active = max(math.ceil(in_flight / _BYTES_IN_FLIGHT_PER_STREAM), 1)
             self._busy_seconds = self._busy_bytes = 0
-            self._has_unsent.notify_all()
+            with self._lock:
+                self.num_active = max(math.ceil(in_flight / _BYTES_IN_FLIGHT_PER_STREAM), 1)
+                self._has_unsent.notify_all()
 
     def _read(self, stream: Stream, _index: int) -> None:
         while True:
@@ -221,10 +235,10 @@ class Stripe:
 
     def _wait_for_room(self, number: int) -> None:
         with self._lock:
-            while not self._is_over and number >= self._num_received + _MAX_CHUNKS_AHEAD:
+            while not self._over.is_set() and number >= self._num_received + _MAX_CHUNKS_AHEAD:
                 if not self._has_room.wait(2 * self._stall_seconds):  # a stalled stream reports itself sooner
                     raise StreamError(f"chunk {number} arrived, but chunk {self._num_received} is still outstanding")
-            if self._is_over:
+            if self._over.is_set():
                 raise EOFError
 
     def _store(self, number: int, chunk: bytearray) -> None:

@@ -24,6 +24,7 @@ from torch import Tensor
 
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.host.buffers import (
+    DISTANT_WINDOW,
     LEARNER_MAX_FREE_BYTES,
     MAX_HELD_BYTES,
     MAX_PAYLOAD_BYTES,
@@ -78,7 +79,7 @@ class RpcClient:
         self._args = args
         self._tunnels: dict[int, Tunnel] = {}
         self._stripe_ids = itertools.count()
-        self._download_window = WINDOW
+        self._window = WINDOW
         self._stream_failure: str | None = None
         self._timeout = DEFAULT_TIMEOUT_SECONDS
         self._memory_released = threading.Condition()
@@ -159,7 +160,7 @@ class RpcClient:
         agent = Agent("client", num_threads=4)
         self._ctl, self._up, self._down = (agent.add_peer(port) for _ in range(3))
         if is_distant:
-            self._download_window = 2 * WINDOW  # each chunk must first be requested, which takes a round trip
+            self._window = DISTANT_WINDOW
             self._widen_payload_tunnels()
         self._beat()
 
@@ -270,7 +271,7 @@ class RpcClient:
                 finish_oldest()
             upload = self._uploads.get()
             for arguments, is_last in _pieces(upload):
-                if len(in_flight) == WINDOW:
+                if len(in_flight) == self._window:
                     finish_oldest()
                 future = wire.call(self._up, "put", self._token, *arguments, timeout_seconds=_NO_TIMEOUT, is_async=True)
                 in_flight.append((future, upload if is_last else None))
@@ -316,7 +317,7 @@ class RpcClient:
                 self._memory_released.wait_for(lambda: self._pool.held_bytes < MAX_HELD_BYTES)
             buffer = self._pool.take(size)
             for offset in range(0, size, PIECE_BYTES):
-                if len(in_flight) == self._download_window:
+                if len(in_flight) == self._window:
                     finish_oldest()
                 length = min(PIECE_BYTES, size - offset)
                 future = wire.call(self._down, "get", self._token, number, offset, length, timeout_seconds=_NO_TIMEOUT)

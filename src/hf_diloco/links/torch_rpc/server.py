@@ -18,10 +18,10 @@ from torch import Tensor
 
 from hf_diloco.errors import MessageError
 from hf_diloco.links.host.buffers import (
+    DISTANT_WINDOW,
     MAX_HELD_BYTES,
     MAX_PAYLOAD_BYTES,
     PIECE_BYTES,
-    WINDOW,
     Buffer,
     BufferPool,
     exact_piece,
@@ -34,7 +34,7 @@ from hf_diloco.links.torch_rpc.agent import Agent
 logger = logging.getLogger(__name__)
 
 _MAX_POLL_BYTES = 4 << 20
-_MAX_TRANSFERS = 2 * WINDOW  # in flight at once
+_MAX_TRANSFERS = 2 * DISTANT_WINDOW  # in flight at once
 _MAX_ITEMS = 10_000  # messages that the learner has not fetched
 
 
@@ -215,7 +215,7 @@ class RpcServer:
         """Store a piece of payload ``number``, idempotently. The last piece carries ``[message, after]``.
 
         The last piece is answered once the syncer has the payload. Pieces of all but the oldest payload also wait for
-        free memory. With at most WINDOW unanswered pieces, the client therefore cannot outrun the syncer.
+        free memory. With a limited window of unanswered pieces, the client therefore cannot outrun the syncer.
         """
         self._check(token)
         future: wire.Future = torch.futures.Future()
@@ -223,7 +223,7 @@ class RpcServer:
             if number < self._next_transfer:
                 future.set_result(None)
                 return future
-            if len(self._unanswered) >= WINDOW:
+            if len(self._unanswered) >= DISTANT_WINDOW:
                 raise MessageError("too many chunks in flight")
             transfer = self._transfers.get(number) or self._begin(number, total)
         if piece is not None:
