@@ -97,7 +97,7 @@ def test_steps_do_not_wait(run, on_arrival):
 
 @pytest.mark.fast
 @pytest.mark.usefixtures("one_device")
-def test_joining_leaves_no_model_pinned(run):
+def test_join_keeps_no_model_copy_in_pinned_memory(run):
     def pinned_bytes():
         torch.cuda.synchronize()
         return torch.cuda.host_memory_stats()["active_bytes.current"]

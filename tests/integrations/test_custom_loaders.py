@@ -176,7 +176,7 @@ def test_repeated_batches_stay_in_one_step():
         describe(loader)
 
 
-def test_hidden_pass_counter_is_not_distributed():
+def test_sampler_with_internal_epoch_counter_is_not_distributable():
     class Rotating:
         passes = 0
 

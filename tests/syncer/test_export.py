@@ -118,7 +118,7 @@ def test_notes_cannot_place_files_outside_the_model(tmp_path, path):
             export_model({}, {}, {"file": b"", NOTES_FILE: notes.to_bytes()}, tmp_path / "model")
 
 
-def test_card_names_the_base_model_and_notes_are_omitted(tmp_path):
+def test_export_sets_base_model_in_card_and_omits_notes_file(tmp_path):
     values, constants, files = parts(tiny("gpt2")[0], tmp_path)
     files[NOTES_FILE] = ModelNotes(base_model="some/model").to_bytes()
     export_model(values, constants, files, tmp_path / "model")
