@@ -17,9 +17,10 @@ from hf_diloco.links.port.stripe import num_streams_for
 from hf_diloco.links.port.token import Token
 
 MAX_SECONDS = 4.0  # in each direction
-MAX_BYTES_PER_STREAM = 32 << 20
+MAX_BYTES_PER_STREAM = 48 << 20  # on average
+_MAX_SHARE = 3  # TCP divides a path unevenly, so one stream may carry this many times as much
 _BLOCK = bytes(32 << 10)
-_MAX_BLOCKS = MAX_BYTES_PER_STREAM // len(_BLOCK)
+_MAX_BLOCKS = _MAX_SHARE * MAX_BYTES_PER_STREAM // len(_BLOCK)
 
 
 class PathSpeed(NamedTuple):
@@ -69,6 +70,8 @@ def _transfer(streams: list[Stream], pool: ThreadPoolExecutor, *, is_upload: boo
             for _ in range(_MAX_BLOCKS):
                 stream.read(1 if is_upload else len(_BLOCK))  # the syncer confirms each uploaded block with a byte
                 arrivals.append(time.monotonic())
+                if len(arrivals) * _MAX_SHARE >= len(streams) * _MAX_BLOCKS:
+                    break
         finally:
             is_done.set()  # from here on, the other streams would have the path to themselves
 
