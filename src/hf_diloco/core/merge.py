@@ -326,7 +326,8 @@ def _check_total(total_weight: float) -> None:
 
 def fits_fp32(factors: PerRow) -> NDArray[np.bool_]:
     """Return which factors are safely within the range of fp32."""
-    return (factors == 0) | ((factors > 1e-30) & (factors < 1e30))
+    fits: NDArray[np.bool_] = (factors == 0) | ((factors > 1e-30) & (factors < 1e30))
+    return fits
 
 
 def _as_column(factors: PerRow, dtype: torch.dtype) -> Callable[[slice], Tensor]:

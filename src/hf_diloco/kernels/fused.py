@@ -131,7 +131,7 @@ class FusedArithmetic(Arithmetic):
         operands = (
             _Operand(anchor, size),
             _Operand.of(difference, size),
-            own and _Operand.of(own, size),
+            _Operand.of(own, size) if own else None,
             _Operand(value, size, is_written=True),
             None if correction is None else _Operand(correction, size, is_written=True),
         )

@@ -59,7 +59,8 @@ def decoded(
     value = _new_values(num_values)
     to_apply = _new_values(num_values, pin_memory=pins) if anchor is not None and (carries or pins) else None
     correction = to_apply if carries else None
-    own = arrival.merged and Encoded(arrival.merged.payload, arrival.merged.update.wire_format, num_values)
+    merged = arrival.merged
+    own = Encoded(merged.payload, merged.update.wire_format, num_values) if merged else None
     if message.base is not None and payload.numel():
         difference = Encoded(payload, message.wire_format, num_values)
         found = arithmetic_for("learner", num_values).advance(anchor, difference, own, value, correction)

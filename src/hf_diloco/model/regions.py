@@ -76,11 +76,12 @@ class Region(NamedTuple):
 
     def place(self, full_rows: Tensor, values: Tensor) -> None:
         """Write the local values of some rows, flat or shaped, to their columns. The inverse of :meth:`select`."""
-        full_rows = torch.atleast_1d(full_rows)
+        full_rows = full_rows if full_rows.dim() else full_rows.unsqueeze(0)
         values = values.view(len(full_rows), *self.shape[1:])
         for block in itertools.product(*map(_slice_pairs, self.columns)):
-            source = values[(..., *(local for _, local in block))]
-            full_rows[(..., *(full for full, _ in block))].copy_(source)
+            target: tuple[Any, ...] = (..., *(full for full, _ in block))
+            source: tuple[Any, ...] = (..., *(local for _, local in block))
+            full_rows[target].copy_(values[source])
 
 
 def _chunks(spans: Spans, num_chunks: int) -> list[Spans]:

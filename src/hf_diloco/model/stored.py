@@ -151,9 +151,9 @@ class ShardedTensor(Stored):
             region = Region.of_shard(self.shape, placements, mesh.shape, coordinate)
             if rank == gathering.rank:
                 self.held = region
-            if is_first and 0 in ranks and math.prod(region.shape):
+            if is_first and 0 in ranks and all(region.shape):
                 self.shipped[rank] = region
-        local = torch.atleast_1d(self._local())
+        local = self._local() if self.shape else self._local().reshape(1)
         if local.shape != self.held.shape and (local.numel() or math.prod(self.held.shape)):
             raise UnsupportedError(
                 f"{name!r} of shape {self.shape} has a local shard of shape {tuple(local.shape)}, but {placements} "
@@ -182,7 +182,8 @@ class ShardedTensor(Stored):
                 self._gathering.receive(shard, rank, tag)
             else:
                 shard.copy_(self._local())
-            for span, values in zip(region.rows, shard.split([end - start for start, end in region.rows]), strict=True):
+            parts = torch.split(shard, [end - start for start, end in region.rows])
+            for span, values in zip(region.rows, parts, strict=True):
                 region.place(rows_of(whole, Rows(*span)), values)
         return whole
 

@@ -20,7 +20,7 @@ class LateLoss:
     def put(self, loss: object) -> None:
         """Start reading a number or a tensor. Of several values the mean is taken; other objects are ignored."""
         if isinstance(loss, Tensor):
-            local = loss.detach().to_local() if isinstance(loss, DTensor) else loss.detach()
+            local = loss.to_local().detach() if isinstance(loss, DTensor) else loss.detach()
             self.get()
             self._downloads.append(Download(local.float().mean()))
         elif isinstance(loss, int | float) and math.isfinite(loss):

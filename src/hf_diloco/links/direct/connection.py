@@ -295,7 +295,7 @@ class Connection:
             pass  # the stripe reports the cause
 
     def _read_payload(self) -> None:
-        text_size, size, num_messages_before = PAYLOAD_HEADER.unpack(self._gather(PAYLOAD_HEADER.size).numpy())
+        text_size, size, num_messages_before = PAYLOAD_HEADER.unpack(self._gather(PAYLOAD_HEADER.size).numpy().data)
         if text_size > MAX_FRAME_BYTES or size > MAX_PAYLOAD_BYTES:
             raise StreamError(f"a message of {text_size} bytes with a payload of {size} bytes is too large")
         with self._lock:

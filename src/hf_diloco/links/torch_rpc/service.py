@@ -111,8 +111,10 @@ class RpcService:
         self._listener.end()
         self._fork_server.end()
         self._loop.stop()
-        for process in (*self._servers.values(), self._listener, self._fork_server):
-            process.channel.close()
+        for server in self._servers.values():
+            server.channel.close()
+        self._listener.channel.close()
+        self._fork_server.channel.close()
         self._servers.clear()
         self._pool.close()
 
