@@ -42,11 +42,7 @@ class Rate:
 
 @dataclass
 class Account:
-    """The token counts of one learner id.
-
-    They are kept per process, by incarnation, because a restart does not recover the previous process's unmerged
-    tokens.
-    """
+    """The token counts of one learner id, kept per process because a restart loses unmerged tokens."""
 
     learner_id: int
     host: str = ""

@@ -66,7 +66,7 @@ class RunSpec:
 
     @property
     def num_epochs(self) -> float | None:
-        """The length of a run that ends with its distributed data. ``total_steps`` is then only an estimate."""
+        """The number of epochs, if they set the length of the run. ``total_steps`` is then only an estimate."""
         return self.hello.data.num_epochs if self.hello.data and self.hello.steps_from_epochs else None
 
     @property
@@ -106,7 +106,7 @@ class RunSpec:
         )
 
     def extend(self, learner_id: int, hello: Hello) -> bool:
-        """Extend the run if the learner that set its length restarts with smaller batches. Return whether it did.
+        """Extend the run if the learner that set its length restarts with smaller batches. Return True if extended.
 
         ``auto_find_batch_size`` restarts this way when it runs out of memory. The run is never shortened, because a
         relaunched learner begins with the large batches again.
@@ -156,8 +156,7 @@ class RunSpec:
 def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> FragmentLayout:
     """Split a model into fragments, adapting the default number to very small and very large models.
 
-    Raises:
-        ConfigError: An explicit ``num_fragments`` is too large.
+    Raises ``ConfigError`` if an explicit ``num_fragments`` is too large.
     """
     num_fragments = config.num_fragments
     if isinstance(num_fragments, DefaultNumber):

@@ -27,7 +27,7 @@ class Utilization(NamedTuple):
 
     @property
     def bottleneck(self) -> Literal["cpu", "disk", "network"]:
-        """What delays merges that are late. A syncer with time to spare is waiting for transfers."""
+        """The resource that delays merges. If neither CPU nor disk is saturated, it is the network."""
         if max(self) < _SATURATED:
             return "network"
         return "cpu" if self.cpu >= self.disk else "disk"

@@ -27,10 +27,7 @@ _COLLECT_RETRY_SECONDS = 10.0
 
 
 class Checkpointer:
-    """Starts checkpoints on every shard and records them on the tape. Use it from the syncer's thread.
-
-    ``facts`` returns the run's current metadata.
-    """
+    """Starts and records checkpoints on all shards, with metadata from ``facts``. Use it from the syncer's thread."""
 
     def __init__(
         self, saver: Saver, shards: RemoteShards, state: GlobalState, tape: Tape, facts: Callable[[], Facts]

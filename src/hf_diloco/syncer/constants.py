@@ -1,4 +1,4 @@
-"""Send a joining learner the frozen parameters and buffers in which it differs from the first learner."""
+"""Sends a joining learner the frozen parameters and buffers that differ from the first learner's."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class ConstantsService:
         self._digests: dict[str, str] = {}
 
     def request(self, learner_id: int, message: ms.NeedConstants) -> None:
-        """Answer a request, or keep it until :meth:`answer_all` can."""
+        """Answer a request, or queue it until the initial model is complete."""
         self._requests[learner_id] = message
         self.answer_all()
 

@@ -25,9 +25,9 @@ _ESTIMATE_EVERY_SECONDS = 0.5  # an estimate visits every learner
 
 
 class Distribution:
-    """Distributes the data of one run, if its first learner asked for that.
+    """Distributes a run's training data, if its first learner enabled data distribution.
 
-    Every change of the ledger is on the event tape, so the ledger is exactly as durable as the merges.
+    Every ledger change is recorded on the event tape, so the ledger is exactly as durable as the merges.
     """
 
     def __init__(self, run_spec: RunSpec, links: SyncerLinks, tape: Tape) -> None:
@@ -43,7 +43,7 @@ class Distribution:
         return copy.deepcopy(self._ledger.state)
 
     def restore(self, state: DataState, since: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
-        """Restore a checkpoint's ``state`` and apply the events ``since``. Only ``merges`` count as merged."""
+        """Restore a checkpoint's ``state`` and apply the later events. Rounds not in ``merges`` count as lost."""
         ledger = self._ledger = DataLedger(self._run_spec.config, copy.deepcopy(state))
         kept = {(merge.fragment_index, merge.version) for merge in merges}
         is_void = False
@@ -149,7 +149,7 @@ class Distribution:
         return message
 
     def rejected(self, learner_id: int) -> None:
-        """Keep the steps of a rejected update out of the run's progress."""
+        """Exclude the steps of a rejected update from the run's progress."""
         self._ledger.rejected(learner_id)
 
     def coverage(self) -> tuple[Coverage, ...]:
@@ -157,9 +157,9 @@ class Distribution:
         return self._ledger.coverage()
 
     def end_at(self, global_step: int) -> None:
-        """Replace the estimated length of a run that completed its epochs.
+        """Set ``total_steps`` to the actual final step of a run that completed its epochs.
 
-        The estimate follows the fastest learner, but with a quorum above 1 the clock follows a slower one.
+        The estimate follows the fastest learner, but with a quorum above 1 the global step follows a slower learner.
         """
         if self._run_spec.num_epochs is not None and not any(one.num_unread for one in self.coverage()):
             self._run_spec.config = replace(self._run_spec.config, total_steps=max(global_step, 1))
@@ -183,7 +183,7 @@ class Distribution:
             )
 
     def _as_stored(self, spec: DataSpec) -> DataSpec:
-        """Use the fingerprint of an earlier build if the run knows the dataset by it."""
+        """Switch to the dataset's legacy fingerprint if the run stores the dataset under it."""
         return spec._replace(dataset=spec.alias) if spec.alias in self._ledger.state.datasets else spec
 
     def _epochs_given_as_steps(self, spec: DataSpec) -> str | None:
@@ -210,14 +210,14 @@ class Distribution:
             self._ledger.merged(one.learner_id, one.incarnation, merge.fragment_index, one.at_step, one.steps)
 
     def _estimate_length(self, rounds: Rounds, global_step: int) -> None:
-        """Estimate ``total_steps`` of a run that ends by epochs, which depends on the learners that are training."""
+        """Estimate ``total_steps`` of an epoch-based run from the learners that are currently training."""
         step = max(global_step, rounds.outer_step, *(version.outer_step for version in rounds.current))
         total_steps = max(step + self._ledger.steps_left(rounds.members), 1)
         if total_steps != self._run_spec.config.total_steps:
             self._run_spec.config = replace(self._run_spec.config, total_steps=total_steps)
 
     def _describe_change(self, learner_id: int, spec: DataSpec) -> str | None:
-        """Describe how a new dataset differs from the one that this learner has trained on, if any."""
+        """Describe how ``spec`` differs from the dataset that the learner previously trained on, if any."""
         state = self._ledger.state
         before = state.datasets[state.readers[learner_id].dataset] if learner_id in state.readers else None
         if before is None or not before.trained:

@@ -1,4 +1,4 @@
-"""Extends a finished run, by turning its final checkpoint into that of a longer run that was interrupted there."""
+"""Extends a finished run by rewriting its final checkpoint as an intermediate checkpoint of a longer run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _MIN_GROWTH = 1.05  # the same epochs take slightly different numbers of steps o
 
 
 def longer_spec(saved: SavedRun, hello: Hello, total_steps: int | None) -> RunSpec | None:
-    """Return the spec of the longer run that a learner or ``--total-steps`` asks for, or None if neither does."""
+    """Return the spec of the longer run requested by a learner or ``--total-steps``, or None if there is none."""
     run_spec = saved.run_spec
     first, length = run_spec.hello, run_spec.config.total_steps
     assert length is not None

@@ -10,7 +10,7 @@ from hf_diloco.errors import DiLoCoError
 
 
 class FragmentGate:
-    """Lets a checkpoint write live tensors without copying them, and only in a committed version."""
+    """Lets a checkpoint write a fragment's live tensors without a copy, while no merge of it is uncommitted."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -40,7 +40,7 @@ class FragmentGate:
 
     @contextmanager
     def reading(self, fragment_index: int) -> Iterator[None]:
-        """Wait until the fragment is committed and keep it unchanged in the block. Raise if it never will be."""
+        """Wait for the fragment's merge to commit, and block new merges. Raise if the gate closes first."""
         try:
             with self._changed:
                 self._reading.add(fragment_index)  # before waiting, or back-to-back merges could starve the reader

@@ -39,10 +39,9 @@ class InitialModel:
         self.complete = True
 
     def take(self, learner_id: int, message: ms.Message, payload: Tensor | None, state: GlobalState) -> bool:
-        """Store one message and return whether it was the last. If another learner takes over, the upload restarts.
+        """Store one message of the upload and return whether it was the last. A new sender restarts the upload.
 
-        Raises:
-            MessageError: The payload is missing, has the wrong size or is not finite, or a fragment was omitted.
+        Raises ``MessageError`` if the payload is missing, of the wrong size or not finite, or a fragment is missing.
         """
         if self.complete:
             if isinstance(message, ms.SupplyFile) and payload is not None:  # training has changed the configuration
@@ -73,17 +72,13 @@ class InitialModel:
         return self.complete
 
     def take_statistic(self, learner_id: int, message: ms.Statistic, payload: Tensor | None) -> None:
-        """Store a learner's final value of a buffer.
-
-        Raises:
-            MessageError: The buffer is unknown or not finite.
-        """
+        """Store a learner's final value of a buffer. Raise ``MessageError`` if it is unknown or not finite."""
         if payload is None:
             raise MessageError("Statistic needs a payload")
         value = _tensor(message, payload)
         ours = self.constants.get(message.name)
         if ours is not None and ours.is_floating_point() and value.is_floating_point():
-            value = value.to(ours.dtype)  # FSDP2 and DeepSpeed may hold buffers in another one
+            value = value.to(ours.dtype)  # FSDP2 and DeepSpeed may hold buffers in another dtype
         if ours is None or (ours.dtype, ours.shape) != (value.dtype, value.shape):
             raise MessageError(f"{message.name[:80]!r} is no buffer of this model, or of another dtype or shape")
         if not bool(torch.isfinite(value).all()):
@@ -91,7 +86,7 @@ class InitialModel:
         self._statistics.setdefault(learner_id, {})[message.name] = value
 
     def on_leave(self, learner_id: int) -> None:
-        """Use this learner's buffers only if no learner finishes with them."""
+        """Keep a departing learner's buffers as a fallback, in case no finished learner sends them."""
         if learner_id in self._statistics:
             self._early_statistics[learner_id] = self._statistics.pop(learner_id)
 

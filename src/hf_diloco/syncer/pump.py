@@ -15,7 +15,7 @@ _WAIT_POLL_SECONDS = 0.02
 
 
 class EventPump:
-    """Returns the learners' events and passes the rest to ``shards``. It calls ``keep_alive`` while it waits."""
+    """Returns learner events and routes shard events to ``shards``. Calls ``keep_alive`` while waiting."""
 
     def __init__(self, links: SyncerLinks, shards: RemoteShards, keep_alive: Callable[[], object]) -> None:
         self.shards = shards
@@ -52,9 +52,9 @@ class EventPump:
         self._deferred.append(event)
 
     def _coalesce(self, event: Received) -> Received:
-        """Absorb the learner's previous report of the same type, unless another kind of event followed it.
+        """Combine a report with the learner's queued report of the same type, unless another event came between.
 
-        Learners keep training during a wait of any length, and send a progress and a data report at each step.
+        This bounds the queue: learners keep training during a wait, and send a progress and a data report at each step.
         """
         for index in reversed(range(len(self._deferred))):
             earlier = self._deferred[index]
@@ -73,7 +73,7 @@ class EventPump:
 
 
 def _combined(earlier: ms.Message, later: ms.Message) -> ms.Message | None:
-    """Return one report with the effect of both, or ``None`` if there is no such report."""
+    """Combine two reports into one, or return ``None`` if they cannot be combined."""
     if not isinstance(earlier, ms.DataReport) or not isinstance(later, ms.DataReport):
         return later  # progress is cumulative
     if (

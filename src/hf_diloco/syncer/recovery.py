@@ -36,10 +36,9 @@ class Recovery(NamedTuple):
 def recover(
     saved: SavedRun, history: History, journal: Path, state: GlobalState, pump: EventPump, tape: Tape, incarnation: int
 ) -> Recovery:
-    """Restore the last published parameters and give them versions of the new incarnation. Waits for all shards.
+    """Restore the last published parameters and relabel them with the new incarnation. Waits for all shards.
 
-    Raises:
-        DiLoCoError: The checkpoint cannot be read, or the syncer was stopped while it waited for a shard.
+    Raises ``DiLoCoError`` if the checkpoint is unreadable or the syncer is stopped while waiting for a shard.
     """
     merges, lost = saved.restore(state, history, journal)
     shards = pump.shards

@@ -53,8 +53,7 @@ logger = logging.getLogger(__name__)
 class Run:
     """Connects the protocol to learners, shards and ledgers. Use it from the syncer's thread.
 
-    ``incarnation`` numbers the syncer processes of the run. ``saved`` is a checkpoint and the events since, to resume
-    from.
+    ``incarnation`` numbers the run's syncer processes. ``saved`` is the checkpoint and later history to resume from.
     """
 
     def __init__(
@@ -260,7 +259,7 @@ class Run:
         self._perform(self.rounds.tick(time.monotonic()))
 
     def poll(self) -> None:
-        """Act on what the shards have reported. Call this after every event and at :meth:`wake_at`."""
+        """Process the shards' reports. Call this after every event and at :meth:`wake_at`."""
         arrivals = self._take_reports()
         self._perform(())
         for arrived in arrivals:
@@ -341,11 +340,7 @@ class Run:
         return self.rounds.has_values and self.rounds.phase in ("training", "draining")
 
     def poll_checkpoints(self, now: float) -> None:
-        """Record a completed checkpoint, and start the next one if it is due.
-
-        Raises:
-            DiLoCoError: The initial checkpoint, which training waits for, could not be written.
-        """
+        """Record a completed checkpoint and start the next if due. Raise ``DiLoCoError`` if the initial one fails."""
         try:
             has_completed = self.checkpointer.poll()
         except DiLoCoError as error:
@@ -382,7 +377,7 @@ class Run:
         )
 
     def save(self) -> None:
-        """Write the last checkpoint of this process, with every fragment, and set :attr:`saved` on success."""
+        """Write this process's final checkpoint with all fragments, and set :attr:`saved` on success."""
         if self.saved or not self.initial_model.complete:
             return
         self._wait(lambda: not self._updates.is_merging)
@@ -399,7 +394,7 @@ class Run:
         self.saved = True
 
     def _wait(self, is_done: Callable[[], bool]) -> None:
-        """Let merges in flight finish, but start no new ones."""
+        """Wait until ``is_done``, committing in-flight merges without starting new merges."""
 
         def check() -> bool:
             self._take_reports()

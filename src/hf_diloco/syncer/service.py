@@ -320,7 +320,7 @@ class Syncer:
         return Run(run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation)
 
     def _reopen(self, hello: ms.Hello) -> Run:
-        """Extend the finished run if the first learner asks for that. Otherwise learners get its final parameters."""
+        """Resume a finished run, extended if the first learner requests it, or else to serve the final parameters."""
         saved, history = self._saved, self._history
         assert saved is not None
         assert history is not None
@@ -343,7 +343,7 @@ class Syncer:
 
     def _resume(self, saved: SavedRun, history: History) -> Run:
         if history.is_forgotten:
-            # If this process ends while it waits for a shard, the next one must not accept that shard's newer merges.
+            # If the syncer exits while waiting for a shard, its successor must not accept the shard's newer merges.
             write_whole(self._directory.pending_rollback, f"{saved.checkpoint.outer_step}\n")
             flush(self._directory.path)
             archive_newer_checkpoints(self._directory, saved.checkpoint.outer_step)

@@ -161,7 +161,7 @@ class GlobalState:
         return difference, self._config.wire_format
 
     def fill(self, message: Publication) -> tuple[Publication, Tensor]:
-        """Complete a publication and return it with its payload: the full value if the difference is unavailable."""
+        """Return the completed publication and its payload, which is the full value if the difference is missing."""
         index = message.fragment_index
         if message.base is not None and (difference := self._difference(index)) is not None:
             return replace(message, wire_format=self._config.wire_format, digest=self.digests[index]), difference
@@ -231,7 +231,7 @@ class GlobalState:
         return True
 
     def stamp(self, fragment_index: int, incarnation: int) -> None:
-        """Assign a version of this syncer incarnation, which learners can adopt without a download."""
+        """Relabel a fragment's version with a new syncer incarnation. Learners adopt it without a download."""
         self.versions[fragment_index] = Version(incarnation, self.versions[fragment_index].outer_step)
         self._differences[fragment_index] = _NO_CHANGE
         if self._config.on_arrival == "overwrite":

@@ -1,4 +1,4 @@
-"""The coordinator's part of a merge: it judges updates by their metadata and commits merges to the tape."""
+"""The coordinator's part of a merge: validates updates by their metadata and commits merges to the tape."""
 
 from __future__ import annotations
 
@@ -31,8 +31,6 @@ _START_OVER_AFTER = 3  # consecutive rejections after which a learner reloads th
 
 @dataclass
 class _Collected:
-    """The accepted updates of one round."""
-
     fragment_index: int
     participants: list[events.Participant] = field(default_factory=list)
     bytes_received: int = 0
@@ -80,9 +78,9 @@ def round_event(
 
 
 class Updates:
-    """Follows the updates of all open rounds and commands the owners of their fragments.
+    """Tracks the updates of all open rounds and sends merge commands to the fragments' owners.
 
-    ``send_remote`` takes a fragment of another shard and a command for its owner.
+    ``send_remote`` takes the index of another shard's fragment and the command.
     """
 
     def __init__(
@@ -114,13 +112,9 @@ class Updates:
         return bool(self._merging)
 
     def judge(self, arrived: sm.UpdateArrived) -> ms.Update:
-        """Judge an update that its owner holds. Call :meth:`accept` or :meth:`drop` next.
+        """Validate an update and return it, with zero steps if rejected. Call :meth:`accept` or :meth:`drop` next.
 
-        Returns:
-            The update for the protocol. A rejected update has no steps.
-
-        Raises:
-            MessageError: The update is malformed.
+        Raises ``MessageError`` if the update is malformed.
         """
         self._arrived = arrived
         message = arrived.update
@@ -151,7 +145,7 @@ class Updates:
         self._links.send([learner_id], refused)
 
     def accept(self, *, stale_anchor: bool) -> None:
-        """Add the update that is being handled to its round."""
+        """Add the update last passed to :meth:`judge` to its round."""
         arrived = self._arrived
         self._arrived = None
         assert arrived is not None
@@ -170,14 +164,14 @@ class Updates:
         )
 
     def drop(self) -> None:
-        """Release the update that is being handled, unless it was accepted."""
+        """Release the update last passed to :meth:`judge`, unless it was accepted."""
         arrived = self._arrived
         self._arrived = None
         if arrived is not None:
             self._command(arrived.update.fragment_index, sm.DropUpdate(arrived.ticket))
 
     def merge(self, action: MergeRound) -> list[events.Round]:
-        """Start a merge, then :meth:`poll`."""
+        """Start a merge and return the result of :meth:`poll`."""
         self._merging[action.round] = action
         index = action.fragment_index
         self._command(index, sm.Merge(action.round, index, action.version, dict(action.participants)))
@@ -231,7 +225,7 @@ class Updates:
 _WINDOW = 32  # recent updates per fragment that determine the bound
 _MIN_UPDATES = 8  # updates needed for a bound
 _TIMES_MEDIAN = 100.0  # the bound; a learning rate that warms up or restarts stays well below
-_RESET_AFTER = 8  # consecutive rejections that reset a fragment's bound, because the whole run has changed
+_RESET_AFTER = 8  # consecutive rejections that reset a fragment's bound, since all norms have shifted
 
 
 class Inspector:

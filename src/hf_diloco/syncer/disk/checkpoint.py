@@ -144,7 +144,6 @@ def read_meta(path: Path) -> dict[str, Any]:
 
 
 def _read_index(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
-    """Return the step, the checksums and the metadata."""
     index_path = path / _INDEX
     try:
         index = json.loads(index_path.read_text(encoding="utf-8"))
@@ -182,7 +181,7 @@ def load_checkpoint(path: Path) -> Checkpoint:
 def latest_checkpoint(directory: Path) -> Checkpoint | None:
     """Return the latest intact checkpoint, or ``None`` if the directory has no checkpoints.
 
-    A damaged one is skipped with a :class:`DiLoCoWarning`. If all are damaged, ``DiLoCoError`` is raised.
+    Damaged checkpoints are skipped with a :class:`DiLoCoWarning`. If all are damaged, ``DiLoCoError`` is raised.
     """
     last_error: DiLoCoError | None = None
     paths = checkpoint_paths(directory)

@@ -66,7 +66,7 @@ class Join(Event, kw_only=True, tag="join"):
 
 
 class Begin(Event, kw_only=True, tag="begin"):
-    """The syncer started these learners' training."""
+    """The syncer told learners to start training."""
 
     learner_ids: list[int]
     outer_step: int
@@ -109,7 +109,7 @@ class Round(Event, kw_only=True, tag="round"):
     merge_seconds: float = 0.0
     journal_seconds: float = 0.0
     update_seconds: float = 0.0  # spent on checking and adding the updates
-    arithmetic: str = "tensor"  # the implementation that merged, whose rounding a replay must repeat
+    arithmetic: str = "tensor"  # the merge implementation; a replay must match its rounding
 
 
 class Applied(Event, kw_only=True, tag="applied"):
@@ -241,7 +241,7 @@ class Finish(Event, kw_only=True, tag="finish"):
 
 
 class Extended(Event, kw_only=True, tag="extended"):
-    """A finished run was made longer."""
+    """A finished run was extended."""
 
     total_steps: int | None = None  # an estimate in a run by epochs
     num_epochs: float | None = None
@@ -254,7 +254,7 @@ class Fault(Event, kw_only=True, tag="fault"):
     learner_id: int | None  # None: not limited to one learner
     fault: str
     lasted_seconds: float = 0.0
-    drawn: int = 0  # the learner that the schedule drew
+    drawn: int = 0  # the learner id sampled by the fault schedule
 
 
 KINDS: dict[str, type[Event]] = {str(kind.__struct_config__.tag): kind for kind in Event.__subclasses__()}

@@ -39,7 +39,7 @@ def fragment_path(directory: Path, fragment_index: int) -> Path:
 def owned_groups(state: GlobalState, written: dict[int, FragmentInfo]) -> Generator[tuple[str, Mapping[str, Tensor]]]:
     """Yield the live tensors of each owned fragment, and record its metadata in ``written``.
 
-    Nothing is copied. Merges of a fragment wait until the next one is requested or the generator is closed.
+    Nothing is copied, so merges of the yielded fragment wait until the generator advances or is closed.
     """
     for index in state.owned:
         with state.gate.reading(index):

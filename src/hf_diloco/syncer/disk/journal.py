@@ -27,7 +27,7 @@ from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step, flush, step_na
 from hf_diloco.syncer.state import GlobalState
 
 Place = tuple[str, int]  # file name and offset
-_OVERLAP_FROM_BYTES = 1 << 20  # a smaller write is synced sooner than the event loop would notice
+_OVERLAP_FROM_BYTES = 1 << 20  # smaller writes finish before the event loop's next poll
 
 
 class Warns(Protocol):
@@ -59,7 +59,7 @@ class Journal:
         self.size_bytes = 0  # written since `begin`
 
     def begin(self, outer_step: int) -> None:
-        """Start the file that follows the checkpoint of this step."""
+        """Start the journal file for the merges after the checkpoint of ``outer_step``."""
         self._path = self._directory / step_name(outer_step)
         self.size_bytes = 0
         try:
@@ -71,7 +71,7 @@ class Journal:
             self.warn(error)
 
     def submit(self, difference: Tensor) -> Future[Written]:
-        """Start to :meth:`append` a difference. If the future fails, call :meth:`retry`."""
+        """Append a difference, in the background if it is large. If the future fails, call :meth:`retry`."""
         if self._background is None or self._path is None or difference.numel() < _OVERLAP_FROM_BYTES:
             written: Future[Written] = Future()
             written.set_result(Written(self.append(difference)))
@@ -135,7 +135,7 @@ class Journal:
 
 
 def journal_entry(merge: events.Round) -> JournalEntry:
-    """Return what a fragment's owner needs to replay a merge of the tape."""
+    """Convert a ``round`` event to the journal entry that the fragment's owner replays."""
     updates = {one.learner_id: one.update_id for one in merge.participants}
     result = FragmentInfo(merge.version, merge.digest, updates)
     return JournalEntry(merge.fragment_index, result, merge.journal, merge.bytes_published)

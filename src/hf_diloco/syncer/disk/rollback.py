@@ -40,7 +40,7 @@ def keep_as_fallback(directory: RunDirectory, checkpoint: Path) -> None:
 
 
 def release_fallback(directory: RunDirectory, latest: Path) -> None:
-    """Delete the fallback if the latest checkpoint can take its place."""
+    """Delete the fallback checkpoint if ``latest`` contains all fragments."""
     hidden = directory.path / ".fallback.old"  # a crash must not leave a partial checkpoint visible
     shutil.rmtree(hidden, ignore_errors=True)
     if directory.fallback.exists() and _has_all_fragments(latest):
@@ -60,7 +60,7 @@ def all_checkpoints(directory: RunDirectory) -> dict[int, Path]:
 
 
 def pending_rollback(directory: RunDirectory) -> int | None:
-    """Return the step of a rollback that was interrupted before every shard had followed it."""
+    """Return the target step of a rollback that was interrupted before all shards completed it, if any."""
     path = directory.pending_rollback
     try:
         return int(path.read_bytes()) if path.exists() else None

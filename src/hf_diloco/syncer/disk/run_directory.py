@@ -54,7 +54,7 @@ class RunDirectory:
         self.checkpoints = self.path / "checkpoints"
         self.joint = self.path / "joint"  # the checkpoints of save_every
         self.fallback = self.path / "fallback"  # a sharded run's last checkpoint with all fragments
-        self.gone_back = self.path / "gone-back"  # what a rollback discarded
+        self.gone_back = self.path / "gone-back"  # checkpoints and journals that a rollback discarded
         self.pending_rollback = self.path / "pending-rollback"  # its step, until the tape records it
         self.format = self.path / run_format.NAME
         self.journal = self.path / "journal"
@@ -94,7 +94,7 @@ class RunDirectory:
             ) from error
 
     def _probe(self) -> None:
-        """Try the operations that the tape and the checkpoints need, so that a run fails before it trains."""
+        """Test the file operations that the tape and checkpoints need, to fail before training starts."""
         with tempfile.TemporaryDirectory(prefix=".probe-", dir=self.path) as probe:
             directory = Path(probe, "old")
             directory.mkdir()
@@ -186,7 +186,7 @@ class RunDirectory:
         self.release()
 
     def withdraw(self) -> None:
-        """Delete what this object created, including key and token, after a failed start. An existing run is kept."""
+        """Delete newly created files, including key and token, after a failed start. An existing run is kept."""
         if self.has_run:
             return
         for path in self._created:  # innermost first
@@ -311,7 +311,7 @@ class RunDirectory:
             return None
 
     def load_status(self) -> status_file.Status:
-        """Return the latest status. It is false if the syncer has not written a valid one."""
+        """Return the latest status, which is falsy if the syncer has not written a valid status."""
         return status_file.as_status(self.read_status())
 
     def read_status(self) -> dict[str, Any]:

@@ -57,7 +57,7 @@ def upgrade_metadata(meta: Mapping[str, Any]) -> dict[str, Any]:
         return dict(meta)
     hello = {name: value for name, value in run_spec["hello"].items() if name not in ("averaged", "shard")}
     config = dict(run_spec["config"])
-    if config["merge"] == "rda":  # it has meant RDA per row since then
+    if config["merge"] == "rda":  # "rda" now means RDA per row
         config["merge"] = "rda-per-tensor"
     return {
         **meta,

@@ -153,7 +153,7 @@ class SavedRun:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the checkpoint can seed any shard: it has every fragment's file and digest."""
+        """Whether the checkpoint has every fragment's file and digest, and so can initialize any shard."""
         return is_complete(self.checkpoint.path, self.checkpoint.meta)
 
     def info(self, fragment_index: int) -> FragmentInfo:
@@ -164,7 +164,7 @@ class SavedRun:
         return msgspec.convert(described, FragmentInfo, str_keys=True)
 
     def fragment(self, fragment_index: int) -> SavedFragment:
-        """Memory-map a fragment. Those of other shards are looked up under ``shards`` in the run directory."""
+        """Memory-map a fragment. Other shards' fragments are looked up under ``shards`` in the run directory."""
         return read_fragment(self._path(fragment_index), self.info(fragment_index))
 
     def _path(self, fragment_index: int) -> Path:
@@ -262,7 +262,7 @@ def run_at_step(directory: RunDirectory, outer_step: int) -> SavedRun:
 
 
 def archive_newer_checkpoints(directory: RunDirectory, outer_step: int, *, with_journal: bool = True) -> None:
-    """Move away the checkpoints after a rollback's step, which the next restart would otherwise load."""
+    """Archive the checkpoints after ``outer_step``, so that a restart does not load them after a rollback."""
     source = all_checkpoints(directory)[outer_step]
     if source != (target := directory.checkpoints / source.name):  # a restart looks only there
         shutil.rmtree(target, ignore_errors=True)
@@ -320,7 +320,7 @@ class History:
                     self.started = True
                 case events.Evaluation():
                     self.evaluations.append(Evaluation(event.outer_step, event.loss, event.score))
-                case events.Recovered():  # merges newer than what the restarted syncer resumed from are void
+                case events.Recovered():  # drop merges newer than the recovered versions
                     adopted = [fragment.adopted for fragment in event.fragments]
                     self.merges = [one for one in self.merges if one.version <= adopted[one.fragment_index]]
                 case events.Finish():

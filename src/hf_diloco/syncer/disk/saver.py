@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 _WARN_EVERY_SECONDS = 30.0
 _RETRY_SECONDS = 10.0
 _FINAL_RETRY_SECONDS = 1.0
-JOURNAL_BYTES_A_PARAMETER = 8  # a journal as large as a checkpoint (true and published value) triggers one
+JOURNAL_BYTES_A_PARAMETER = 8  # checkpoint when the journal reaches the size of two fp32 copies
 
 Remote = Callable[[], Mapping[int, RemoteFragment]]  # waits for the checkpoints of the other shards
 

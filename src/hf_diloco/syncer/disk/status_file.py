@@ -57,7 +57,7 @@ class LearnerStatus(Struct, kw_only=True):
 
 
 class Status(Struct, kw_only=True):
-    """Status of a run. ``Status()`` stands for a status that has not been written yet, and is false."""
+    """Status of a run. An empty ``Status()`` is falsy and means that no status has been written yet."""
 
     version: str | None = None  # of hf-diloco on the syncer
     address: str = ""
@@ -100,7 +100,7 @@ class Status(Struct, kw_only=True):
 
     @property
     def is_behind(self) -> bool:
-        """Whether merges are less frequent than configured, by more than the measurement's usual tenth."""
+        """Whether the merge interval exceeds ``sync_every`` by more than 10%, the usual measurement error."""
         return bool(self.sync_every and (self.effective_sync_every or 0) > 1.1 * self.sync_every)
 
     def __bool__(self) -> bool:

@@ -21,7 +21,7 @@ _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.lim
 
 
 def checkpoint_bytes_per_parameter(config: SyncerConfig) -> int:
-    """Return the size of the true value, the published value and, if the run uses it, the momentum."""
+    """Return the bytes per parameter for the true value, the published value and any outer momentum."""
     has_momentum = config.expected_learners > 1 if config.outer_momentum is None else config.outer_momentum > 0
     return 12 if has_momentum else 8
 

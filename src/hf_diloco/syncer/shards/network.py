@@ -60,7 +60,7 @@ def rpc_shard(
             return links
 
         previous = directory.read_address()
-        try:  # learners reconnect sooner to the port that they know
+        try:  # reuse the previous port, so that learners reconnect sooner
             links = open_at(port or (split_address(previous)[1] if previous else 0))
         except ConfigError:
             links = open_at(port)

@@ -63,8 +63,8 @@ class _Peer:
     index: int
     phase: Phase = "disconnected"
     fragments: Sequence[int] = ()
-    restored: sm.Restored | None = None  # its last report
-    merges: list[events.Round] = field(default_factory=list)  # that it was last asked to replay
+    restored: sm.Restored | None = None  # the shard's last report
+    merges: list[events.Round] = field(default_factory=list)  # from the last replay request
     download: Download | None = None
 
 
@@ -81,7 +81,7 @@ class RemoteShards:
 
     def __init__(self, config: SyncerConfig, links: SyncerLinks, directory: RunDirectory, tape: Tape) -> None:
         self.reports: deque[Report] = deque()  # to be drained after each event
-        self.checkpoint: Path | None = None  # the coordinator's latest, from which a shard can be seeded
+        self.checkpoint: Path | None = None  # the coordinator's latest, used to initialize shards
         self.incoming = directory.path / INCOMING
         self._config = config
         self._links = links
@@ -89,7 +89,7 @@ class RemoteShards:
         self._tape = tape
         self._peers = {index: _Peer(index) for index in range(1, config.syncer_shards)}
         self._run_spec: RunSpec | None = None
-        self._state: GlobalState  # set with `_terms`; has the committed metadata of all fragments
+        self._state: GlobalState  # set with `_run_spec`; has the committed metadata of all fragments
         self._is_resuming = False
         self._sessions: dict[int, str] = {}
         self._saving: _Saving | None = None
@@ -238,7 +238,7 @@ class RemoteShards:
             self._assign(peer)
 
     def adopt_restored(self, state: GlobalState) -> tuple[dict[int, ms.Version], list[events.Round]]:
-        """Update ``state`` to what the shards restored. Return their checkpoints' versions and the lost merges."""
+        """Apply the shards' restored metadata to ``state``. Return their checkpoint versions and the lost merges."""
         peers = self._peers.values()
         versions: dict[int, ms.Version] = {}
         for peer in peers:
@@ -282,7 +282,7 @@ class RemoteShards:
             return
         for index, info in restored.fragments.items():
             if not info.has_value_of(self._state.info(index)):
-                # Learners hold newer versions than the shard. Only a new incarnation can take those back.
+                # Learners hold newer versions than the shard. Only a coordinator restart can revert them.
                 peer.phase = "disconnected"
                 self._reject(
                     peer.index,
@@ -304,13 +304,13 @@ class RemoteShards:
             self._send_routes(learner_id)
 
     def open_session(self, learner_id: int) -> None:
-        """Tell a learner that was just welcomed where the shards are."""
+        """Start a session for a newly admitted learner and send it the shards' addresses."""
         if self._peers:
             self._sessions[learner_id] = secrets.token_hex(8)
             self._send_routes(learner_id)
 
     def close_session(self, learner_id: int) -> None:
-        """Ignore whatever the shards still receive from a learner that disconnected."""
+        """End a disconnected learner's session, so that its late messages to shards are ignored."""
         self._sessions.pop(learner_id, None)
 
     def _send_routes(self, learner_id: int) -> None:
@@ -327,7 +327,7 @@ class RemoteShards:
             self._send(peer.index, command)
 
     def publish(self, learner_ids: Sequence[int], publication: ms.Publication) -> None:
-        """Have the owner of a remote fragment send it to learners."""
+        """Tell the owner of a remote fragment to send it to learners."""
         sessions = {who: self._sessions[who] for who in learner_ids if who in self._sessions}
         self.command(publication.fragment_index, sm.Publish(publication, sessions))
 

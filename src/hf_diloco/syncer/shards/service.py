@@ -40,7 +40,7 @@ _CLOSE_DRAIN_SECONDS = 2.0
 
 @dataclass
 class _Loaded:
-    """What the shard holds during one connection to the coordinator."""
+    """The shard's in-memory state during one connection to the coordinator."""
 
     owner: FragmentOwner
     checkpoint: ShardCheckpoint  # the latest

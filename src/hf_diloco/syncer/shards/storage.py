@@ -82,7 +82,7 @@ class ShardStorage:
         """Move later checkpoints to ``gone-back``. They are damaged or were rolled back."""
         archive_newer_checkpoints(
             self.directory, outer_step, with_journal=False
-        )  # the merges of a damaged one are still needed
+        )  # the journal of a damaged checkpoint is still needed
 
     def adopt(self, run_id: str, assign: sm.Assign, paths: Mapping[int, Path]) -> ShardCheckpoint:
         """Turn files downloaded from the coordinator into a checkpoint."""
@@ -118,7 +118,7 @@ class ShardStorage:
 
 
 def _can_restore(stored: Mapping[int, sm.FragmentInfo], assign: sm.Assign) -> bool:
-    """Return whether a checkpoint is current, or is older while the coordinator has no newer copy."""
+    """Return whether a checkpoint is usable: it is current, or it is older and the coordinator has no copy."""
     return stored.keys() == assign.committed.keys() and all(
         stored[index].has_value_of(committed)
         or (assign.seed is None and stored[index].version.outer_step < committed.version.outer_step)

@@ -17,7 +17,7 @@ IN_ORDER = torch.empty(0, dtype=torch.uint8)  # messages with a payload keep the
 
 
 def read_chunk(checkpoint: Path, request: sm.FetchChunk) -> tuple[sm.Chunk, Tensor]:
-    """Return the answer to a request and its payload."""
+    """Read the requested chunk of a fragment file. Return the reply message and its payload."""
     payload = new_buffer(SHARD_CHUNK_BYTES, torch.uint8)
     with fragment_path(checkpoint, request.fragment_index).open("rb") as file:
         file.seek(request.offset)
@@ -26,7 +26,7 @@ def read_chunk(checkpoint: Path, request: sm.FetchChunk) -> tuple[sm.Chunk, Tens
 
 
 class Download:
-    """Receives the files of some fragments into a directory."""
+    """Downloads fragment files into a directory."""
 
     def __init__(self, directory: Path, fragment_indices: Iterable[int]) -> None:
         self.paths = {index: fragment_path(directory, index) for index in fragment_indices}
@@ -38,7 +38,7 @@ class Download:
         return sm.FetchChunk(self._left[0], self._offset) if self._left else None
 
     def take(self, chunk: sm.Chunk, payload: Tensor) -> None:
-        """Store the answer to the last request."""
+        """Append the requested chunk to its file."""
         path = self.paths[self._left[0]]
         if not self._offset:
             path.parent.mkdir(exist_ok=True)
