@@ -94,7 +94,7 @@ class Cluster:
         return 8e-9 * num_values * bytes_of_block / values_in_block / self.line_gbits
 
     def stall_seconds(self, method: str, config: SyncerConfig, *, num_sites: int, step_seconds: float) -> float:
-        """Return the time per step of a ring all-reduce across sites that is not overlapped with computation."""
+        """Return the seconds per step that computation stalls for a ring all-reduce across sites."""
         if method == DECOUPLED or num_sites == 1:
             return 0.0
         ring_factor = 2 * (num_sites - 1) / num_sites

@@ -170,7 +170,6 @@ class ClusterRun:
         self._after(3600 * hours, self._scavenge, not arrives)
 
     def _set_pace(self) -> None:
-        """Compute each learner's step time."""
         cluster = self._cluster
         num_sites = self._cluster.num_sites + int(self._is_present[self._cluster.num_learners :].sum())
         self._step_seconds = np.resize(np.array(cluster.step_seconds, float), len(self._up)) * self._slowness
@@ -187,7 +186,7 @@ class ClusterRun:
         self._totals_per_second = self._totals(self._rates)
 
     def _totals(self, steps: Numbers) -> tuple[float, float, float]:
-        """Return the useful slice time, the uptime and the slice steps that these steps amount to."""
+        """Convert per-learner step counts to useful slice time, uptime and slice steps."""
         return (
             float((steps * self._step_seconds) @ self._up),
             float((steps * self._pace).max()),
@@ -242,7 +241,7 @@ class ClusterRun:
 def measure(
     cluster: Cluster, method: str, config: SyncerConfig | None = None, *, days: float = 30.0, seed: int = 0
 ) -> dict[str, float]:
-    """Simulate a run and return its results by the names that the CLI shows."""
+    """Simulate a run and return its metrics, keyed by the CLI's column names."""
     run = ClusterRun(cluster, method, config, seed=seed)
     run.run(until=86400 * days)
     return {

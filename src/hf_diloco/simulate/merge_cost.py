@@ -26,7 +26,7 @@ _Result = TypeVar("_Result")
 
 
 class MergeCost(NamedTuple):
-    """Elapsed seconds per parameter."""
+    """The cost of a merge, in elapsed seconds per parameter."""
 
     update: float  # to check and add one update
     step: float  # for the rest of a merge
@@ -47,7 +47,7 @@ _SERIAL_FRACTION = 0.15  # in Amdahl's law, fitted to two threads
 
 @dataclass(frozen=True)
 class SyncerCpu:
-    """The processor of each syncer host. Without ``num_cores`` it is this machine's, whose speed is measured."""
+    """The CPU of a syncer host. If ``num_cores`` is None, this machine's CPU is benchmarked."""
 
     num_cores: int | None = None
 
@@ -97,7 +97,7 @@ def _measure(wire_format: str, orthogonalizes: bool) -> MergeCost:
 
 
 def _timed(action: Callable[[], _Result]) -> tuple[_Result, float]:
-    """Return the result and the elapsed time, or the CPU time if other processes made that shorter."""
+    """Return the result and the lesser of elapsed and CPU time, which discounts load from other processes."""
     started_at = time.perf_counter()
     cpu_before = time.process_time()
     return action(), min(time.perf_counter() - started_at, time.process_time() - cpu_before)

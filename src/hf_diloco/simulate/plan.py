@@ -80,7 +80,7 @@ class Site:
 
     @property
     def connection_mbit(self) -> float:
-        """The most that one connection carries with Linux's default TCP buffers, whatever the bandwidth."""
+        """The maximum throughput of one connection with Linux's default TCP buffers, regardless of bandwidth."""
         if not self.round_trip_seconds:
             return math.inf
         in_flight = num_streams_for(self.round_trip_seconds) * STREAM_WINDOW_BYTES
@@ -92,12 +92,12 @@ class Site:
         return min(self.learner_mbit, self.syncer_mbit / self.num_learners, self.connection_mbit)
 
     def seconds(self, size_bytes: float) -> float:
-        """Return the time that every learner needs to exchange this much with one syncer host."""
+        """Return the time for all learners to transfer ``size_bytes`` each to or from one syncer host."""
         return size_bytes * 8 / (self.mbit_for_each * 1e6)
 
 
 class CpuSeconds(NamedTuple):
-    """The elapsed time that one fragment's merge takes from the processors."""
+    """The processing time of one fragment merge, in elapsed seconds."""
 
     merging: float  # on its syncer shard
     transfer: float  # on that shard, if the connections are spread over all cores
@@ -188,7 +188,7 @@ class Needs:
 
     @property
     def paused_learner_memory(self) -> int:
-        """Like `learner_memory`, with the full window of fragments that can arrive while a learner makes no step."""
+        """The value of `learner_memory` while training is paused and a full window of fragments is pending."""
         return self._learner_memory(self._window)
 
     def _learner_memory(self, num_in_transit: int) -> int:
@@ -230,7 +230,7 @@ class Needs:
         return self.merges_per_second(site) / self.max_merges_per_second(site)
 
     def merges_per_second(self, site: Site) -> float:
-        """Return the configured rate of fragment merges after the early ones."""
+        """Return the configured rate of fragment merges in steady state."""
         return self._num_fragments / self.config.sync_every / site.step_seconds
 
     def max_merges_per_second(self, site: Site) -> float:
@@ -267,7 +267,7 @@ class Needs:
         return self._window / site.round_trip_seconds if site.round_trip_seconds else math.inf
 
     def traffic(self, num_merges: float) -> float:
-        """Return the traffic of this many fragment merges."""
+        """Return the bytes per learner and direction for ``num_merges`` fragment merges."""
         return num_merges * self.merges / self._num_fragments
 
     def tape(self, site: Site, num_steps: int) -> float:
@@ -311,7 +311,7 @@ class Needs:
     def disk_bytes_per_second(self, step_seconds: float) -> tuple[float, float]:
         """Return the mean write rates of the largest shard's journal and checkpoints.
 
-        The second is an upper bound, because the interval to the next checkpoint starts when one is complete.
+        The checkpoint rate is an upper bound, because each interval starts when the previous checkpoint completes.
         """
         scale = self.shard_fraction / step_seconds
         return scale * self.per_step, scale * self.checkpoint / self._steps_per_checkpoint(step_seconds)
@@ -321,10 +321,7 @@ class Needs:
         return min(self.config.checkpoint_every_seconds / step_seconds, until_journal_is_full)
 
     def seconds_to_first_merge(self, site: Site, *, is_bf16: bool = False) -> float:
-        """Return the time for the initial upload, one step and the round trip of one fragment.
-
-        ``is_bf16`` says that the initial parameters are exact in bf16, which halves the upload.
-        """
+        """Return the time for the initial upload (halved if exact in bf16), one step and one fragment round trip."""
         upload = (
             self.join * (4 if is_bf16 else 8) / (min(site.learner_mbit, site.syncer_mbit, site.connection_mbit) * 1e6)
         )
@@ -383,13 +380,10 @@ def recommended(
 
 
 def goodput(needs: Needs, site: Site, method: str) -> float:
-    """Simulate the useful throughput as a fraction of that without failures or waiting, while machines are available.
+    """Simulate goodput, relative to training without failures or waiting whenever machines are available.
 
-    Args:
-        needs: The run's resources.
-        site: Its hardware.
-        method: With decoupled DiLoCo, a failed learner loses its unmerged steps and downloads the model again. With
-            elastic data-parallel training, all machines pause whenever one leaves or returns.
+    With decoupled DiLoCo as the ``method``, a failed learner loses its unmerged steps and downloads the model again.
+    With elastic data-parallel training, all machines pause whenever one leaves or returns.
     """
     up_seconds = site.machines.up_seconds
     away_seconds = site.machines.away_seconds

@@ -1,4 +1,4 @@
-"""Parses an event tape into what each learner process did at each of its steps, for a replay."""
+"""Parses an event tape into the per-step operations of each learner process, for replay."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class LearnerProcess:
     data: dict[int, StepData] = field(default_factory=dict)  # by record number
 
     def scripted_plan(self) -> DataPlan | None:
-        """Return the data plan that makes a process read the same batches again."""
+        """Return a data plan that repeats the batches of this process."""
         script = tuple(allotment for _, step in sorted(self.data.items()) for allotment in step.allotments)
         return self.data_plan and self.data_plan._replace(script=script)
 

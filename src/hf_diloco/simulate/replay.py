@@ -226,7 +226,7 @@ class Replay:
         learner.requested.discard(fragment_index)
 
     def _merge(self, fragment_index: int) -> None:
-        """Execute the fragment's next merges whose updates have all arrived."""
+        """Execute the fragment's pending merges in order, as long as their updates have arrived."""
         events = self._merges[fragment_index]
         while events:
             event = events[0]
@@ -259,7 +259,7 @@ class Replay:
         self._on_merge()
 
     def _restart(self, restart: Restart) -> None:
-        """Drop what the restart lost: the quantization residual, and the momentum since the checkpoint."""
+        """Repeat a restart's effects: drop the quantization residual and reset the momentum to the checkpoint's."""
         index = restart.fragment_index
         state = self.state
         saved = self._saved[index, restart.checkpoint]
@@ -287,7 +287,7 @@ class Replay:
                 self._serve(learner)
 
     def _serve(self, learner: _Learner) -> None:
-        """Repeat the learner's operations at this step, then let it train until its next one."""
+        """Request the learner's operations for this step, then let it train until its next operation."""
         waiting = [(index, operations[0]) for index, operations in enumerate(learner.recorded.operations) if operations]
         next_step = min((operation.at_step for _, operation in waiting), default=None)
         if next_step is not None and next_step < learner.steps:
@@ -335,7 +335,7 @@ class Replay:
             learner.is_done = True
 
     def _check_progress(self) -> None:
-        """Raise an error if a learner has exited, or if all learners wait for a merge that waits for them."""
+        """Raise ``DiLoCoError`` if a learner has exited or the replay is deadlocked."""
         learners = [learner for learner in self._learners.values() if not learner.is_done]
         for learner in learners:
             if exit_message := self._processes.exit_message(learner.learner_id):

@@ -284,7 +284,7 @@ class VirtualLearner:
         self._send_to_syncer(self._progress.link_up())
 
     def disconnect(self) -> None:
-        """Lose the connection."""
+        """Drop the connection to the syncer."""
         self.link = None
         self._progress.link_down(self._run.now)
 
