@@ -40,9 +40,9 @@ _NO_LEARNERS_HINT = "A learner connects after it has loaded its model and data."
 
 
 class Display:
-    """A context manager that shows the status: a live table on a terminal, otherwise plain lines every few seconds.
+    """Context manager that shows the status as a live table on a terminal, or as periodic plain lines.
 
-    ``run_dir`` is named in the hint about adding a learner.
+    ``run_dir`` appears in the hint about adding a learner.
     """
 
     def __init__(self, console: Console, run_dir: Path | None = None) -> None:

@@ -102,7 +102,7 @@ def network_line(status: Status) -> str:
 
 
 def network_of_learner(status: StatusLike) -> tuple[float, float, str]:
-    """Return one learner's upload and download in bytes per second, and a remark if they will drop later."""
+    """Return one learner's upload and download rates in bytes/s, and a note if they will drop later in the run."""
     status = as_status(status)
     num_training = sum(learner.state == "training" for learner in status.learners) or 1
     received = number(status.bytes_received_per_second) or 0.0
@@ -167,7 +167,7 @@ def cells(learner: LearnerStatus, status: Status) -> dict[str, str]:
 
 
 def note(learner: LearnerStatus) -> str:
-    """Describe what a learner waits for, why it was not merged and what it has lost."""
+    """Describe a learner's current delay, restarts, lost tokens, and late or rejected updates."""
     counts = {
         "restarts": learner.restarts,
         "lost tokens": learner.tokens_lost,

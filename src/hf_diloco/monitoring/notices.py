@@ -12,10 +12,10 @@ from hf_diloco.syncer.disk.tape import follow_events, whole_bytes
 
 @renamed(new="poll")
 class Notices:
-    """Follows a tape, which may not exist yet, for new warnings, rejected learners and lost progress.
+    """Watches an event tape, which may not exist yet, for warnings, rejected learners and lost progress.
 
     Attributes:
-        merged: The most recently merged incarnation of each learner. The key None holds the syncer's.
+        merged: The incarnation in the latest merge of each learner, by id, and of the syncer, under the key None.
         has_stopped: Whether the syncer has shut down cleanly before the end of the run.
     """
 

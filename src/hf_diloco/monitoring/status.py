@@ -103,7 +103,6 @@ def is_address(run: str) -> bool:
 
 
 def _ask(address: str) -> dict[str, Any]:
-    """Request the status from the syncer at an address."""
     from hf_diloco.config import DiLoCoPlugin
     from hf_diloco.links.port.inquiry import ask
     from hf_diloco.links.port.token import read_token
