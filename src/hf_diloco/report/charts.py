@@ -176,7 +176,6 @@ def _draw_faults(
 
 
 def _add_legend_entry(figure: Figure, name: str, **style: Any) -> None:
-    """Add an entry to the legend of the loss chart."""
     figure.add_scatter(x=[None], y=[None], name=name, showlegend=True, legend="legend2", row=1, col=1, **style)
 
 

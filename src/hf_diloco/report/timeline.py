@@ -17,7 +17,7 @@ from hf_diloco.syncer.disk import events
 
 
 class IncidentKind(str, Enum):
-    """What happened. The value is the report's wording."""
+    """The type of an incident. Its value is the text shown in the report."""
 
     DIED = "died"
     DISCONNECTED = "disconnected"
@@ -102,7 +102,7 @@ class _Process:
 @renamed(spells="spans")
 @dataclass
 class Timeline:
-    """Filled by :meth:`read`. Times are seconds since the first learner joined, excluding pauses between launches."""
+    """The history of a run. Times are seconds since the first learner joined, excluding pauses between launches."""
 
     spans: list[StateSpan] = field(default_factory=list)
     incidents: list[Incident] = field(default_factory=list)
