@@ -31,7 +31,7 @@ class DiskFaults:
                 syncer.rlimit(psutil.RLIMIT_FSIZE, limits)
 
     def corrupt_checkpoint(self) -> bool:
-        """Flip a bit in the latest checkpoint, unless no intact fallback would remain. Return whether it did."""
+        """Flip a bit in the latest checkpoint if an intact fallback remains. Return whether it was corrupted."""
         latest = sorted(self._directory.checkpoints.glob("step-*"))[-2:]
         if len(latest) < 2 or self._corrupted.intersection(latest):
             return False

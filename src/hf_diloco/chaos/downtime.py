@@ -60,7 +60,7 @@ def downtime(tape: Sequence[events.Event], faults: Sequence[tuple[Fault, Interva
         "share_left_by_faults": 1 - down_seconds / learner_seconds if learner_seconds else 1.0,
         "syncer_down_seconds": _length(_intersection(outages, [window])),
         "nobody_seconds": _length(all_away),
-        "first_merge_after_syncer": [  # without any further outage before that merge
+        "first_merge_after_syncer": [  # excludes later outages before the merge
             _length([span]) - _length(_intersection(outages, [span])) if span[1] < math.inf else None
             for span in returns
         ],

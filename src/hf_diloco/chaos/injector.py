@@ -144,7 +144,6 @@ class FaultInjector:
         (self._networks / f"learner-{learner_id}").write_text(active[-1])
 
     def _targets(self, fault: Fault) -> list[psutil.Process]:
-        """Return the processes to signal."""
         running = self._processes()
         learner = running.get(fault.learner_id, [])
         syncer = running.get(None, [])
@@ -173,7 +172,7 @@ class FaultInjector:
 
 
 def _is_shard(process: psutil.Process) -> bool:
-    with contextlib.suppress(psutil.NoSuchProcess):  # a process that has just exited must not spare the others
+    with contextlib.suppress(psutil.NoSuchProcess):  # an exited process must not abort the search
         return "--shard-dir" in process.cmdline()
     return False
 

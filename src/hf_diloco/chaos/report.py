@@ -66,7 +66,7 @@ def build_report(
 
 
 def comparison(report: Mapping[str, Any], calm: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the entries that compare a report with that of the same run without faults."""
+    """Return the report entries that compare a run with its fault-free baseline, ``calm``."""
     goodput = report["merged_in_window"] / calm["merged_in_window"] if calm["merged_in_window"] else None
     available = report["share_left_by_faults"]
     baseline = {name: calm[name] for name in ("seconds", "merged_in_window", "gaps", "eval_loss", "cpu_share")}
@@ -81,7 +81,7 @@ def comparison(report: Mapping[str, Any], calm: Mapping[str, Any]) -> dict[str, 
 def _process_accounts(
     tape: Sequence[events.Event], accounts: Iterable[Account], survivors: Collection[int]
 ) -> list[dict[str, Any]]:
-    """Split each learner process's trained tokens by outcome. ``voided`` ones were in merges that a restart lost."""
+    """Split each learner process's tokens by outcome. ``voided`` counts tokens of merges lost in a restart."""
     kept = set(map(id, History(set(), set(), incarnation=0).read(tape).merges))
     voided: Counter[str] = Counter()
     for event in tape:
@@ -172,7 +172,7 @@ def _describe_fault(tape: Sequence[events.Event], one: InjectedFault, began_at: 
     if fault.kills_syncer:
         signs = (number for number, event in enumerate(later) if isinstance(event, events.Start))
     elif fault.target == "shard":
-        # A coordinator that restarts meanwhile restores all shards. A short suspension needs no restoring at all.
+        # A coordinator restart also restores all shards. A short suspension causes no restore event.
         signs = (
             number
             for number, event in enumerate(later)

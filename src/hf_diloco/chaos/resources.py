@@ -16,7 +16,7 @@ _EXIT_SECONDS = 2.0  # helper processes exit shortly after their parent
 
 
 class ResourceMonitor:
-    """Samples a run's ``processes``, given by learner id. The key None holds the syncer's."""
+    """Samples the resource use of ``processes``, which are keyed by learner id, or None for the syncer."""
 
     def __init__(self, processes: Callable[[], Mapping[int | None, list[psutil.Process]]]) -> None:
         self._processes = processes
