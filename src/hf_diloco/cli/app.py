@@ -36,7 +36,7 @@ class _Command(TyperCommand):
 
 
 class _AddressCommand(_Command):
-    """Accepts options on both sides of the first argument, although they end at the second."""
+    """Accepts options before and after the first positional argument. Option parsing stops at the second."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         valued = [param for param in self.get_params(ctx) if not getattr(param, "is_flag", True)]
@@ -74,7 +74,7 @@ _HAVE_CONNECTIONS = ("launch", "join", "syncer", "shard", "doctor", "replay", "c
 
 
 def make_app(*names: str) -> typer.Typer:
-    """Build the app with the named commands, or with all. Leaving commands out avoids their imports."""
+    """Build the app with the named commands, or all by default. Omitted commands are not imported."""
     app = typer.Typer(
         name="hf-diloco",
         no_args_is_help=True,
@@ -88,7 +88,7 @@ def make_app(*names: str) -> typer.Typer:
         settings: dict[str, Any] = {"cls": _Command, **COMMANDS[name]}
         command = getattr(importlib.import_module(f"hf_diloco.cli.{name}"), name)
         if name in _HAVE_CONNECTIONS:
-            from hf_diloco.cli.options import with_transport  # `guard` must stay small
+            from hf_diloco.cli.options import with_transport  # keeps `guard` lightweight
 
             command = with_transport(command)
         app.command(short_help=(command.__doc__ or "").partition("\n")[0], **settings)(command)

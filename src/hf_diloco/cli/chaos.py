@@ -60,7 +60,7 @@ class ChaosRun(LocalRun):
         )
 
     def around(self, learner_id: int) -> list[str]:
-        """Return the arguments that put a learner behind a network that can fail."""
+        """Return the Python arguments that run a learner behind the fault-injecting network relay."""
         return ["-m", "hf_diloco.chaos.network", str(self._networks / f"learner-{learner_id}")] * self._has_networks
 
     def check(self) -> None:
@@ -161,7 +161,6 @@ def chaos(
 
 
 def _train(run: ChaosRun, settings: dict[str, Any], seconds: float, console: Console) -> dict[str, Any]:
-    """Run the test and return its report."""
     from hf_diloco.chaos.report import build_report
     from hf_diloco.syncer.accounting import Account
     from hf_diloco.syncer.disk.saved_run import latest_run

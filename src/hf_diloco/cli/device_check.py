@@ -30,7 +30,7 @@ def check_devices() -> Iterator[tuple[str, str, str]]:
             name = getattr(torch.get_device_module(device), "get_device_name", lambda _: accelerator.type)(index)
             expected = _round_trip(torch.device("cpu"))
             wrong = [step for step, values in _round_trip(device).items() if not torch.equal(values, expected[step])]
-        except Exception as error:  # an untested device can fail in any way, and that is the finding
+        except Exception as error:  # report any failure of an untested device
             yield "device", f"{device} failed with {type(error).__name__}: {error}", _REMEDY
             continue
         if wrong:
@@ -40,7 +40,7 @@ def check_devices() -> Iterator[tuple[str, str, str]]:
 
 
 def _round_trip(device: torch.device) -> dict[str, Tensor]:
-    """Return the result of each stage. The device is kept busy, so that a missing wait shows."""
+    """Return the result of each stage. The device is kept busy to expose missing synchronization."""
     start = torch.randint(-64, 64, _SHAPE, generator=torch.Generator().manual_seed(0)).float()  # sums are exact
     weight = start.to(device, copy=True)
     parameters = ModelParameters(nn.ParameterList([nn.Parameter(weight)]))

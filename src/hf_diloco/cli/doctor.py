@@ -28,7 +28,7 @@ _MEGABYTES = 16
 _CLOCK_SECONDS = 30.0
 _LEAST_SHARED, _LEAST_DISK = 1 << 28, 5 << 30  # bytes
 
-Finding = tuple[str, str, str]  # what was looked at, what was found, what to do (empty: all is well)
+Finding = tuple[str, str, str]  # name of the check, result, remedy (empty if it passed)
 
 
 def doctor(
@@ -136,7 +136,7 @@ def _transfer() -> Finding:
         from hf_diloco.links.loopback_check import check_transfer  # imports torch
 
         transport = check_transfer(_MEGABYTES << 20)
-    except Exception as error:  # an unusual platform can fail in any way, and that is the finding
+    except Exception as error:  # report any failure on an unusual platform
         return "transfer", "a test payload cannot be sent on this machine", f"{type(error).__name__}: {error}"
     name = "the direct transport" if transport == "direct" else "RPC"
     return "transfer", f"{_MEGABYTES} MiB sent and received over {name} on this machine", ""

@@ -113,9 +113,9 @@ MetricsPort = Annotated[
 
 
 def read_job_file(ctx: typer.Context, value: Any) -> Any:
-    """Make the `diloco_config` section of the given config files the defaults of the command's other options."""
+    """Use the config files' `diloco_config` sections as defaults for the command's other options."""
     defaults = job_defaults([Path(path) for path in (value if isinstance(value, list | tuple) else [value]) if path])
-    if ctx.command.name == "launch":  # Run reads the length, because a flag for one kind replaces both kinds
+    if ctx.command.name == "launch":  # `Run` reads these two, so that either flag overrides both
         defaults = {name: one for name, one in defaults.items() if name not in ("epochs", "total_steps")}
     elif ctx.command.name not in ("join", "syncer"):
         defaults = run_settings(defaults)
@@ -163,7 +163,7 @@ def script_words(script: str, script_args: list[str] | None, module: bool) -> li
 
 
 def with_settings(command: Command) -> Command:
-    """Add an option for each run setting. The command receives the given ones in its `settings` argument."""
+    """Add an option for each run setting. The options that the user sets are passed as `settings`."""
     return with_flags(SyncerConfig, "settings", _SYNCHRONIZATION)(command)
 
 
@@ -190,7 +190,7 @@ def with_transport(command: Command) -> Command:
 
 
 def _with_parameters(command: Command, parameters: list[inspect.Parameter]) -> Command:
-    """Make Typer see these parameters."""
+    """Replace the signature that Typer inspects."""
     keywords = [item.replace(kind=inspect.Parameter.KEYWORD_ONLY) for item in parameters]
     command.__signature__ = inspect.Signature(keywords)  # type: ignore[attr-defined]
     command.__annotations__ = {item.name: item.annotation for item in parameters}
@@ -198,12 +198,12 @@ def _with_parameters(command: Command, parameters: list[inspect.Parameter]) -> C
 
 
 def with_flags(config: type, argument: str, panel: str, kind: type | None = None) -> Callable[[Command], Command]:
-    """Add an option for each field of a dataclass. The command receives the given ones as a dict.
+    """Add an option for each field of a dataclass. The options that the user sets are passed as a dict.
 
     Args:
         config: The dataclass. Each field has a `help` entry in its metadata.
         argument: The command's argument that receives the dict.
-        panel: The section of `--help` for fields that belong to no other.
+        panel: The default section of `--help`.
         kind: The type of all options, if it differs from the fields' types.
     """
     hints = typing.get_type_hints(config)

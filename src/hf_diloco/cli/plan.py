@@ -22,7 +22,7 @@ _LONG_SYNC_EVERY = 240
 _COMPARABLE_GOODPUT = 0.95
 _EXAMPLE_NUM_STEPS = 10_000
 _MAX_ROUND_TRIP_MS = 10_000
-_MEASURE_FROM_VALUES_PER_SECOND = 1e8  # less keeps any core nearly idle
+_MEASURE_FROM_VALUES_PER_SECOND = 1e8  # below this rate, any core is nearly idle
 
 
 def _positive(param: typer.CallbackParam, value: float | None) -> float | None:

@@ -34,7 +34,7 @@ _MATTER_TO_OTHERS = {
     "num_fragments",
     "overlap_steps",
     "wire_format",
-}  # to streaming or synchronous DiLoCo
+}  # settings that also affect streaming or synchronous DiLoCo
 
 
 @with_flags(Cluster, "given", "Cluster", str)
@@ -95,7 +95,6 @@ def simulate(
 
 
 def _check_output(plot: Path | None, is_twofold: bool) -> None:
-    """Validate the output options before simulating."""
     if is_twofold:
         raise ConfigError("Pass either --json or --csv, not both.")
     if plot is not None and importlib.util.find_spec("plotly") is None:

@@ -32,7 +32,7 @@ def status(
 
 
 def _how_to_join(run: str) -> str:
-    """Return the command that adds a learner, and what that learner would add and cost."""
+    """Return the command that adds a learner, with its estimated throughput and traffic."""
     from hf_diloco.launcher.instructions import TOKEN_COPY, join_command, join_instructions  # slow to import
 
     found = as_status(ask_status(run))

@@ -175,7 +175,7 @@ def parse_listen(listen: str) -> tuple[str, int]:
 
 
 def _set_up_logging(console: Console, directory: RunDirectory) -> None:
-    """Log to standard output. On a terminal, which shows the table, log to a file and show only warnings."""
+    """Log to stdout or, if it is a terminal with the status table, log to a file and print only warnings."""
     logging.captureWarnings(True)
     root = logging.getLogger()
     handlers: list[logging.Handler] = []
