@@ -93,7 +93,7 @@ def follows_its_sampler(loader: DataLoader[Any], sampler: Any) -> bool:
 
 
 def batch_stream_source(loader: Any, batches_per_step: int) -> Source:
-    """Describe any iterable of batches as a stream, of which each rank reads its own.
+    """Describe any iterable of batches as a stream. Each rank reads its own iterable.
 
     Raises:
         NotDistributableError: The batches differ from one pass to the next.
@@ -118,7 +118,7 @@ def _is_reproducible(order: SamplerOrder, start: list[Any]) -> bool:
         return False
     if order.batches(0, 1, NUM_COMPARED) != start:
         return True
-    # Either it never shuffles, or it counts its passes in a way that a copy would lose.
+    # Epochs 0 and 1 match: the sampler either never shuffles, or has an internal epoch counter that a copy loses.
     sampler = copy_for_epoch(order.sampler, 0, 0)
     with seeded(0):
         read_batches(sampler, order.num_batches + 1)

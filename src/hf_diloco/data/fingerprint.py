@@ -22,10 +22,10 @@ _NUM_SAMPLES = 32
 
 
 class Fingerprints(NamedTuple):
-    """The names of a dataset."""
+    """A dataset's fingerprint and its legacy alias."""
 
     current: str
-    alias: str  # with unrounded Python floats, as earlier builds stored it; empty if that is the same
+    alias: str  # computed with unrounded Python floats, as in earlier builds; empty if equal to `current`
 
 
 def table_fingerprint(dataset: Any) -> str:
@@ -56,7 +56,7 @@ def stream_fingerprint(dataset: Any) -> str | None:
 def stream_fingerprints(dataset: Any) -> Fingerprints | None:
     """Return :func:`stream_fingerprint` with its alias."""
     if any(isinstance(value, Iterator) for value in (dataset, *vars(dataset).values())):
-        return None  # reading it would use examples up
+        return None  # reading it would consume examples
     # `datasets` seeds its own shuffling. Any other stream may draw its order from the global generators.
     is_seeded = isinstance(dataset, datasets.IterableDataset)
     first, second = (_digests(_head(dataset), seed) for seed in (0, 0 if is_seeded else 1))
@@ -72,7 +72,7 @@ def _head(dataset: Any) -> Iterator[Any]:
 
 
 def _digests(examples: Iterator[Any], seed: int) -> dict[tuple[str, bool], bytes]:
-    """Return two digests for each column, by name and by whether Python floats are exact."""
+    """Return two digests per column, keyed by (column name, whether Python floats are unrounded)."""
     digests: dict[tuple[str, bool], bytes] = {}
     with seeded(seed):
         for example in examples:

@@ -15,13 +15,9 @@ _FEISTEL_ROUNDS = 4
 
 
 def epoch_order(spec: DataSpec, epoch: int, size: int, lengths: Sequence[int] = ()) -> Callable[[int], int]:
-    """Return the function from an offset in the epoch to an index in the dataset.
+    """Return a function that maps an offset in the epoch (counted from 0) to an index in the dataset.
 
-    Args:
-        spec: The kind of order and its seed.
-        epoch: The epoch, from 0.
-        size: The length of the dataset.
-        lengths: The length of each example, for length grouping.
+    ``size`` is the length of the dataset. ``lengths`` holds each example's length, for length grouping.
     """
     seed = spec.seed + epoch
     generator = torch.Generator().manual_seed(seed)

@@ -34,7 +34,7 @@ class Source:
     rank: int = 0
     num_ranks: int = 1
     lengths: Sequence[int] = ()  # of the examples, for length grouping
-    order: SamplerOrder | None = None  # of a sampler that ``spec`` cannot describe
+    order: SamplerOrder | None = None  # set for a custom sampler that ``spec`` cannot describe
     first_items: tuple[str, ...] = ()  # identify this rank's order or batches, if the fingerprint does not
     device: Any = None
     non_blocking: bool = False
@@ -134,7 +134,7 @@ class _QueueSampler:
 
 
 def _lookup(source: Source, spec: DataSpec, epoch: int) -> Callable[[Sequence[int]], Any]:
-    """Return the function from offsets in an epoch to the indices of a batch."""
+    """Return a function that maps offsets in an epoch to the indices of a batch."""
     if source.order is not None:
         return source.order.lookup(spec.seed, epoch)
     order = epoch_order(spec, epoch, len(source.dataset), source.lengths)

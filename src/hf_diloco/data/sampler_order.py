@@ -11,7 +11,7 @@ from typing import Any
 from hf_diloco.data.fingerprint import seeded
 from hf_diloco.data.samplers import copy_for_epoch
 
-NUM_COMPARED = 64  # items at the start of an order by which learners recognize it
+NUM_COMPARED = 64  # leading items that learners compare to identify an order
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,9 +41,9 @@ class SamplerOrder:
             )
 
     def lookup(self, seed: int, epoch: int) -> Callable[[Sequence[int]], Any]:
-        """Return the function from one rank's offsets in an epoch to its batch. A short epoch wraps around."""
+        """Return a function that maps one rank's offsets in an epoch to its batch. A short epoch wraps around."""
         batches, size = self.batches(seed, epoch), self.batch_size
-        if size is None or uniform_size(batches) is None:  # such batches must not be mixed
+        if size is None or uniform_size(batches) is None:  # batches of varying size must stay intact
             return lambda offsets: batches[offsets[0] // (size or 1) % len(batches)]
         items = list(chain.from_iterable(batches))
         return lambda offsets: [items[offset % len(items)] for offset in offsets]
@@ -67,7 +67,7 @@ def first_items(batches: Sequence[Any]) -> tuple[str, ...]:
 
 
 def order_digest(starts: Sequence[Sequence[str]]) -> str:
-    """Hash the starts of the ranks' orders. Samplers usually deal to ranks in turn, so their number does not matter."""
+    """Hash the ranks' first items, interleaved so that round-robin samplers match for any number of ranks."""
     items = list(islice(chain.from_iterable(zip(*starts, strict=False)), NUM_COMPARED))
     return hashlib.blake2b(repr(items).encode(), digest_size=4).hexdigest()
 

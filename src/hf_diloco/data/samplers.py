@@ -26,9 +26,9 @@ def reseed(dataloader: Any, seed: int) -> None:
     batches = getattr(dataloader, "batch_sampler", None)
     for sampler in _walk(getattr(dataloader, "sampler", None) if batches is None else batches):
         _seed_generators(sampler, seed)
-        if hasattr(sampler, "initial_seed"):  # Accelerate's, Trainer's default: it seeds a generator for each epoch
+        if hasattr(sampler, "initial_seed"):  # Accelerate's sampler (Trainer's default) seeds a generator per epoch
             sampler.initial_seed = seed
-        elif getattr(sampler, "generator", True) is None:  # the global generator
+        elif getattr(sampler, "generator", True) is None:  # the sampler uses the global generator
             sampler.generator = torch.Generator().manual_seed(seed)
         if (seeds := _seeds(sampler)) and not _splits_across_learners(sampler):
             for name, original in vars(sampler).setdefault(_SCRIPT_SEEDS, seeds).items():
@@ -36,7 +36,7 @@ def reseed(dataloader: Any, seed: int) -> None:
 
 
 def seed_of(sampler: Any) -> int:
-    """Return the seed that the script gave a sampler, or else that of the global generator."""
+    """Return the seed that the script gave a sampler, falling back to the global generator's seed."""
     for one in _walk(sampler):
         generators = (value for value in vars(one).values() if isinstance(value, torch.Generator))
         for seed in (*_seeds(one, "initial_seed").values(), *(generator.initial_seed() for generator in generators)):
@@ -70,7 +70,7 @@ def _walk(sampler: Any) -> Iterator[Any]:
 
 
 def _copy(sampler: Any) -> Any:
-    """Copy what iteration may change. A deep copy could include the dataset or the Trainer."""
+    """Copy a sampler and the state that iteration may change. A deep copy could include the dataset or Trainer."""
     sampler = copy.copy(sampler)
     for name, value in list(getattr(sampler, "__dict__", {}).items()):
         if _is_inner(name, value):

@@ -108,7 +108,7 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
 
 
 def _sampler_of(loader: DataLoader[Any]) -> Any:
-    """Return what yields the indices of each batch. The run resumes in place, so a script's own skipping is dropped."""
+    """Return the sampler that yields each batch's indices, without ``skip_first_batches``, which a run replaces."""
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     return sampler.batch_sampler if isinstance(sampler, SkipBatchSampler) else sampler
 

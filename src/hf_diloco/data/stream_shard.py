@@ -1,9 +1,9 @@
 """Shards a ``datasets.IterableDataset`` without changing which examples it yields.
 
-A stream is a pipeline of stages. ``IterableDataset.shard``, DataLoader workers and ``set_epoch`` all act on the files
-at its start, which changes what a positional stage yields: ``skip(200)`` becomes "skip 100 in each half", and held-out
-examples leak into training. No public method prevents that, so this module inserts a stage of its own, directly after
-the last positional stage. Unknown stages count as positional, which is always correct.
+A stream is a pipeline of stages. ``IterableDataset.shard``, DataLoader workers and ``set_epoch`` all act on its input
+files, which changes the output of position-dependent stages: ``skip(200)`` becomes "skip 100 in each half", and
+held-out examples leak into training. No public method prevents this, so this module inserts its own stage directly
+after the last position-dependent one. Unknown stages count as position-dependent, which is always safe.
 """
 
 from __future__ import annotations
@@ -89,10 +89,10 @@ def _is_split_by_files(stage: Any) -> bool:
 
 
 class _ShardStage(_BaseExamplesIterable):  # type: ignore[misc]
-    """Keeps one shard of each part of a source. A part is a file, or the whole source if that is positional.
+    """Keeps one shard of each part of a source. A part is a file, or the whole source if it is position-dependent.
 
-    Epochs, ranks and workers reorder and split the parts. They never reach the source, so every example has the same
-    position on all learners. For that reason the source must not be called ``ex_iterable``: datasets follows that name.
+    Epochs, ranks and workers reorder and split the parts but not the source, so every example has the same position on
+    all learners. The source must therefore not be named ``ex_iterable``, an attribute that datasets traverses.
     """
 
     def __init__(self, source: Any, parts: list[int], num_learner_shards: int, shard: int) -> None:

@@ -68,14 +68,14 @@ class TokenCounter:
         self._step = _Step()
         if wait or not self._ended[-1].downloads:
             return self.flush()
-        # The newest step always stays, so that a flush has a step on rank 0 whenever another rank has tokens.
+        # Always hold back the newest step, so that rank 0 has a step to flush whenever another rank has tokens.
         num_arrived = 0
         while num_arrived < len(self._ended) - 1 and all(one.is_ready() for one in self._ended[num_arrived].downloads):
             num_arrived += 1
         return self._pop(num_arrived)
 
     def take(self, *, wait: bool = False) -> int:
-        """Return only the tokens of :meth:`end_step`."""
+        """Call :meth:`end_step` and return only the token count."""
         return self.end_step(wait=wait).tokens
 
     def skip_step(self) -> bool:
