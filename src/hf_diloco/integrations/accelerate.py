@@ -113,7 +113,7 @@ class DiLoCo:
         if own_epochs is None and steps is None:
             own_epochs, steps = plugin.num_epochs, plugin.total_steps
         length = given_length(accelerator, dataloader, (plugin.syncer and plugin.epochs) or own_epochs, steps)
-        # A loop that shards its data and counts steps may track its position in ways that cannot be redirected.
+        # A loop that shards its data and counts steps may track its own data position, which cannot be overridden.
         manages_data = num_shards_of(plugin) is not None and length.num_epochs is None and distribute_data is None
         self._setup = LoopSetup(
             accelerator=accelerator,
@@ -129,8 +129,8 @@ class DiLoCo:
             evaluate=evaluate,
             link=link,
         )
-        self._session: LoopSession | None = None  # of this `with` block, or of the last one
-        self._loaded: dict[str, int] = {}  # from a checkpoint, for the next block
+        self._session: LoopSession | None = None  # the current or most recent `with` block's session
+        self._loaded: dict[str, int] = {}  # checkpoint state for the next `with` block
         self._cleanup = ExitStack()
         self._register()
         if not plugin.syncer:

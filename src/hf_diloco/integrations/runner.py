@@ -36,7 +36,7 @@ def run(target: Target) -> None:
 
 
 def _launch_in_process(module: Any) -> None:
-    """Commands such as ``trl sft`` call ``accelerate launch``, but this process already is one of the ranks."""
+    """Run ``accelerate launch`` in-process (``trl sft`` calls it), because this process is already a rank."""
 
     def launch_command(args: Namespace) -> None:
         defaults = vars(module.launch_command_parser().parse_args(["script"]))

@@ -175,7 +175,7 @@ class DiLoCoCallback(TrainerCallback):
             adapter.end()
 
     def _adapter(self, state: TrainerState) -> TrainerAdapter | None:
-        """Return the adapter of the Trainer that sent an event. A script can give one callback to several."""
+        """Return the adapter of the Trainer that sent an event. Several Trainers can share one callback."""
         return next((adapter for trainer, adapter in self._adapters.items() if trainer.state is state), None)
 
     def _adapt(self, trainer: Trainer | None, args: TrainingArguments) -> None:

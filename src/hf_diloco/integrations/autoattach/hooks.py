@@ -28,17 +28,17 @@ _STARTUP = str(Path(__file__).with_name("startup"))
 
 
 class _Hooks:
-    """The patches of one process."""
+    """The patches and attachment state of this process."""
 
     def __init__(self) -> None:
         self.loops: weakref.WeakSet[AttachedLoop] = weakref.WeakSet()
         self._has_attached = False  # to a Trainer
         self._trained_with: str | None = None  # the syncer's address when an attached train() last returned
-        self._num_trainer_calls = 0  # on the stack
+        self._num_trainer_calls = 0  # Trainer calls currently on the stack
         self._earlier_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 
     def patch_trainer(self, module: Any) -> None:
-        """Attach in ``train()``, because the script can add its own callback until then."""
+        """Patch Trainer to attach in ``train()``, because the script can add its own callback until then."""
         original_init = module.Trainer.__init__
         original_train = module.Trainer.train
 

@@ -1,4 +1,4 @@
-"""Keeps a learner at the ranks it was given when its program runs ``torchrun`` or ``accelerate launch`` itself."""
+"""Keeps a learner's number of ranks fixed when its program runs ``torchrun`` or ``accelerate launch`` itself."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _RANK_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "ACCELERATE_USE_CPU", "OMP_NUM_
 
 
 def limit_nested_launchers() -> None:
-    """Make launchers in this process start one rank. Does nothing if the user left the number of ranks open."""
+    """Make launchers in this process start one rank. Does nothing if the user did not set the number of ranks."""
     if NUM_RANKS in os.environ:
         when_imported("torch.distributed.launcher.api", _patch_torchrun)
     if int(os.environ.get(NUM_RANKS, 1)) > 1:
@@ -23,7 +23,7 @@ def limit_nested_launchers() -> None:
 
 
 def _patch_torchrun(module: Any) -> None:
-    """Also covers Accelerate's multi-GPU, FSDP and DeepSpeed launchers, which call this function."""
+    """Patch ``launch_agent``, which torchrun and Accelerate's multi-GPU, FSDP and DeepSpeed launchers all call."""
     original = module.launch_agent
 
     @functools.wraps(original)
@@ -43,7 +43,7 @@ def _patch_torchrun(module: Any) -> None:
 
 
 def _patch_accelerate(module: Any) -> None:
-    """Accelerate's single-process launcher would replace the address of the learner's process group."""
+    """Stop Accelerate's single-process launcher from replacing the address of the learner's process group."""
     original, own = module.prepare_simple_launcher_cmd_env, _own_variables()
 
     @functools.wraps(original)

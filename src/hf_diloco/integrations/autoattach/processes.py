@@ -15,7 +15,7 @@ def begin_rank(target: Target) -> None:
     """Set up the process that the launcher started as a rank."""
     if int(os.environ.get("WORLD_SIZE") or 1) > 1:
         os.environ[NUM_RANKS] = os.environ["WORLD_SIZE"]
-    if target.kind != "executable":  # which would never report its exit
+    if target.kind != "executable":  # an executable would never report its exit
         lifecycle.report(lifecycle.Kind.STARTED)
     install_process_hooks()
 

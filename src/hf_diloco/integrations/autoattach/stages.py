@@ -1,4 +1,4 @@
-"""Refuses a script that trains several Trainers in turn, before its first stage if the source shows it."""
+"""Detects a script that trains several Trainers in sequence, so that it can be rejected before the first stage."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def next_stage() -> str | None:
 
 
 def _next_train(source: str, line: int) -> int | None:
-    """Search the unconditional statements that follow ``line`` in its block."""
+    """Return the line of a new Trainer's ``train()`` call among the unconditional statements after ``line``."""
     trainers: set[str] = set()
     for statement in _statements_after(source, line):
         nodes = list(ast.walk(statement))

@@ -1,6 +1,6 @@
 """Makes the learners on one host take turns in ``main_process_first()`` blocks.
 
-Under DDP one process fills a cache in such a block, and the others then read it. Here every learner has a main process.
+These blocks let one process fill a cache that the others then read, but every learner has its own main process.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.shared import joined
 
-_HOLDER = "HF_DILOCO_TURN_HOLDER"  # nested blocks, also in child processes, share the turn
+_HOLDER = "HF_DILOCO_TURN_HOLDER"  # set while the lock is held, so nested blocks and child processes skip it
 
 
 def take_turns_in_main_process_blocks() -> None:
@@ -35,7 +35,7 @@ def _patch(owner: type, name: str) -> None:
     @functools.wraps(original)
     @contextlib.contextmanager
     def block(self: Any, *args: Any, **kwargs: Any) -> Iterator[None]:
-        # One rank takes the turn, after the barrier, so that it does not wait for other ranks while holding it.
+        # Only one rank takes the lock, after the barrier, so it never waits for other ranks while holding it.
         with original(self, *args, **kwargs), turn() if self.local_process_index == 0 else contextlib.nullcontext():
             yield
 
@@ -58,7 +58,7 @@ def turn() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _lock(path: Path) -> Iterator[None]:
-    """Lock a file and remove it afterwards. POSIX locks end with their process, even if its forks live on."""
+    """Lock a file and remove it afterwards. A POSIX lock is released when its process exits, even if forks remain."""
     has_reported = False
     while True:
         with open(os.open(path, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600), "wb") as file:

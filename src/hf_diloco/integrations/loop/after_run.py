@@ -15,13 +15,10 @@ from hf_diloco.integrations.shared.refusals import say_once
 
 
 class AfterRun:
-    """Supplies the passes that the script still makes, and discards their updates.
+    """Supplies batches for the script's remaining dataloader passes, and discards their updates.
 
     A script counts its own steps and epochs, so after a restart it has passes left when the run ends. Empty passes
     would break the usual bookkeeping (``total_loss / num_batches``) and make ``while step < max_steps`` spin forever.
-
-    Args:
-        setup: The loop whose model holds its final parameters.
     """
 
     def __init__(self, setup: LoopSetup) -> None:
@@ -33,13 +30,13 @@ class AfterRun:
         self._hook = register(self._drop_gradients) if register and not self._is_deepspeed else None
 
     def batches(self, own_batches: OwnBatches, num_extra_passes: int) -> Iterator[Any]:
-        """Yield the batches of one step. Passes beyond the planned ones double, because the script counts steps."""
+        """Yield one step's batches. Extra passes double in length, so a step-counting loop ends quickly."""
         num_batches = self._setup.accelerator.gradient_accumulation_steps << min(max(num_extra_passes - 2, 0), 30)
         yield from islice(own_batches(), num_batches)
         self._setup.dataloader.end()
 
     def backward(self, backward: Callable[[], Any]) -> Any:
-        """Run a backward pass, and undo what the forward pass did to buffers such as BatchNorm statistics."""
+        """Run a backward pass, then restore buffers that the forward pass changed, such as BatchNorm statistics."""
         say_once("the run has ended, so the remaining steps of this loop do not change the model.")
         result = None if self._is_deepspeed else backward()  # DeepSpeed updates the model in its backward pass
         self._restore_buffers()

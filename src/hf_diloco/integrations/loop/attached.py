@@ -29,7 +29,7 @@ from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.shared.refusals import is_earlier_stage, is_training_step, reject_loop, say_once
 from hf_diloco.links.base import LearnerLink
 
-_ATTRIBUTE = "_hf_diloco_loop"  # of the accelerator, which keeps the loop alive
+_ATTRIBUTE = "_hf_diloco_loop"  # set on the accelerator, which keeps the loop alive
 _MAX_STEPS_BEFORE_JOINING = 2
 
 
@@ -65,14 +65,9 @@ def detach(accelerator: Accelerator) -> None:
 
 
 class AttachedLoop:
-    """Decides which loops over the accelerator's dataloaders train, and joins the run at the first of them.
+    """Detects which loops over the accelerator's dataloaders are training loops, and joins the run at the first one.
 
-    A loop's first batch is drawn before its body shows whether it trains. The decision is therefore a prediction,
-    which is corrected if the body does otherwise.
-
-    Args:
-        accelerator: The script's accelerator.
-        plugin: The learner's settings.
+    A loop fetches its first batch before its body runs, so the detection is a prediction that may be corrected later.
     """
 
     def __init__(self, accelerator: Accelerator, plugin: DiLoCoPlugin) -> None:
@@ -85,7 +80,7 @@ class AttachedLoop:
         self._is_reading = False  # a loop over a prepared dataloader is running
         self._has_trained = False  # on the last batch
         self._num_local_steps = 0  # before joining
-        self._trains_on_others = False  # dataloaders
+        self._trains_on_others = False  # whether the script also trains on other dataloaders
         self._was_in_training_mode = False
         self._trusts_mode = True
         self._max_lookahead: int | None = accelerator.gradient_accumulation_steps + 1  # batches
@@ -100,7 +95,7 @@ class AttachedLoop:
         self._in_training_mode()
 
     def configure(self, plugin: DiLoCoPlugin, options: dict[str, Any], *, is_automatic: bool) -> None:
-        """Set the learner's settings. The script's own call to ``attach`` replaces those of the launcher."""
+        """Set the learner's settings. An ``attach`` call in the script overrides the launcher's settings."""
         if self.training is not None:
             raise DiLoCoError("attach() was called after training had started. Call it before the training loop.")
         self._plugin = plugin
@@ -132,7 +127,7 @@ class AttachedLoop:
         return self._batches(original, num_skipped, own_batches)
 
     def _batches(self, loader: Any, num_skipped: int, own_batches: OwnBatches) -> Generator[Any, None, None]:
-        """Yield the run's batches while the loop trains on the training dataloader, and its own batches otherwise."""
+        """Yield the run's batches while the loop trains on the training dataloader, else the original batches."""
         self._end_batch(loader, is_fed=False)
         is_fed = self._expects_training(loader) and self._join(loader)
         number = 0
@@ -188,12 +183,12 @@ class AttachedLoop:
         return loader is expected and torch.is_grad_enabled() and bool(accelerator._optimizers) and not evaluates
 
     def _only_reads(self) -> bool:
-        """Return whether a loop that was expected to train has read too many batches without doing so."""
+        """Return whether a presumed training loop has read too many batches without training."""
         limit = self._max_lookahead
         return limit is not None and self.training is not None and self.training.num_untrained > limit
 
     def _starts_training(self, loader: Any) -> bool:
-        """Return whether a loop that was not expected to train does, and has to continue with the run's batches."""
+        """Return whether a loop has unexpectedly started training and must switch to the run's batches."""
         training = self.training
         if training is None:
             return self._num_local_steps > 0 and self._join(loader)
@@ -211,7 +206,7 @@ class AttachedLoop:
         return True
 
     def _join(self, loader: Any) -> bool:
-        """Join the run, unless that has happened. Returns False if this training is not meant to be part of it."""
+        """Join the run if not yet joined. Returns False if this training stage is not part of the run."""
         if self.training is not None:
             return True
         if not self.is_attached or (self._is_automatic and is_earlier_stage()):
@@ -230,7 +225,7 @@ class AttachedLoop:
             )
         finally:
             self._is_joining = False
-        state_directories.show_only(self._plugin.learner_id)  # an idle loop that was detached has undone this
+        state_directories.show_only(self._plugin.learner_id)  # detaching an idle loop resets this filter
         atexit.register(self._at_exit)
         return True
 
@@ -240,7 +235,7 @@ class AttachedLoop:
         if threading.get_ident() != self._thread or (training is not None and training.owns_step(optimizer)):
             return
         if training is not None and not training.is_open:
-            return  # the script has its result, and AttachedTraining tells the user
+            return  # the run has ended, and AttachedTraining warns about later training
         if not is_training_step(optimizer):
             return
         if training is not None:
@@ -296,7 +291,7 @@ class AttachedLoop:
         )
 
     def _free_memory(self, free_memory: Callable[..., Any], *objects: Any) -> Any:
-        """Start over with the objects that the script prepares next, as after an out-of-memory error."""
+        """Reset the attachment so that the script can prepare new objects, e.g. after an out-of-memory error."""
         if self.training is not None and self.training.is_open:
             self._reset()
         elif self.training is not None:
@@ -319,8 +314,8 @@ class AttachedLoop:
             self.training.leave(permanently=permanently)
 
     def _at_exit(self) -> None:
-        # The exit code is not known here, so the run has to expect a restart. After an exception, the other ranks may
-        # be anywhere.
+        # The exit code is unknown here, so the run must expect a restart. Skip leaving after an exception, because the
+        # ranks may be out of sync.
         if not hasattr(sys, "last_value"):
             self.leave(permanently=False)
 

@@ -22,11 +22,8 @@ _NUMBERED = re.compile(r"(.*?)(\d+)")
 class LoopCheckpoints:
     """Saves and loads this learner's part of the script's checkpoints.
 
-    The learner's position is in a file of its own, not in a registered object, so that Accelerate can load the state
-    without hf-diloco and an attached loop can load a checkpoint from data-parallel training.
-
-    Args:
-        learner_id: The learner's id.
+    The learner's position is stored in a separate file, not in a registered object, so that Accelerate can load the
+    state without hf-diloco and an attached loop can load a checkpoint from data-parallel training.
     """
 
     def __init__(self, learner_id: int | None) -> None:
@@ -75,10 +72,7 @@ class LoopCheckpoints:
         return state
 
     def path_for(self, accelerator: Accelerator, num_updates: int) -> Path | None:
-        """Return where the script would save a checkpoint after ``num_updates``, or None if that is not known.
-
-        A checkpoint in which the script keeps files of its own cannot be made without the script.
-        """
+        """Return where the script would save after ``num_updates``, or None if unknown or it adds its own files."""
         if (automatic := _automatic_directory(accelerator)) or self._latest is None:
             return automatic
         checkpoint, saved_at = self._latest
@@ -116,7 +110,7 @@ def _number(checkpoint: Path) -> int:
 
 
 def _num_updates(accelerator: Accelerator) -> int:
-    """Read the step of a checkpoint from data-parallel training off the optimizer, or else off the scheduler."""
+    """Infer a data-parallel checkpoint's step from the optimizer, falling back to the scheduler."""
     for optimizer in accelerator._optimizers:
         for state in optimizer.state.values():
             if "step" in state:

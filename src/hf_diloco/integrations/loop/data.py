@@ -16,24 +16,24 @@ logger = logging.getLogger(__name__)
 
 
 class LoopData:
-    """Divides the learner's feed into passes, one for each ``for batch in dataloader``.
+    """Divides the learner's data feed into passes, one for each ``for batch in dataloader``.
 
-    In a run by epochs, a pass is this learner's part of one epoch of the run. In a run by steps it has as many batches
-    as it does without a run, so that the script reaches the steps it planned.
+    If the run's length is in epochs, a pass is this learner's part of one epoch. If it is in steps, a pass has the
+    dataloader's normal length, so that the script reaches its planned step count.
 
-    Batches at the start of a pass that the loop does not train on are served again. A script may therefore look at a
-    batch, or skip batches on resume, although the feed resumes in place.
+    Batches at the start of a pass that the loop does not train on are served again. A script may therefore inspect a
+    batch, or skip batches on resume, although the feed already resumes at the right position.
 
     Args:
         accelerator: The learner's accelerator.
         dataloader: The prepared training dataloader.
         member: The learner's membership in a run that distributes data.
-        first_epoch: The epoch at which a resumed script may start. Lost steps of earlier ones join its first pass.
+        first_epoch: The epoch at which a resumed script may start. Its first pass includes earlier epochs' lost steps.
 
     Attributes:
         may_skip: Whether the script may skip batches. It then receives the batches of its first step repeatedly.
-        counts_passes: Whether the script is known to start at the run's first epoch. If this learner gets no data of
-            an epoch, that pass then takes one step from the next epoch, which keeps the script's count of epochs right.
+        counts_passes: Whether the script is known to start at the run's first epoch. If so, a pass that gets no data
+            takes one step from the next epoch, which keeps the script's epoch count correct.
     """
 
     def __init__(self, accelerator: Any, dataloader: Any, member: Membership, first_epoch: int = 0) -> None:
@@ -137,5 +137,5 @@ class LoopData:
         if self.may_skip and self._is_probing:
             return number >= len(self._loader)
         if is_last and self._is_reading_ahead and self._feed.has_read and self._feed.next_epoch < 0:
-            return True  # waiting for more data would end the run before the loop trains on what it has collected
+            return True  # waiting for more data would end the run before the loop trains on its prefetched batches
         return self._feed.next_epoch > self._epoch and (is_last or self._has_stepped)

@@ -19,12 +19,12 @@ from hf_diloco.errors import ConfigError
 
 @dataclass(frozen=True)
 class Length:
-    """The length of a run. Without either number, the syncer must supply it.
+    """The length of a run. If neither steps nor epochs are set, the syncer must supply it.
 
     Attributes:
-        total_steps: Optimizer steps. With ``num_epochs``, those that a single learner would take.
+        total_steps: Optimizer steps. With ``num_epochs``, the steps that a single learner would take.
         num_epochs: Passes over the training set by all learners together.
-        is_inferred: Whether it comes from the scheduler, so that the syncer's setting takes precedence.
+        is_inferred: Whether the length comes from the scheduler, in which case the syncer's setting takes precedence.
     """
 
     total_steps: int | None = None
@@ -64,7 +64,7 @@ def inferred_length(accelerator: Accelerator, dataloader: Any, schedulers: Seque
 
 
 def steps_per_update(accelerator: Accelerator, scheduler: Any) -> int:
-    """Return how often a scheduler steps in one update. A prepared one steps once for each rank."""
+    """Return how often a scheduler steps per update. A prepared scheduler steps once per rank."""
     if not isinstance(scheduler, AcceleratedScheduler) or isinstance(scheduler, DeepSpeedSchedulerWrapper):
         return 1
     return accelerator.num_processes if scheduler.step_with_optimizer and not scheduler.split_batches else 1

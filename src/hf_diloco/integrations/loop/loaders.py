@@ -18,15 +18,10 @@ _handlers: list[weakref.WeakMethod[Handler]] = []
 
 
 def intercept(handler: Handler) -> Callable[[], None]:
-    """Call ``handler(dataloader, own_batches)`` whenever a loop over a prepared dataloader starts.
+    """Call ``handler(dataloader, own_batches)`` at the start of each loop over a prepared dataloader.
 
-    The classes are patched because ``skip_first_batches`` creates dataloaders that no accelerator knows.
-
-    Args:
-        handler: A bound method that returns the batches of the loop, or None to leave the loop alone.
-
-    Returns:
-        A function that removes the handler.
+    The classes are patched because ``skip_first_batches`` creates dataloaders that no accelerator tracks. ``handler``
+    is a bound method that returns the loop's batches, or None to keep them. Returns a function that removes it.
     """
     _patch_classes()
     reference = weakref.WeakMethod(handler)
@@ -73,7 +68,7 @@ def find_original(accelerator: Accelerator, loader: Any) -> tuple[Any, int]:
 
 
 def likely_training_loader(loaders: Sequence[Any]) -> Any:
-    """Return the first of the longest dataloaders, preferring those that shuffle and then streams."""
+    """Guess the training dataloader: prefer shuffled ones, then streams, then the largest dataset, then the first."""
 
     def rank(loader: Any) -> tuple[int, int]:
         if isinstance(loader.dataset, IterableDataset):

@@ -1,4 +1,4 @@
-"""Finds what an attached loop trains."""
+"""Finds the model that an attached loop trains."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hf_diloco.integrations.shared.model_group import ModelGroup
 
 
 def trained_model(accelerator: Accelerator, optimizer: Any) -> nn.Module | None:
-    """Return the prepared model that the optimizer trains, or None if there is none. Frozen companions are ignored.
+    """Return the prepared model that the optimizer trains, or None if there is none. Frozen models are ignored.
 
     Several models, or a model and parameters outside it, are returned as one ``ModelGroup``.
     """

@@ -19,12 +19,9 @@ from hf_diloco.integrations.shared.saves import SaveGuard
 
 
 class LoopOutputs:
-    """Makes ``save_pretrained``, ``save_model``, ``accelerator.save`` and ``torch.save`` atomic and ordered.
+    """Makes ``save_pretrained``, ``save_model``, ``accelerator.save`` and ``torch.save`` safe across learners.
 
-    Args:
-        accelerator: The learner's accelerator.
-        learner_id: The learner's id.
-        result: Returns what the model holds.
+    Files are replaced atomically, and never by a lower-priority model. ``result`` describes the current model.
     """
 
     def __init__(self, accelerator: Accelerator, learner_id: int | None, result: Callable[[], Result]) -> None:
@@ -39,7 +36,7 @@ class LoopOutputs:
 
     @contextlib.contextmanager
     def unguarded(self) -> Iterator[None]:
-        """Let files be written in place, for a directory of this learner's own."""
+        """Temporarily write files in place. Use this for a directory that only this learner writes to."""
         saver = self._saver
         self._saver = None
         try:

@@ -17,7 +17,7 @@ def find_schedulers(accelerator: Accelerator, optimizer: Any) -> list[Any]:
     if accelerator._schedulers:
         return list(accelerator._schedulers)
     inner = inner_optimizer(optimizer)
-    found = [one for one in gc.get_objects() if LRScheduler in type(one).__mro__]  # optimizers do not link to them
+    found = [one for one in gc.get_objects() if LRScheduler in type(one).__mro__]  # optimizers do not reference them
     found = [one for one in found if inner_optimizer(getattr(one, "optimizer", None)) is inner]
     nested = {id(part) for one in found for part in getattr(one, "_schedulers", ())}
     return [one for one in found if id(one) not in nested]
@@ -48,14 +48,14 @@ class LoopSchedule:
         self._is_trusted = False
 
     def trust(self) -> None:
-        """Follow the run from the start, because the schedulers' length shows that they step with the optimizer."""
+        """Follow the run immediately. Call this if the schedulers' length implies one step per update."""
         self._is_trusted = True
         self.per_step = list(map(ScheduleFollower, self._schedulers))
         self.follow()
         self._counts = self._read_counts()
 
     def after_update(self, num_batches: int) -> None:
-        """Call this between two batches, after an update that was computed from ``num_batches``."""
+        """Record an update computed from ``num_batches`` batches. Call this between two batches."""
         self._num_observed += 1
         if self._num_observed <= 2:
             self.accumulation = max(self.accumulation, num_batches // self._batches_per_step)

@@ -1,4 +1,4 @@
-"""One connection of an Accelerate loop to a run. ``DiLoCo`` and attached loops both drive it."""
+"""The connection of an Accelerate loop to a run, used by both ``DiLoCo`` and attached loops."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class LoopSetup:
-    """What a loop trains, and how it takes part in the run. ``DiLoCo`` documents the fields."""
+    """The training objects and run settings of a loop. ``DiLoCo`` documents the fields."""
 
     accelerator: Accelerator
     plugin: DiLoCoPlugin
@@ -90,7 +90,7 @@ class LoopSession:
         self.data = LoopData(setup.accelerator, setup.dataloader, member, first_epoch) if member.feed else None
 
     def reseed(self, dataloader: Any) -> None:
-        """Give a dataloader this learner's own order, which a resumed learner repeats."""
+        """Seed a dataloader with this learner's own data order, which is preserved on resume."""
         learner_id = self.setup.plugin.learner_id
         assert learner_id is not None
         reseed(dataloader, data_seed(self._order["seed"], learner_id, self._order["from_step"]))
@@ -118,7 +118,7 @@ class LoopSession:
         continues = all(member.step(loss=self._loss.get()) for _ in range(num_updates))
         evaluate = setup.evaluate
         member.evaluate(evaluate and (lambda: (value := evaluate(), value)))
-        if at_update:  # accumulated gradients go into an update first
+        if at_update:  # do not exit in the middle of gradient accumulation
             self.exit_if_preempted()
         if continues and setup.save_checkpoint is not None and member.learner.take_save_wanted():
             setup.save_checkpoint()

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 STATE_FILE = "hf_diloco.json"  # written last, so it marks a complete state
-_MARKER = ".hf-diloco-checkpoints"  # in a directory with numbered checkpoints; no other listing is filtered
+_MARKER = ".hf-diloco-checkpoints"  # marks a directory of numbered checkpoints; only those listings are filtered
 _STATE = re.compile(r"learner-\d+-state")
 
 _listdir, _scandir, _rmtree = os.listdir, os.scandir, shutil.rmtree
@@ -55,7 +55,7 @@ def holds_only_states(checkpoint: Path) -> bool:
 
 
 def remove_state(checkpoint: Path, learner_id: int | None) -> None:
-    """Delete a learner's state, and the checkpoint if that was its last one."""
+    """Delete a learner's state, and the whole checkpoint if no other state remains."""
     own = own_state(checkpoint, learner_id)
     (own / STATE_FILE).unlink(missing_ok=True)
     for path in own.iterdir() if own.exists() else ():
@@ -63,7 +63,7 @@ def remove_state(checkpoint: Path, learner_id: int | None) -> None:
             _rmtree(path)
         else:
             path.unlink()
-    # Without any state, the checkpoint would look like one from DDP, which other learners count among their own.
+    # Lock, because a checkpoint without states looks like a DDP checkpoint, which other learners treat as their own.
     with _locked(checkpoint.parent):
         if own.exists():
             own.rmdir()
@@ -161,10 +161,7 @@ def _own_rmtree(path: Any, *args: Any, **kwargs: Any) -> None:
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
-    """Exclude the other learners, if the file system supports locks.
-
-    The directory itself cannot serve as the lock, because it is listed while results are published under that lock.
-    """
+    """Lock the marker file, if supported. Publishing locks the directory itself and lists it under that lock."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
             descriptor = os.open(directory / _MARKER, os.O_RDWR)

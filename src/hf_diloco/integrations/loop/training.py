@@ -100,17 +100,17 @@ class AttachedTraining:
         self._starts_with_run = member.is_by_epochs and loaded is None and not member.learner.global_step
         self._schedule = LoopSchedule(schedulers, member, accelerator.gradient_accumulation_steps)
         self._after_run: AfterRun | None = None
-        self._error: BaseException | None = None  # raised where the script could not receive it
+        self._error: BaseException | None = None  # deferred, because it was raised during generator cleanup
         self._loss: torch.Tensor | None = None
-        self._depth = 0  # of calls to backward and step
+        self._depth = 0  # nesting depth of backward and step calls
         self._num_passes = 0
         self._num_batches = 0  # of the current update
-        self._num_unscheduled = 0  # batches of an update that the schedule has not seen
+        self._num_unscheduled = 0  # batches in the update not yet reported to the schedule
         self._has_trained = self._has_stepped = self._uses_backward = False
         self._hooks = ExitStack()
         self._hooks.callback(self.outputs.close)
         self._hooks.callback(Override(optimizer, "step", self._optimizer_step).remove)
-        vars(optimizer.step)["_wrapped_by_lr_sched"] = True  # or a scheduler warns that step() was replaced
+        vars(optimizer.step)["_wrapped_by_lr_sched"] = True  # otherwise a scheduler warns that step() was replaced
         for handle in model.relay_inputs() if isinstance(model, ModelGroup) else ():
             self._hooks.callback(handle.remove)
         for other in accelerator._dataloaders:
@@ -133,7 +133,7 @@ class AttachedTraining:
 
     @property
     def can_restart(self) -> bool:
-        """Whether leaving and joining again loses nothing: the script has only looked at a batch of an older run."""
+        """Whether rejoining loses no work: the run is past step 0, and the script has only fetched a batch."""
         return not self._has_stepped and self._session.member.learner.global_step > 0
 
     @property
@@ -151,7 +151,7 @@ class AttachedTraining:
         return self._session.member.learner.metrics()
 
     def state_dict(self) -> dict[str, int]:
-        """Return the state for a checkpoint, including an update whose step is still to be taken."""
+        """Return the state for a checkpoint, including updates not yet reported to the run."""
         session = self._session
         state = {**session.state_dict(), "num_updates": self.num_updates}
         state["global_step"] += session.num_pending
@@ -160,7 +160,7 @@ class AttachedTraining:
         return state
 
     def batches(self, own_batches: OwnBatches, num_skipped: int, number: int) -> Iterator[Any]:
-        """Yield the rest of a training pass that has had ``number`` batches."""
+        """Yield the rest of a training pass, after its first ``number`` batches."""
         data = self._session.data
         self._num_passes += not number
         if self.is_open:
@@ -172,7 +172,7 @@ class AttachedTraining:
         if self.is_open and self._session.member.has_ended:
             self._finish()
         num_extra_passes = self._num_passes - self._planned_passes
-        # A learner that merely got no data of the last epochs must not read examples that others have trained on.
+        # A learner that received no data in the last epochs must not reread examples that others trained on.
         if self._after_run and not number and (num_extra_passes > 0 or not self._starts_with_run):
             for batch in self._after_run.batches(own_batches, num_extra_passes):
                 self._schedule.follow()  # a finite scheduler raises if it is stepped past its end
@@ -189,7 +189,7 @@ class AttachedTraining:
             return backward()
 
     def end_batch(self, *, is_fed: bool = False) -> None:
-        """Call this whenever the script asks any dataloader for a batch. ``is_fed``: the last one was the run's."""
+        """Call this before each batch of any dataloader. ``is_fed`` means that the last batch came from the run."""
         self._raise_deferred()
         if not self.is_open:
             return
@@ -204,11 +204,11 @@ class AttachedTraining:
             self._session.exit_if_preempted()
 
     def after_break(self) -> None:
-        """Finish if the script has left its loop at the step it planned, as a learner that repeats lost steps does."""
+        """Finish if the script exited its loop at its planned last step, which happens after repeating lost steps."""
         if self.is_open and self.num_updates >= self._planned_updates and self._has_stepped:
             try:
                 self._finish()
-            except BaseException as error:  # Python ignores what a generator raises while it is collected
+            except BaseException as error:  # Python ignores exceptions raised while a generator is collected
                 self._error = error
 
     def leave(self, *, permanently: bool) -> None:

@@ -24,7 +24,7 @@ _ORDER = "Pass the arguments in this order: DiLoCo(accelerator, model, optimizer
 
 
 def plugin_of(plugin: Any) -> DiLoCoPlugin:
-    """Validate the type of ``plugin``, which defaults to the environment's."""
+    """Validate the type of ``plugin``. If it is None, create one from the environment."""
     if plugin is not None and not isinstance(plugin, DiLoCoPlugin):
         raise TypeError(
             f"plugin must be a DiLoCoPlugin, not {_describe(plugin)}. Pass DiLoCoPlugin(syncer='host:port', "
@@ -133,5 +133,4 @@ def refuse_pruning(model: nn.Module) -> Override | None:
 
 
 def _describe(value: Any) -> str:
-    """Describe a value for an error message."""
     return f"{value!r}" if isinstance(value, str | int | float | bytes | type) else f"a {type(value).__name__}"

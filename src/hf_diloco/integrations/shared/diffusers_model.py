@@ -1,4 +1,4 @@
-"""Saves a diffusers model without its weights, and records how diffusers expects them."""
+"""Saves a diffusers model's configuration, and records the file and tensor names that diffusers expects."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ def is_diffusers_model(model: nn.Module) -> bool:
 
 
 def save_diffusers_config(model: Any, kind: type, root: Path, part: ModelPart) -> ModelPart:
-    """Write what ``save_pretrained`` writes besides the weights, or describe the file of ``save_lora_adapter``.
+    """Write the model's ``config.json`` (unless it has a LoRA adapter), and describe its weights file.
 
     Args:
         model: The diffusers model.
         kind: Its class before FSDP replaced it.
         root: The directory of the export.
-        part: The model's place in the export.
+        part: The model's location in the export.
     """
     part = replace(part, is_pretrained=False)
     if adapter := injected_adapter(model):

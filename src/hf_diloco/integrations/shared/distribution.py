@@ -66,7 +66,7 @@ def agree_on_source(
 
 
 class _RankData(NamedTuple):
-    """What the ranks of a learner compare."""
+    """The data description that the ranks of a learner compare."""
 
     dataset: str
     batch_size: int
@@ -87,7 +87,7 @@ def _agree(source: Source | None, group: dist.ProcessGroup | None) -> Source | N
         return None
     if not source.first_items:
         return source
-    starts = [one.first_items for one in ranks]  # of a stream of batches
+    starts = [one.first_items for one in ranks]  # a stream of batches differs per rank
     if source.order is not None and source.order.is_per_rank:
         starts = list({one.rank: one.first_items for one in ranks}.values())
         source = replace(source, order=replace(source.order, seed_offset=source.spec.seed - ranks[0].seed))

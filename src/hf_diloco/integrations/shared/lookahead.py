@@ -1,8 +1,8 @@
-"""Looks ahead in the running program for a later stage that joins the run.
+"""Inspects the running program's bytecode for a later stage that joins the run.
 
 A script may train a teacher or calibrate a quantizer before it creates its ``DiLoCoCallback``. Such a stage must be
-neither attached nor rejected. Only code that the current calls can still reach counts, and only by the objects that
-it uses: a function that is never called, a branch that was not taken or an unrelated class of the same name does not.
+neither attached nor rejected. Only code reachable from the current call stack is inspected, and names are resolved to
+objects, so uncalled functions, branches already skipped and unrelated classes of the same name are ignored.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def trains_later() -> bool:
     return has_trainer and any(one is _TRAIN_METHOD for one in ahead)
 
 
-_LATER_IMPORT = object()  # of an integration that is not loaded yet
+_LATER_IMPORT = object()  # stands for an integration that is not imported yet
 _TRAIN_METHOD = object()
 
 
@@ -53,7 +53,7 @@ def _is_program(names: Mapping[str, Any]) -> bool:
 
 
 def _objects_ahead() -> Iterator[object]:
-    """Yield the objects that the rest of each calling function uses, and those of the functions that it calls."""
+    """Yield the objects used by the remaining code of each caller, and by the functions that this code calls."""
     pending: list[tuple[CodeType, int, Mapping[str, Any]]] = [
         (frame.f_code, frame.f_lasti, frame.f_globals)
         for frame, _ in traceback.walk_stack(sys._getframe())

@@ -106,7 +106,7 @@ class Membership:
         self._schedule = ScheduleFollower(scheduler)
         self._resumed_at = resumed_at
         self._joined_at = time.monotonic()
-        self._versions: object = None  # of the global fragments, at the last has_new_merges()
+        self._versions: object = None  # global fragment versions at the last has_new_merges() call
         self._optimizer = inner_optimizer(optimizer)
         self._counter = TokenCounter(model)
         self._num_tokens, self._num_tokenless = 0, 0  # in total; consecutive updates without any
@@ -122,7 +122,7 @@ class Membership:
         self._randomness: LearnerRandomness  # after joining
         self.feed: DataFeed | None = None  # after joining a run that distributes data
         self.progress: RunProgress | None = None  # likewise
-        # A group of its own, so that positions never queue behind a fragment.
+        # Use a separate group, so that data positions never queue behind a fragment.
         self._data_group = new_gloo_group() if source and self._ranks.size > 1 else None
         self._source = source and agree_on_source(source, plugin, self._data_group)
         self.learner: Leader | Follower
@@ -182,7 +182,7 @@ class Membership:
 
     @property
     def is_by_epochs(self) -> bool:
-        """Whether the run ends with its distributed data, and not at a step."""
+        """Whether the run ends when its distributed data is exhausted, rather than at a fixed step."""
         return self.feed is not None and self.feed.spec.num_epochs is not None
 
     def next_batch(self) -> Batch | None:
@@ -201,7 +201,7 @@ class Membership:
         return self.progress.schedule_step if self.progress and self.is_by_epochs else self.learner.global_step
 
     def result(self) -> Result:
-        """Describe what the model holds, for saving it where other learners save too."""
+        """Describe the current parameters, to prioritize saves to a directory that learners share."""
         return Result(is_global=self.holds_global, joined_at=self._joined_at, step=self.learner.global_step)
 
     def has_peers(self) -> bool:
@@ -241,7 +241,8 @@ class Membership:
             feed.commit(is_step=not was_skipped)
         if not was_skipped:
             continues = self.learner.step(count.tokens, loss=loss, steps=count.steps)
-        if feed is not None and not is_last and (continues or self.is_by_epochs):  # also brings the final progress
+        # refill also fetches the final progress
+        if feed is not None and not is_last and (continues or self.is_by_epochs):
             continues = feed.refill() and continues
         if self.progress is not None:
             self.progress.update(was_skipped=was_skipped)
@@ -267,7 +268,7 @@ class Membership:
             self.learner.report_evaluation(*(found or (None, None)))
 
     def _update_files(self) -> None:
-        """Send the syncer all configuration files after the first step, and later those that have changed."""
+        """Send the syncer all configuration files after the first step, and only changed files afterwards."""
         if not self._has_stepped or not isinstance(self.learner, Leader):
             return
         if changed := changed_files(self._parameters, self._files):
@@ -378,14 +379,14 @@ _memberships: weakref.WeakValueDictionary[tuple[str | None, int | None], Members
 
 
 def _check_alone(plugin: DiLoCoPlugin) -> None:
-    """Refuse to join as a learner that is still training in this process, and end one that has raised."""
+    """Raise if this process is still training as the same learner. End a membership whose training has failed."""
     other = _memberships.get((plugin.syncer, plugin.learner_id))
     if other is None or other.has_ended:
         return
     frame: FrameType | None = sys._getframe()
     while frame is not None and not other._is_training(frame):  # Trainers can be nested
         frame = frame.f_back
-    if frame is None:  # a notebook keeps the exception, and with it the Trainer
+    if frame is None:  # training raised, but a notebook keeps the exception and thus the Trainer alive
         if other._thread == threading.get_ident():
             other.end()
     else:
@@ -402,7 +403,7 @@ def inner_optimizer(optimizer: Any) -> Any:
 
 
 def _forget_broken_state(optimizer: Any) -> None:
-    """Drop optimizer state that is not finite, because it would break the model again."""
+    """Drop non-finite optimizer state, which would corrupt the model again."""
     state = getattr(optimizer, "state", {})
     for parameter in list(state):
         if any(torch.is_tensor(value) and not bool(torch.isfinite(value).all()) for value in state[parameter].values()):

@@ -29,16 +29,11 @@ _HUB_NAME = re.compile(r"[\w.-]+(/[\w.-]+)?")
 
 
 def model_files(parameters: ModelParameters, processing_class: Any = None) -> dict[str, bytes]:
-    """Collect the model's configuration, code and tokenizer or processor files, and its :class:`ModelNotes`.
+    """Return the model's configuration, code, tokenizer or processor files and :class:`ModelNotes`, by file name.
 
-    Args:
-        parameters: The model's parameters.
-        processing_class: The tokenizer or processor. By default, the one that the calling script uses.
-
-    Returns:
-        The content of each file by name.
+    ``processing_class`` defaults to the tokenizer or processor that the calling script uses.
     """
-    # The first saves its own tokenizers, and the second shares no directory with the tokenizer of its pipeline.
+    # Sentence Transformers saves its own tokenizers; diffusers keeps a pipeline's tokenizer in a separate directory.
     if is_sentence_model(parameters.model) or is_diffusers_model(parameters.model):
         return _collect(parameters, [])
     given = [processing_class] if hasattr(processing_class, "save_pretrained") else []
@@ -75,7 +70,8 @@ def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[
             preprocessor.save_pretrained(directory)
         for file in sorted(filter(Path.is_file, root.rglob("*"))):
             path = file.relative_to(root).as_posix()
-            name = re.sub(r"[^A-Za-z0-9_.-]", lambda match: f"+{ord(match[0]):x}+", path)  # a run stores plain names
+            # a run stores flat file names
+            name = re.sub(r"[^A-Za-z0-9_.-]", lambda match: f"+{ord(match[0]):x}+", path)
             files[name] = file.read_bytes()
             if name != path:
                 paths[name] = path
@@ -93,7 +89,7 @@ def _save_part(model: nn.Module, root: Path, directory: str, prefix: str) -> Mod
 
 
 def _save_config(model: Any, directory: Path) -> None:
-    """Write what ``model.save_pretrained`` writes besides the weights, without changing the model."""
+    """Write the non-weight files of ``model.save_pretrained``, without changing the model."""
     if adapter := injected_adapter(model):
         model.peft_config[adapter].save_pretrained(str(directory))
     elif adapter_name(model) is not None:

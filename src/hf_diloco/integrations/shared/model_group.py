@@ -9,10 +9,10 @@ from torch import nn
 
 
 class ModelGroup(nn.ModuleDict):
-    """Holds models that one optimizer trains. Each is exported to a directory of its name."""
+    """Holds models that one optimizer trains. Each is exported to a directory named after it."""
 
     def forward(self, *args: Any, **kwargs: Any) -> None:
-        """Do nothing. The script calls the models, and the group only shows their inputs to its hooks."""
+        """Do nothing. The group is called only so that its forward hooks see the models' inputs."""
 
     def relay_inputs(self) -> list[Any]:
         """Call the group with the inputs of its models, so that their tokens are counted. Returns the hooks."""

@@ -1,4 +1,4 @@
-"""The one mechanism for overriding a method of another library's object or class."""
+"""Reversibly overrides a method of another library's object or class."""
 
 from __future__ import annotations
 

@@ -6,9 +6,9 @@ from hf_diloco.learner.feed import DataFeed
 
 
 class RunProgress:
-    """Drives epochs and the learning rate, and never decreases.
+    """Monotonic progress that drives the epoch count and the learning rate.
 
-    The syncer's count falls when the work of a failed learner has to be repeated. This one holds until it is caught up.
+    The syncer's count drops when a failed learner's work must be repeated. This count pauses until it catches up.
 
     Args:
         feed: The learner's feed, after its first refill.

@@ -47,19 +47,19 @@ def reject(reason: str) -> NoReturn:
 
 
 def reject_loop(problem: str) -> NoReturn:
-    """Exit with the recipe for a loop that can be attached."""
+    """Exit with instructions for writing a loop that can be attached."""
     otherwise = f"If this stage is meant to stay local, pass {NO_ATTACH} and join the run in the script."
     reject(f"cannot attach to the training loop, because {problem}. {RECIPE} {otherwise}")
 
 
 def is_training_step(optimizer: Any) -> bool:
-    """Return whether a step has gradients. Libraries step with zeros or none to initialize an optimizer's state."""
+    """Return whether any gradient is nonzero. Libraries step without gradients to initialize optimizer state."""
     gradients = (one.grad for group in optimizer.param_groups for one in group["params"] if one.grad is not None)
     return any(one.is_sparse or bool(getattr(one, "_local_tensor", one).any()) for one in gradients)
 
 
 def is_earlier_stage() -> bool:
-    """Return whether the program joins the run after the training that it is doing now, and say so if it does."""
+    """Return whether the program joins the run after the current training stage, and notify the user if so."""
     is_earlier = lookahead.joins_later() or lookahead.trains_later()
     if is_earlier:
         announce_earlier_stage()

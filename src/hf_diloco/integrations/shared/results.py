@@ -1,7 +1,7 @@
-"""Decides whose files a directory holds when several learners save to it.
+"""Resolves conflicts when several learners save to the same directory.
 
-Each directory has a record of the priority with which each file was published. A file is replaced atomically, and
-never by a result of lower priority from the same run.
+Each directory records its files' priorities. A file is replaced atomically, and never by a lower-priority result from
+the same run.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Priority = tuple[int, float]
 
 
 class Result(NamedTuple):
-    """What a learner's model holds when it is saved."""
+    """Describes a learner's parameters at the time of a save."""
 
     is_global: bool
     joined_at: float  # time.monotonic(); files that were published earlier belong to an earlier training
@@ -39,7 +39,7 @@ class Result(NamedTuple):
 
     @property
     def priority(self) -> Priority:
-        """The best evaluated global model comes first, then the final one, then the newest local one."""
+        """The save priority: the best evaluated global model, then the final one, then the newest local one."""
         if not self.is_global:
             return 1, self.step
         return (2, 0) if self.score is None else (3, -self.score)
@@ -70,11 +70,11 @@ def publish(
         source: The learner's directory.
         target: The shared directory.
         names: Paths relative to both. If they include weights, they must include all files of that model.
-        result: What the files hold.
-        copy: Makes a new file with the content of another.
+        result: Describes the saved parameters.
+        copy: The function that copies a file.
 
     Returns:
-        The names that were left out, because ``target`` has them from a result of higher priority.
+        The names that were skipped, because ``target`` has them from a result of higher priority.
     """
     by_directory: dict[Path, list[str]] = {}
     for name in names:

@@ -1,4 +1,4 @@
-"""Applies the rule of :mod:`~hf_diloco.integrations.shared.results` to a script's ``save_pretrained`` calls."""
+"""Applies the priorities of :mod:`~hf_diloco.integrations.shared.results` to a script's ``save_pretrained`` calls."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ _thread = threading.local()
 
 
 class SaveGuard:
-    """Guards the saves of one learner's model for as long as this object lives.
+    """Protects one learner's saves from conflicting with other learners', for as long as this object lives.
 
     ``save_pretrained`` is overridden on classes, because an attribute of the model would be copied and pickled with it.
 
     Args:
         model: The model. Its submodules are guarded too, because ``merge_and_unload()`` returns one.
         learner_id: This learner's id.
-        result: Returns what the model holds.
+        result: Returns a description of the current parameters.
         is_writer: Whether this rank writes the model's files.
         own: A directory that only this learner writes to. Saves to it need no guard.
         on_saved: Called after anything was saved to ``own``.
@@ -62,7 +62,7 @@ class SaveGuard:
         """Call ``write`` with ``directory``, or with a staging directory if other learners may save there."""
         if getattr(_thread, "is_saving", False) or not self._is_writer or Path(directory).is_file():
             return write(directory)
-        _thread.is_saving = True  # Trainer and wrapper models call save_pretrained in turn
+        _thread.is_saving = True  # Trainer and wrapper models make nested save_pretrained calls
         try:
             if not self._owns(directory):
                 with staged(Path(directory), self._learner_id, self._result()) as staging:

@@ -22,13 +22,10 @@ _SCHEDULED = ("lr", "momentum", "betas")  # in parameter groups
 
 
 class ScheduleFollower:
-    """Keeps a scheduler at the run's step, although the training loop steps it after every update.
+    """Keeps a scheduler (if any) at the run's step, although the training loop steps it after every update.
 
     Most torch schedulers compute each rate from the previous one and cannot step back. When the run has not advanced,
     the loop's step is undone from a snapshot.
-
-    Args:
-        scheduler: Any scheduler, or None.
     """
 
     def __init__(self, scheduler: Any) -> None:
@@ -37,7 +34,7 @@ class ScheduleFollower:
         self._groups: list[dict[str, Any]] = []
 
     def follow(self, step: int) -> None:
-        """Set the learning rate to that after ``step`` updates. A scheduler that starts ahead waits for the run."""
+        """Move the scheduler to update ``step``. A scheduler that starts ahead pauses until the run catches up."""
         scheduler, steps_per_update = _unwrap(self._scheduler)
         if self._states and (num_steps(scheduler) or 0) > step * steps_per_update:
             for part, state in self._states:
@@ -55,7 +52,7 @@ class ScheduleFollower:
 
 
 def follow(scheduler: Any, global_step: int) -> None:
-    """Set the learning rate to that after ``global_step`` updates. Only a closed-form scheduler can go back."""
+    """Move the scheduler to update ``global_step``. Only a closed-form scheduler can move backwards."""
     current = num_steps(scheduler)
     scheduler, steps_per_update = _unwrap(scheduler)
     if current is None:
@@ -77,7 +74,7 @@ def follow(scheduler: Any, global_step: int) -> None:
 
 
 def warn_if_stuck(scheduler: Any, *, stacklevel: int) -> bool:
-    """Warn if a scheduler cannot follow the run, and return whether that is so."""
+    """Warn and return True if a scheduler cannot follow the run."""
     if scheduler is None or num_steps(scheduler) is not None:
         return False
     warnings.warn(
@@ -91,7 +88,7 @@ def warn_if_stuck(scheduler: Any, *, stacklevel: int) -> bool:
 
 
 def warn_of_length(own_steps: int, run_steps: int, *, stacklevel: int) -> None:
-    """Warn if the schedule was built for another number of steps than the run has."""
+    """Warn if the schedule's length differs from the run's."""
     if abs(own_steps - run_steps) <= LENGTH_TOLERANCE * run_steps:
         return
     warnings.warn(

@@ -16,7 +16,7 @@ from hf_diloco.model.adapters import adapter_file_names
 
 
 def is_sentence_model(model: nn.Module) -> bool:
-    """Whether it is a ``SentenceTransformer``, a ``CrossEncoder`` or a ``SparseEncoder``."""
+    """Return whether the model is a ``SentenceTransformer``, a ``CrossEncoder`` or a ``SparseEncoder``."""
     from_library = any(kind.__module__.startswith("sentence_transformers.") for kind in type(model).__mro__)
     return from_library and hasattr(model, "save_pretrained")
 

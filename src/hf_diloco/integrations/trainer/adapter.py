@@ -163,7 +163,7 @@ class TrainerAdapter:
         self._saved_at = self.trainer.state.global_step
 
     def extend_logs(self, logs: dict[str, Any]) -> None:
-        """Add the run's metrics to training logs, and to evaluation logs which model was evaluated."""
+        """Add the run's metrics to training logs, and ``eval_of_global_model`` to evaluation logs."""
         member, state = self.member, self.trainer.state
         added: dict[str, float] = {}
         if self._evaluations.is_running:
@@ -178,7 +178,7 @@ class TrainerAdapter:
             state.log_history[-1].update(added)  # Trainer has already copied the logs
 
     def end(self) -> None:
-        """Leave the run and deliver the result, or exit if the learner is being preempted."""
+        """Leave the run and publish the result, or exit if the learner is being preempted."""
         member = self.member
         if member is None:
             return
@@ -269,7 +269,7 @@ class TrainerAdapter:
             member.drain()
 
     def _order_data(self, member: Membership, dataloader: Any) -> None:
-        """Give undistributed data this learner's own order, which a resume keeps."""
+        """Seed undistributed data with this learner's own order, which is preserved on resume."""
         args, state = self.trainer.args, self.trainer.state
         if state.global_step == 0:
             cast(dict[str, Any], state.stateful_callbacks)[_DATA] = {"from_step": member.learner.global_step}
@@ -291,7 +291,7 @@ class TrainerAdapter:
 
 
 def put_first(trainer: Trainer, callback: TrainerCallback) -> None:
-    """Place a callback after Trainer's flow control and before the reporters, which then see what it logs."""
+    """Place a callback after ``DefaultFlowCallback`` and before the reporting callbacks, so they see its metrics."""
     handler = trainer.callback_handler
     others = [one for one in handler.callbacks if one is not callback]
     place = 1 if others and isinstance(others[0], DefaultFlowCallback) else 0

@@ -79,7 +79,7 @@ def is_split_at_load(model: Any) -> bool:
 
 
 def load_all(trainer: Trainer, checkpoint: str) -> None:
-    """Complete Trainer's load of a checkpoint.
+    """Load the tensors of a checkpoint that Trainer skipped.
 
     Trainer skips tensors whose names differ between files and memory, such as experts and vision towers. Such a model
     is loaded again with ``from_pretrained`` and copied from host memory. A model that was sharded at load time is

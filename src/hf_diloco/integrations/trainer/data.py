@@ -80,16 +80,16 @@ class OpenEpochs:
 
 
 class _NoBatch(dict[str, Any]):
-    """Fills a step that has too few batches, because Trainer counts batches to find the end of a step."""
+    """A placeholder batch that pads a short step, because Trainer counts batches to find the end of a step."""
 
 
 class TrainerData:
-    """Replaces the batches of one ``train()`` call by those of the learner's feed.
+    """Replaces the batches of one ``train()`` call with batches from the learner's data feed.
 
     Args:
         trainer: The Trainer, in ``on_train_begin``.
         member: Its membership in a run that distributes data.
-        ends_epochs: Whether Trainer's epoch loop may restart with the feed's; see :class:`OpenEpochs`.
+        ends_epochs: Whether to restart Trainer's epoch loop when the feed starts an epoch; see :class:`OpenEpochs`.
     """
 
     def __init__(self, trainer: Trainer, member: Membership, *, ends_epochs: bool) -> None:
@@ -133,7 +133,7 @@ class TrainerData:
                 state.max_steps = state.global_step
 
     def close(self) -> None:
-        """Give the Trainer its own batches again."""
+        """Restore the Trainer's original batch loading."""
         for override in self._overrides:
             override.remove()
 
@@ -163,6 +163,6 @@ class TrainerData:
 
 
 def _empty_like(inputs: Any) -> _NoBatch:
-    """A batch without examples, in which Trainer counts no tokens."""
+    """Return a batch without examples, in which Trainer counts no tokens."""
     columns = inputs.items() if isinstance(inputs, Mapping) else ()
     return _NoBatch({name: value[:0] for name, value in columns if torch.is_tensor(value) and value.dim()})

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from transformers import TrainingArguments
 
 REPLAY_OUTPUTS = "HF_DILOCO_REPLAY_OUTPUTS"  # replaces output_dir, so a replay never touches the original run's files
-TRAINER_STATE = "trainer_state.json"  # Trainer writes this file of a checkpoint last
+TRAINER_STATE = "trainer_state.json"  # the last file that Trainer writes to a checkpoint
 
 _assigned: set[Path] = set()
 
@@ -50,7 +50,7 @@ def use_learner_directory(args: TrainingArguments, learner_id: int | None) -> No
 
 
 def is_assigned(directory: Path) -> bool:
-    """Whether hf-diloco chose this directory. If the script named it, its parent is not an output directory."""
+    """Return whether hf-diloco chose this directory. If the script did, its parent is not an output directory."""
     return directory in _assigned
 
 

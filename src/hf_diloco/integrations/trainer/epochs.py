@@ -1,4 +1,4 @@
-"""Gives a Trainer's callbacks the epochs of the whole run."""
+"""Reports the epochs of the whole run to a Trainer's callbacks."""
 
 from __future__ import annotations
 
@@ -16,11 +16,8 @@ from hf_diloco.integrations.shared.overrides import Override
 class RunEpochs:
     """Sets ``state.epoch`` and sends the epoch events from the run's progress, in place of Trainer's epoch loop.
 
-    That loop counts this learner's own batches. Several epochs of the run can end within one of its steps.
-
-    Args:
-        trainer: The Trainer, in ``on_train_begin``.
-        member: Its membership in a run that distributes data.
+    Trainer's loop counts only this learner's batches, and several epochs of the run can end within one local step.
+    Create this object in ``on_train_begin``, and only in a run that distributes data.
     """
 
     def __init__(self, trainer: Trainer, member: Membership) -> None:
@@ -39,9 +36,9 @@ class RunEpochs:
         ]
 
     def after_step(self) -> None:
-        """Set ``state.epoch``, which stops at the end of an epoch until that has been announced."""
+        """Update ``state.epoch``, capped at the end of the current epoch until ``on_epoch_end`` is sent."""
         state = self._trainer.state
-        if self._spec.epoch_size is None:  # only Trainer has a measure for the fraction
+        if self._spec.epoch_size is None:  # for a stream without a length, only Trainer knows the fraction
             self._epoch = max(self._epoch, min(state.epoch or 0, self._progress.epoch + 1))
         self._epoch = max(self._epoch, self._progress.epoch)
         state.epoch = min(self._epoch, self._num_ended + 1)
@@ -60,7 +57,7 @@ class RunEpochs:
             self._begin()
 
     def close(self) -> None:
-        """Give the Trainer its own epochs again."""
+        """Restore the Trainer's original epoch handling."""
         for override in self._overrides:
             override.remove()
 

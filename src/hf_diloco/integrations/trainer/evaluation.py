@@ -23,7 +23,7 @@ class EvaluationAborted(Exception):
 
 
 class Evaluations:
-    """The evaluations of one Trainer, during and after training."""
+    """Manages a Trainer's evaluations, during and after training."""
 
     def __init__(self, trainer: Trainer) -> None:
         self.is_running = False
@@ -53,7 +53,7 @@ class Evaluations:
         best, has_peers = trainer.state.best_metric, member.has_peers()
         is_global = member.holds_global or not (has_peers and member.has_ended)
         with contextlib.ExitStack() as stack:
-            if has_peers and not member.has_ended:  # the model of a run's only learner is the run's model
+            if has_peers and not member.has_ended:  # with one learner, the local model is the run's model
                 stack.enter_context(member.learner.published())
                 stack.enter_context(self._swapped())
                 if not member.has_new_merges():  # the same model cannot improve

@@ -1,4 +1,4 @@
-"""Delivers what a script saves to its ``output_dir`` and to the Hub."""
+"""Publishes a script's saved files to its ``output_dir`` and to the Hub."""
 
 from __future__ import annotations
 
@@ -37,9 +37,7 @@ class Outputs:
 
     After training, the learner's files are published whenever a save returns, and at exit for files that the script
     writes in other ways. Every learner publishes, so each machine has the model regardless of which learners survive.
-
-    Args:
-        trainer: A Trainer whose ``args.output_dir`` is the learner's directory.
+    The Trainer's ``args.output_dir`` must already be the learner's directory.
     """
 
     def __init__(self, trainer: Trainer) -> None:
@@ -51,7 +49,7 @@ class Outputs:
         self._result = Result(is_global=False, joined_at=time.monotonic())
         self._started_ns = (psutil.Process().create_time() - _CLOCK_SLACK_SECONDS) * 1e9
         self._inherited: dict[Path, int] = {}  # modification times of the files that an earlier process left
-        self._handled: dict[Path, int] = {}  # ... and of the files that need no copy
+        self._handled: dict[Path, int] = {}  # modification times of the files that need no copy
         self._guard = self._new_guard()
         Override(trainer, "save_model", self._save_model)
         Override(trainer, "push_to_hub", self._push_to_hub)
@@ -136,7 +134,7 @@ class Outputs:
         if not (self._writes and is_assigned(self._own)):
             return
         for path in filter(Path.is_file, self._own.parent.glob("*")):
-            with contextlib.suppress(FileNotFoundError, PermissionError):  # another learner's, or another user's
+            with contextlib.suppress(FileNotFoundError, PermissionError):  # the file belongs to another learner or user
                 info, copy = path.stat(), self._own / path.name
                 is_earlier_model = info.st_mtime_ns < self._started_ns and _MODEL_SETTINGS.fullmatch(path.name)
                 is_result = _NOT_MIRRORED.fullmatch(path.name) or is_earlier_model or priority(path) > (0, 0)
@@ -151,7 +149,7 @@ class Outputs:
         directory = self._args.output_dir if output_dir is None else output_dir
 
         def write(path: Any) -> Any:
-            # A subclass may tell the final save from others by the missing argument.
+            # A subclass may recognize the final save by the missing output_dir argument.
             is_default = output_dir is None and path is directory and not args
             return original(**kwargs) if is_default else original(path, *args, **kwargs)
 

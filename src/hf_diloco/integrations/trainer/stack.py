@@ -1,4 +1,4 @@
-"""Finds a Trainer on the call stack, because its events do not name it."""
+"""Finds a Trainer on the call stack, because callback events do not include it."""
 
 from __future__ import annotations
 
