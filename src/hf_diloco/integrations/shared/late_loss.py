@@ -18,7 +18,7 @@ class LateLoss:
         self._downloads: list[Download] = []
 
     def put(self, loss: object) -> None:
-        """Start reading a number or a tensor. Of several values the mean is taken; other objects are ignored."""
+        """Start reading a number or a tensor's mean. Other objects are ignored."""
         if isinstance(loss, Tensor):
             local = loss.to_local().detach() if isinstance(loss, DTensor) else loss.detach()
             self.get()
