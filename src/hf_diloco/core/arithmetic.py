@@ -1,4 +1,4 @@
-"""The passes over a fragment that learners and the syncer make for each merge, in tensor operations."""
+"""Per-merge arithmetic of the learners and the syncer, implemented with tensor operations."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Arithmetic:
         return codec.digest(value)
 
     def row_norms(self, fragment: Fragment, update: Slabs) -> Tensor:
-        """Return :func:`~hf_diloco.core.merge.row_norms`."""
+        """Return the norm of each row, like :func:`~hf_diloco.core.merge.row_norms`."""
         return row_norms(fragment, update)
 
     def new_accumulator(self, fragment: Fragment, merge: str, room: Tensor | None) -> MergeAccumulator:
@@ -67,7 +67,7 @@ class Arithmetic:
 
 
 def write_correction(value: Tensor, anchor: Tensor, own: Encoded | None, out: Tensor) -> None:
-    """Write ``value - anchor + own``: what a merge changed, apart from the learner's own update."""
+    """Write ``value - anchor + own`` to ``out``: the merge's change, excluding the learner's own update."""
     if own is None:
         torch.sub(value, anchor, out=out)
         return

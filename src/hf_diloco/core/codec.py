@@ -58,11 +58,7 @@ class Encoded:
 
 
 def encoded_size(num_values: int, wire_format: str) -> int:
-    """Return the number of bytes in an encoded vector.
-
-    Raises:
-        ConfigError: The wire format is unknown.
-    """
+    """Return the size of an encoded vector in bytes. Raises ``ConfigError`` if the wire format is unknown."""
     if wire_format not in WIRE_FORMATS:
         raise ConfigError(f"wire_format must be one of {', '.join(WIRE_FORMATS)}, got {wire_format!r}")
     values_in_block, bytes_of_block = WIRE_FORMATS[wire_format]
@@ -93,7 +89,7 @@ def encode(tensor: Tensor, wire_format: str, *, minus: Tensor | None = None) -> 
 
 
 def as_exact_bf16(tensor: Tensor) -> Tensor | None:
-    """Return the bf16 encoding of an fp32 CPU tensor if it loses no bit, as for weights from a bf16 checkpoint."""
+    """Return an fp32 CPU tensor encoded as bf16, or None if that is lossy. Weights from bf16 checkpoints are exact."""
     if tensor.dtype != torch.float32 or not tensor.numel():
         return None
     flat = tensor.detach().reshape(-1).contiguous()
@@ -107,7 +103,7 @@ def as_exact_bf16(tensor: Tensor) -> Tensor | None:
 
 
 def encode_slab(values: Tensor, wire_format: str, out: Tensor) -> None:
-    """Encode one of :func:`slabs` into the matching one of :func:`encoded_slabs`."""
+    """Encode a slab from :func:`slabs` into ``out``, the matching view from :func:`encoded_slabs`."""
     if wire_format in _ROW_BYTES:
         {"int8": _encode_int8, "int4": _encode_int4, "int2": _encode_int2}[wire_format](_blocks(values), out)
     else:
@@ -115,7 +111,7 @@ def encode_slab(values: Tensor, wire_format: str, out: Tensor) -> None:
 
 
 def decode_slab(encoded: Tensor, wire_format: str, out: Tensor) -> Tensor:
-    """Decode one of :func:`encoded_slabs` into the fp32 vector ``out`` and return it."""
+    """Decode a slab from :func:`encoded_slabs` into the fp32 vector ``out`` and return ``out``."""
     if wire_format in _ROW_BYTES:
         _write(out, encoded, {"int8": _decode_int8, "int4": _decode_int4, "int2": _decode_int2}[wire_format])
         return out
@@ -150,7 +146,7 @@ def decoded_slabs(data: Tensor, wire_format: str, num_values: int, *, out: Tenso
 
 
 def check_encoded(data: Tensor, wire_format: str, num_values: int) -> None:
-    """Raise ``MessageError`` unless the format is known and ``data`` has its length for this many values."""
+    """Raise ``MessageError`` unless the format is known and ``data`` has the encoded size of ``num_values`` values."""
     if wire_format not in WIRE_FORMATS:
         raise MessageError(f"unknown wire format {wire_format!r}; known are {', '.join(WIRE_FORMATS)}")
     if data.dtype != torch.uint8 or data.shape != (encoded_size(num_values, wire_format),):
@@ -172,7 +168,7 @@ def digest(tensor: Tensor) -> str:
 
 
 def slabs(flat: Tensor) -> Iterator[Tensor]:
-    """Yield consecutive views of a vector that are small enough to stay in cache."""
+    """Yield slabs: consecutive views of a vector that are small enough to stay in cache."""
     return (flat[start : start + _SLAB] for start in range(0, len(flat), _SLAB))
 
 
@@ -185,7 +181,7 @@ def encoded_slabs(data: Tensor, wire_format: str) -> Iterator[Tensor]:
 
 
 def new_slab(beside: Tensor) -> Tensor:
-    """Allocate one fp32 slab on the same device. Reuse it: page faults cost more than the arithmetic."""
+    """Allocate an fp32 slab on the device of ``beside``. Reuse it, as page faults cost more than the arithmetic."""
     return new_scratch(_SLAB, beside.device)
 
 
@@ -208,7 +204,7 @@ def _blocks(values: Tensor) -> Tensor:
 
 
 def _write(out: Tensor, rows: Tensor, decode_rows: Callable[[Tensor, Tensor], None]) -> None:
-    """Decode rows into a flat vector, which may end within the last one."""
+    """Decode rows into the flat vector ``out``, dropping the padding of the last row."""
     if len(out) % BLOCK_VALUES == 0:
         decode_rows(rows, out.view(-1, BLOCK_VALUES))
         return
@@ -285,8 +281,8 @@ def _encode_int2(blocks: Tensor, rows: Tensor) -> None:
     """Write 2-bit codes, lowest bits first: bit 0 selects the large magnitude and bit 1 is the sign.
 
     The magnitudes are the means of the block's small and large values (two iterations of Lloyd's algorithm). The error
-    is therefore shorter than the block, which error feedback needs to converge. If a block contains a zero, its small
-    magnitude is zero, so that parameters that were not trained do not change.
+    therefore has a smaller norm than the block, which error feedback needs to converge. If a block contains a zero, its
+    small magnitude is zero, so that untrained parameters do not change.
     """
     largest = _largest(blocks)
     sizes = blocks.abs().div_(largest.masked_fill(largest == 0, 1.0))  # at most 1, so that sums cannot overflow

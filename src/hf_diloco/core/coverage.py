@@ -1,4 +1,4 @@
-"""How much of the training data a run has trained on."""
+"""Statistics on how much of each dataset a run has trained on."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Coverage:
         num_trained: Examples whose step is merged in every fragment.
         num_repeated: Additional reads within an epoch, after a failure or to pad a batch.
         num_unread: Examples still missing from the requested epochs or, if the run's length is given in steps, from
-            its most complete epoch. None if ``num_examples`` is.
+            its most complete epoch. None if ``num_examples`` is None.
     """
 
     dataset: str

@@ -1,4 +1,4 @@
-"""Learner-side state machine of data distribution: fetches leases ahead and reports what each step read."""
+"""Learner-side state machine of data distribution: prefetches leases and reports the positions each step read."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _LEAD_ROUND_TRIPS = 6
 _MIN_LEAD_STEPS = 4
 _FIRST_LEAD_STEPS = 16
 _MAX_LEAD_STEPS = 1024
-_PROGRESS_UPDATES = 200  # per run by epochs: how often a learner refreshes the progress that its schedule follows
+_PROGRESS_UPDATES = 200  # how many times a learner refreshes its schedule's progress during an epoch-based run
 _POLL_SECONDS = 0.1  # between requests of a learner that is out of data
 
 
 class DataCursor:
-    """The data of one learner process. Does no I/O; time is an argument.
+    """Tracks the leased data of one learner process. Does no I/O and takes the time as an argument.
 
     Args:
         learner_id: This learner's id.
@@ -31,7 +31,7 @@ class DataCursor:
 
     def __init__(self, learner_id: int, spec: DataSpec, plan: DataPlan) -> None:
         self.plan = plan
-        self.lease: DataLease | None = None  # the latest
+        self.lease: DataLease | None = None  # the most recent lease
         self.num_steps = 0
         self._learner_id = learner_id
         self.spec = spec
@@ -54,7 +54,7 @@ class DataCursor:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the run has trained all its epochs."""
+        """Whether the run has completed all its epochs."""
         return self.lease is not None and self.lease.is_complete
 
     def link_up(self) -> None:
@@ -79,8 +79,8 @@ class DataCursor:
         self._must_request = False
 
     def has_data(self, count: int = 1, *, is_linked: bool) -> bool:
-        """Return whether there are positions to allot, taking up to ``count`` spare ones if the next lease is late."""
-        # The last positions of a run would surely be read twice, so a connected learner waits for their lease.
+        """Return whether positions are available, taking up to ``count`` spare positions if the next lease is late."""
+        # Near the end of a run, spare positions would be read twice, so a connected learner waits for a lease.
         if not (is_linked and self.lease is not None and self.lease.is_scarce):
             while len(self._leased) < count and (span := next(self._spare, None)):
                 self._leased.extend([span])
@@ -118,7 +118,7 @@ class DataCursor:
         self._allotments.clear()
 
     def report(self, *, is_last: bool = False) -> DataReport | None:
-        """Return a report of the unsent records. The last report also gives up all unread positions."""
+        """Return a report of the unsent records. The last report also releases all unread positions."""
         first = self._num_sent
         steps = self._records_from(first)
         if not steps and not is_last:
@@ -145,7 +145,7 @@ class DataCursor:
             is_early = is_waiting and not num_new and now < self._requested_at + _POLL_SECONDS
             if is_early or not (is_low or is_stale):
                 return None
-        # Tokens decide, because steps without tokens are never merged.
+        # Compare tokens rather than steps, because steps without tokens are never merged.
         is_settled = all(own.accounted_tokens == progress.tokens for own in progress.fragments)
         self._num_requests += 1
         self._requested_at, self._num_read_at_request, self._unleased = now, self._num_read, SpanSet()
@@ -191,7 +191,7 @@ class DataCursor:
 def _own_share(lease: DataLease, learner_id: int, spec: DataSpec, used: SpanSet) -> Iterator[Span]:
     """Return the spare positions that a learner reads without a lease.
 
-    The readers take turns by block, so they do not collide while the syncer is down. A shared epoch is read from its
+    Blocks are assigned round-robin, so readers do not collide while the syncer is down. A shared epoch is read from its
     end, away from the leases that connected learners keep receiving. A stream can only be read forwards.
     """
     readers = sorted({*lease.readers, learner_id})

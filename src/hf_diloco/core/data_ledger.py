@@ -20,7 +20,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
 
 _MAX_REWIND = 50_000  # examples that a learner re-reads from the start of a stream to fill a gap in mid-epoch
-_MAX_STALL_SECONDS = 600.0  # how long the end of a run waits for a connected learner whose data no other can read
+_MAX_STALL_SECONDS = 600.0  # how long the end of a run waits for a stalled learner that has its own dataset
 
 
 @dataclass
@@ -37,7 +37,7 @@ class Reader:
     read_until: int = 0  # the position after its latest step
     discarded_steps: SpanSet = field(default_factory=SpanSet)  # missing from the merges of some fragment
     failed_once: SpanSet = field(default_factory=SpanSet)  # positions of discarded steps
-    failed_twice: SpanSet = field(default_factory=SpanSet)  # not leased to it again, so that a broken learner ends
+    failed_twice: SpanSet = field(default_factory=SpanSet)  # never leased to it again, so a broken learner stops
 
 
 @dataclass
@@ -93,7 +93,7 @@ class DataLedger:
         self.state = state or DataState()
         self._config = config
         self._datasets, self._readers = self.state.datasets, self.state.readers
-        self._expired: set[int] = set()  # learners whose positions may go to others
+        self._expired: set[int] = set()  # learners whose positions may be leased to others
         self._heard_at: dict[int, float] = {}
         self._rejected_until: dict[int, float] = {}  # by learner, the last inner step that may have been rejected
         self._taken: dict[str, SpanSet] = {}  # cache, by dataset, of the positions that are not free
@@ -195,7 +195,7 @@ class DataLedger:
         return tuple(data.coverage() for data in self._datasets.values())
 
     def steps_left(self, members: Mapping[int, Member]) -> int:
-        """Estimate the steps that the fastest learner makes until the requested epochs are read."""
+        """Estimate how many more steps the fastest learner takes until the requested epochs are read."""
         estimates = [0]
         for dataset, data in self._datasets.items():
             readers = {who: reader for who, reader in self._active(dataset).items() if who in members}
@@ -207,7 +207,7 @@ class DataLedger:
         return max(estimates)
 
     def _num_pending(self, learner_id: int) -> int:
-        """Count the positions of a learner that are taken but are no progress: unread, or in rejected steps."""
+        """Count a learner's positions that do not count as progress: unread positions and those of rejected steps."""
         reader, until = self._readers[learner_id], self._rejected_until.get(learner_id, -1)
         return size_of(reader.held) + sum(size_of(step.spans) for step in reader.unmerged if step.step <= until)
 
@@ -233,7 +233,7 @@ class DataLedger:
                 self._taken.clear()
 
     def _expire(self, members: Mapping[int, Member], now: float, *, wanted: str | None) -> None:
-        """Expire the leases of learners that are gone, or stalled while another waits for the dataset ``wanted``."""
+        """Expire the leases of absent or stalled learners. Readers of the ``wanted`` dataset time out sooner."""
         for learner_id in self._readers.keys() - self._expired:
             member = members.get(learner_id)
             if member is None or member.left or member.finished:
@@ -300,7 +300,7 @@ def _first(count: int, free: Sequence[Span], data: DatasetState, step_size: int)
 
 
 def _spare(data: DatasetState, taken: SpanSet) -> Spans:
-    """Return fallback positions for a late lease: all after the last taken one, and the largest earlier gap."""
+    """Return fallback positions for a late lease: the largest gap in ``taken`` and all positions after its end."""
     gaps = [] if data.spec.order == "stream" else taken.missing([(0, taken.stop)])
     largest = sorted(gaps, key=lambda gap: gap[0] - gap[1])[:1]
     return (*largest, (taken.stop, max(taken.stop, data.spec.limit)))

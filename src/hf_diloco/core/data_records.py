@@ -27,7 +27,7 @@ class DataSpec(NamedTuple):
     step_size: int  # examples per optimizer step, over all ranks
     seed: int = 0
     num_epochs: float | None = None  # None if the script gives its length in steps
-    start: int = 0  # positions that the checkpoint this learner resumes from was trained on
+    start: int = 0  # positions already trained in the checkpoint that this learner resumes from
     num_workers: int = 0  # DataLoader workers of a stream
     worker_batch_size: int = 1  # examples that each worker yields in its turn
     alias: str = ""  # the fingerprint that earlier builds gave this dataset, if it differs
@@ -64,11 +64,11 @@ class DataSpec(NamedTuple):
 
 
 class Allotment(NamedTuple):
-    """Positions that a learner queues in its dataloader. The sequence of allotments determines every batch."""
+    """Positions that a learner queues in its dataloader. The sequence of allotments determines all batches."""
 
     spans: Spans
     progress: int  # positions that the whole run has read
-    schedule_step: int  # of the learning-rate schedule, in a run by epochs
+    schedule_step: int  # step of the learning-rate schedule, in an epoch-based run
     num_readers: int = 1  # learners that share the dataset
 
 
@@ -85,6 +85,6 @@ class StepData(NamedTuple):
 class DataPlan(NamedTuple):
     """Tells a joining learner how to read its data."""
 
-    spec: DataSpec  # of the first learner with this dataset; num_epochs is None unless the run goes by epochs
+    spec: DataSpec  # from the first learner with this dataset; num_epochs is None unless the run is epoch-based
     epoch_ends: tuple[int, ...] = ()
     script: tuple[Allotment, ...] | None = None  # in a replay: the allotments of the recorded process

@@ -1,4 +1,4 @@
-"""Copies between an accelerator and the host that do not make the host wait."""
+"""Non-blocking copies between an accelerator and the host."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def has_streams(device: torch.device) -> bool:
 
 
 def upload(values: Tensor, device: torch.device) -> Tensor:
-    """Copy values to a device. This waits for the device unless they are pinned, and pinned ones must not change."""
+    """Copy values to a device. The copy is non-blocking only for pinned values, which must then stay unchanged."""
     return values.to(device, non_blocking=has_streams(device))
 
 
@@ -44,7 +44,7 @@ class Marker:
 
 
 class Download:
-    """A few values on their way to the host. On a device without streams, they are copied only by :meth:`result`."""
+    """A non-blocking copy of a few values to the host. On devices without streams, :meth:`result` does the copy."""
 
     def __init__(self, values: Tensor) -> None:
         self._values = values.detach()
@@ -55,7 +55,7 @@ class Download:
             self._marker = Marker(values.device)
 
     def is_ready(self) -> bool:
-        """Return whether the copy has arrived, without waiting."""
+        """Return whether the copy is complete, without waiting."""
         return self._marker is None or self._marker.is_reached()
 
     def result(self) -> Tensor:

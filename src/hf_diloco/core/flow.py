@@ -28,7 +28,7 @@ def _model_bytes(shapes: Iterable[Sequence[int]]) -> int:
 
 
 class Flow:
-    """Decides which fragments a learner is sent next, and how many rounds may be open."""
+    """Decides which fragments to send to a learner next, and how many rounds may be open."""
 
     def __init__(self, config: SyncerConfig, members: Members) -> None:
         self._config = config
@@ -60,11 +60,11 @@ class Flow:
         return max(round(num_steps * config.num_fragments / config.sync_every), config.syncer_shards, 2)
 
     def _update_room(self, member: Member) -> int:
-        """Return how many more updates a learner may send. It keeps each until it applies the merge."""
+        """Return how many more updates a learner may send. It stores each update until it applies the merge."""
         return 2 * self.window(member) - sum(held.awaits_merge and held.reachable for held in member.fragments)
 
     def may_ask(self, member: Member, num_older_rounds: int) -> bool:
-        """Return whether a learner has room for another update, after those of the older open rounds."""
+        """Return whether a learner has room for another update after answering the older open rounds."""
         return self._is_unlimited or self._update_room(member) > num_older_rounds
 
     def max_open_rounds(self) -> int:
@@ -83,8 +83,8 @@ class Flow:
 
         Args:
             member: The learner.
-            outdated: Fragments that it needs and that are not in transit to it.
-            previous: The version before the current one, by fragment. Its holders need only a difference.
+            outdated: Fragments that the learner needs and that are not in transit.
+            previous: The previous version of each fragment. A learner that holds it needs only a difference.
         """
         if self._is_unlimited and member.healed:
             return outdated
@@ -92,10 +92,10 @@ class Flow:
         window = self.window(member)
         in_flight = [held for held in fragments if held.in_flight is not None]
         if not member.healed:
-            # Refreshing what a joiner already holds would starve it whenever merges are faster than its round trip.
+            # Send only missing fragments. Refreshing held ones would starve a joiner whose round trip outlasts a merge.
             room = min(window // 2, _MAX_JOIN_TRANSFERS) - len(in_flight)
             return [index for index in outdated if fragments[index].version is None][: max(room, 0)]
-        # Full fragments get half of the window. Otherwise the differences behind them would expire in turn.
+        # Limit full fragments to half of the window. Otherwise the differences queued behind them would expire too.
         full_room = window // 2 - sum(held.is_full_in_flight for held in in_flight)
         selected = []
         for index in sorted(outdated, key=lambda index: (not fragments[index].awaits_merge, fragments[index].version)):

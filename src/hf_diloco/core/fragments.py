@@ -40,7 +40,7 @@ class FragmentSlice:
 
     @property
     def is_embedding(self) -> bool:
-        """Whether the tensor's name is that of an input or output embedding."""
+        """Whether the tensor's name indicates an input or output embedding."""
         return _EMBEDDING.search(self.name) is not None
 
 
@@ -97,7 +97,6 @@ class FragmentLayout:
 
     @property
     def num_fragments(self) -> int:
-        """The number of fragments, P."""
         return len(self.fragments)
 
     @cached_property
@@ -184,7 +183,6 @@ class _Piece:
         return self.num_rows * self.row_size
 
     def cut(self, num_rows: int, by_row: bool) -> tuple[_Piece, _Piece]:
-        """Split the piece after ``num_rows`` rows."""
         rest = (self.first_row + num_rows, self.num_rows - num_rows)
         head = _piece(self.name, self.first_row, num_rows, self.row_size, by_row)
         return head, _piece(self.name, *rest, self.row_size, by_row)
@@ -242,7 +240,7 @@ def _largest(bins: list[list[_Piece]]) -> int:
 
 
 def _too_large(load: int, num_bins: int, total: int) -> bool:
-    """Return whether a bin exceeds 1.1 times the mean. Integer arithmetic keeps rounding out of the layout."""
+    """Return whether a bin exceeds 1.1 times the mean, in integer arithmetic so that rounding has no effect."""
     return 10 * load * num_bins > 11 * total
 
 

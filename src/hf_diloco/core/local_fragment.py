@@ -30,7 +30,7 @@ class PendingUpdate:
     """An outgoing update, to be encoded and passed to ``Progress.encoded``."""
 
     ask: ms.Ask
-    held_seconds: float  # from the request until the read was planned; later time counts as return trip
+    held_seconds: float  # from the request until the read was planned; any later time counts as transit
     anchor: Any  # the value that the difference is relative to
     version: ms.Version  # of the anchor
     is_void: bool = False  # the fragment was reset after this read

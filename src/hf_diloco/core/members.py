@@ -13,7 +13,7 @@ from hf_diloco.core.settings import SyncerConfig
 
 IDLE_SECONDS = 30.0  # a learner without a step for this long is idle, and rounds do not wait for it
 IDLE_STEPS = 10  # the same limit in average steps; the longer one applies
-_SILENT_SECONDS, _SILENT_STEPS = 5.0, 3  # the corresponding limits for a note in the status
+_SILENT_SECONDS, _SILENT_STEPS = 5.0, 3  # the corresponding limits for showing a "no step" note in the status
 
 
 @dataclass
@@ -56,11 +56,11 @@ class Member:
     left: bool = False  # left permanently
     linked_at: float = 0.0  # when it last connected
     absent_since: float = 0.0  # when it last disconnected
-    absent_because: str = ""  # the reason for that
+    absent_because: str = ""  # why it last disconnected
     training: bool = False  # it was sent `Start`
     stop_sent: bool = False
     finished: bool = False  # waits for the final values
-    out_of_data: bool = False  # waits until data is free or the run has trained its epochs
+    out_of_data: bool = False  # waits until data is available or the run has completed its epochs
     released: bool = False
     released_at: float = 0.0
     global_step: int = 0
@@ -146,7 +146,7 @@ class Members(dict[int, Member]):
         super().__init__()
         self._config = config
         self.present: list[Member] = []  # as of the last :meth:`refresh`
-        # the present learner with the K-th largest global step, or the smallest if fewer
+        # the present learner with the K-th largest global step, or the slowest if fewer than K are present
         self.pace_setter: Member | None = None
 
     def refresh(self, now: float) -> None:
@@ -157,8 +157,7 @@ class Members(dict[int, Member]):
         self.pace_setter = first[-1] if first else None
 
     def quorum(self) -> int:
-        """Return the minimum size of a merge: K, or the number of learners that may still contribute if that is
-        smaller.
+        """Return the minimum number of learners in a merge: K, capped by the number that may still contribute.
 
         Disconnected, idle and expected learners may contribute. Learners that have finished or left may not.
         """
@@ -171,7 +170,7 @@ class Members(dict[int, Member]):
         return self.pace_setter.step_seconds if self.pace_setter else 1.0
 
     def may_return(self, now: float) -> set[int]:
-        """Return the learners that disconnected so recently that the end of the run waits for them."""
+        """Return the ids of recently disconnected learners, which the end of the run still waits for."""
         timeout = self._config.link_timeout_seconds
         return {
             member.learner_id

@@ -1,4 +1,4 @@
-"""Allocation of fragment-sized buffers, and the limits on buffers that `hf-diloco plan` also needs."""
+"""Allocation of fragment-sized buffers, and buffer limits that are shared with `hf-diloco plan`."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ def new_buffer(
 
 
 def new_scratch(size: int, device: torch.device) -> Tensor:
-    """Return an uninitialized fp32 tensor of shape ``(size,)`` for short use, where page faults would dominate.
+    """Return an uninitialized, short-lived fp32 tensor of shape ``(size,)`` from the heap, to avoid page faults.
 
-    NumPy requests an unaligned block, which glibc does reuse. It is aligned here, which BLAS rounding depends on.
+    NumPy requests an unaligned block, which glibc reuses. It is aligned here because alignment affects BLAS rounding.
     """
     if device.type != "cpu":
         return torch.empty(size, dtype=torch.float32, device=device)

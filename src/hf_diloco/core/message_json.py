@@ -1,4 +1,4 @@
-"""JSON serialization of messages. Every field is validated, because any holder of the token can send one."""
+"""JSON serialization of messages. Every field is validated, because any token holder can send a message."""
 
 from __future__ import annotations
 

@@ -94,7 +94,7 @@ class SupplyFile:
 
 @dataclass(frozen=True, kw_only=True)
 class Supplied:
-    """Marks the end of the initial parameters, constants and files. Payload: empty, to preserve the order."""
+    """Marks the end of the initial parameters, constants and files. An empty payload keeps it ordered after them."""
 
     global_step: int = 0  # the step of the checkpoint that the parameters come from
 
@@ -191,7 +191,7 @@ class Leaving:
 
 @dataclass(frozen=True, kw_only=True)
 class Goodbye:
-    """The learner's last message. Payload: empty, to preserve the order."""
+    """The learner's last message. An empty payload keeps it ordered after earlier messages."""
 
     reason: str
     for_good: bool = True  # False if the learner is expected to restart, in which case the run waits for it
@@ -258,8 +258,8 @@ class DataLease:
     spare: Spans  # free positions, in case the next lease is late
     readers: tuple[int, ...]  # the learners that share the dataset
     progress: int  # positions that they have read
-    num_resolved: int  # records of this learner that it need not send again
-    is_complete: bool  # the run has trained its epochs
+    num_resolved: int  # number of this learner's records that it need not send again
+    is_complete: bool  # the run has completed its epochs
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -316,7 +316,7 @@ class Stop:
 
 @dataclass(frozen=True, kw_only=True)
 class TrainUntil:
-    """Pauses a replayed learner after ``steps`` inner steps, until the next such message."""
+    """Pauses a replayed learner after ``steps`` inner steps, until the next ``TrainUntil``."""
 
     steps: int
 
@@ -372,7 +372,7 @@ class Attached:
 
 @dataclass(frozen=True, kw_only=True)
 class ShardControl:
-    """Between the coordinator and a shard: one of :mod:`hf_diloco.core.shard_messages`. Payload: usually empty."""
+    """Wraps a message from :mod:`hf_diloco.core.shard_messages`. Payload: usually empty."""
 
     body: str
 

@@ -25,7 +25,7 @@ class ModelPart:
     prefix: str = ""  # of the submodule's tensor names, including the final dot
     is_pretrained: bool = True  # a config.json in the directory is a Transformers configuration
     adapter_names: Mapping[str, str] | None = None  # name in the adapter's file -> name in the submodule
-    weights_name: str | None = None  # of the weight file, if it is not that of Transformers or PEFT
+    weights_name: str | None = None  # name of the weight file, if it differs from the Transformers or PEFT default
     metadata: Mapping[str, str] = field(default_factory=dict)  # for the header of the weight file
 
 

@@ -138,7 +138,7 @@ class OpenRounds(dict[int, OpenRound]):
         return actions
 
     def forget_asks(self, learner_id: int, fragment_indices: Sequence[int] | None = None) -> None:
-        """Forget the unanswered requests of a lost connection, so that they are repeated on the next one."""
+        """Forget the unanswered requests of a lost connection, so that they are repeated after reconnecting."""
         for round in self.values():
             is_affected = fragment_indices is None or round.fragment_index in fragment_indices
             if is_affected and learner_id not in round.answered:

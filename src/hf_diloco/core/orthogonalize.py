@@ -93,7 +93,7 @@ def _matrices(tensor: Tensor) -> tuple[Tensor, ...]:
 
 
 def equalize_(blocks: Tensor, wire_format: str) -> None:
-    """Orthogonalize one of :func:`batches` in place."""
+    """Orthogonalize a batch of blocks from :func:`batches` in place."""
     source = blocks.clone()  # compact, even for the columns of a tall matrix
     mixing = mixing_matrices(torch.bmm(source, source.mT), wire_format)
     if blocks.is_contiguous():
@@ -110,10 +110,10 @@ def mixing_matrices(gram: Tensor, wire_format: str) -> Tensor:
     gram = torch.where(is_usable, gram / mean_square, torch.eye(gram.shape[1], dtype=gram.dtype))
     squares, directions = torch.linalg.eigh(gram)
     squares.clamp_(min=1e-12)
-    # Rounding errors of rows are independent, so a direction's noise is that of the rows that it combines.
+    # Rounding errors are independent across rows, so a direction's noise comes from the rows that it combines.
     row_squares = gram.diagonal(dim1=1, dim2=2)[:, :, None]
     floors = (_ROUNDING_ERRORS[wire_format] * (directions.square() * row_squares).sum(1).sqrt_()).clamp_(min=_MIN_FLOOR)
-    # A direction takes part gradually between one and two times the floor, which keeps the map continuous.
+    # A direction's weight ramps up between one and two times the floor, which keeps the map continuous.
     weights = (squares.sqrt() / floors - 1).clamp_(0, 1)
     level = (weights * squares).sum(1, keepdim=True) / weights.sum(1, keepdim=True)
     gains = (squares.lerp(level, weights) / squares).sqrt_()

@@ -35,7 +35,7 @@ from hf_diloco.core.settings import SyncerConfig
 
 
 class OuterStep(NamedTuple):
-    """The state and coefficients of one value's next step."""
+    """The state and coefficients for the next outer step of one value."""
 
     value: Tensor
     buffer: Tensor | None  # b; None without momentum
@@ -79,7 +79,7 @@ class OuterOptimizer:
     def for_fragment(
         cls, value: Tensor, fragment: Fragment, layout: FragmentLayout, config: SyncerConfig
     ) -> OuterOptimizer:
-        """Return a run's optimizer for a fragment's flat parameters, which it names "value".
+        """Create the optimizer for a fragment's flat parameters, which are stored under the name "value".
 
         With the `orthogonal` merge rule, a step overwrites the pseudogradient instead of allocating memory.
         """
@@ -146,7 +146,7 @@ class OuterOptimizer:
         return dict(self._buffers)
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Load a copy of :meth:`state_dict`. An empty one resets the momentum.
+        """Load a copy of a state dict. An empty dict resets the momentum.
 
         Raises:
             ValueError: The names, shapes or dtypes differ from those of the values.

@@ -1,4 +1,4 @@
-"""Timing: the learner's clock, the grace window (paper Eq. 3) and the moving averages behind it."""
+"""Timing: the learner's clock, the grace window (paper Eq. 3) and the moving averages used to compute it."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class Pace:
     def grace_seconds(self, *, step_seconds: float, slowest_seconds: float) -> float:
         """Return the grace window of Eq. 3, but at least ``slowest_seconds``.
 
-        That is the longest step plus return trip of a learner that may still answer. Without this lower bound, the
+        ``slowest_seconds`` is the longest step plus return trip of any pending learner. Without this lower bound, the
         slack is negative once a return trip takes tau steps, and every merge has a single participant.
         """
         by_eq_3 = grace_seconds(

@@ -90,7 +90,7 @@ class Progress:
         self.linked = self.ever_linked = False
         self.num_connections = 0
         self.down_since = 0.0
-        self.started_at: int | None = None  # outer step when the start gate opened, or at the last new link
+        self.started_at: int | None = None  # outer step at the start of training or at the last reconnection
         self.stopped = self.released = self.uploads = False
         self.has_trained = False
         self.must_evaluate = False  # requested by the syncer
@@ -293,7 +293,7 @@ class Progress:
         arrival.value = value
         arrival.correction = correction
         index = arrival.publication.fragment_index
-        if value is not None or self.fragments[index].arrival is not arrival:  # or an offer from an earlier connection
+        if value is not None or self.fragments[index].arrival is not arrival:  # or the offer is from an old connection
             return None
         self.fragments[index].arrival = None
         return ms.NeedFull(fragment_index=index)
@@ -334,7 +334,7 @@ class Progress:
     def plan(self, room: int, now: float, max_cuts: int | None = None) -> list[Operation]:
         """Return up to ``room`` operations. A fragment's global update is applied before the fragment is read.
 
-        With ``max_cuts``, only that many requests are answered, the oldest first.
+        ``max_cuts`` limits the number of update requests that are answered, oldest first.
         """
         if not room or self._is_resetting:
             return []

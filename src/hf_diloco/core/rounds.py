@@ -4,7 +4,7 @@
 runs, simulations and tests drive the same code. :class:`~hf_diloco.core.progress.Progress` is the learner's side.
 
 Every input ends in ``_settle``, which derives all pending work from the current state. A reordered or lost message
-therefore cannot leave work behind. Messages from unknown learners or about unknown fragments are ignored.
+therefore cannot leave work undone. Messages from unknown learners or about unknown fragments are ignored.
 """
 
 from __future__ import annotations
@@ -139,12 +139,12 @@ class Rounds:
         return self._settle(now)
 
     def set_reachable(self, learner_id: int, fragment_indices: Sequence[int], is_up: bool, now: float) -> list[Action]:
-        """Record that a learner's connection to the shard with these fragments came up or went down."""
+        """Record that a learner connected to or disconnected from the shard that owns these fragments."""
         self._reconnect(self.members[learner_id], fragment_indices, is_up)
         return self._settle(now)
 
     def shard_lost(self, fragment_indices: Sequence[int], now: float) -> list[Action]:
-        """Record that the shard with these fragments failed. Learners keep the progress of its cancelled rounds."""
+        """Record that the shard of these fragments failed and cancel their rounds. Learners keep their progress."""
         for fragment_index in fragment_indices:
             self._actions += self.open_rounds.cancel(fragment_index, self._due)
         for member in self.members.values():

@@ -27,15 +27,15 @@ MAY_CHANGE = (
 
 
 class DefaultNumber(int):
-    """Marks a number that was not given, so that it may adapt to the model or the run."""
+    """Marks a number as a default, so that it may adapt to the model or the run."""
 
 
 class _DefaultText(str):
-    """Marks a setting that was not given, so that a preset may replace it."""
+    """Marks a string as a default, so that a preset may replace it."""
 
 
 class _DefaultRate(float):
-    """Marks a setting that was not given, so that a preset may replace it."""
+    """Marks a float as a default, so that a preset may replace it."""
 
 
 MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average")
@@ -218,7 +218,7 @@ class SyncerConfig:
 
 
 def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Add the settings that explicit ones imply: those of the preset, and plain RDA for a tuned outer optimizer.
+    """Add implied settings to ``given``: the preset's values, and plain RDA if the outer optimizer is configured.
 
     Raises:
         ConfigError: The preset is unknown.
@@ -264,11 +264,7 @@ def config_to_dict(config: SyncerConfig) -> dict[str, Any]:
 
 
 def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
-    """Build a configuration from the output of :func:`config_to_dict`.
-
-    Raises:
-        ConfigError: A setting is unknown or out of range.
-    """
+    """Invert :func:`config_to_dict`. Raises ``ConfigError`` if a setting is unknown or out of range."""
     known = {item.name for item in dataclasses.fields(SyncerConfig)}
     if unknown := values.keys() - known:
         raise ConfigError(f"unknown setting {sorted(unknown)[0]!r}; known are {', '.join(sorted(known))}.")
@@ -276,9 +272,9 @@ def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
 
 
 def minimal_settings(config: SyncerConfig) -> dict[str, Any]:
-    """Return the settings that reproduce a configuration, without the values that a default or its preset supplies.
+    """Return the settings needed to reproduce a configuration, omitting defaults and preset values.
 
-    A resumed run takes the omitted values from its run directory, so it keeps those of the release that started it.
+    A resumed run reads the omitted values from its run directory, so it keeps the defaults that it started with.
     """
     values = config_to_dict(config)
     given: dict[str, Any] = {"preset": config.preset} if config.preset else {}

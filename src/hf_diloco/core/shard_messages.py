@@ -81,16 +81,16 @@ class Seed(Struct, frozen=True):
 
 
 class Assign(_Message, frozen=True):
-    """Load a checkpoint of these fragments that is not newer than their committed versions."""
+    """Load a checkpoint of these fragments that is no newer than their committed versions."""
 
     terms: dict[str, Any]
     committed: dict[int, FragmentInfo]
     seed: Seed | None
-    fallback_step: int | None = None  # that the run can roll back to if the shard has no such checkpoint
+    fallback_step: int | None = None  # the step that the run can roll back to if the shard has no such checkpoint
 
 
 class Loaded(_Message, frozen=True):
-    """A checkpoint is loaded. The shard needs the merges from this tape offset on; ``None`` if it is up to date."""
+    """Reports that a checkpoint is loaded. ``tape_bytes`` is the offset of the missing merges, or ``None``."""
 
     tape_bytes: int | None
 
@@ -110,7 +110,7 @@ class Restored(_Message, frozen=True):
 
 
 class Serve(_Message, frozen=True):
-    """Serve learners under these versions."""
+    """Start serving learners, with these fragment versions."""
 
     versions: dict[int, Version]
     is_new_incarnation: bool  # the coordinator restarted, so learners hold the same values under older versions
@@ -194,7 +194,7 @@ class Commit(_Message, frozen=True):
 
 
 class Publish(_Message, frozen=True):
-    """Send the publication with its payload to the learners that are still in these sessions."""
+    """Send the publication and its payload to each learner whose session is still current."""
 
     publication: ms.Publication
     sessions: dict[int, str]
@@ -251,16 +251,12 @@ _DECODER: msgspec.json.Decoder[ShardMessage] = msgspec.json.Decoder(ShardMessage
 
 
 def pack(message: ShardMessage) -> ms.ShardControl:
-    """Wrap a message for a link."""
+    """Wrap a shard message in a ``ShardControl`` message."""
     return ms.ShardControl(body=msgspec.json.encode(message).decode())
 
 
 def unpack(envelope: ms.ShardControl) -> ShardMessage:
-    """Validate and return a wrapped message.
-
-    Raises:
-        MessageError: The body is not a valid message.
-    """
+    """Validate and return a wrapped message. Raises ``MessageError`` if the body is invalid."""
     try:
         return _DECODER.decode(envelope.body)
     except msgspec.DecodeError as error:

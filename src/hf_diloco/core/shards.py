@@ -37,7 +37,7 @@ def fragments_of(shard_index: int, num_shards: int, num_fragments: int) -> range
 
 
 class Router:
-    """Decides which connection a learner's message takes, and which incoming messages are current."""
+    """Routes a learner's outgoing messages to shards, and filters out stale incoming messages."""
 
     def __init__(self) -> None:
         self._num_shards = 1
@@ -51,7 +51,7 @@ class Router:
         return owner_of(message.fragment_index, self._num_shards) if isinstance(message, ms.Update) else COORDINATOR
 
     def on_routes(self, routes: ms.ShardRoutes) -> dict[int, ms.Attach]:
-        """Take the coordinator's routing table and return the messages to send, by shard."""
+        """Record the coordinator's routing table and return the messages to send, by shard."""
         if routes.session == self._session:
             return {}
         self._session = routes.session
@@ -79,8 +79,8 @@ class Router:
         if shard_index == COORDINATOR:
             if isinstance(message, ms.Welcome):
                 self._num_shards = message.syncer_shards
-            # A repeated ask can be overtaken by the publication that merged its first answer. A second answer would
-            # have the same update id, and the learner would take it for merged.
+            # A repeated request can be overtaken by the publication that merged its first answer. A second answer would
+            # have the same update id, so the learner would wrongly treat it as merged.
             if isinstance(message, ms.Ask) and message.fragment_index in self._closed:
                 return message.round > self._closed[message.fragment_index]
             return True

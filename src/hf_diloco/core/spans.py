@@ -81,7 +81,7 @@ class SpanQueue:
 
     @property
     def head(self) -> int:
-        """The next integer of a queue that is not empty."""
+        """The first integer in the queue, which must not be empty."""
         return self._spans[0][0]
 
     def extend(self, spans: Iterable[Span]) -> None:
