@@ -55,11 +55,7 @@ def check_environment() -> None:
 
 
 def recorded_arithmetic(name: str) -> Arithmetic:
-    """Return the implementation that rounds like a merge on an event tape.
-
-    Raises:
-        UnsupportedError: It is not available here.
-    """
+    """Return the implementation that an event tape names. Raises ``UnsupportedError`` if it is unavailable."""
     if name == Arithmetic.name:
         return Arithmetic()
     if (error := _load_error()) is not None:

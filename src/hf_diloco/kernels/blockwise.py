@@ -14,8 +14,8 @@ from hf_diloco.core.codec import BLOCK_VALUES
 from hf_diloco.kernels.compiler import F32, F64, I32, I64, Array, Builder, Kernel, Value, Variable
 from hf_diloco.kernels.formats import decode_block, encode_block
 
-_LANES = 8  # of the loops over a part of a block
-_SUM_LANES = 16  # of sums of squares; enough to hide the latency of additions
+_LANES = 8  # vector width of the loops over partial blocks
+_SUM_LANES = 16  # vector width of sums of squares; enough to hide the latency of additions
 
 
 @Kernel
@@ -50,7 +50,7 @@ def advance(
 
 
 class RowTasks(NamedTuple):
-    """The arguments with which a kernel that works on rows finds its tasks. The last row ends beyond all blocks."""
+    """The arguments that divide a row-wise kernel into tasks. The last row extends beyond the last block."""
 
     num_blocks: Value
     counter: Array
@@ -59,7 +59,7 @@ class RowTasks(NamedTuple):
     row_ends: Array
 
     def claim(self, k: Builder, row: Variable) -> Iterator[tuple[Value, Iterator[Value]]]:
-        """Loop over unclaimed tasks, and give each one's index and the loop over its blocks. Sets ``row``."""
+        """Loop over unclaimed tasks, yielding each task's index and a loop over its blocks. Sets ``row``."""
         task = Variable(self.counter.increment())
         with k.repeat_while(lambda: task.value * self.task_blocks < self.num_blocks):
             row.value = self.first_rows.load(task.value)
@@ -68,7 +68,7 @@ class RowTasks(NamedTuple):
             task.value = self.counter.increment()
 
     def parts(self, k: Builder, block: Value, row: Variable) -> Iterator[tuple[Value, Value, Value]]:
-        """Loop over the rows in a block: where each starts and stops, and whether it ends there. Advances ``row``."""
+        """Yield the start and stop of each row within a block, and whether the row ends there. Advances ``row``."""
         start = Variable(k.constant(0))
         with k.repeat_while(lambda: start.value < BLOCK_VALUES):
             end = self.row_ends.load(row.value) - block * BLOCK_VALUES
@@ -80,7 +80,7 @@ class RowTasks(NamedTuple):
 
 @Kernel
 def sum_squares(k: Builder, data: Array, wire_format: str, out: Array, unfinished: Array, *row_tasks: Any) -> None:
-    """Write each row's sum of squares in fp64. What a task has of a row that ends later goes to ``unfinished``."""
+    """Write each row's sum of squares in fp64. A task's partial sum of an incomplete row goes to ``unfinished``."""
     tasks = RowTasks(*row_tasks)
     zero = k.constant(0, F64, _SUM_LANES)
     total = Variable(zero)
@@ -170,7 +170,7 @@ def step_and_publish(
     delta_factor: Value,
     buffer_factor: Value,
 ) -> None:
-    """Add multiples of ``delta`` and ``buffer`` to the value. Encode its difference and publish the decoded one."""
+    """Add the scaled ``delta`` and ``buffer`` to ``value``, encode ``value - published`` and update ``published``."""
     for block in k.range(0, num_blocks):
         moved = _load(delta, block).multiply_add(delta_factor, _load(value, block))
         if buffer is not None:
@@ -189,7 +189,7 @@ def _store(vector: Array, block: Value, values: Value) -> None:
 
 
 def _add_squares(total: Value, values: Value) -> Value:
-    """Square in fp64, in which no finite fp32 value overflows or vanishes."""
+    """Add the squares of ``values`` to ``total`` in fp64, where they cannot overflow or underflow."""
     assert values.dtype == F32
     for at in range(0, values.width, _SUM_LANES):
         wide = values[at : at + _SUM_LANES].to(F64)

@@ -1,11 +1,11 @@
 """Compiles Python functions on fixed-width vectors to machine code, through llvmlite.
 
 A :class:`Kernel` runs its function once for each combination of argument types. Operations on a :class:`Value` then
-emit instructions instead of computing. Python's own loops and conditions are resolved at that time, and the methods of
-:class:`Builder` emit those that the machine code executes.
+emit instructions instead of computing. Python loops and conditions are resolved at compile time, and the methods of
+:class:`Builder` emit the control flow of the machine code.
 
 Every vector width and order of summation is explicit, and LLVM may not reorder floating-point operations, so results do
-not depend on how it optimizes. A kernel compiles in tens of milliseconds, which needs no cache on disk. Kernels run
+not depend on how it optimizes. A kernel compiles in tens of milliseconds, so no disk cache is needed. Kernels run
 without the GIL and do not check bounds: their callers do.
 """
 
@@ -106,7 +106,7 @@ class Value:
         return Value(self.builder, first)[[0] * width]
 
     def aligned(self, *others: Operand) -> list[ir.Value]:
-        """Return this value and others as LLVM values of one type."""
+        """Convert this value and ``others`` to LLVM values of the same type."""
         values = [self, *(_as_value(self.builder, other, self.dtype) for other in others)]
         width = max(value.width for value in values)
         return [value.broadcast(width).raw for value in values]
@@ -117,11 +117,11 @@ class Value:
         return Value(self.builder, self.builder.select(condition.raw, chosen, other))
 
     def at_least(self, bound: Operand) -> Value:
-        """Return the larger value of each lane."""
+        """Return the elementwise maximum."""
         return self.where(self > bound, bound)
 
     def at_most(self, bound: Operand) -> Value:
-        """Return the smaller value of each lane."""
+        """Return the elementwise minimum."""
         return self.where(self < bound, bound)
 
     def to(self, dtype: ir.Type) -> Value:
@@ -223,7 +223,6 @@ class Variable:
 
     @property
     def value(self) -> Value:
-        """The current value."""
         return Value(self._builder, self._builder.load(self._pointer))
 
     @value.setter
@@ -251,7 +250,7 @@ class Builder:
         return Array(self._builder, pointer, F32)
 
     def require(self, condition: Value) -> None:
-        """Make the kernel return ``False`` unless a condition holds. It runs to its end in any case."""
+        """Make the kernel return ``False`` if ``condition`` is false. The kernel still runs to completion."""
         self._failed.value |= condition ^ 1
 
     def when(self, condition: Value) -> AbstractContextManager[Any]:
@@ -259,7 +258,7 @@ class Builder:
         return cast(AbstractContextManager[Any], self._builder.if_then(condition.raw))
 
     def either(self, condition: Value) -> AbstractContextManager[Any]:
-        """Emit two branches. The context gives one further context for each."""
+        """Emit an if/else. The context manager yields one context manager per branch."""
         return cast(AbstractContextManager[Any], self._builder.if_else(condition.raw))
 
     @contextmanager
@@ -340,7 +339,7 @@ class Kernel:
 
 
 def check_usable() -> None:
-    """Compile and run an empty kernel. Raises whatever llvmlite raises if that is impossible."""
+    """Compile and run an empty kernel, propagating any error from llvmlite."""
     Kernel(Builder.constant)(0)
 
 

@@ -24,7 +24,7 @@ def decode_block(k: Builder, wire_format: str, data: Array, block: Value) -> Val
     if wire_format == "int8":
         return data.load(2, BLOCK_VALUES).to(F32) * _read_scale(k, data, INT8_MAX_STEP)
     if wire_format == "int4":
-        # Moved to the lowest bits of an exponent, a code is its level times 2^-120. That includes zero.
+        # Shifting a code into the low exponent bits yields its level times 2^-120, even for zero.
         levels = ((_codes(data.at(2), 4) >> 5) & (_SIGN | 7 << 23)).view(F32) * 2.0**120
         return levels * _read_scale(k, data, BF16_MAX)
     codes = _codes(data.at(4), 2)
@@ -61,7 +61,7 @@ def encode_block(k: Builder, wire_format: str, data: Array, block: Value, values
 
 @functools.cache
 def torch_sum_width() -> int | None:
-    """Return the vector width with which :func:`_sum` adds like PyTorch on this processor, if there is one."""
+    """Return the vector width at which :func:`_sum` matches PyTorch's rounding on this processor, or None."""
     blocks = torch.arange(1, 1 + 64 * BLOCK_VALUES, dtype=torch.float32, device="cpu").sin().view(64, BLOCK_VALUES)
     for width in (8, 4, 16):
         sums = blocks.view(len(blocks), -1, 4, width)
@@ -73,7 +73,7 @@ def torch_sum_width() -> int | None:
 
 
 def _sum(values: Value) -> Value:
-    """Add a block in PyTorch's order: into four vectors, then into one, then lane by lane."""
+    """Sum a block in PyTorch's order: into four vectors, then into one vector, then lane by lane."""
     width = torch_sum_width() or 8
     for size in (4 * width, width, 1):
         values = functools.reduce(Value.__add__, (values[at : at + size] for at in range(0, values.width, size)))
@@ -81,7 +81,7 @@ def _sum(values: Value) -> Value:
 
 
 def _write_magnitudes(data: Array, sizes: Value, largest: Value) -> Value:
-    """Write the two magnitudes of an int2 block, and return which values take the large one."""
+    """Write the two magnitudes of an int2 block, and return a mask of the values that use the large magnitude."""
     sizes /= largest.where(largest > 0, 1)
     total = _sum(sizes)
     has_no_zero = sizes.view(I32).fold(Value.at_most) > 0
@@ -115,7 +115,7 @@ def _read_scale(k: Builder, data: Array, largest: float) -> Value:
 
 
 def _write_scale(data: Array, scale: Value) -> Value:
-    """Write a scale as bf16, and return it as a divisor: 1 instead of 0."""
+    """Write a scale as bf16 and return it as a divisor, with 1 in place of 0."""
     rounded = _to_bf16(scale.at_most(BF16_MAX))
     data.at(0, I16).store(0, rounded)
     divisor = _from_bf16(rounded)

@@ -13,7 +13,7 @@ from hf_diloco.core.orthogonalize import BLOCK_ROWS as SIDE
 from hf_diloco.kernels.compiler import F32, Array, Builder, Kernel, Value, Variable
 
 _LANES = 8
-# The part of a product that is computed at a time fills eight AVX2 registers.
+# A product is computed in submatrices of this size, which fill eight AVX2 registers.
 _NUM_ROWS = 4
 _NUM_COLUMNS = 16
 _UNROLLED = 4
@@ -57,7 +57,7 @@ def mix(
 def _tiles(
     k: Builder, matrix: Array, stride: Value, layout: str, num_blocks: Value, num_tiles: Value
 ) -> Iterator[tuple[Value, Array, Array]]:
-    """Loop over the tiles in memory order, and give each one's block, its start and the start of the next tile."""
+    """Loop over the tiles in memory order, yielding each tile's block, its start and the next tile's start."""
     num_across = num_tiles if layout == "wide" else num_blocks
 
     def start(index: Value) -> Array:

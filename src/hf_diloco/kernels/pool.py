@@ -1,4 +1,4 @@
-"""A thread pool in which the calling thread works too."""
+"""A thread pool in which the calling thread also runs tasks."""
 
 from __future__ import annotations
 
