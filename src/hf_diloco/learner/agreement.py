@@ -51,22 +51,22 @@ class Ranks(Protocol):
         """Whether all planned operations have been executed."""
 
     def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
-        """Register the fragment sizes and the parts that this rank holds (default: everything); waits."""
+        """Register the fragment sizes and the parts that this rank holds (default: all). Blocks."""
 
     def agree(self, plan: Plan) -> Plan:
-        """Submit ``plan`` and return what to do at this boundary. All ranks must call this at every boundary."""
+        """Submit ``plan`` and return the agreed plan for this boundary. All ranks must call this at every boundary."""
 
     def share(self, content: bytes | None) -> bytes:
-        """Broadcast rank 0's content; waits."""
+        """Broadcast rank 0's content. Blocks."""
 
     def share_fragment(self, fragment_index: int, values: Tensor) -> Tensor:
-        """Return this rank's part of rank 0's fragment; waits. Other ranks use ``values`` as their buffer."""
+        """Return this rank's part of rank 0's fragment. Other ranks receive into ``values``. Blocks."""
 
     def barrier(self) -> None:
         """Wait for all ranks."""
 
     def any(self, is_true: bool) -> bool:
-        """Return whether the value is true on any rank; waits."""
+        """Return whether the value is true on any rank. Blocks."""
 
     def close(self) -> None:
         """Release the resources, after all ranks have finished. Idempotent."""
@@ -84,7 +84,7 @@ class OneRank:
     pins_payloads = False
 
     def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
-        """Do nothing."""
+        """Do nothing, because a single rank holds all parameters."""
 
     def agree(self, plan: Plan) -> Plan:
         return plan
@@ -97,7 +97,7 @@ class OneRank:
         return values
 
     def barrier(self) -> None:
-        """Do nothing."""
+        """Return immediately."""
 
     def any(self, is_true: bool) -> bool:
         return is_true
@@ -279,7 +279,7 @@ def ranks_of_this_learner() -> Ranks:
 
 
 class Word(IntEnum):
-    """Rank 0's decision about the loop that all ranks are in."""
+    """Rank 0's decision on whether the current training loop or wait continues."""
 
     GO_ON = 0
     STOP = 1  # training ends with this step

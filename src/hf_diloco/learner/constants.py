@@ -1,4 +1,4 @@
-"""Take frozen parameters and buffers from the first learner, as DDP takes them from rank 0."""
+"""Copy frozen parameters and buffers from the first learner, like DDP's broadcast from rank 0."""
 
 from __future__ import annotations
 
@@ -28,10 +28,7 @@ class ConstantsClient:
         self._digests = digests
 
     def handle(self, message: ms.Message, payload: Tensor | None) -> ms.NeedConstants | None:
-        """Process any message from the syncer. Each new connection repeats an unanswered request.
-
-        Returns:
-            A request to send, or None.
+        """Process a message from the syncer and return a request to send, if any. Each new connection repeats it.
 
         Raises:
             MessageError: The syncer sent a tensor that was not requested.

@@ -33,11 +33,11 @@ class DataClient:
         self._send = send
 
     def allot(self, count: int, num_queued: int, warmup_steps: int) -> Allotment:
-        """Take up to ``count`` positions for a dataloader that has ``num_queued``, and renew the lease if due."""
+        """Allocate up to ``count`` data positions, given ``num_queued`` already queued, and renew the lease if due."""
         cursor = self.cursor
         progress = self._progress
         with self._lock:
-            if cursor.lease is not None and len(cursor.lease.readers) > 1:  # leave to others what will not be read
+            if cursor.lease is not None and len(cursor.lease.readers) > 1:  # leave surplus data to other learners
                 count = min(count, self._steps_left * cursor.spec.step_size - num_queued)
             allotment = cursor.allot(
                 count, is_linked=progress.linked, global_step=progress.clock.global_step, warmup_steps=warmup_steps
@@ -46,7 +46,7 @@ class DataClient:
         return allotment
 
     def poll(self) -> bool:
-        """Return whether there is data to allot, and ask the syncer for some if that is due."""
+        """Return whether data is available. If not, request a lease from the syncer when due."""
         with self._lock:
             if self.cursor.has_data(is_linked=self._progress.linked):
                 return True

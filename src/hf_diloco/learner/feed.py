@@ -29,7 +29,7 @@ class DataFeed:
         self.source = source
         self.spec = plan.spec
         self.progress = 0  # positions that the whole run has read
-        self.schedule_step = 0  # of the learning-rate schedule, in a run by epochs
+        self.schedule_step = 0  # step of the learning-rate schedule, in an epoch-based run
         self.num_readers = 1  # learners that share the dataset
         self._learner = learner
         self._group = group
@@ -43,7 +43,7 @@ class DataFeed:
 
     @property
     def is_at_break(self) -> bool:
-        """Whether the last batch ended an epoch or the leased data, so that gradient accumulation ends with it."""
+        """Whether the last batch ended an epoch or the leased data, which also ends gradient accumulation."""
         return self._ahead is None
 
     @property
@@ -63,19 +63,19 @@ class DataFeed:
         return size_of([self.spec.epoch_at(batch.spans[0][0], self._reader.epoch_ends)[1]])
 
     def refill(self) -> bool:
-        """Queue the next step's data, waiting for some if necessary. Return False if training ends here."""
+        """Queue the next step's data, waiting for a lease if necessary. Return False if training has ended."""
         self._allot()
         while not self._num_queued:
             if self._read or self._dropped:
                 self.commit(is_step=False)
             has_data = self._learner.wait_for_data()
-            self._allot()  # also brings the final progress
+            self._allot()  # also updates the final progress
             if not has_data:
                 return False
         return True
 
     def next_batch(self) -> Batch | None:
-        """Return the next batch on its device, or None if training ends here."""
+        """Return the next batch on its device, or None if training has ended."""
         if self._num_queued < self.source.batch_size + self._reserve and not self._is_short:
             self._allot()  # the loop takes more batches per step than it declared
         while self._ahead is None:

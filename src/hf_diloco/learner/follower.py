@@ -44,7 +44,7 @@ class Follower(Rank):
         return word is not Word.STOP and self.global_step < self.total_steps
 
     def wait_for_data(self) -> bool:
-        """Wait with rank 0. Returns False if training ends instead."""
+        """Wait with rank 0 for more data. Return False if training ends instead."""
         return self._follow() is Word.DONE
 
     def metrics(self) -> dict[str, float]:
@@ -52,7 +52,7 @@ class Follower(Rank):
         return {}
 
     def is_best(self, score: float) -> bool:
-        """Return rank 0's result."""
+        """Return whether rank 0 found its score to be the run's best so far."""
         return self._ranks.any(False)
 
     def report_evaluation(self, loss: float | None, score: float | None) -> None:
@@ -74,8 +74,8 @@ class Follower(Rank):
         self._ranks.share(None)
 
     def _follow(self) -> Word:
-        """Process boundaries until rank 0 ends its loop."""
-        self._ranks.pins_payloads = False  # many arrive at once now, and PyTorch would keep their memory pinned
+        """Process step boundaries until rank 0 ends its loop."""
+        self._ranks.pins_payloads = False  # payloads now arrive in bursts, and PyTorch never frees pinned memory
         word = Word.GO_ON
         while word not in (Word.DONE, Word.GIVE_UP):
             word = self._boundary(self._flush_plan()).word

@@ -20,7 +20,7 @@ _INTERFACE = "GLOO_SOCKET_IFNAME"
 
 
 def new_gloo_group() -> dist.ProcessGroup:
-    """Create a gloo group of all ranks that follows the timeout and network of the default group.
+    """Create a gloo group of all ranks, with the timeout and network interface of the default group.
 
     Raises:
         DiLoCoError: The ranks could not connect to each other.
@@ -78,7 +78,7 @@ def choose_interface(environment: Mapping[str, str], interfaces: Mapping[str, li
 
 
 def _matches(name: str, pattern: str) -> bool:
-    """Apply NCCL's syntax: a list of prefixes, where ``^`` negates the list and ``=`` requires exact names."""
+    """Match a name against NCCL's list of prefixes, where ``^`` negates the list and ``=`` requires exact names."""
     names = pattern.removeprefix("^")
     is_listed = name in names[1:].split(",") if names.startswith("=") else name.startswith(tuple(names.split(",")))
     return is_listed != pattern.startswith("^")

@@ -26,7 +26,7 @@ from hf_diloco.model.parameters import ModelParameters
 logger = logging.getLogger(__name__)
 
 _SAY_EVERY_SECONDS = 10.0
-_AFTER_THE_END_SECONDS = 10.0  # to wait for a new run at the address of one that has ended
+_AFTER_THE_END_SECONDS = 10.0  # how long to wait for a new run at the address of a finished run
 _SAY_FINISHING_EVERY_SECONDS = 60.0
 _POLL_SECONDS = 0.01
 _EMPTY = torch.empty(0, dtype=torch.uint8)
@@ -50,7 +50,7 @@ class WaitLog:
         self._logged_at = 0.0
 
     def waiting_for(self, what: str) -> None:
-        """Call this repeatedly. The wait starts with the first call."""
+        """Log the reason for waiting if the interval has passed. The first call starts the timer."""
         now = time.monotonic()
         if self._started_at is None:
             self._started_at = self._logged_at = now
@@ -69,7 +69,7 @@ class Patience:
         exchange: Its connection to the syncer.
         address: Address of the syncer.
         timeout_seconds: The limit until the syncer admits the learner.
-        lost_timeout_seconds: The limit after that, which leaves time for the syncer to restart.
+        lost_timeout_seconds: The limit after admission, which leaves time for the syncer to restart.
     """
 
     def __init__(
@@ -88,13 +88,9 @@ class Patience:
         self._log = WaitLog(learner_id, _SAY_EVERY_SECONDS)
 
     def check(self) -> None:
-        """Call this repeatedly while joining.
-
-        Raises:
-            SyncerUnreachableError: The learner was without a connection for too long.
-        """
+        """Log the reason for waiting. Raises ``SyncerUnreachableError`` after too long without a connection."""
         progress = self._exchange.progress
-        if progress.welcome is not None:  # a connection proves nothing: a syncer accepts them while it exports
+        if progress.welcome is not None:  # a connection is not enough: an exporting syncer still accepts them
             _ended_at.discard(self._address)
         error = self._exchange.last_error() or "still connecting"
         if not progress.linked:
@@ -141,7 +137,7 @@ class Patience:
 
 
 class Upload:
-    """Sends messages over one connection, no faster than the network takes them.
+    """Sends messages over one connection, with backpressure.
 
     After a lost connection or an interruption, the remaining messages are dropped. The syncer discards an incomplete
     upload and requests a new one.
@@ -198,7 +194,7 @@ def supply(
 
 
 def send_files(exchange: Exchange | Upload, files: Mapping[str, bytes]) -> None:
-    """Send files that belong next to the exported weights."""
+    """Send the files to export alongside the weights."""
     for name, content in files.items():
         payload = torch.frombuffer(bytearray(content), dtype=torch.uint8) if content else _EMPTY
         exchange.send(ms.SupplyFile(name=name), payload)

@@ -1,4 +1,4 @@
-"""Rank 0 of a learner, as the training thread calls it at step boundaries."""
+"""Rank 0 of a learner. The training thread calls it at step boundaries."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Leader(Rank):
         parameters: The live model.
         plugin: The syncer's address and this learner's id.
         total_steps: The script's training length, or None to use the run's.
-        steps_from_epochs: ``total_steps`` derives from epochs and may differ between learners. The first one's counts.
+        steps_from_epochs: ``total_steps`` derives from epochs and may differ by learner. The first learner sets it.
         num_shards: The number of shards that ``shard_dataset`` made, or None if it was not called.
         resumed_at: The step of the model's checkpoint, where a new run starts.
         files: Config and tokenizer files by name. They are sent with the initial parameters, for the export.
@@ -258,7 +258,7 @@ class Leader(Rank):
 
     @property
     def has_peers(self) -> bool:
-        """Whether the run was started for several learners, or has merged updates of another one."""
+        """Whether the run was started for several learners, or has merged another learner's updates."""
         return self._exchange.progress.has_peers or (self._welcome is not None and self._welcome.expected_learners > 1)
 
     @property
@@ -279,7 +279,7 @@ class Leader(Rank):
         self._exchange.send(ms.Evaluated(outer_step=self.global_step, loss=loss, score=score))
 
     def _replay_paused(self) -> Word:
-        """Pause a replay until all events of this step have happened."""
+        """Return ``GO_ON`` while a replay is paused to process the events of this step."""
         self._exchange.check()
         if self.interrupted:
             return Word.GIVE_UP
@@ -293,7 +293,7 @@ class Leader(Rank):
         self._exchange.settle(agreed.steps, agreed.tokens, done)
 
     def _apply(self, operation: Operation) -> Snapshot | None:
-        # Ordinary training also reverses a merge that only discarded a step or two, as `overwrite` always does.
+        # With `overwrite` or a small H, a merge discards only a step or two, which ordinary training also reverses.
         welcome = self._welcome
         is_detectable = welcome is not None and welcome.on_arrival == "carry" and welcome.sync_every >= LEAST_SYNC_EVERY
         if self._exchange.progress.has_trained and is_detectable:
@@ -310,7 +310,7 @@ class Leader(Rank):
             )
 
     def _until(self, ended: Callable[[], Word]) -> Word:
-        """Process boundaries until ``ended`` ends the wait. All ranks return at the same boundary."""
+        """Process step boundaries until ``ended`` signals completion. All ranks return at the same boundary."""
         failure: Exception | None = None
         while True:
             try:
@@ -321,7 +321,7 @@ class Leader(Rank):
             room = self._ranks.room if word is Word.GO_ON else 0
             agreed = self._boundary(Plan(word, self._exchange.plan(room))).word
             if word is not Word.GO_ON and self._ranks.size > 1:
-                agreed = self._boundary(Plan()).word  # the boundary at which all ranks know it
+                agreed = self._boundary(Plan()).word  # all ranks learn the result one boundary later
             if agreed is Word.FAILED:
                 self._exchange.check()
                 assert failure is not None
@@ -373,7 +373,7 @@ class Leader(Rank):
         for report in exchange.final_messages():
             send_files(exchange, self._changed_files)
             send_statistics(exchange, self._parameters)
-            exchange.send(report, _EMPTY)  # keeps its place behind the statistics
+            exchange.send(report, _EMPTY)  # stays ordered after the statistics
         self._final_wait.waiting_for("the final merges" if progress.linked else "a new connection to the syncer")
         away_seconds = 0.0 if progress.linked else time.monotonic() - progress.down_since
         if away_seconds > self._plugin.lost_timeout_seconds:

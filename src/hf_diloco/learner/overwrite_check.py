@@ -27,10 +27,10 @@ class Undone:
         self._trainable = trainable
         self._values: Tensor | None = None  # the sample; None while no merge is being checked
         self._before = self._after = torch.empty(0)
-        self._num_undone = 0  # in a row
+        self._num_undone = 0  # consecutive merges that were undone
 
     def before_merge(self, fragment: Fragment) -> None:
-        """Sample a fragment that is about to change. Only the first one of each boundary is checked."""
+        """Sample a fragment that is about to change. Only the first fragment of each step boundary is checked."""
         if self._values is None:
             largest = max(fragment.slices, key=lambda piece: piece.num_parameters)
             self._values = _sample(self._trainable[largest.name])
@@ -43,7 +43,7 @@ class Undone:
             self._after = self._values.to(torch.float32, copy=True)
 
     def after_step(self) -> Download | None:
-        """Start downloading the step's effect for :meth:`judge`. Returns None if no merge preceded it."""
+        """Start copying the step's effect to the host for :meth:`judge`. Return None if no merge preceded the step."""
         if self._values is None:
             return None
         merged = self._after - self._before

@@ -131,7 +131,7 @@ def spare() -> None:
 
 
 def spare_no_more() -> None:
-    """Undo :func:`spare` for future workers. Idempotent."""
+    """Restore the default SIGTERM handling for DataLoader workers forked from now on. Idempotent."""
     if getattr(signal_handling, _NAME, None) is _set_worker_signal_handlers:
         setattr(signal_handling, _NAME, _original)
 

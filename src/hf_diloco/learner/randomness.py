@@ -1,7 +1,7 @@
-"""Give each learner its own random draws.
+"""Give each learner its own random number streams.
 
 Every learner has a rank 0, so ``seed + rank``, ``set_seed(device_specific=True)`` and the seeds of DataLoader workers
-repeat across learners. Dropout masks, augmentations and sampled completions would repeat with them.
+repeat across learners. Dropout masks, augmentations and sampled completions would then be identical too.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 
 def never() -> bool:
-    """Return False: the default for ``interrupted``."""
+    """Return False. This is the default ``interrupted`` callback."""
     return False
 
 
@@ -46,7 +46,7 @@ class Rank(ABC):
         assert plugin.learner_id is not None
         self.learner_id = plugin.learner_id
         self.clock = Clock()
-        self.flush_count: Callable[[], Count] = Count  # returns the steps that `step` has not been told of yet
+        self.flush_count: Callable[[], Count] = Count  # returns the steps not yet passed to `step`
         self._parameters = parameters
         self._plugin = plugin
         self._ranks = ranks
@@ -78,7 +78,7 @@ class Rank(ABC):
 
     @property
     def interrupted(self) -> bool:
-        """Whether a stop was requested: with several ranks, on any of them as of the last boundary."""
+        """Whether a stop was requested. With several ranks, this covers all ranks as of the last step boundary."""
         return self._was_interrupted or (self._ranks.size == 1 and self._interrupted())
 
     def starts_over(self) -> bool:
@@ -111,7 +111,7 @@ class Rank(ABC):
                 toggle["train"]()
 
     def _set_aside(self, fragment: Fragment, stash: Stash) -> Callable[[], Tensor]:
-        """Store a fragment on rank 0. The result loads it there, and returns a receive buffer on other ranks."""
+        """Stash a fragment on rank 0 and return a function that loads it. Other ranks load a receive buffer."""
         snapshot = self._parameters.read(fragment)
         load = partial(self._value, fragment.index) if self._ranks.rank else stash.put(snapshot.result())
         self._ranks.barrier()  # one fragment at a time on every rank
@@ -140,7 +140,7 @@ class Rank(ABC):
         self._ranks.close()
 
     def _begin_midway(self) -> None:
-        """Warm up the inner learning rate, unless some rank's optimizer has state that was restored with it."""
+        """Warm up the inner learning rate, unless the optimizer state was restored on any rank."""
         if self._optimizer is None:
             return
         if self._ranks.any(has_learned(self._optimizer)):
@@ -167,7 +167,7 @@ class Rank(ABC):
         return agreed
 
     def _flush_plan(self) -> Plan:
-        """Return a plan that counts the remaining steps. Every wait and every way of ending starts with it."""
+        """Return a plan that counts the remaining steps. Every wait and shutdown path starts with this plan."""
         count = self.flush_count()
         return Plan(steps=0 if self._ranks.rank else count.steps, tokens=count.tokens)
 
@@ -243,7 +243,7 @@ class Rank(ABC):
 
     @abstractmethod
     def is_best(self, score: float) -> bool:
-        """Return whether the score is lower than all earlier ones of the run."""
+        """Return whether the score is the lowest of the run so far."""
 
     @abstractmethod
     def report_evaluation(self, loss: float | None, score: float | None) -> None:

@@ -102,7 +102,7 @@ class Scatter:
         return SpanSet.of(span for rank, spans in enumerate(needed) if self._heads[rank] == head for span in spans)
 
     def _signal_readers(self, needed: Sequence[Spans]) -> list[dist.Work]:
-        """Announce a filled window. It may be overwritten when the returned messages have completed."""
+        """Signal this node's ranks that the window is full. It may be reused once the returned works complete."""
         head = self._group.rank()
         readers = [rank for rank, spans in enumerate(needed) if spans and rank != head == self._heads[rank]]
         return [

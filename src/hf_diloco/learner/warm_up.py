@@ -28,7 +28,7 @@ def has_learned(optimizer: Any) -> bool:
 
 
 def warm_up_steps(optimizer: Optimizer) -> int:
-    """Return 1 / (1 - beta2), at most 20. Until then the second moments are noisy, and steps come out too large."""
+    """Return the warm-up length, 1 / (1 - beta2) and at most 20. Noisy second moments inflate steps until then."""
     betas = [group["betas"][1] for group in optimizer.param_groups if "betas" in group]
     return min([MOST_STEPS, *(round(1 / (1 - min(float(beta), 0.9999))) for beta in betas)])
 
@@ -88,5 +88,5 @@ def around_steps(
             return result
 
         optimizer.step = watched
-    # The hooks and the wrapper stay, because torch may be iterating over them or another wrapper may surround ours.
+    # Leave the hooks and wrapper installed: torch may be iterating over the hooks, or `step` may be wrapped again.
     return calls.clear
