@@ -179,11 +179,7 @@ class DiLoCoPlugin:
 
 
 def choose_transport(given: str | None = None) -> str:
-    """Return the given transport, or else that of `HF_DILOCO_TRANSPORT`, or else "auto".
-
-    Raises:
-        ConfigError: The transport is unknown.
-    """
+    """Return ``given``, `HF_DILOCO_TRANSPORT` or "auto", in that order. An unknown transport raises `ConfigError`."""
     transport = given or os.environ.get(TRANSPORT_VARIABLE) or "auto"
     if transport not in TRANSPORTS:
         raise ConfigError(

@@ -30,7 +30,7 @@ class ConfigError(DiLoCoError, ValueError):
         super().__init__(self.render({}))
 
     def render(self, flags: Mapping[str, str]) -> str:
-        """Return the message, calling settings by the command-line flags that `flags` maps them to."""
+        """Return the message, replacing setting names with their command-line flags from `flags`."""
         return "".join(part.render(flags) if isinstance(part, Setting) else str(part) for part in self.parts)
 
 
