@@ -26,7 +26,7 @@ def hash_tensor(tensor: Tensor, shape: tuple[int, ...], *, is_legacy: bool = Fal
     scratch = torch.empty(min(tensor.numel(), _CONVERSION_SIZE), dtype=dtype, device="cpu")
     content = scratch.view(torch.uint8).numpy().data
     for chunk in torch.split(tensor.detach().reshape(-1), _DOWNLOAD_SIZE):
-        for values in chunk.cpu().split(_CONVERSION_SIZE):
+        for values in torch.split(chunk.cpu(), _CONVERSION_SIZE):
             target = scratch if values.shape == scratch.shape else scratch[: len(values)]
             digest.update(content[: target.copy_(values).nbytes])
     return digest.digest()

@@ -301,7 +301,7 @@ class Replay:
         else:
             learner.halts_at = _UNLIMITED if next_step is None else next_step
             if next_step is None:
-                self._send(learner, ms.Stop(reason="so it did on the tape"))
+                self._send(learner, ms.Stop(reason="the recorded learner stopped here"))
             self._send(learner, ms.TrainUntil(steps=learner.halts_at))
             if not learner.steps:
                 begins_at = learner.recorded.begins_at  # None if it joined after the end
