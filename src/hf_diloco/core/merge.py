@@ -30,7 +30,7 @@ PerRow = NDArray[np.float64]
 # How an update v changes the sum s, with a factor f per row: s = f v, s += f v or s += f (v - s).
 Operation = Literal["set", "add", "lerp"]
 
-# A shorter mean direction is only the rounding error of unit vectors that cancel (6e-8 each in fp32).
+# A mean direction with a smaller norm is only the rounding error of unit vectors that cancel (6e-8 each in fp32).
 _CANCELLED = 1e-5
 _CHUNK = 256  # values per fp32 sum of squares
 
@@ -45,18 +45,14 @@ def pseudogradient(global_value: Tensor, local_value: Tensor) -> Tensor:
 
 
 def token_weight(tokens: int, steps: int) -> float:
-    """Return an update's weight, tokens · (tokens / steps), or 0 without steps.
-
-    Raises:
-        ValueError: An argument is negative.
-    """
+    """Return an update's weight, tokens² / steps, or 0 without steps. Negative arguments raise ``ValueError``."""
     if tokens < 0 or steps < 0:
         raise ValueError(f"tokens and steps must not be negative, got tokens={tokens}, steps={steps}")
     return tokens * tokens / steps if steps else 0.0
 
 
 def weighted_average(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """Return Σ w_m Δ_m / Σ w_m. Arguments and errors are those of :func:`radial_directional_average`."""
+    """Return Σ w_m Δ_m / Σ w_m. See :func:`radial_directional_average` for the arguments and errors."""
     return _merge(tensors, weights, directional=False)
 
 
@@ -140,7 +136,7 @@ class MergeAccumulator:
             self._scale_sum(self._mean.factors(lengths, self.total_weight))
         return self._sum
 
-    # The fused kernels override the next four methods, which are all that touch the values.
+    # Only the next four methods access the values. The fused kernels override them.
 
     def _row_norms(self, update: Slabs) -> Tensor:
         return row_norms(self._fragment, update)
@@ -167,7 +163,7 @@ class MergeAccumulator:
             values.mul_(column(rows))
 
     def _pooled(self, norms: Tensor, of_embeddings: float) -> PerRow:
-        """Return the norm by which each row is scaled: its own, or under the paper's rule that of its whole slice.
+        """Return the norm that scales each row: the row's own norm or, with "rda-per-tensor", the norm of its slice.
 
         The paper averages embeddings, which equals RDA if all updates count as parallel unit vectors.
         """
@@ -185,11 +181,7 @@ class MergeAccumulator:
 
 
 def row_norms(fragment: Fragment, flat: Slabs) -> Tensor:
-    """Return the Euclidean norm of each row in fp64. NaN and infinity propagate.
-
-    Raises:
-        ValueError: The vector's length differs from the fragment's.
-    """
+    """Return each row's Euclidean norm in fp64. NaN and infinity propagate. A wrong length raises ``ValueError``."""
     num_rows = sum(count_rows(piece.shape) for piece in fragment.slices)
     num_values = 0
     squares = np.zeros(num_rows)
@@ -214,7 +206,7 @@ def _squares(values: Tensor) -> PerRow:
     if width <= _CHUNK or width % _CHUNK == 0:
         norms = torch.linalg.vector_norm(values.view(-1, min(width, _CHUNK)), dim=1)
         squares: PerRow = np.square(norms.numpy(force=True), dtype=np.float64)
-        if width > _CHUNK:  # summed by torch, whose order of addition stored runs replay with
+        if width > _CHUNK:  # sum in torch, because replaying stored runs depends on its order of addition
             squares = torch.from_numpy(squares.reshape(num_rows, -1)).sum(1).numpy()
         if squares.min() > 1e-25 and squares.max() < 1e35:  # otherwise squares may leave the range of fp32
             return squares
@@ -231,7 +223,7 @@ def count_rows(shape: Sequence[int]) -> int:
 
 
 def _parts(fragment: Fragment, flat: Iterable[Tensor]) -> Iterator[tuple[slice, int, Tensor]]:
-    """Split slabs into matrices, and yield each one's row range, its offset in the fragment and its values.
+    """Split slabs into matrices, and yield the row range, fragment offset and values of each matrix.
 
     A row that crosses a slab boundary is yielded in two parts.
     """
@@ -294,7 +286,7 @@ class _Mean:
 
     @np.errstate(all="ignore")
     def factors(self, lengths: PerRow, total_weight: float) -> PerRow:
-        """Return the final factors for rows of the sum with these lengths."""
+        """Return the final scale factor for each row of the sum, given the row norms ``lengths``."""
         has_cancelled = lengths * self._units <= _CANCELLED * total_weight
         return np.where(has_cancelled, 0.0, self._norms / lengths)
 
@@ -331,7 +323,7 @@ def fits_fp32(factors: PerRow) -> NDArray[np.bool_]:
 
 
 def _as_column(factors: PerRow, dtype: torch.dtype) -> Callable[[slice], Tensor]:
-    """Return a lookup of rows' factors in ``dtype``, or in fp64 where fp32 may not hold them (extreme norms)."""
+    """Return a function that gives the factors of a row range in ``dtype``, or in fp64 if they exceed fp32's range."""
     exact = torch.from_numpy(factors[:, None])
     rounded = exact.to(dtype)
     fits = fits_fp32(factors)

@@ -31,15 +31,15 @@ from hf_diloco.kernels.compiler import Kernel
 from hf_diloco.kernels.formats import torch_sum_width
 from hf_diloco.kernels.pool import Pool
 
-# These sizes determine the order of sums. Like any change to a kernel's rounding, a new one needs a new name below.
+# These sizes determine the summation order. Any change to a kernel's rounding needs a new `FusedArithmetic.name`.
 _TASK_VALUES = 1 << 20
 _ROW_TASK_BLOCKS = 1024
-_MIN_TASK_BLOCKS = 8  # of a matrix; a tall one is then read in runs of 1 KB
+_MIN_TASK_BLOCKS = 8  # blocks of a matrix per task; a tall matrix is then read in runs of 1 KB
 _Result = TypeVar("_Result")
 
 
 class _Span(NamedTuple):
-    """A range of a vector that starts at a block."""
+    """A range of a vector that starts at a block boundary."""
 
     start: int
     stop: int
@@ -68,7 +68,7 @@ class _Operand:
 
 
 class _Rows(NamedTuple):
-    """The rows of a fragment that a kernel visits for a span, including the one after its last block."""
+    """The rows of a fragment that a kernel visits for a span, including the row after the span's last block."""
 
     visited: slice
     num_blocks: int
@@ -84,7 +84,7 @@ class _Rows(NamedTuple):
         return cls(visited, span.num_blocks, ends[visited] - span.start, rows - rows[0])
 
     def run(self, pool: Pool, kernel: Kernel, *arguments: Any) -> None:
-        """Call a kernel on each thread, with ``arguments`` and then those of ``blockwise.RowTasks``."""
+        """Call a kernel on each thread with ``arguments``, followed by the fields of ``blockwise.RowTasks``."""
         arguments += (self.num_blocks, np.zeros(1, np.int64), _ROW_TASK_BLOCKS, self.task_rows, self.ends)
         for is_valid in pool.map(lambda _: kernel(*arguments), range(min(pool.num_threads, len(self.task_rows) - 1))):
             _check(is_valid)
@@ -92,7 +92,7 @@ class _Rows(NamedTuple):
 
 @functools.lru_cache(maxsize=16)
 def _row_ends(fragment: Fragment) -> NDArray[np.int64]:
-    """Return where each row ends, with one more row that takes the padding of the last block."""
+    """Return the end offset of each row, plus an extra row that covers the padding of the last block."""
     counts = [count_rows(piece.shape) for piece in fragment.slices]
     widths = [piece.num_parameters // count for piece, count in zip(fragment.slices, counts, strict=True)]
     return np.cumsum(np.repeat([*widths, 2 * BLOCK_VALUES], [*counts, 1]), dtype=np.int64)
@@ -101,7 +101,7 @@ def _row_ends(fragment: Fragment) -> NDArray[np.int64]:
 class FusedArithmetic(Arithmetic):
     """Compiled, parallel passes over CPU tensors.
 
-    A learner's methods give results identical to the reference. The syncer's differ from it by rounding.
+    Learner-side methods match the reference exactly. Syncer-side methods differ from it by rounding.
     """
 
     name = "fused-1"
@@ -273,7 +273,7 @@ class _FusedAccumulator(MergeAccumulator):
 
 
 def _equalize_(blocks: Tensor, wire_format: str) -> None:
-    """Orthogonalize a view of shape (blocks, rows, columns). PyTorch takes the parts that do not fill a tile."""
+    """Orthogonalize a view of shape (blocks, rows, columns). Incomplete tiles fall back to PyTorch."""
     num_blocks, height, length = blocks.shape
     if height != BLOCK_ROWS:
         orthogonalize.equalize_(blocks, wire_format)
@@ -309,7 +309,7 @@ def _padded(array: NDArray[Any], size: int) -> NDArray[Any]:
 
 
 def _digest(vector: Tensor, finished: Iterator[_Span]) -> str:
-    """Hash each span as soon as it is finished, while it is in cache and other threads work on the next ones."""
+    """Hash each span as soon as it is finished, while it is in cache and other threads process later spans."""
     hashed = xxhash.xxh3_128()
     values = vector.numpy()
     for span in finished:

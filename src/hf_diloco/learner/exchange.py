@@ -1,7 +1,7 @@
 """Drives :class:`~hf_diloco.core.progress.Progress` from the training thread and two daemon threads.
 
-One thread queues link events. The other handles them in order, together with the encoding and hashing that step
-boundaries leave behind. ``progress`` changes only under one lock, which is never held while decoding or encoding.
+One thread queues link events. The other handles them in order, together with the encoding and hashing deferred by
+step boundaries. ``progress`` changes only under one lock, which is never held while decoding or encoding.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ def decoded(
     """Decode a global update.
 
     Returns:
-        The next anchor, or None if its digest is wrong. Also the tensor to apply, unless it is the anchor itself: the
-        correction if the run ``carries``, or else a pinned copy with ``pins``.
+        The next anchor, or None if its digest is wrong, and the tensor to apply to the model: the correction with
+        ``carries``, otherwise a pinned copy of the anchor with ``pins``, or None to apply the anchor itself.
     """
     message = arrival.publication
     anchor = arrival.anchor
@@ -115,7 +115,7 @@ class Exchange:
             thread.start()
 
     def close(self, *, drain_seconds: float = 0.0) -> None:
-        """End the threads and the link. Idempotent."""
+        """Stop the threads and close the link. Idempotent."""
         if self._closing.is_set():
             return
         self._closing.set()
@@ -160,7 +160,7 @@ class Exchange:
             return self.progress.plan(room, time.monotonic(), self._max_cuts(has_lag))
 
     def _max_cuts(self, has_lag: bool) -> int | None:
-        """Spread a burst of large reads over several boundaries, because PyTorch keeps pinned memory at its peak."""
+        """Return the limit on fragment reads at this step boundary, because PyTorch never releases pinned memory."""
         welcome = self.progress.welcome
         if not self._pins or welcome is None:
             return None
@@ -172,7 +172,7 @@ class Exchange:
         """Record a boundary: the newly counted steps and tokens, and the executed operations with their reads."""
         for _, live in done:
             if live is not None:
-                self._work.put(live.result)  # even if unused: other ranks may be sending it
+                self._work.put(live.result)  # resolve even an unused snapshot: other ranks may be sending it
         with self._changed:
             actions = self.progress.settle(steps, tokens, done)
         settled = [action for action in actions if isinstance(action, AppliedVersion)]
@@ -228,7 +228,7 @@ class Exchange:
         self._work.put(work)
 
     def send_last(self, message: ms.Message) -> None:
-        """Queue a message behind all background work and its payloads."""
+        """Send a message after all pending background work and its payloads."""
         self._work.put(partial(self.send, message, _EMPTY))
 
     # ------------------------------------------------------------------------------------------- background threads
