@@ -13,11 +13,7 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 @dataclass(frozen=True, kw_only=True)
 class LaunchPlan:
-    """The arguments of a `Run` that concern its processes. None selects the backend's default.
-
-    Raises:
-        ConfigError: A value is out of range or contradicts another.
-    """
+    """The process-related arguments of a `Run`. None selects the default, and invalid values raise `ConfigError`."""
 
     script: list[str]
     num_learners: int
@@ -47,7 +43,7 @@ class LaunchPlan:
 
 
 class Backend(Protocol):
-    """Places the learners of a run."""
+    """Decides where the learners of a run are started."""
 
     def supervisor(self, directory: RunDirectory, plan: LaunchPlan) -> Supervisor:
         """Check that the resources exist, and return a supervisor that has not started anything yet."""

@@ -165,11 +165,7 @@ def config_file_of_each(num_learners: int, config_files: Sequence[Path]) -> list
 
 
 def read_accelerate_config(config_file: Path | None) -> AccelerateConfig:
-    """Read an Accelerate config file in YAML or JSON. None gives the configuration of a single process.
-
-    Raises:
-        ConfigError: The file is unreadable or invalid.
-    """
+    """Read an Accelerate config file, or raise `ConfigError`. None gives the configuration of a single process."""
     if config_file is None:
         return AccelerateConfig("NO")
     try:
@@ -213,7 +209,7 @@ def clean_environment() -> dict[str, str]:
 
 
 def shared_environment(launchers: Sequence[Launcher]) -> dict[str, str]:
-    """Return the environment of all learners on this machine, which divides the cores among their processes."""
+    """Return the environment shared by this machine's learners. It divides the cores among their processes."""
     num_processes = sum(launcher.num_processes for launcher in launchers)
     shared = {**clean_environment(), "PYTHONUNBUFFERED": "1"}
     shared.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // num_processes)))

@@ -96,11 +96,7 @@ def read_config_file(path: Path) -> ConfigFile:
 
 
 def job_defaults(paths: Sequence[Path]) -> dict[str, Any]:
-    """Return the run settings and command options in the files of a run's learners.
-
-    Raises:
-        ConfigError: A file is invalid, or two files disagree.
-    """
+    """Return the run settings and command options from all files. Raise `ConfigError` if they are invalid or differ."""
     found: dict[str, Any] = {}
     for path in paths:
         for name, value in read_config_file(path).section.items():
@@ -113,7 +109,7 @@ def job_defaults(paths: Sequence[Path]) -> dict[str, Any]:
 
 
 def run_settings(defaults: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of `SyncerConfig` among the result of `job_defaults`."""
+    """Select the `SyncerConfig` fields from the result of `job_defaults`."""
     return {name: value for name, value in defaults.items() if name in _RUN_SETTINGS}
 
 
@@ -124,13 +120,13 @@ def learner_settings(path: Path | None) -> dict[str, str]:
 
 
 def file_for_accelerate(path: Path) -> Path:
-    """Return a file with only Accelerate's keys. A temporary copy lasts as long as this process."""
+    """Return a file with only Accelerate's keys. If that is a temporary copy, it is deleted when this process exits."""
     config = read_config_file(path)
     if config.is_plain:
         return path
     text = yaml.safe_dump(config.accelerate)
     copy = _temporary_file(text)
-    if not copy.exists():  # cleaned up during a long run
+    if not copy.exists():  # deleted by a /tmp cleaner during a long run
         _temporary_file.cache_clear()
     return _temporary_file(text)
 

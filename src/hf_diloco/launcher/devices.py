@@ -66,6 +66,6 @@ def _detect() -> tuple[str, int]:
 
 
 def _is_cpu_build() -> bool:
-    """Check cheaply for devices. Gaudi and Ascend extend a CPU build of torch through an entry point."""
+    """Return whether torch is CPU-only. Gaudi and Ascend extend a CPU build through an entry point."""
     has_plugins = bool(importlib.metadata.entry_points(group="torch.backends"))
     return not has_plugins and importlib.metadata.version("torch").endswith("+cpu")

@@ -25,7 +25,7 @@ def join_command(address: str, token_file: str, arguments: Sequence[str] = ("tra
 
 
 def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: int = 1) -> str:
-    """Return the steps that add learners, and any further shards, to the syncer listening on `address`."""
+    """Return instructions for connecting learners and further shards to the syncer that listens on `address`."""
     host, port = split_address(address)
     arguments = [*epochs_option(directory), "train.py"]
     if is_loopback(host) and not directory.advertised.exists():
@@ -59,11 +59,7 @@ def _shard_instructions(address: str, directory: RunDirectory, num_shards: int, 
 
 
 def advertised_address(advertise: str, port: int) -> str:
-    """Return the value of `--advertise` as `host:port`, using `port` if it has none.
-
-    Raises:
-        ConfigError: The value is not a host or an address.
-    """
+    """Return `--advertise` as `host:port`, with `port` as the default port. Raise `ConfigError` if it is invalid."""
     has_port = "]:" in advertise or advertise.count(":") == 1
     address = advertise if has_port else join_address(advertise.strip("[]"), port)
     split_address(address, name="--advertise", any_port=not has_port)
@@ -83,7 +79,7 @@ def is_loopback(host: str) -> bool:
 
 
 def _own_addresses() -> list[str]:
-    """Return this machine's external IPv4 addresses, starting with that of the default route."""
+    """Return this machine's external IPv4 addresses, with the default route's interface first."""
     default: set[str] = set()
     with contextlib.suppress(OSError):
         routes = map(str.split, Path("/proc/net/route").read_text(encoding="utf-8").splitlines())

@@ -217,8 +217,7 @@ class JoinedLearner:
 def hold_identity(state_dir: Path) -> Iterator[str]:
     """Lock this host's first free identity file and yield the random name in it.
 
-    Concurrent learners get different names. A learner that is started after another has exited gets its name, and so
-    its learner id and checkpoints.
+    Concurrent learners get different names. A new learner inherits an exited one's name, learner id and checkpoints.
     """
     host = socket.gethostname()  # on a shared file system, locks may be local to each host
     for slot in itertools.count():

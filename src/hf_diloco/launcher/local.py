@@ -36,7 +36,7 @@ class LocalBackend:
     """Starts learners as child processes."""
 
     def supervisor(self, directory: RunDirectory, plan: LaunchPlan) -> LocalRun:
-        """Assign this machine's devices to the learners."""
+        """Assign this machine's devices to the learners, and return their supervisor."""
         gpus = [] if plan.gpus_per_learner == 0 else names_of_gpus()
         return LocalRun(
             directory,
@@ -118,7 +118,7 @@ class LocalRun(Supervisor):
         )
 
     def describe_learners(self) -> str:
-        """Return a message on the learners' processes and devices."""
+        """Describe the learners' processes and devices."""
         learners = f"{len(self._launchers)} learners" if len(self._launchers) > 1 else "1 learner"
         return f"Starting {learners}: {describe_devices(self._launchers)}."
 
@@ -135,7 +135,7 @@ class LocalRun(Supervisor):
         return f"{devices} {join_command(self._address, str(self.directory.token), [*options, *self._script])}"
 
     def processes(self) -> dict[int | None, list[psutil.Process]]:
-        """Return the running processes by learner id, oldest first. None has the syncer's, and then its shards'."""
+        """Return the running processes by learner id, oldest first. The key None holds the syncer and its shards."""
         found: dict[int | None, list[psutil.Process]] = {}
         for key, worker in [*((None, one) for one in (self.syncer, *self.shards)), *enumerate(self.learners)]:
             if worker and isinstance(worker.process, Child):

@@ -106,7 +106,8 @@ class Run:
         config_files = [Path(path) for path in _as_list(accelerate_config)]
         defaults = job_defaults(config_files)
         settings = _explicit_settings(config)
-        if epochs is not None or "total_steps" in settings:  # either replaces the file's length
+        # either argument overrides the run length in the config file
+        if epochs is not None or "total_steps" in settings:
             defaults = {name: value for name, value in defaults.items() if name not in ("epochs", "total_steps")}
 
         def option(name: str, value: Any) -> Any:
@@ -257,7 +258,7 @@ class Run:
         return self.wait()
 
     def request_stop(self) -> None:
-        """Begin to stop without waiting, like Ctrl-C. A further call kills the processes that are shutting down."""
+        """Request a stop without waiting, like Ctrl-C. A second call kills the processes that are shutting down."""
         self._stop_requested = True
         if self._supervisor is not None:
             self._supervisor.request_stop()

@@ -35,7 +35,7 @@ SYNCER_GRACE_SECONDS = 300.0  # to write a checkpoint and the model
 _SYNCER_START_SECONDS = 180.0  # importing torch from a cold disk is slow
 _DISCONNECT_SECONDS = 3.0  # until the syncer's status shows that the last learner is gone
 _SHARD_EXIT_SECONDS = 30.0
-_named_run_dirs: set[Path] = set()  # runs that are created together get their names before their directories
+_named_run_dirs: set[Path] = set()  # names already handed out, whose directories may not exist yet
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,7 +86,7 @@ class Supervisor(abc.ABC):
         self.shards: list[Worker] = []  # from shard 1; the syncer itself is shard 0
         self._leashes: list[Leash] = []  # by shard index
         self.learners: list[Worker] = []
-        self.num_startable_learners = num_learners  # those that need not wait for resources
+        self.num_startable_learners = num_learners  # learners that need not wait for resources
         self._num_learners = num_learners
         self._grace_seconds = grace_seconds
         self._max_restarts = max_restarts
@@ -94,7 +94,7 @@ class Supervisor(abc.ABC):
         self._num_stop_requests = 0
         self._startup_logs: list[LogFollower] = []
         self._runner_messages: set[str] = set()
-        self._earlier_tape_bytes = 0  # before the learners were started
+        self._earlier_tape_bytes = 0  # size of the event tape before the learners were started
         self._earlier_model = self._model_files()
 
     @abc.abstractmethod
@@ -107,7 +107,7 @@ class Supervisor(abc.ABC):
 
     @abc.abstractmethod
     def describe_learners(self) -> str:
-        """Return a message on where the learners run."""
+        """Describe where the learners run."""
 
     def restart_command(self, learner_id: int) -> str | None:
         """Return a shell command that restarts a learner manually, if there is one."""
@@ -149,7 +149,7 @@ class Supervisor(abc.ABC):
         return result
 
     def _start_syncer(self, options: Mapping[str, Any]) -> str | None:
-        """Return the syncer's address, or None if the run had already finished or a stop was requested."""
+        """Start the syncer and return its address, or None if the run had already finished or a stop was requested."""
         last_written = self.directory.load_status().time  # by the syncer of an earlier launch
         settings = dict(options)
         rollback_to = settings.pop("rollback_to", None)
@@ -185,14 +185,14 @@ class Supervisor(abc.ABC):
         return None
 
     def _syncer_has_stopped(self) -> bool:
-        """The syncer exits with code 1 after an error and after a stop. Tell them apart."""
+        """Return whether the syncer stopped gracefully. Its exit code is 1 after both a stop and an error."""
         self._report_notices()
         return self.notices.has_stopped
 
     def _syncer_worker(
         self, process: Process, last_merged: Callable[[], object], confirms_stop: Callable[[], bool] = lambda: False
     ) -> Worker:
-        """Restart syncer processes even if learners are not restarted, because the run depends on them."""
+        """Wrap a syncer process. It is restarted even if learners are not, because the run depends on it."""
         return Worker(
             process,
             max_restarts=max(self._max_restarts, DEFAULT_MAX_RESTARTS),
@@ -224,7 +224,7 @@ class Supervisor(abc.ABC):
             self.learners.append(worker)
 
     def _watch(self) -> None:
-        """Return when the run has finished, cannot continue, or is asked to stop."""
+        """Monitor the processes until the run has finished, cannot continue, or is asked to stop."""
         syncer = self.syncer
         assert syncer is not None
         self._check_while(lambda: syncer.exit_code is None and self._has_learners() and self._has_all_shards())
@@ -259,7 +259,7 @@ class Supervisor(abc.ABC):
         for worker in self._syncers():
             if (text := worker.check()) and not worker.cancelled:
                 self.reporter.message(text, worker.style)
-        texts = [learner.check() for learner in self.learners]  # all first, to know whether any is left
+        texts = [learner.check() for learner in self.learners]  # check all before reporting, to know if any is left
         for learner_id, (learner, text) in enumerate(zip(self.learners, texts, strict=True)):
             if text is None or learner.cancelled:
                 continue
@@ -268,7 +268,7 @@ class Supervisor(abc.ABC):
             self.reporter.message(text, learner.style)
 
     def _report_attachment(self) -> None:
-        """Show once what the learners' runners log before the first merge."""
+        """Show each distinct `hf-diloco:` line that the learners log before the first merge."""
         output = b"\n".join(log.read() for log in self._startup_logs).decode(errors="replace")
         for line in re.findall(r"hf-diloco: [^\r\n]*", output):
             if line not in self._runner_messages:
@@ -303,7 +303,7 @@ class Supervisor(abc.ABC):
         return not self._all_learners_exited() or any(row.is_connected for row in self.directory.load_status().learners)
 
     def _cancel_late_learners(self) -> None:
-        """Cancel the learners that are still starting, which would wait for a syncer that is gone."""
+        """Cancel learners that are still starting, because they would wait for a syncer that has exited."""
         status = self.directory.load_status()
         states = {row.learner_id: row.state for row in status.learners}
         recorded = read_events(self.directory.tape, self._earlier_tape_bytes) if self.directory.has_tape else ()
@@ -360,7 +360,7 @@ class Supervisor(abc.ABC):
             has_left = worker.exit_code == 0 and not worker.was_stopped and not self._num_stop_requests
             if has_left or self._has_failed(worker):
                 failed_syncers[index] = worker.exit_code or 0
-        # Without the whole syncer, a learner that is asked to stop may be unable to do so cleanly.
+        # If a syncer process has already exited, a learner may be unable to stop cleanly.
         lost_syncer = not finished and not all(worker.was_stopped for worker in self._syncers())
         return RunResult(
             finished=finished,

@@ -36,10 +36,10 @@ class Process(Protocol):
         """Return the end of the output since the last start."""
 
     def failed_externally(self) -> bool:
-        """Return whether the last failure came from the network or a killed rank, and not from the program."""
+        """Return whether the last failure was caused by the network or a killed rank instead of the program."""
 
     def prepare_restart(self) -> None:
-        """Do in advance whatever makes `restart` faster."""
+        """Prepare in advance for a faster `restart`."""
 
     def restart(self) -> None:
         """Start the command again."""
@@ -54,7 +54,7 @@ class Process(Protocol):
         """Wait for the exit. Return False on timeout."""
 
     def kill(self) -> None:
-        """Remove what is left of an unresponsive command."""
+        """Kill the remaining processes of an unresponsive command."""
 
 
 class RestartPolicy:
@@ -147,15 +147,15 @@ class Worker:
 
     @property
     def has_failed(self) -> bool:
-        """Whether the worker has exited permanently, and not because it finished or obeyed a stop."""
+        """Whether the worker has exited permanently with an error. Requested stops do not count."""
         return bool(self.exit_code) and not self.cancelled and not self._is_clean_stop(self.exit_code)
 
     def _is_clean_stop(self, code: int | None) -> bool:
-        # A process that is still loading has no signal handler yet, and dies of the stop signal.
+        # A process that is still loading has no signal handler yet, so SIGTERM kills it.
         return (self.was_stopped and code == 128 + signal.SIGTERM) or (code == 1 and self._confirms_stop())
 
     def describe_exit(self) -> str:
-        """Return a message on the final exit."""
+        """Describe the worker's final exit."""
         if self._is_clean_stop(self.exit_code):
             return f"{self.name} has stopped."
         return f"{self.name} exited ({meaning(self.exit_code or 0)})."
@@ -201,7 +201,7 @@ class Worker:
         return f"{failed} {details}"
 
     def _describe(self, tail: LogTail, *, is_final: bool) -> str:
-        """Show a traceback when it first occurs and when it first ends a worker, and otherwise only its error."""
+        """Format the log tail. A traceback is shown in full only on its first occurrence and its first final exit."""
         key = f"{is_final} {tail.error}"
         if tail.error is not None and key in self._shown_errors:
             tail = dataclasses.replace(tail, lines=[tail.error])
@@ -223,7 +223,7 @@ class Worker:
         self.process.stop()
 
     def disable_restarts(self) -> None:
-        """Make the current or next exit final."""
+        """Disable restarts, and cancel a scheduled restart."""
         self._policy.max_restarts = 0
         if self.awaits_restart:
             self._restart_at = None
@@ -239,7 +239,7 @@ class Worker:
 def stop_workers(
     workers: Sequence[Worker], num_requests: Callable[[], int], on_wait: Callable[[], object]
 ) -> list[str]:
-    """Stop workers gracefully and wait for them. Return messages on how they exited.
+    """Stop workers gracefully, wait for them, and return a message for each exit.
 
     Args:
         workers: The workers to stop.
