@@ -23,13 +23,13 @@ NODE_LOST = -1  # replaces the exit code of a remote process that can no longer 
 
 
 class Leash:
-    """The write end of a guard's standard input. The guard stops its command when the pipe is closed."""
+    """A socket pair that serves as a guard's standard input. The guard stops its command when the input ends."""
 
     def __init__(self) -> None:
         self.holder_end, self.guard_end = socket.socketpair()
 
     def cut(self) -> None:
-        """End the guard's input. May be called repeatedly."""
+        """Close the guard's input. May be called repeatedly."""
         if self.holder_end.fileno() >= 0:
             self.holder_end.shutdown(socket.SHUT_WR)  # unlike close, this also works while a fork holds a copy
             self.holder_end.close()
@@ -127,7 +127,7 @@ class Child:
         return LogTail.read(self.log, self._log_offset)
 
     def failed_externally(self) -> bool:
-        """Return whether the last failure came from the network or a killed rank, and not from the program."""
+        """Return whether the last failure was caused by the network or a killed rank instead of the program."""
         return lifecycle.has_external_cause(lifecycle.read(self._events))
 
     def prepare_restart(self) -> None:
@@ -157,7 +157,7 @@ class Child:
         self._leash.cut()
 
     def stop_immediately(self) -> None:
-        """End the grace period that `stop` began."""
+        """End the grace period started by `stop`."""
         for guard in self._guards:
             if guard.poll() is None:
                 guard.terminate()  # a guard that is already stopping responds with SIGKILL

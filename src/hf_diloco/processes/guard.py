@@ -58,7 +58,7 @@ class Guard:
     ) -> None:
         self._command = command
         self._grace_seconds = grace_seconds
-        self._is_managed = self._on_leash = on_leash  # _on_leash is cleared when the leash is cut
+        self._is_managed = self._on_leash = on_leash  # _on_leash is cleared when standard input closes
         self._stopped_exit_code = stopped_exit_code
         self._stop_requested_at: float | None = None
         self._kill_now = False
@@ -68,7 +68,7 @@ class Guard:
         self._orphans: dict[int, int | None] = {}  # exit codes of the children that outlived the command
         self._events = ""  # path of the lifecycle file
         self._signalled: set[int] = set()
-        self._nested: set[int] = set()  # trainers that were stopped before the processes above them
+        self._nested: set[int] = set()  # trainers that were signalled before their ancestors
 
     def run(self) -> int:
         """Run the command until all its processes have exited. Return its exit code, or 128 + n after signal n."""
@@ -136,11 +136,11 @@ class Guard:
     def _terminate(self, main: int) -> None:
         """Send SIGTERM to the ranks of a launcher, or to a learner that runs without one.
 
-        A launcher exits with its ranks' code; on SIGTERM it would die or signal them a second time. Ranks stop their
-        own children. If no rank is alive, those are killed immediately, because a restart waits for them.
+        The launcher is skipped: it exits with its ranks' code, and SIGTERM would kill it or reach the ranks twice.
+        Ranks stop their own children. If no rank is alive, the children are killed immediately to speed up a restart.
 
-        If a rank trains in a descendant, as `swift sft` does, only that trainer is signalled, because the processes
-        above it would die without forwarding the signal or close its pipes.
+        If a rank trains in a subprocess, as `swift sft` does, only that trainer is signalled, because its ancestors
+        would close its pipes or die without forwarding the signal.
         """
         parents = _parents()
         targets = set()
@@ -156,7 +156,7 @@ class Guard:
         self._signal_once(targets or _descendants())
 
     def _terminate_rest(self) -> None:
-        """Stop trainers that started late, and after the last trainer the processes above and beside it."""
+        """Stop trainers that started late. After the last trainer exits, stop all remaining processes."""
         if trainers := self._trainers():
             self._signal_once(trainers)
         elif self._nested or self._exit_code is not None:
@@ -188,9 +188,9 @@ class Guard:
                 self._orphans[pid] = code
 
     def _result(self) -> int:
-        """Return the command's exit code, or that of the ranks if a process above them died of SIGTERM."""
+        """Return the command's exit code, or the ranks' exit code if one of their ancestors was killed by SIGTERM."""
         code = self._exit_code or 0
-        if self._nested:  # the processes above the trainers were terminated, so their codes say nothing
+        if self._nested:  # the trainers' ancestors were terminated, so their exit codes are meaningless
             last = {event.pid: event.kind for event in lifecycle.read(self._events)}
             if all(last.get(pid) is lifecycle.Kind.EXITED for pid in self._nested):
                 code = 0
@@ -208,7 +208,7 @@ class Guard:
 
 
 def _open_lifecycle_file() -> str:
-    """Return a path to the launcher's lifecycle file, or to a new one, that is valid even if the launcher dies."""
+    """Open the launcher's lifecycle file, or create one. Return a path that stays valid if the launcher dies."""
     try:
         descriptor = os.open(os.environ.get(lifecycle.VARIABLE, ""), os.O_RDWR)
     except OSError:
@@ -217,7 +217,7 @@ def _open_lifecycle_file() -> str:
 
 
 def _copy(read_end: int) -> None:
-    """Copy a pipe to standard output, dropping what does not fit on the disk."""
+    """Copy a pipe to standard output, dropping output while the disk is full."""
     num_lost = 0
     while chunk := os.read(read_end, _CHUNK_BYTES):
         try:

@@ -1,7 +1,7 @@
 """Events that a learner's Python processes report to their guard and launcher.
 
-A training program may start its trainer below shells and launchers, where exit codes and signals do not reach. Each
-process therefore appends JSON lines to a file that the environment names. Without that file, nothing is reported.
+A trainer may run under shells and launchers that do not forward signals or exit codes. Each process therefore appends
+JSON lines to the file named by ``HF_DILOCO_LIFECYCLE_FILE``. If the variable is unset, nothing is reported.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ _NETWORK_ERRNOS = (errno.EADDRINUSE, errno.EAGAIN, errno.EHOSTUNREACH, errno.ENE
 
 
 class Kind(enum.IntEnum):
-    """What happened to a process."""
+    """The type of a lifecycle event."""
 
     STARTED = 0  # as a rank of the learner
     TRAINING = 1  # it now stops gracefully on SIGTERM
     EXITED = 2
-    FAILED = 3  # of its own exception
-    DISRUPTED = 4  # of a network error, or after another rank was killed
+    FAILED = 3  # with its own exception
+    DISRUPTED = 4  # failed with a network error, or after another rank was killed
 
 
 class Event(NamedTuple):
@@ -47,7 +47,7 @@ class Event(NamedTuple):
 
 
 def report(kind: Kind) -> None:
-    """Report an event of this process, and later its exit."""
+    """Report an event for this process, and arrange for its exit to be reported too."""
     if path := os.environ.get(VARIABLE):
         watch_exit()
         with contextlib.suppress(OSError), open(path, "ab", buffering=0) as file:  # /proc may hide the guard
@@ -56,7 +56,7 @@ def report(kind: Kind) -> None:
 
 @functools.cache
 def watch_exit() -> None:
-    """Report how this process exits. Idempotent."""
+    """Register a handler that reports how this process exits. Idempotent."""
     atexit.register(_report_exit, os.getpid())
 
 

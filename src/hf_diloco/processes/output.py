@@ -100,6 +100,6 @@ def _exception(traceback: list[str]) -> str:
 
 
 def _root_cause(tracebacks: list[list[str]], *, has_ranks: bool) -> list[str]:
-    """Return the last traceback, skipping those of ranks that only lost their connection to the failed one."""
+    """Return the last traceback, skipping ranks that only lost their connection to the failed rank."""
     own = [lines for lines in tracebacks if not _LOST_PEER.search(_exception(lines))]
     return own[-1] if own and has_ranks else tracebacks[-1]

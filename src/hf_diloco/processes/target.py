@@ -74,7 +74,7 @@ class Target:
         raise ConfigError(f"The script or command {name!r} does not exist. {_EXPECTED}")
 
     def set_import_path(self) -> None:
-        """Replace the first entry of ``sys.path`` with the one that Python gives this program."""
+        """Set ``sys.path[0]`` as Python would when running this program directly."""
         if getattr(sys.flags, "safe_path", False):
             return
         if self.kind == "script":
@@ -103,7 +103,7 @@ class Target:
 
 
 def _check_module(name: str) -> None:
-    """Look up the top-level package only, because finding a submodule imports its parents."""
+    """Check that the module's top-level package exists. Looking up a submodule would import its parents."""
     package = name.partition(".")[0]
     if not package or not (
         importlib.machinery.PathFinder.find_spec(package, [os.getcwd()])
