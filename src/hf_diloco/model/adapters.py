@@ -64,7 +64,7 @@ submodule_adapter_names = adapter_file_names  # the name in earlier releases
 def head_names(model: Any) -> list[str]:
     """Return the frozen parameters of a PEFT model that ``from_pretrained`` may have initialized at random.
 
-    These are the small linear layers outside the repeated blocks, such as poolers and the original of a classifier.
+    These are the small linear layers outside the repeated blocks, such as poolers and a classifier's frozen original.
     The language-modeling head is left out. If it was resized, it is part of the adapter's file.
     """
     blocks = [module for module in model.modules() if isinstance(module, nn.ModuleList)]

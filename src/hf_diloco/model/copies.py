@@ -1,4 +1,4 @@
-"""An optimizer's copies of the weights. The next step would undo a merge that did not update them."""
+"""Keeps an optimizer's copies of the weights up to date. Otherwise, the next step would undo a merge."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _SAMPLE_SIZE = 1024  # values compared to tell whether a tensor is a copy of the
 
 
 class Copies:
-    """Finds the copies in the state of a ``torch.optim.Optimizer``."""
+    """Finds copies of the weights in the state of a ``torch.optim.Optimizer``."""
 
     def __init__(self, optimizer: object) -> None:
         self._optimizer = optimizer if isinstance(optimizer, torch.optim.Optimizer) else None
@@ -52,12 +52,12 @@ class Copies:
         return id(tensor) in self._groups and "train_mode" in self._group(tensor)
 
     def _find_masters(self) -> set[str]:
-        """Return the keys of state that equals the weights up to their precision, as gradients and moments never do."""
+        """Return the state keys whose tensors equal the weights up to rounding. Gradients and moments never do."""
         assert self._optimizer is not None
         found: dict[str, bool] = {}
         for tensor in (tensor for group in self._optimizer.param_groups for tensor in group["params"]):
             for key, value in self._optimizer.state.get(tensor, {}).items():
-                is_alike = torch.is_tensor(value) and value.shape == tensor.shape and value.dim() > 0  # `step` has none
+                is_alike = torch.is_tensor(value) and value.shape == tensor.shape and value.dim() > 0  # skips `step`
                 if is_alike and found.get(key, True):
                     live = _sample(tensor)
                     copy = _sample(value)

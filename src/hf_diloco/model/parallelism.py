@@ -27,7 +27,7 @@ def repeats_batch(model: nn.Module) -> bool:
     for parameter in model.parameters():
         if isinstance(parameter, DTensor) and "tp" in (parameter.device_mesh.mesh_dim_names or ()):
             return parameter.device_mesh.get_local_rank("tp") > 0
-    # Expert meshes have no such dimension. It is the innermost one in both Transformers and Accelerate.
+    # Expert meshes have no "tp" dimension. In Transformers and Accelerate, tensor-parallel ranks are consecutive.
     return dist.is_initialized() and dist.get_rank() % _parallel_size(model, "tp_size") > 0
 
 
@@ -58,7 +58,7 @@ def check_parallelism(model: nn.Module, parameters: Mapping[str, Tensor], group:
             f"The model is tensor-parallel (tp_size={size}), but its shards are not DTensors, so their positions are "
             f"unknown. Upgrade Transformers. {SUPPORTED_LAYOUTS}"
         )
-    # A frozen head under an adapter may be drawn on each rank, and is replaced by the trained copy.
+    # A frozen head under an adapter may be randomly initialized per rank; the trained copy replaces it.
     compares_frozen = not hasattr(model, "peft_config")
     own = {
         name: _sample(tensor, group.size()) if tensor.requires_grad or compares_frozen else None
@@ -92,7 +92,7 @@ def _parallel_size(model: nn.Module, setting: str) -> int:
 
 
 def _sample(tensor: Tensor, num_ranks: int) -> _Sample | None:
-    """Summarize this rank's part of a tensor, unless it is quantized or its layout is declared for all ranks."""
+    """Checksum a sample of this rank's part of a tensor. Return None if it is quantized or its mesh spans all ranks."""
     position: tuple[int, ...] = ()
     values = tensor.detach()
     if isinstance(values, DTensor):

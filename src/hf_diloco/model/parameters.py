@@ -62,7 +62,7 @@ class ModelParameters:
         copies = Copies(optimizer)
         stored = {name: _stored(name, parameter, self._gathering, copies) for name, parameter in parameters.items()}
         check_parallelism(self._model, parameters, group)
-        self.repeats_batch = repeats_batch(self._model)  # so another rank counts its tokens
+        self.repeats_batch = repeats_batch(self._model)  # if so, another rank counts the tokens
         self._trainable = {name: of for name, of in stored.items() if of.tensor.requires_grad}
         self._frozen = {name: of for name, of in stored.items() if not of.tensor.requires_grad}
         self.shapes = {name: of.shape for name, of in self._trainable.items()}
@@ -117,7 +117,7 @@ class ModelParameters:
         return Snapshot(lambda: self._assemble(fragment, snapshot, tag))
 
     def _shipped(self, fragment: Fragment, rank: int) -> list[tuple[FragmentSlice, Rows, Region]]:
-        """Return the runs of rows that ``rank`` contributes to a read, each with its slice and the rank's region."""
+        """Return the row ranges that ``rank`` contributes to a read, each with its slice and the rank's region."""
         regions = [(piece, self._trainable[piece.name].shipped.get(rank)) for piece in fragment.slices]
         return [
             (piece, Rows(*span), region)
@@ -218,7 +218,7 @@ class ModelParameters:
         self._reshard()
         for stored, rows, part in self._held(fragment, flat):
             with stored.changing(rows) as live:
-                yield live, stored.held.select(upload(part, live.device))  # on the host, this would be a copy
+                yield live, stored.held.select(upload(part, live.device))  # selecting on the host would copy
 
     # --------------------------------------------------------------------------------------------------- constants
 
@@ -237,7 +237,7 @@ class ModelParameters:
         return frozenset(name for name, _, is_running in self._saved_constants() if is_running)
 
     def load_buffers(self, content: bytes) -> None:
-        """Overwrite buffers with those in a safetensors file's content, so the model equals the exported one."""
+        """Load buffers from safetensors bytes, so that the model equals the exported model."""
         values = load(content) if content else {}
         for name, buffer in self._model.named_buffers():
             value = values.get(_canonical(name))
@@ -276,12 +276,10 @@ class ModelParameters:
     def constants_digest(self, *, is_legacy: bool = False) -> str:
         """Hash the constants that every learner must load itself, on rank 0. Other ranks return "".
 
-        For those that the run stores, only names and shapes count. Their values are hashed into :meth:`shared_digests`.
+        Constants that the run stores contribute only names and shapes; :meth:`shared_digests` covers their values.
         Floating-point dtypes are ignored, because FSDP2 and DeepSpeed may hold a bf16 checkpoint in fp32. Running
         statistics are skipped, because they differ in a learner that resumes from its own checkpoint.
-
-        Args:
-            is_legacy: Hash all values, with the slow hash of runs that earlier releases started.
+        ``is_legacy`` hashes all values with the slower hash that runs from earlier releases use.
         """
         digest = hashlib.blake2b(digest_size=16)
         shared = {name for name, _, _ in self._saved_constants()}
@@ -316,7 +314,7 @@ class ModelParameters:
                 self._buffers_at_start[name] = shape, hash_tensor(value.to(constants[name].tensor.dtype), shape)
 
     def _to_hash(self, stored: Stored) -> Tensor | None:
-        """Return the whole tensor on rank 0, without a copy if it is an ordinary one."""
+        """Return the whole tensor on rank 0. A plain, unsharded tensor is not copied."""
         if isinstance(stored, WholeTensor) and type(stored.tensor) in (Tensor, nn.Parameter):
             return None if self._gathering.rank else stored.tensor
         return stored.whole()

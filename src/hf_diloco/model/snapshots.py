@@ -1,4 +1,4 @@
-"""Copies of parameters at one moment, taken without waiting for the device."""
+"""Point-in-time copies of parameters, taken without waiting for the device."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ class Snapshots:
     def take(self, values: Tensor, pairs: Iterable[tuple[Tensor, Tensor]]) -> Snapshot:
         """Copy each (target, source) pair. The sources may change as soon as this returns.
 
-        The targets are views of ``values``, which must be pinned if a source is on a device with streams. A clone in
-        the target's dtype occupies the device until it has arrived. If there is no room for it, the download runs on
-        the current stream instead, which delays the next step.
+        The targets are views of ``values``, which must be pinned if a source is on a device with streams. Each source
+        is cloned in the target's dtype, and the clone uses device memory until its download completes. If memory runs
+        out, the source is downloaded on the current stream instead, which delays the next step.
         """
         cloned: dict[torch.device, list[tuple[Tensor, Tensor]]] = {}
         with torch.no_grad():

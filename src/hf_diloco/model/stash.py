@@ -1,4 +1,4 @@
-"""Set tensors aside without keeping a second copy of a large model in memory."""
+"""Store tensors temporarily without keeping a second copy of a large model in memory."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ class ZeroTensor(Stored):
 
     @contextmanager
     def changing(self, rows: Rows) -> Iterator[Tensor]:
-        """Yield rows of a copy of the master weights, then write the copy to the master weights and the weights."""
+        """Yield rows of a copy of the master weights, then write the copy back to both the master and model weights."""
         master = self._master()
         yield rows_of(master, rows)
         if self._is_stage_3:
