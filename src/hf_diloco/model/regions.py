@@ -14,9 +14,9 @@ from hf_diloco.core.spans import SpanQueue, Spans, size_of
 
 
 class Region(NamedTuple):
-    """The indices that a rank holds along each dimension. Its local tensor stores their product in ascending order.
+    """The indices that a rank holds along each dimension. A 0-dim tensor counts as one row.
 
-    A 0-dim tensor counts as one row.
+    The local tensor stores the Cartesian product of these indices in ascending order.
     """
 
     rows: Spans
@@ -59,23 +59,23 @@ class Region(NamedTuple):
         return math.prod(self.shape[1:])
 
     def rows_within(self, first: int, last: int) -> Spans:
-        """Return the runs of held rows from ``first`` to ``last`` (exclusive)."""
+        """Return this region's row ranges between ``first`` and ``last`` (exclusive)."""
         clipped = ((max(start, first), min(stop, last)) for start, stop in self.rows)
         return tuple((start, stop) for start, stop in clipped if start < stop)
 
     def local_row(self, row: int) -> int:
-        """Return the index of a held row in the local tensor."""
+        """Convert a row index of the full tensor to an index into the local tensor."""
         return size_of(self.rows_within(0, row))
 
     def select(self, full_rows: Tensor) -> Tensor:
-        """Return the held columns of full-width rows, as a view if possible."""
+        """Select this region's columns from full-width rows, as a view if possible."""
         for dim, spans in enumerate(self.columns, start=1):
             parts = [full_rows.narrow(dim, start, stop - start) for start, stop in spans or ((0, 0),)]
             full_rows = parts[0] if len(parts) == 1 else torch.cat(parts, dim)
         return full_rows
 
     def place(self, full_rows: Tensor, values: Tensor) -> None:
-        """Write the local values of some rows, flat or shaped, to their columns. The inverse of :meth:`select`."""
+        """Write flat or shaped local values to their columns in full-width rows. The inverse of :meth:`select`."""
         full_rows = full_rows if full_rows.dim() else full_rows.unsqueeze(0)
         values = values.view(len(full_rows), *self.shape[1:])
         for block in itertools.product(*map(_slice_pairs, self.columns)):
@@ -92,7 +92,7 @@ def _chunks(spans: Spans, num_chunks: int) -> list[Spans]:
 
 
 def _slice_pairs(spans: Spans) -> list[tuple[slice, slice]]:
-    """Return each span as a slice of the full dimension and of the local one."""
+    """Return a pair of slices for each span: into the full dimension and into the local dimension."""
     ends = itertools.accumulate(stop - start for start, stop in spans)
     return [
         (slice(start, stop), slice(end - stop + start, end)) for (start, stop), end in zip(spans, ends, strict=True)

@@ -50,7 +50,7 @@ class Stored(ABC):
     tensor: Any  # the model's own object: a Tensor or a subclass
     shape: tuple[int, ...]  # of the whole tensor
     held: Region  # the part that this rank can update
-    shipped: dict[int, Region]  # by rank, the part that it contributes to a read; each value appears once
+    shipped: dict[int, Region]  # the part that each rank contributes to a read; the parts do not overlap
 
     @property
     def keeps_small_updates(self) -> bool:
@@ -64,7 +64,7 @@ class Stored(ABC):
 
     @abstractmethod
     def rows(self, rows: Rows) -> Tensor:
-        """Return this rank's columns of a run of held rows, possibly as a view."""
+        """Return this rank's columns for a range of locally held rows, possibly as a view."""
 
     @contextmanager
     def changing(self, rows: Rows) -> Iterator[Tensor]:
@@ -82,7 +82,7 @@ class Stored(ABC):
             self.rows(rows).copy_(self.held.select(rows_of(whole, rows)))
 
     def held_rows(self, first: int, last: int) -> list[Rows]:
-        """Return the runs of rows from ``first`` to ``last`` in which this rank holds values."""
+        """Return the row ranges between ``first`` and ``last`` in which this rank holds values."""
         return [Rows(*span) for span in self.held.rows_within(first, last)] if self.held.row_size else []
 
     def beside(self, tensor: Tensor) -> Stored:
@@ -136,7 +136,7 @@ class ShardedTensor(Stored):
         placements = tensor.placements
         kinds = [type(placement).__name__ for placement in placements]
         strided = [one.dim % tensor.dim() for one in placements if hasattr(one, "split_factor")]  # type: ignore[attr-defined]
-        # PyTorch itself reorders a dimension that is strided twice, as FSDP2 over packed rows is, when it saves it.
+        # A dimension that is strided twice (FSDP2 over packed rows) is rejected: PyTorch reorders it when saving.
         if not set(kinds) <= _PLACEMENTS or len(set(strided)) < len(strided):
             raise UnsupportedError(f"{name!r} has the unsupported placements {placements}. {SUPPORTED_LAYOUTS}")
         ranks = [gathering.rank_of(rank) for rank in mesh.mesh.reshape(-1).tolist()]
