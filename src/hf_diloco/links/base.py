@@ -65,7 +65,7 @@ class LearnerLink(Protocol):
         """Return the size of the payloads that ``send`` accepted and has not delivered yet."""
 
     def last_error(self) -> str | None:
-        """Return why the last connection attempt failed, or None if none has failed since the link was up."""
+        """Return the error of the last connection attempt, or None if no attempt has failed since the link was up."""
 
     def close(self, *, drain_seconds: float = 0.0) -> None:
         """Send queued messages for at most ``drain_seconds``, then disconnect and free everything. Idempotent."""
@@ -80,7 +80,7 @@ class SyncerLinks(Protocol):
         """Listen, and return when learners can connect."""
 
     def send(self, learner_ids: list[int], message: Message, payload: Tensor | None = None) -> None:
-        """Queue a message for the connected ones of these learners. The payload is copied before this returns."""
+        """Queue a message for each listed learner that is connected. The payload is copied before this returns."""
 
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
         """Return the next event of any link, or None after ``timeout_seconds``."""

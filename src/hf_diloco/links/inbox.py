@@ -1,4 +1,4 @@
-"""The queue of link events that wait for the thread that handles them."""
+"""The queue of link events that have not been handled yet."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Inbox:
         return event
 
     def clear(self) -> None:
-        """Discard all events, and with them their payloads."""
+        """Discard all events and their payloads."""
         while self.get(0.0):
             pass
 

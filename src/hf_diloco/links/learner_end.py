@@ -196,7 +196,7 @@ class NetworkLearnerLink:
             raise AuthenticationError(ending.reason)
         if ending.kind == "refused":
             raise LearnerRefusedError(ending.reason)
-        if ending.kind == "in_use":  # the other holder of the id may be a dying predecessor
+        if ending.kind == "in_use":  # the id may still be held by this learner's exiting predecessor
             self._in_use_since = self._in_use_since or time.monotonic()
             if time.monotonic() - self._in_use_since > self._timeout + _IN_USE_EXTRA_SECONDS:
                 raise LearnerRefusedError(ending.reason)

@@ -1,4 +1,4 @@
-"""Checks that this machine can transfer a payload in the way that a run does."""
+"""Checks that a run's transport can transfer a payload on this machine."""
 
 from __future__ import annotations
 
@@ -37,11 +37,7 @@ def connected_pair(transport: str | None = None) -> Iterator[tuple[NetworkSyncer
 
 
 def wait_for(end: NetworkSyncerLinks | NetworkLearnerLink, kind: type[Event]) -> Event:
-    """Return the next event of this kind.
-
-    Raises:
-        UnsupportedError: The connection was lost, or the event did not arrive in time.
-    """
+    """Return the next event of this kind. Raise `UnsupportedError` on a lost connection or a timeout."""
     deadline = time.monotonic() + _TIMEOUT_SECONDS
     while event := end.receive(max(deadline - time.monotonic(), 0.0)):
         if isinstance(event, kind):

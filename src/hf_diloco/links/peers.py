@@ -25,7 +25,7 @@ _REQUEST_TYPES = {"learner_id": int, "incarnation": str, "host": str}
 
 
 class Peer:
-    """One admitted connection. `stop` tells its transport to end it, with a reason, and must not block."""
+    """An admitted connection. The `stop` callback makes its transport close it, and must not block."""
 
     def __init__(self, number: int, request: dict[str, Any], address: str, stop: Callable[[Peer, str], None]) -> None:
         self.number = number
@@ -40,9 +40,9 @@ class Peer:
 
 
 class Peers:
-    """Admits at most one connection per learner id, and turns what happens on them into link events.
+    """Admits at most one connection per learner id, and reports connection activity as link events.
 
-    The transports guard their own state with `changed` too, which is notified when a connection ends.
+    The `changed` condition is notified when a connection ends. The transports also use it to guard their own state.
     """
 
     def __init__(self) -> None:
@@ -99,7 +99,7 @@ class Peers:
                 self.inbox.put(peer.number, LinkUp(peer.learner_id))
 
     def deliver(self, peer: Peer, arrival: Arrival) -> None:
-        """Queue a message, or end the connection if the message is invalid or one too many."""
+        """Queue a message, or end the connection if the message is invalid or exceeds the queue limit."""
         try:
             received = decode(peer.learner_id, arrival)
         except MessageError as error:
@@ -115,7 +115,7 @@ class Peers:
             return [self._current[learner_id] for learner_id in learner_ids if learner_id in self._current]
 
     def end(self, peer: Peer, reason: str) -> None:
-        """End a connection. Whatever still arrives on it is discarded."""
+        """End a connection. Messages that arrive on it later are discarded."""
         with self.changed:
             if peer.is_over:
                 return

@@ -46,7 +46,7 @@ class _ShardConnection(threading.Thread):
                 self._forward()
             finally:
                 self.link.close()
-            # Only the coordinator can reject a learner. A shard that does so is being replaced.
+            # Only the coordinator's rejection is final. A shard that rejects a learner is being replaced.
             if self.retired.wait(_RETRY_SECONDS):
                 return
             self.link = self._connect(self.endpoint)

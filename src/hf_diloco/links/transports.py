@@ -1,4 +1,4 @@
-"""The names of the transports, and what each implements for `learner_end` and `syncer_end`."""
+"""The interfaces that a transport implements for `learner_end` and `syncer_end`, and the fallback from RPC."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ class Arrival(NamedTuple):
 
 
 class Ending(NamedTuple):
-    """Why a connection, or an attempt to connect, ended.
+    """The reason why a connection or a connection attempt ended.
 
-    The kind decides what the learner does next. After "authentication" and "refused" it gives up, after "in_use" it
-    retries for a while, after "no_rpc" it needs the direct transport, and after any other it retries.
+    `kind` determines the learner's response: it gives up after "authentication" or "refused", retries for a limited
+    time after "in_use", needs the direct transport after "no_rpc", and otherwise keeps retrying.
     """
 
     reason: str
@@ -41,23 +41,23 @@ class Ending(NamedTuple):
 
 
 class Destination(NamedTuple):
-    """Where a learner connects to, and as whom."""
+    """The address that a learner connects to, and the learner's identity."""
 
     host: str
     port: int
     token: Token
     identity: dict[str, Any]  # learner_id, incarnation and host
-    round_trip_seconds: float | None  # replaces the measurement
+    round_trip_seconds: float | None  # overrides the measured round trip
 
 
 class Observer(Protocol):
     """Receives the events of a learner's connection, from any thread."""
 
     def on_timeout(self, seconds: float) -> None:
-        """Take note of the run's heartbeat timeout."""
+        """Record the run's heartbeat timeout."""
 
     def on_up(self, send: Send) -> None:
-        """Take note that the connection is established. Once it has ended, `send` drops its messages."""
+        """Record that the connection is established. After it ends, `send` drops messages."""
 
     def on_message(self, arrival: Arrival) -> None:
         """Queue a message. Raises `MessageError` if the connection must end."""

@@ -57,7 +57,7 @@ _LINGER_SECONDS = 1.0  # for the peer to read why the connection ends
 
 
 class Outgoing(NamedTuple):
-    """An encoded message and a private copy of its payload. Several connections can send the same one."""
+    """An encoded message and a private copy of its payload. It can be shared by several connections."""
 
     text: bytes
     payload: memoryview | None
@@ -115,7 +115,7 @@ class Connection:
         self._num_bytes_received = self._num_bytes_released = 0
 
     def run(self, on_end: Callable[[str], None] = lambda _reason: None) -> str:
-        """Serve the connection until it ends, and return the reason. `on_end` gets it before the cleanup."""
+        """Serve the connection until it ends, and return the reason. `on_end` receives the reason before cleanup."""
         threads = []
         try:
             for work in (self._write_control, self._read_control, self._write_payloads, self._read_payloads):
@@ -162,12 +162,12 @@ class Connection:
                 on_ready()
 
     def queued_bytes(self) -> int:
-        """Return the size of the payloads that the peer has not delivered."""
+        """Return the total size of the payloads that the peer has not acknowledged."""
         with self._lock:
             return sum(self._unacknowledged)
 
     def drain(self, seconds: float) -> None:
-        """Wait at most `seconds` until the peer has delivered everything."""
+        """Wait at most `seconds` for the peer to acknowledge all messages."""
 
         def is_drained() -> bool:
             return not self._unacknowledged and self._num_messages_acknowledged >= self._num_messages_sent

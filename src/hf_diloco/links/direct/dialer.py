@@ -22,7 +22,7 @@ class DirectDialer:
     def __init__(self, destination: Destination) -> None:
         self._destination = destination
         self._lock = threading.Lock()
-        self._connecting: list[socket.socket] = []  # duplicates, through which `close` interrupts a handshake
+        self._connecting: list[socket.socket] = []  # duplicate sockets that let `close` interrupt a handshake
         self._connection: Connection | None = None
         self._is_closed = False
 

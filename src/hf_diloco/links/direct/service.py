@@ -83,7 +83,7 @@ class DirectService:
         self._connections[peer].end(reason)
 
     def send(self, peers: list[Peer], document: Document, payload: Tensor | None) -> None:
-        """Queue a message for those of the peers that use this transport."""
+        """Queue a message for each listed peer that uses this transport."""
         with self._peers.changed:
             connections = [self._connections[peer] for peer in peers if peer in self._connections]
         if connections:
@@ -106,6 +106,6 @@ class DirectService:
             self._peers.changed.wait_for(lambda: not self._connections)
 
     def join(self) -> None:
-        """Wait for the threads of `serve_in_background`, once no further socket can arrive."""
+        """Wait for the threads of `serve_in_background`. Call this after the listener has stopped."""
         for thread in self._threads:
             thread.join()

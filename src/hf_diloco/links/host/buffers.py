@@ -130,7 +130,7 @@ class BufferPool:
         self._closed = False
 
     def take(self, size: int) -> Buffer:
-        """Return the smallest free region that fits, or a new one. It takes memory only as it is reserved."""
+        """Return the smallest free region that fits, or a new one. Pages are allocated only by `Buffer.reserve`."""
         with self._lock:
             fitting = [buffer for buffer in self._free if size <= buffer.size <= 4 * size + (16 << 20)]
             if fitting:
@@ -167,7 +167,7 @@ class BufferPool:
             buffer.holds += 1
 
     def release(self, buffer: Buffer) -> None:
-        """Drop one hold. The last one frees the region for reuse, which may evict the least recently used."""
+        """Drop one hold. After the last, the region can be reused, and the oldest free regions may be evicted."""
         with self._lock:
             buffer.holds -= 1
             if buffer.holds:

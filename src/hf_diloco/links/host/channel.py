@@ -37,7 +37,7 @@ class FrameError(MessageError):
 
 
 class Frame(NamedTuple):
-    """One message."""
+    """A decoded message with its file descriptors and encoded size."""
 
     message: dict[str, Any]
     fds: list[int]

@@ -66,14 +66,14 @@ def set_name(name: str) -> None:
 
 
 def end_with(parent: int) -> None:
-    """Kill this process when the *thread* that forked it ends. A change of user would cancel this."""
+    """Have the kernel kill this process when the *thread* that forked it exits. Changing the user id undoes this."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:
         os._exit(1)
 
 
 def watch_parent(parent: int) -> None:
-    """Exit as soon as the parent has ended. EOF is not a reliable sign, because its forks may hold the socket."""
+    """Exit when the parent exits. EOF is unreliable for this, because the parent's forks may hold the socket."""
 
     def watch() -> None:
         while os.getppid() == parent:
@@ -87,7 +87,7 @@ _END_SECONDS = 3.0
 
 
 def require_linux() -> None:
-    """Raise `UnsupportedError` on other systems than Linux. Links use memfd, SCM_RIGHTS, TCP options and /proc."""
+    """Raise `UnsupportedError` unless this is Linux. Links use memfd, SCM_RIGHTS, TCP options and /proc."""
     if not sys.platform.startswith("linux"):
         raise UnsupportedError(
             f"hf-diloco runs on Linux only; this is {sys.platform}. Run the learners and the syncer on Linux, for "
@@ -172,7 +172,7 @@ def _environment() -> dict[str, str]:
     environment = {name: value for name, value in os.environ.items() if name != "HF_DILOCO_TOKEN"}
     return environment | {
         "PYTHONPATH": os.pathsep.join(path),
-        "PYTHONWARNINGS": "ignore",  # "error" is meant for the user's program
+        "PYTHONWARNINGS": "ignore",  # an inherited "error" setting is meant for the user's program
         "PYTHONSAFEPATH": "1",  # ignore a torch.py or json.py in the working directory
         "OMP_NUM_THREADS": "1",
         "OPENBLAS_NUM_THREADS": "1",  # NumPy would start threads, which makes forking unsafe

@@ -24,7 +24,7 @@ WRITE = selectors.EVENT_WRITE
 
 DEFAULT_TIMEOUT_SECONDS = 10.0  # until the syncer sends the run's link_timeout_seconds
 SHORTEST_LOCAL_TIMEOUT_SECONDS = 2.0  # between the trainer and its RPC client
-LOCAL_TICK_SECONDS = 0.5  # their heartbeat interval
+LOCAL_TICK_SECONDS = 0.5  # heartbeat interval between the trainer and its RPC client
 
 
 def tick_seconds(link_timeout_seconds: float) -> float:

@@ -106,7 +106,7 @@ class Acceptor:
                     self._unauthenticated[thread] = time.monotonic()
 
     def _evict(self) -> None:
-        """End the unauthenticated connections that are too old or too many, oldest first."""
+        """Close unauthenticated connections that have timed out or exceed the limit, oldest first."""
         with self._lock:
             expired = time.monotonic() - _HANDSHAKE_SECONDS
             for thread, arrived in list(self._unauthenticated.items()):
@@ -157,7 +157,7 @@ class Acceptor:
         return secured
 
     def _report_incompatible(self, host: str, error: handshake.IncompatiblePeerError) -> None:
-        """Warn once per host, however often a scheduler restarts the learner."""
+        """Warn about an incompatible version once per host, even if a scheduler keeps restarting the learner."""
         with self._lock:
             if host in self._incompatible_hosts:
                 return

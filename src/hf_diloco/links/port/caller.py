@@ -18,12 +18,12 @@ _MAX_TIMEOUT_SECONDS = 86_400.0
 
 
 class Caller:
-    """The learner's side of the handshakes. Its methods raise what `handshake.connect` raises.
+    """The learner's side of the handshakes. Its methods raise the same exceptions as `handshake.connect`.
 
     Args:
         destination: The syncer and the learner's identity.
         transport: "rpc" or "direct".
-        on_socket: Sees each new socket before it connects.
+        on_socket: Called with each new socket before it connects.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Caller:
         return sock
 
     def open_stream(self, **request: Any) -> socket.socket:
-        """Open a data socket for a stripe. The syncer confirms it, because losing it later fails the stripe."""
+        """Open a data socket for a stripe and wait for confirmation, because a later refusal would fail the stripe."""
         sock = self.open_data(**request)
         try:
             if refusal := handshake.receive_document(sock).get("refused"):

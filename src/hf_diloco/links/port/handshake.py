@@ -53,7 +53,7 @@ class IncompatiblePeerError(MessageError):
 
 
 def host_key() -> str:
-    """Return a key that is equal for processes which share a loopback interface. If unknown, it is random."""
+    """Return a key that is identical for processes on the same loopback interface, or a random key if unknown."""
     try:
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
             return f"{file.read().strip()} {os.readlink('/proc/self/ns/net')}"
@@ -104,9 +104,9 @@ def authenticate(
     timeout: float,
     on_socket: Callable[[socket.socket], None] | None = None,
 ) -> tuple[socket.socket, float]:
-    """Run `connect` up to the request, and return the socket and the round trip in seconds.
+    """Connect and authenticate without sending a request. Return the socket and the round-trip time in seconds.
 
-    ``on_socket`` sees each socket before it connects.
+    ``on_socket`` is called with each socket before it connects.
     """
     where = f"{host}:{port}"
 
@@ -129,7 +129,7 @@ def authenticate(
 
 
 class _TlsRequired(Exception):
-    """The syncer sees a remote client and refuses plain text."""
+    """The syncer treats this client as remote and requires TLS."""
 
 
 def _open_tcp(

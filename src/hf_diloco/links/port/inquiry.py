@@ -30,7 +30,7 @@ class Answer(NamedTuple):
 
 
 def ask(host: str, port: int, token: Token, timeout: float, *, megabytes: int = 0) -> Answer:
-    """Return the run's status, and time an optional transfer each way. Raises what `handshake.connect` raises."""
+    """Return the run's status, and time an optional transfer each way. See `handshake.connect` for exceptions."""
     with connect(host, port, token, INQUIRY, {"megabytes": megabytes}, timeout) as sock:
         began = time.monotonic()
         for _ in range(megabytes):

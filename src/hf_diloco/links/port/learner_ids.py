@@ -17,17 +17,13 @@ _lock = threading.Lock()  # the listener is one process that serves each request
 
 
 class LearnerIds:
-    """The owners of a run's learner ids.
-
-    Args:
-        run_dir: The run directory.
-    """
+    """Records the owner of each learner id in the run directory `run_dir`."""
 
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir / "learner_ids.json"
 
     def reserve(self, learner_ids: Iterable[int]) -> None:
-        """Keep ids for the learners of `hf-diloco launch`. Call this before the syncer starts."""
+        """Reserve ids for the learners of `hf-diloco launch`. Call this before the syncer starts."""
         with _lock:
             joined = {learner_id: owner for learner_id, owner in self._read().items() if owner != _LAUNCH}
             self._write(joined | dict.fromkeys(learner_ids, _LAUNCH))

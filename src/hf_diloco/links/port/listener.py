@@ -40,12 +40,12 @@ _MAX_DATA_SOCKETS = MAX_CONNECTIONS + 2 * MAX_STREAMS  # per learner
 
 
 class _UnknownConnection(Exception):
-    """A data connection names no current control connection."""
+    """Raised if a data connection's token matches no current control connection."""
 
 
 @dataclass
 class _Control:
-    """The control connection of one RPC learner, and what belongs to it."""
+    """The control connection of one RPC learner, and its associated state."""
 
     sock: socket.socket
     decision: queue.SimpleQueue[dict[str, Any]] = field(default_factory=queue.SimpleQueue)
@@ -97,7 +97,7 @@ class _Listener:
             control = self._controls.pop(number, None)
         if control is None:
             return
-        if control.sending.acquire(blocking=False):  # otherwise the decision is stuck half sent
+        if control.sending.acquire(blocking=False):  # if the lock is held, the decision is only partly sent
             with contextlib.suppress(OSError):
                 control.sock.settimeout(0.0)
                 handshake.send_document(control.sock, {"bye": reason})
@@ -113,7 +113,7 @@ class _Listener:
             try:
                 self._serve_data(sock, request)
             except _UnknownConnection:
-                if request.get("widens"):  # other data connections expect only the bytes of RPC
+                if request.get("widens"):  # other data connections carry only RPC traffic
                     handshake.send_document(sock, {"refused": handshake.UNKNOWN_CONNECTION})
                 raise MessageError(handshake.UNKNOWN_CONNECTION) from None
 
@@ -195,7 +195,7 @@ class _Listener:
                 control.num_data_sockets -= 1
 
     def _report(self, number: int, error: Exception) -> None:
-        """Tell the syncer about a faulty stream. If a stream merely ends, the learner replaces the connection."""
+        """Report a faulty stream to the syncer. A closed stream needs no report, because the learner reconnects."""
         if isinstance(error, StreamError):
             self._channel.post({"op": "failed", "control": number, "reason": str(error)})
 

@@ -51,7 +51,7 @@ def serve_loopback(port: int, carry: Callable[[socket.socket], None]) -> socket.
     room = threading.Semaphore(MAX_CONNECTIONS)
 
     def serve(sock: socket.socket) -> None:
-        with sock, contextlib.suppress(Exception):  # the caller sees its connection end, and heartbeats find the cause
+        with sock, contextlib.suppress(Exception):  # the client sees a disconnect; heartbeats report the cause
             carry(sock)
         room.release()
 
@@ -134,9 +134,9 @@ def _wait(*wanted: tuple[socket.socket, int]) -> None:
 
 
 class _Flow:
-    """One direction. It fills a block from ``source`` without waiting, then empties it into ``sink``.
+    """One direction of a relay. It fills a block from ``source`` without waiting, then writes the block to ``sink``.
 
-    ``source_wants`` and ``sink_wants`` are the poll events that the next move needs.
+    ``source_wants`` and ``sink_wants`` are the poll events to wait for before the next `move`.
     """
 
     def __init__(self, source: socket.socket, sink: socket.socket) -> None:

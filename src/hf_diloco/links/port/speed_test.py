@@ -35,8 +35,7 @@ class PathSpeed(NamedTuple):
 def measure(host: str, port: int, token: Token, timeout: float) -> PathSpeed:
     """Measure the round trip, then each direction for at most `MAX_SECONDS` and `MAX_BYTES_PER_STREAM`.
 
-    Raises:
-        MessageError: Too little arrived. Also raises what `handshake.connect` raises.
+    Raises `MessageError` if too little data arrives. See `handshake.connect` for other exceptions.
     """
     probe, round_trip_seconds = handshake.authenticate(host, port, token, handshake.INQUIRY, timeout)
     probe.close()
@@ -73,7 +72,7 @@ def _transfer(streams: list[Stream], pool: ThreadPoolExecutor, *, is_upload: boo
                 if len(arrivals) * _MAX_SHARE >= len(streams) * _MAX_BLOCKS:
                     break
         finally:
-            is_done.set()  # from here on, the other streams would have the path to themselves
+            is_done.set()  # the remaining streams would now get more than their share
 
     began = time.monotonic()
     try:

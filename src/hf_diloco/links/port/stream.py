@@ -45,7 +45,7 @@ class Stream:
         self._lock = threading.Lock()
 
     def read_header(self, size: int) -> bytearray:
-        """Read the start of a frame. Raises `EOFError` if the stream has ended, otherwise like `read`."""
+        """Read the start of a frame like `read`, but raise `EOFError` if the stream has ended cleanly."""
         return self._read(size, may_end=True)
 
     def read(self, size: int) -> bytearray:
@@ -115,7 +115,7 @@ class Stream:
             raise TimeoutError
 
     def unacknowledged_bytes(self) -> int:
-        """Return how many written bytes the kernel still holds, or 0 if it does not say."""
+        """Return the number of written bytes that the kernel still holds, or 0 if unknown."""
         try:
             return int.from_bytes(fcntl.ioctl(self._sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
         except (OSError, ValueError):
@@ -126,12 +126,12 @@ class Stream:
         shut_down(self._sock)
 
     def close(self) -> None:
-        """Free the socket, once no thread uses it."""
+        """Close the socket. No thread may still be using it."""
         self._sock.close()
 
 
 def shut_down(sock: socket.socket) -> None:
-    """End the TCP connection, whatever TLS is doing. The thread that uses the socket closes it."""
+    """Shut down the TCP connection, bypassing TLS. The thread that uses the socket must still close it."""
     with contextlib.suppress(OSError):
         socket.socket.shutdown(sock, socket.SHUT_RDWR)
 

@@ -35,7 +35,7 @@ _NUM_DIAL_ATTEMPTS = 3
 
 
 def num_streams_for(round_trip_seconds: float) -> int:
-    """Return the number of streams for a path: one nearby, and one more for every 12.5 ms of round trip."""
+    """Return the number of streams for a path: one per 12.5 ms of round-trip time, up to `MAX_STREAMS`."""
     return min(max(math.ceil(round_trip_seconds / _ROUND_TRIP_SECONDS_PER_STREAM), 1), MAX_STREAMS)
 
 
@@ -99,7 +99,7 @@ class Stripe:
                 self._threads.append(thread)
 
     def widen(self, dial: Callable[[], socket.socket]) -> None:
-        """Add the streams that the round trip calls for. The stripe does without those that cannot be opened."""
+        """Add streams according to the round-trip time. Streams that cannot be opened are skipped."""
 
         def add_stream(_index: int) -> None:
             for _ in range(_NUM_DIAL_ATTEMPTS):
@@ -114,10 +114,9 @@ class Stripe:
             list(pool.map(add_stream, range(self.num_streams, num_streams_for(self._round_trip_seconds))))
 
     def send(self, data: bytes | memoryview) -> None:
-        """Wait until the streams have taken all of `data`, which must not change afterwards.
+        """Block until the streams have taken all of `data`, which must not change afterwards.
 
-        Raises:
-            EOFError: The stripe has failed or was closed.
+        Raises `EOFError` if the stripe has failed or was closed.
         """
         with self._lock:
             self._unsent = memoryview(data)
@@ -127,11 +126,7 @@ class Stripe:
                 raise EOFError
 
     def receive(self) -> bytearray:
-        """Wait for the next chunk. A chunk never spans two calls of `send`.
-
-        Raises:
-            EOFError: The stripe has failed or was closed.
-        """
+        """Return the next chunk, which never spans two `send` calls. Raises `EOFError` after a failure or close."""
         with self._lock:
             self._has_next.wait_for(lambda: self._over.is_set() or self._num_received in self._arrived)
             if self._num_received not in self._arrived:
@@ -188,7 +183,7 @@ class Stripe:
                 chunk = self._take_chunk() if has_work else memoryview(b"")
             stream.write(CHUNK_HEADER.pack(number, len(chunk)))
             stream.write(chunk)
-            del chunk  # it keeps the whole payload in memory
+            del chunk  # the view would keep the whole payload in memory
 
     def _take_chunk(self) -> memoryview:
         chunk = self._unsent[:CHUNK_BYTES]
@@ -214,7 +209,7 @@ class Stripe:
             num_delivered = num_written - backlog
 
     def _adapt(self, num_bytes: int, seconds: float) -> None:
-        """Use only as many streams as the rate needs. On a slow link, more would only overflow its queue."""
+        """Limit the active streams to those that the measured rate needs. More would overflow a slow link's queue."""
         self._busy_bytes += num_bytes
         self._busy_seconds += seconds
         if self._busy_seconds > _RATE_WINDOW_ROUND_TRIPS * self._round_trip_seconds:
@@ -236,7 +231,7 @@ class Stripe:
     def _wait_for_room(self, number: int) -> None:
         with self._lock:
             while not self._over.is_set() and number >= self._num_received + _MAX_CHUNKS_AHEAD:
-                if not self._has_room.wait(2 * self._stall_seconds):  # a stalled stream reports itself sooner
+                if not self._has_room.wait(2 * self._stall_seconds):  # a stalled stream reports its own error first
                     raise StreamError(f"chunk {number} arrived, but chunk {self._num_received} is still outstanding")
             if self._over.is_set():
                 raise EOFError

@@ -1,6 +1,6 @@
 """TLS 1.3 with a certificate that the auth token pins.
 
-Sessions are not resumed, which would save no round trip in TLS 1.3. benchmarks/relay_rate.py measures both.
+Session resumption is disabled, because it saves no round trip in TLS 1.3 (see benchmarks/relay_rate.py).
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from hf_diloco.links.host.buffers import Buffer, exact_piece
 from hf_diloco.links.torch_rpc import TESTED_TORCH, sandbox, wire
 
 _URL_PREFIX = "uv://127.0.0.1:"
-# Given "lo", RPC takes its first address, which can be ::1 (gVisor). Given an impossible name, it takes 127.0.0.1.
+# With "lo", RPC binds its first address, which can be ::1 (gVisor). With an invalid name, it uses 127.0.0.1.
 _NO_INTERFACE = "no/interface"
 _TEST_PAYLOAD = b"hf-diloco self-test"
 
@@ -69,10 +69,9 @@ def _shared_payload() -> torch.Tensor:
 
 
 def self_test(*, sandboxed: bool) -> None:
-    """Check that an agent starts, reaches itself without rendezvous and rejects pickles. Use a disposable process.
+    """Check that an agent starts, reaches itself without rendezvous and rejects pickles.
 
-    Raises:
-        UnsupportedError: A check failed.
+    Run this in a disposable process. Raises `UnsupportedError` if a check fails.
     """
     payload = _shared_payload()
     if sandboxed:

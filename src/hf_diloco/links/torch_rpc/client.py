@@ -136,7 +136,7 @@ class RpcClient:
             self._failed(error, f"{type(error).__name__} in {work.__name__.strip('_')}")
 
     def _failed(self, error: Exception, what: str) -> NoReturn:
-        """Exit after a pause, because the syncer's reason may arrive after its RPC server has exited."""
+        """Exit after a short delay, because the syncer's disconnect reason may arrive after its RPC server exits."""
         time.sleep(_REASON_WAIT_SECONDS)  # `_watch_control` exits sooner if the reason arrives
         self._end(self._stream_failure or describe_disconnect(error) or f"{what}: {str(error)[:200]}")
 
@@ -151,7 +151,7 @@ class RpcClient:
             os._exit(0)  # the trainer hangs, and the syncer must notice
 
     def _start_agent(self, port: int, *, is_local: bool) -> None:
-        """Connect to the RPC server. A remote one is impersonated on this machine's loopback, at the same port."""
+        """Connect to the RPC server. A remote server is reached through a local proxy on the same port."""
         is_distant = not is_local and num_streams_for(self._caller.round_trip_seconds) > 1
         if is_distant:
             serve_loopback(port, self._run_tunnel)
@@ -175,7 +175,7 @@ class RpcClient:
             del self._tunnels[stripe_id]
 
     def _widen_payload_tunnels(self) -> None:
-        """Add streams to the two of RPC's nine connections that carry tensors. A padded call reveals which they are."""
+        """Add streams to the two RPC connections (of nine) that carry tensors. A padded call identifies them."""
         warm_up = partial(wire.call, timeout_seconds=self._timeout)
         padding = torch.zeros(_PADDING_BYTES, dtype=torch.uint8)
         calls = [warm_up(peer, "warm_up", self._token, padding) for peer in (self._up, self._down)]
@@ -191,7 +191,7 @@ class RpcClient:
                 warm_up(self._ctl, "warm_up", self._token).wait()
 
     def _on_stream_failure(self, error: Exception) -> None:
-        """End the connection, which RPC would notice only when it next uses the stream."""
+        """End the connection now. RPC would notice the failure only when it next uses the stream."""
         is_explained = isinstance(error, StreamError)
         self._stream_failure = self._stream_failure or (str(error) if is_explained else "a data stream was lost")
         threading.Thread(target=self._failed, args=(error, ""), daemon=True).start()
@@ -351,7 +351,7 @@ def _pieces(upload: _Upload) -> Iterator[tuple[list[Any], bool]]:
 
 
 def describe_disconnect(error: Exception) -> str | None:
-    """Return a readable text for a TensorPipe error, whose own names C++ files, or None for other errors."""
+    """Return a readable message for a TensorPipe error (the original cites C++ files), or None for other errors."""
     text = str(error)
     logger.info("%s: %s", type(error).__name__, text)
     return "the connection to the syncer ended" if "originated at tensorpipe" in text else None

@@ -36,7 +36,7 @@ class _ForkServer:
         self._parent = parent
         self._name = name
         self._reader = FrameReader(sock)
-        self._pids: dict[int, int] = {}  # live children, by the parent's number for them
+        self._pids: dict[int, int] = {}  # live children, keyed by parent-assigned number
 
     def send(self, **message: Any) -> None:
         try:
@@ -111,7 +111,7 @@ class _ForkServer:
 
 
 def _self_test(*, sandboxed: bool) -> str | None:
-    """Return why RPC is unusable, or None. The test runs in a fork, because an agent starts threads."""
+    """Test RPC and return the error message, or None. The test runs in a fork, because an agent starts threads."""
     from hf_diloco.links.torch_rpc import agent
 
     read_end, write_end = os.pipe()
@@ -132,7 +132,7 @@ def _self_test(*, sandboxed: bool) -> str | None:
 
 
 def _prepare(fork_server: _ForkServer, name: str) -> tuple[str | None, str | None]:
-    """Import and test RPC. Return why it is unusable and why it has no sandbox, each None if all is well."""
+    """Import and test RPC. Return the error messages for RPC and for its sandbox, each None on success."""
     try:
         import torch
         import torch.distributed.rpc.rref_proxy  # C++ imports it at the first call otherwise

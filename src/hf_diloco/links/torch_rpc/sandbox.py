@@ -81,7 +81,7 @@ def before_agent() -> None:
 
 
 def lock(*, may_connect: bool) -> None:
-    """Lock all threads permanently, once everything is imported, opened and started. Raises `NoSandboxError`."""
+    """Sandbox all threads permanently. Call this after startup is complete. Raises `NoSandboxError`."""
     column = _machine()[0]
     forbidden = [*_FORBIDDEN.values(), *({} if may_connect else _CONNECTING).values()]
     special = [
@@ -100,7 +100,7 @@ def lock(*, may_connect: bool) -> None:
 
 
 def limit_memory() -> None:
-    """Limit private memory to the current use plus DATA_BYTES, so that a huge announced length ends the process."""
+    """Limit private memory to current use plus DATA_BYTES, so that an oversized message kills only this process."""
     with open("/proc/self/status", encoding="ascii") as file:
         used = next(int(line.split()[1]) << 10 for line in file if line.startswith("VmData:"))
     inherited = [limit for limit in resource.getrlimit(resource.RLIMIT_DATA) if limit != resource.RLIM_INFINITY]

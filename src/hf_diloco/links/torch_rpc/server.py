@@ -52,7 +52,7 @@ class _Transfer:
 
 @dataclass
 class _Outgoing:
-    """A payload that waits to be fetched."""
+    """A payload that the learner has not fetched yet."""
 
     payload: Tensor
     release: Callable[[], None]

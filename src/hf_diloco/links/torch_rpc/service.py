@@ -66,7 +66,7 @@ class RpcService:
         self._pool = BufferPool()
 
     def start(self) -> None:
-        """Return when learners can connect. Raises `UnsupportedError` if RPC does not work here."""
+        """Start the processes and wait until learners can connect. Raises `UnsupportedError` if RPC does not work."""
         self._start_listener()
         self._start_fork_server()
         self._loop.every(tick_seconds(self._timeout), self._tick)
@@ -79,7 +79,7 @@ class RpcService:
             raise UnsupportedError(self._problem)
 
     def send(self, peers: list[Peer], document: Document, payload: Tensor | None) -> None:
-        """Queue a message for those of the peers that use this transport."""
+        """Queue a message for each listed peer that uses this transport."""
         with self._changed:
             channels = [self._servers[peer].channel for peer in peers if peer in self._servers]
         message = {"op": "message", "message": document}
