@@ -1,4 +1,4 @@
-"""Hashes of frozen tensors, by which learners check that they loaded the same base model."""
+"""Hashes frozen tensors, so that learners can check that they loaded the same base model."""
 
 from __future__ import annotations
 
@@ -13,12 +13,9 @@ _CONVERSION_SIZE = 1 << 16  # values; small enough for the processor's cache
 
 
 def hash_tensor(tensor: Tensor, shape: tuple[int, ...], *, is_legacy: bool = False) -> bytes:
-    """Hash a shape and the values of a tensor on any device. Half-precision values count as their fp32 equivalents.
+    """Hash a logical shape and the values of a tensor on any device. Half-precision values are converted to fp32.
 
-    Args:
-        tensor: The values.
-        shape: Their logical shape.
-        is_legacy: Use BLAKE2b, as runs of earlier releases do, instead of the much faster XXH3.
+    ``is_legacy`` selects BLAKE2b, as in earlier releases, instead of the much faster XXH3.
     """
     dtype = torch.float32 if tensor.dtype in (torch.bfloat16, torch.float16) else tensor.dtype
     digest = hashlib.blake2b(digest_size=16) if is_legacy else xxhash.xxh3_128()
