@@ -47,6 +47,7 @@ class Arrival:
     merged: SentUpdate | None  # the local update that this publication includes
     value: Any = None  # the next anchor, once decoded
     correction: Any = None  # the amount to add to the live parameters
+    pinned_value: Any = None  # a copy of `value` that a device can upload without blocking
     is_read: bool = False  # for an offer: a read of the live parameters is planned
     live: Any = None  # for an offer: the live parameters to compare
 

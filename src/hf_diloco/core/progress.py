@@ -374,8 +374,8 @@ class Progress:
         keeps = carries and self.has_trained and not fragment.carries_too_much(self.steps, self.welcome.sync_every)
         settled = fragment.take(discards_progress=not keeps)
         kind, payload = (Kind.ADD, arrival.correction) if keeps else (Kind.WRITE, arrival.value)
-        if not carries and arrival.correction is not None:
-            payload = arrival.correction  # a pinned copy of the value
+        if arrival.pinned_value is not None:
+            payload = arrival.pinned_value
         if self.welcome.local_mix and self.has_trained:
             kind = Kind.MIX
         return Operation(kind, fragment.index, settled.version.outer_step, payload, [settled])

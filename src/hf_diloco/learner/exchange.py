@@ -352,7 +352,7 @@ class Exchange:
     def _decode(self, arrival: Arrival, payload: Tensor) -> tuple[Tensor | None, Tensor | None]:
         message = arrival.publication
         size = self.fragments[message.fragment_index].num_parameters
-        value, correction = decoded(arrival, payload, size, carries=self._carries, pins=self._pins)
+        value, to_apply = decoded(arrival, payload, size, carries=self._carries, pins=self._pins)
         if value is None:
             logger.error(
                 "[learner %d] fragment %d of outer step %d has the wrong digest; requesting the full fragment",
@@ -360,7 +360,10 @@ class Exchange:
                 message.fragment_index,
                 message.version.outer_step,
             )
-        return value, correction
+        if self._carries:
+            return value, to_apply
+        arrival.pinned_value = to_apply
+        return value, None
 
     def _compare(self, offer: Arrival) -> None:
         """Accept an offer if the model already holds the offered values."""
