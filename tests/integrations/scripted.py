@@ -6,7 +6,7 @@ import torch
 
 
 class ScriptedLearner:
-    """Replaces the learner, skipping global steps and ending the run where the test specifies."""
+    """A fake learner that skips global steps and ends the run at the steps chosen by the test."""
 
     instances: list["ScriptedLearner"] = []  # noqa: RUF012
     starts_at = None

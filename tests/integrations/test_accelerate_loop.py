@@ -1,4 +1,4 @@
-"""Accelerate training loops as learners of an in-process run."""
+"""Tests for Accelerate training loops that join an in-process run."""
 
 import itertools
 import logging
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.fast
 
 
 class Run:
-    """A syncer in a thread."""
+    """An in-process run with the syncer in a background thread."""
 
     def __init__(self, path, **settings):
         self.directory, self.hub = RunDirectory(path / "run"), InProcessHub()
@@ -112,7 +112,7 @@ class Loop:
             yield from self.loader
 
     def train(self, micro_batches, at=None):
-        """Train up to ``micro_batches``, calling ``at`` before each ``diloco.step()``, and return the last result."""
+        """Train for up to ``micro_batches`` and return the last ``diloco.step()`` result. ``at`` runs before each."""
         should_continue = True
         with self.diloco as diloco:
             for _, batch in zip(range(micro_batches), self.micro_batches(), strict=False):
@@ -201,7 +201,7 @@ def test_single_learner_equals_plain_training(start, tmp_path, on_arrival):
     assert [event.value for event in events.Scalars("diloco/participants")][-1] == 1
 
 
-def test_compiled_model(start):
+def test_compiled_model_ends_with_global_parameters(start):
     run = start(total_steps=10)
     loop = Loop(run, compiled=True)
     assert not loop.train(100)
@@ -210,7 +210,7 @@ def test_compiled_model(start):
     assert run.account()["tokens_trained"] == loop.num_tokens
 
 
-def test_manual_gradient_accumulation(start):
+def test_manual_gradient_accumulation_is_supported(start):
     """The optimizer steps on every third batch without ``accelerator.accumulate``."""
     run = start()
     loop = Loop(run, total_steps=10)
@@ -232,7 +232,7 @@ def test_manual_gradient_accumulation(start):
     assert (account["steps"], account["tokens_trained"]) == (loop.updates, loop.num_tokens)
 
 
-def test_exhausted_data_waits_for_final_model(start):
+def test_loop_out_of_data_waits_for_final_model(start):
     run = start(finish_wait_seconds=0.1)
     loop = Loop(run, total_steps=1000)
     with pytest.warns(DiLoCoWarning, match=r"Learner 0 ran out of .* at step 12 of 1000\. .*max_steps=1000"):
@@ -242,7 +242,7 @@ def test_exhausted_data_waits_for_final_model(start):
     assert loop.holds(run.model())
 
 
-def test_changes_after_the_run_are_reverted_with_a_warning(start):
+def test_updates_after_run_ends_are_reverted_with_warning(start):
     run = start(total_steps=3)
     loop = Loop(run)
 
@@ -262,7 +262,7 @@ def test_changes_after_the_run_are_reverted_with_a_warning(start):
     assert loop.holds(run.model())
 
 
-def test_early_stopping(start):
+def test_early_stopping_leaves_the_run(start):
     run = start()
     loop = Loop(run, total_steps=1000)
 
@@ -279,7 +279,7 @@ def test_early_stopping(start):
 
 
 @pytest.mark.parametrize("error", [ValueError("a mistake"), KeyboardInterrupt()], ids=["mistake", "interrupted cell"])
-def test_training_again_after_an_exception(start, error):
+def test_loop_can_rejoin_after_exception(start, error):
     run = start(total_steps=20)
     loop = Loop(run, max_steps=20)
     hooks = len(loop.model._forward_pre_hooks)
@@ -345,7 +345,7 @@ def test_preempted_loop_saves_and_resumes(start, tmp_path, accumulate, batch, di
     assert "resuming with the restored optimizer state" in caplog.text
 
 
-def test_undistributed_data_order_depends_on_learner_id(start):
+def test_data_order_differs_by_learner_without_distribution(start):
     orders = []
     for learner_id in (0, 1, 0):
         run = start(f"{learner_id} {len(orders)}", total_steps=5)
@@ -423,7 +423,7 @@ class Gan(torch.nn.Module):
         return (softplus(-self.critic(real)) + softplus(self.critic(made.detach()))).mean()
 
 
-def test_two_models_in_one_module_with_one_optimizer(start):
+def test_gan_with_shared_optimizer_is_supported(start):
     run = start(total_steps=12)
     AcceleratorState._reset_state(reset_partial_state=True)
     accelerator, model = Accelerator(cpu=True), Gan()
@@ -461,7 +461,7 @@ class Forward:
 
 @pytest.mark.parametrize("counted", [0, 12])
 def test_updates_without_counted_tokens_raise(start, counted):
-    """Token counting can stop at the start or during training."""
+    """Check that the error is raised whether token counting stops at the start or during training."""
     loop = Loop(start(total_steps=1000, link_timeout_seconds=1))
     model, loop.model = loop.model, loop.model if counted else Forward(loop.model)
 
@@ -488,7 +488,7 @@ def test_unfreezing_during_training_raises(start):
     assert loop.updates == 5
 
 
-def test_rerun_notebook_cell_registers_once(tmp_path):
+def test_rerunning_notebook_cell_registers_once(tmp_path):
     loop = Loop()
     again = DiLoCo(loop.accelerator, loop.model, loop.optimizer)
     assert loop.accelerator._custom_objects == [again]

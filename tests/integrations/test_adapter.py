@@ -1,4 +1,4 @@
-"""The Trainer adapter: overrides, evaluation of the global model, and early refusals."""
+"""Tests for the Trainer adapter: method overrides, global model evaluation and early validation."""
 
 import copy
 import inspect
@@ -19,7 +19,7 @@ BEST = {"eval_strategy": "steps", "save_strategy": "steps", "load_best_model_at_
 
 
 @pytest.mark.parametrize("on_class", [False, True])
-def test_overrides_stack_and_are_removed_in_any_order(on_class):
+def test_nested_overrides_can_be_removed_in_any_order(on_class):
     class Greeter:
         def greet(self, name):
             return name
@@ -49,14 +49,14 @@ def test_log_keys_do_not_end_training(tmp_path, scripted):
     assert not any("eval_of_global_model" in logs for logs in trainer.state.log_history)
 
 
-def test_stack_is_searched_once(tmp_path, scripted, monkeypatch):
+def test_trainer_lookup_is_cached(tmp_path, scripted, monkeypatch):
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), eval_steps=3, save_steps=3, **BEST)
     monkeypatch.setattr("hf_diloco.integrations.trainer.stack._trainer_frame", None)
     trainer.train()
     assert scripted.instances[0].calls == ["join", "finish", "close"]
 
 
-def test_one_callback_serves_two_trainers(tmp_path, scripted):
+def test_shared_callback_tracks_each_trainer_separately(tmp_path, scripted):
     callback = DiLoCoCallback(plugin())
     first, second = (make_trainer(tmp_path / name, callback) for name in "ab")
     first.train()
@@ -65,7 +65,7 @@ def test_one_callback_serves_two_trainers(tmp_path, scripted):
 
 
 @pytest.mark.parametrize("name", ["num_epochs", "total_steps"])
-def test_loop_length_is_refused(name):
+def test_callback_rejects_plugin_length_options(name):
     with pytest.raises(ConfigError, match="TrainingArguments"):
         DiLoCoCallback(DiLoCoPlugin(**{name: 3}))
 
@@ -106,7 +106,7 @@ def test_early_stopping_waits_for_new_merges(tmp_path, scripted):
     assert trainer.state.global_step == 6
 
 
-def test_best_checkpoint_survives_a_second_save_of_its_step(tmp_path, scripted):
+def test_resaving_does_not_overwrite_best_checkpoint(tmp_path, scripted):
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), max_steps=1, eval_steps=1, save_steps=1, **BEST)
     trainer.train()
     torch.nn.init.zeros_(trainer.model.lm_head.weight)

@@ -1,4 +1,4 @@
-"""The export of a PEFT model equals what PEFT saves, and the base model is never uploaded."""
+"""Tests that PEFT exports match PEFT's own output and that the base model is never uploaded."""
 
 import copy
 import json
@@ -109,7 +109,7 @@ def test_digest_covers_the_base_model(base):
     assert ModelParameters(base).constants_digest() != before
 
 
-def test_model_card_names_a_hub_base_model(base, tmp_path):
+def test_model_card_lists_hub_base_model(base, tmp_path):
     assert ModelNotes.of(model_files(ModelParameters(base))).base_model is None, "a directory of this machine"
     base.config._name_or_path = "some/model"
     values, constants, files = export_inputs(adapted(base, KINDS["lora"]))
@@ -119,7 +119,7 @@ def test_model_card_names_a_hub_base_model(base, tmp_path):
     assert "- learners: 2" in card.text
 
 
-def test_trained_tensors_outside_the_adapter_warn(base):
+def test_warns_if_trained_tensors_are_outside_adapter(base):
     model = adapted(base, KINDS["lora"])
     base.model.norm.weight.requires_grad_(True)
     with pytest.warns(DiLoCoWarning, match=r"1 trained tensors are not part .*model\.norm\.weight"):
@@ -149,7 +149,7 @@ def test_inactive_adapter_is_not_exported(base):
     assert not [name for name in ModelParameters(model).adapter_names.values() if "reference" in name]
 
 
-def test_missing_tensor_is_an_error(base, tmp_path):
+def test_export_raises_on_missing_tensor(base, tmp_path):
     values, constants, files = export_inputs(adapted(base, KINDS["lora"]))
     name = sorted(values)[0]
     del values[name]
@@ -178,7 +178,7 @@ def test_model_notes_round_trip():
     assert ModelNotes.of({}) == ModelNotes()
 
 
-def test_bf16_adapter_warns_with_a_working_remedy(base):
+def test_bf16_adapter_warning_suggests_working_fix(base):
     model = adapted(base, KINDS["lora"]).to(torch.bfloat16)  # as TRL does for quantized models
     with pytest.warns(DiLoCoWarning, match=r"trainable tensors are bfloat16 .*parameter\.data\.float\(\)"):
         ModelParameters(model)

@@ -1,4 +1,4 @@
-"""Invalid arguments are rejected immediately, with the value and the remedy."""
+"""Tests that invalid arguments are rejected immediately, with an error that shows the value and how to fix it."""
 
 import contextlib
 import dataclasses
@@ -81,7 +81,7 @@ def start(tmp_path, request):
         ({"token": b"secret"}, "token must be str or None, not bytes"),
     ],
 )
-def test_invalid_plugin_arguments(given, message):
+def test_invalid_plugin_arguments_are_rejected(given, message):
     with pytest.raises(ConfigError, match=message):
         DiLoCoPlugin(**{"syncer": "host:29600", "learner_id": 0, "token": "secret", **given})
 
@@ -105,7 +105,7 @@ def test_token_file_accepts_a_path(tmp_path):
 
 
 @pytest.mark.parametrize("given", [{"total_steps": "5000"}, {"sync_every": 2.5}, {"outer_lr": "0.7"}, {"merge": 1}])
-def test_settings_of_the_wrong_type(given):
+def test_settings_of_wrong_type_are_rejected(given):
     with pytest.raises(ConfigError, match=f"{next(iter(given))} must be "):
         SyncerConfig(**given)
 
@@ -122,7 +122,7 @@ def test_settings_of_the_wrong_type(given):
         ({"scheduler": [0.1]}, TypeError, "scheduler must be a learning rate scheduler, not a list"),
     ],
 )
-def test_invalid_loop_arguments(loop, given, error, message):
+def test_invalid_loop_arguments_are_rejected(loop, given, error, message):
     with pytest.raises(error, match=message):
         DiLoCo(*loop, **{"plugin": plugin(), **given})
 
@@ -170,7 +170,7 @@ def test_settings_parse_with_hf_argument_parser(monkeypatch):
     assert type("Own", (DiLoCoPlugin,), {})().drain_seconds == 3.0
 
 
-def test_unsupported_platform(loop, start, monkeypatch):
+def test_unsupported_platform_is_rejected(loop, start, monkeypatch):
     hub, _ = start(total_steps=1)
     monkeypatch.setattr(sys, "platform", "darwin")
     with pytest.raises(UnsupportedError, match=r"on Linux only; this is darwin"):
@@ -181,7 +181,7 @@ def test_unsupported_platform(loop, start, monkeypatch):
         diloco.leave()
 
 
-def test_invalid_or_duplicate_callback(tmp_path, scripted):
+def test_invalid_or_duplicate_callback_is_rejected(tmp_path, scripted):
     with pytest.raises(TypeError, match="plugin must be a DiLoCoPlugin, not 'host:1'"):
         DiLoCoCallback("host:1")
     with pytest.raises(ConfigError, match="2 DiLoCoCallbacks"):
@@ -269,7 +269,7 @@ def test_step_outside_the_context_raises(loop):
     assert DiLoCo(*loop).step()
 
 
-def test_missing_total_steps(loop, start):
+def test_missing_total_steps_raises(loop, start):
     hub, _ = start()
     with pytest.raises(LearnerRefusedError, match=r"DiLoCo\(\.\.\., total_steps=.*max_steps in.*--total-steps"):
         DiLoCo(*loop, plugin=plugin(0), link=lambda: hub.connect(0)).__enter__()
@@ -293,7 +293,7 @@ def test_rejoining_a_finished_run_raises(loop, start, monkeypatch):
 
 def test_malformed_hello_is_not_retried():
     class Link:
-        """A link that connects once."""
+        """A fake link that connects once and records sent messages."""
 
         def __init__(self):
             self.sent, self.events = [], queue.SimpleQueue()
@@ -330,8 +330,8 @@ def test_malformed_hello_is_not_retried():
     assert not link.sent
 
 
-def test_sigterm_reaches_only_the_active_training():
-    """The handler of a failed training stays installed, and the active training's handler calls it."""
+def test_sigterm_only_affects_active_training():
+    """A failed training leaves its signal handler installed, and the next training's handler calls it."""
     heard = []
     before = signal.signal(signal.SIGTERM, lambda number, frame: heard.append(number))
     raised, active = Preemption(lambda frame: False), Preemption(lambda frame: True)

@@ -1,4 +1,4 @@
-"""Accelerate loops as they are really written, attached to an in-process run and compared with plain training."""
+"""Tests that attach typical Accelerate loops to an in-process run and compare them with plain training."""
 
 import copy
 import functools
@@ -48,7 +48,7 @@ def linear(optimizer, num_steps=NUM_EPOCHS * PER_EPOCH):
 
 
 class Script:
-    """The objects of a script, with a record of what it trains on."""
+    """The training objects of a simulated user script, which records the examples it trains on."""
 
     def __init__(self, accelerator, make_scheduler=linear):
         self.accelerator = accelerator
@@ -202,7 +202,7 @@ def test_one_learner_equals_plain_training(run, accelerator, loop):
         (lambda optimizer: lr_scheduler.LinearLR(optimizer, total_iters=12), 1, (None, None)),  # a warm-up
     ],
 )
-def test_length_from_scheduler(accelerator, make_scheduler, accumulation, expected):
+def test_run_length_is_inferred_from_scheduler(accelerator, make_scheduler, accumulation, expected):
     script = Script(accelerator(gradient_accumulation_steps=accumulation), make_scheduler)
     length = inferred_length(script.accelerator, script.loader, [script.scheduler])
     assert (length.total_steps, length.num_epochs) == expected
@@ -217,7 +217,7 @@ def test_length_from_scheduler(accelerator, make_scheduler, accumulation, expect
         ({"total_steps": 7}, {}, "The run has 7 steps."),
     ],
 )
-def test_length_is_announced_and_extra_steps_change_nothing(run, accelerator, capsys, settings, length, message):
+def test_run_length_is_logged_and_extra_steps_are_ignored(run, accelerator, capsys, settings, length, message):
     run = run(**settings)
     script = Script(accelerator(run, length=length))
     epochs(script)
@@ -233,7 +233,7 @@ def assert_rejected(capsys, train, message):
     assert message in capsys.readouterr().err
 
 
-def test_missing_length_is_rejected_before_training(run, accelerator, capsys):
+def test_missing_run_length_is_rejected_before_training(run, accelerator, capsys):
     script = Script(accelerator(run()), lambda optimizer: get_scheduler("constant", optimizer))
     assert_rejected(capsys, lambda: epochs(script), "Pass --epochs or --total-steps")
     assert not script.seen
@@ -250,12 +250,12 @@ def accumulate_by_hand(script):
                 script.optimizer.zero_grad()
 
 
-def test_accumulation_by_hand_makes_the_length_ambiguous(run, accelerator, capsys):
+def test_manual_accumulation_requires_explicit_run_length(run, accelerator, capsys):
     script = Script(accelerator(run()), functools.partial(linear, num_steps=6))
     assert_rejected(capsys, lambda: accumulate_by_hand(script), "accumulates gradients by hand")
 
 
-def test_accumulation_by_hand_keeps_its_schedule(run, accelerator):
+def test_manual_accumulation_preserves_lr_schedule(run, accelerator):
     make_scheduler = functools.partial(linear, num_steps=6)
     accumulate_by_hand(plain := Script(accelerator(), make_scheduler))
     run = run()
@@ -264,7 +264,7 @@ def test_accumulation_by_hand_keeps_its_schedule(run, accelerator):
     assert_holds_global(run, script.model)
 
 
-def test_per_epoch_scheduler_is_left_to_the_script(run, accelerator):
+def test_per_epoch_scheduler_is_not_modified(run, accelerator):
     script = Script(accelerator(run(), length={"num_epochs": NUM_EPOCHS}), lambda one: lr_scheduler.StepLR(one, 1, 0.5))
     per_epoch, script.scheduler = script.scheduler, lr_scheduler.StepLR(torch.optim.SGD([torch.ones(1)]), 1)
     script.scheduler.step = lambda: None
@@ -297,7 +297,7 @@ def test_unprepared_dataloader_is_rejected(run, accelerator, capsys):
     assert len(script.rates) == 1
 
 
-def test_unexpected_training_loader_joins_after_one_step(run, accelerator):
+def test_training_on_unexpected_loader_joins_after_first_step(run, accelerator):
     run = run()
     script = Script(accelerator(run, length={"num_epochs": NUM_EPOCHS}))
     script.loader = script.eval_loader  # the shorter one
@@ -306,7 +306,7 @@ def test_unexpected_training_loader_joins_after_one_step(run, accelerator):
     assert_holds_global(run, script.model)
 
 
-def test_reading_the_training_set_does_not_use_it_up(run, accelerator):
+def test_iterating_loader_before_training_skips_no_examples(run, accelerator):
     run = run()
     script = Script(accelerator(run))
     assert torch.cat(list(script.loader)).tolist() == [*range(SIZE)]
@@ -315,7 +315,7 @@ def test_reading_the_training_set_does_not_use_it_up(run, accelerator):
     assert coverage(run) == [(SIZE * NUM_EPOCHS, 0, 0)]
 
 
-def test_several_models_with_a_teacher(run, accelerator):
+def test_multiple_models_are_exported_without_teacher(run, accelerator):
     run = run()
     accelerator = accelerator(run, length={"num_epochs": 2})
     models = {"Sequential": make_model(), "Linear": nn.Linear(4, 2), "Linear_2": nn.Linear(2, 2)}
@@ -337,7 +337,7 @@ def test_several_models_with_a_teacher(run, accelerator):
 
 
 def resumable(script, out, *, skip, preempt_at=None):
-    """Train with numbered checkpoints, of which two are kept, and resume from the newest."""
+    """Train while keeping the last two numbered checkpoints, resuming from the newest if there is one."""
     step = max((int(name.partition("-")[2]) for name in os.listdir(out)), default=0)
     if step:
         script.accelerator.load_state(out / f"checkpoint-{step}")
@@ -363,7 +363,7 @@ SKIPS = {
 
 
 @pytest.mark.parametrize("skip", SKIPS)
-def test_preempted_loop_saves_and_resumes_in_place(run, accelerator, tmp_path, skip):
+def test_preempted_loop_resumes_where_it_stopped(run, accelerator, tmp_path, skip):
     out = tmp_path / "out"
     out.mkdir()
     epochs(plain := Script(accelerator()))
@@ -381,7 +381,7 @@ def test_preempted_loop_saves_and_resumes_in_place(run, accelerator, tmp_path, s
     torch.testing.assert_close(second.model.state_dict(), plain.model.state_dict(), atol=1e-4, rtol=0)
 
 
-def test_data_parallel_checkpoint_continues_at_its_step(run, accelerator, tmp_path):
+def test_non_diloco_checkpoint_resumes_at_saved_step(run, accelerator, tmp_path):
     plain = Script(accelerator())
     for _ in range(2):
         for batch in plain.loader:
@@ -394,7 +394,7 @@ def test_data_parallel_checkpoint_continues_at_its_step(run, accelerator, tmp_pa
     assert_holds_global(run, script.model)
 
 
-def test_lost_steps_do_not_use_up_an_epoch_of_the_resumed_script(run, accelerator, tmp_path):
+def test_resumed_script_retrains_unmerged_steps(run, accelerator, tmp_path):
     run = run()
     first = Script(accelerator(run))
     for batch in first.loader:
@@ -441,7 +441,7 @@ def test_restarted_loop_has_no_empty_epoch(run, accelerator):
     assert coverage(run) == [(SIZE * NUM_EPOCHS, 0, 0)]
 
 
-def test_early_stopping_merges_and_warns(run, accelerator, capsys):
+def test_early_stopping_merges_steps_and_warns(run, accelerator, capsys):
     run = run()
     script = Script(accelerator(run))
     for batch in script.loader:
@@ -454,7 +454,7 @@ def test_early_stopping_merges_and_warns(run, accelerator, capsys):
     assert coverage(run)[0][0] == 4 * BATCH_SIZE
 
 
-def test_loading_state_in_mid_training_is_an_error(run, accelerator, tmp_path):
+def test_load_state_during_training_raises(run, accelerator, tmp_path):
     script = Script(accelerator(run()))
     script.train_on(next(iter(script.loader)))
     script.accelerator.save_state(tmp_path / "state")
@@ -462,7 +462,7 @@ def test_loading_state_in_mid_training_is_an_error(run, accelerator, tmp_path):
         script.accelerator.load_state(tmp_path / "state")
 
 
-def test_later_stage_is_announced(run, accelerator, capsys):
+def test_training_after_run_ends_warns(run, accelerator, capsys):
     epochs(script := Script(accelerator(run())))
     probe = copy.deepcopy(script.model[2])
     probe(torch.ones(4)).sum().backward()
@@ -508,7 +508,7 @@ def test_automatic_checkpoint_names_are_limited_per_learner(run, accelerator, tm
 
 
 @pytest.mark.parametrize("method", ["torch.save", "accelerator.save", "accelerator.save_model"])
-def test_local_model_does_not_replace_the_result(run, accelerator, tmp_path, method):
+def test_local_model_does_not_overwrite_global_model(run, accelerator, tmp_path, method):
     def save(script):
         if method == "accelerator.save_model":
             return script.accelerator.save_model(script.model, tmp_path, safe_serialization=False)
@@ -534,7 +534,7 @@ def test_attach_does_nothing_without_a_syncer(accelerator):
     assert vars(accelerator) == before
 
 
-def test_bad_arguments():
+def test_attach_rejects_invalid_arguments():
     with pytest.raises(TypeError, match=r"takes an accelerate\.Accelerator, not a Sequential"):
         DiLoCoPlugin(syncer="a:1", learner_id=0).attach(make_model())
     with pytest.raises(ConfigError, match="Use one"):

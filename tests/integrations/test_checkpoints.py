@@ -8,7 +8,7 @@ from hf_diloco import last_checkpoint
 pytestmark = pytest.mark.fast
 
 
-def test_last_checkpoint_is_the_newest_complete_one(tmp_path):
+def test_last_checkpoint_skips_incomplete_checkpoints(tmp_path):
     trainer = make_trainer(tmp_path, max_steps=10, save_strategy="steps", save_steps=2)
     output_dir = trainer.args.output_dir
     assert last_checkpoint(output_dir) is None, "not even the directory is there"

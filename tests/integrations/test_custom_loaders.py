@@ -1,4 +1,4 @@
-"""Distribution of dataloaders with their own samplers, and the fallback for those that cannot be distributed."""
+"""Tests for distributing dataloaders with custom samplers, and for the fallback when that is not possible."""
 
 import itertools
 import random
@@ -27,7 +27,7 @@ ROWS = [{"input_ids": torch.tensor([number])} for number in range(SIZE)]
 
 
 class SeededBatches:
-    """Shuffles from a seed and the epoch, and deals to ranks, as ms-swift does."""
+    """A sampler that shuffles by seed and epoch and splits batches across ranks, like the one in ms-swift."""
 
     def __init__(self, rank=0, num_ranks=1, batch_size=4):
         self.base_seed, self.epoch = 42, 0
@@ -147,7 +147,7 @@ def test_custom_order_is_shared_and_reshuffled(kind):
     assert kind != "uneven" or all(len({number % 2 for number in batch}) == 1 for batch in epochs[1])
 
 
-def test_one_learner_keeps_the_samplers_order(run):
+def test_single_learner_preserves_sampler_order(run):
     run = run()
     plain, alone = (with_loader(run, who, LOADERS["own batch sampler"], num_train_epochs=1) for who in (None, 0))
     plain.train()
@@ -155,7 +155,7 @@ def test_one_learner_keeps_the_samplers_order(run):
     assert batches(alone) == batches(plain)
 
 
-def test_ranks_with_their_own_samplers_share_the_order_of_one_rank():
+def test_per_rank_samplers_match_single_rank_order():
     alone = describe(DataLoader(ROWS, batch_sampler=SeededBatches(batch_size=6)))
     ranks = [describe(DataLoader(ROWS, batch_sampler=SeededBatches(rank, 2)), 1, rank, 2) for rank in range(2)]
     assert order_digest([one.first_items for one in ranks]) == order_digest([alone.first_items])
@@ -164,7 +164,7 @@ def test_ranks_with_their_own_samplers_share_the_order_of_one_rank():
         assert read_epoch(source) == [batch.tolist() for batch in SeededBatches(rank, 2)]
 
 
-def test_loader_subclass_is_kept_and_its_skipping_is_dropped():
+def test_loader_subclass_is_preserved_without_batch_skipping():
     source = describe(Doubling(ROWS, batch_sampler=SkipBatchSampler(SeededBatches(), 3)))
     assert read_epoch(source) == [(2 * batch).tolist() for batch in SeededBatches()]
 
@@ -202,7 +202,7 @@ def test_fallback_gives_learners_different_batches(run, caplog):
     assert set(Counter(tuple(batch) for trainer in trainers for batch in batches(trainer)).values()) == {1}
 
 
-def test_reseeding_is_idempotent_and_keeps_a_manual_split():
+def test_reseeding_is_idempotent_and_preserves_manual_sharding():
     loaders = [DataLoader(ROWS, sampler=DistributedSampler(ROWS, count, 0, seed=1)) for count in (1, 2)]
     for loader in loaders * 2:
         reseed(loader, 10)
@@ -210,13 +210,13 @@ def test_reseeding_is_idempotent_and_keeps_a_manual_split():
 
 
 @pytest.mark.parametrize(("max_steps", "is_warned"), [(10, True), (11, True), (13, False)])
-def test_epochs_given_as_max_steps_are_pointed_out(run, max_steps, is_warned):
+def test_warns_if_max_steps_looks_like_epochs(run, max_steps, is_warned):
     run = run(expected_learners=2)
     run.train(*(learner(run, who, table(SIZE), max_steps=max_steps) for who in range(2)))
     assert sum("with --epochs 1." in line["text"] for line in run.lines("warning")) == is_warned
 
 
-def test_fingerprint_ignores_the_last_bits_of_floats():
+def test_fingerprint_ignores_float_rounding_errors():
     def make(scale):
         values = np.random.default_rng(0).normal(size=(40, 3, 5)) * scale
         return datasets.Dataset.from_dict({"scalar": values[:, 0, 0], "list": values[:, 0], "matrix": values})

@@ -85,7 +85,7 @@ def coverage(run):
         (stream, {"max_steps": 25, "dataloader_drop_last": True}),
     ],
 )
-def test_run_of_one_learner_equals_plain_training(run, make, arguments):
+def test_single_learner_equals_plain_training(run, make, arguments):
     run = run(wire_format="fp32")
     plain = learner(run, None, make(42), **arguments)
     plain.train()
@@ -105,8 +105,8 @@ def test_rollback_rewinds_data_coverage(run):
         assert coverage(attempt) == [(40, 0, 0)]
 
 
-def test_short_accumulation_step_has_the_right_gradient(run):
-    """The stream ends after one batch of the three."""
+def test_partial_accumulation_step_has_correct_gradient(run):
+    """The stream ends after the first of three accumulation batches."""
     run, arguments = run(), {"max_steps": 1, "logging_steps": 1}
     plain = learner(run, None, stream(4), **arguments)
     plain.train()
@@ -117,7 +117,7 @@ def test_short_accumulation_step_has_the_right_gradient(run):
 
 
 @pytest.mark.parametrize(("size", "strategy"), [(50, "random"), (50, "group_by_length"), (1, "random")])
-def test_learners_share_the_epochs(run, size, strategy):
+def test_learners_split_each_epoch(run, size, strategy):
     run = run(expected_learners=3, min_quorum=3)  # no update is late, so no step is discarded and repeated
     arguments = {"train_sampling_strategy": strategy, "eval_strategy": "epoch"}
     trainers = [learner(run, who, table(size), seed=who, **arguments) for who in range(3)]
@@ -133,7 +133,7 @@ def test_learners_share_the_epochs(run, size, strategy):
         assert [logs["eval_of_global_model"] for logs in evaluations] in ([0, 1], [1, 1])
 
 
-def test_learners_share_an_endless_stream(run):
+def test_learners_split_an_infinite_stream(run):
     run = run(expected_learners=2)
     trainers = [learner(run, who, Endless(), max_steps=10) for who in range(2)]
     run.train(*trainers)
@@ -141,7 +141,7 @@ def test_learners_share_an_endless_stream(run):
     assert coverage(run) == [(reads(*trainers).total(), 0, None)]
 
 
-def test_new_run_continues_the_epoch_of_a_checkpoint(run):
+def test_new_run_resumes_epoch_from_checkpoint(run):
     run = run()
     plain = learner(run, None, table(42), save_strategy="steps", save_steps=14)
     plain.train()
@@ -159,7 +159,7 @@ def test_callback_added_later_distributes_data(run):
     assert reads(*trainers) == dict.fromkeys(range(40), 2)
 
 
-def test_distribution_off_and_loss_without_logging(run, monkeypatch):
+def test_loss_is_reported_without_logging_or_data_distribution(run, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_DISTRIBUTE_DATA", "0")
     run = run()
     trainer = learner(run, 0, table(8), logging_steps=500, max_steps=1)
@@ -215,7 +215,7 @@ def test_data_is_distributed_after_trl_has_packed_it(run, is_stream):
 
 
 class Loop:
-    """The Accelerate recipe."""
+    """An Accelerate loop that uses the DiLoCo context manager."""
 
     def __init__(self, run, learner_id, data, accumulation=1, **length):
         self.accelerator, model = Accelerator(cpu=True, gradient_accumulation_steps=accumulation), Model()
@@ -244,7 +244,7 @@ class Loop:
 @pytest.mark.parametrize(
     ("make", "length"), [(table, {"num_epochs": 3}), (table, {"total_steps": 9}), (stream, {"total_steps": 9})]
 )
-def test_epoch_loop_trains_all_its_epochs(run, make, length):
+def test_epoch_loop_completes_all_epochs(run, make, length):
     run = run()
     loop = Loop(run, 0, make(18), accumulation=2, **length)
     run.train(loop)
@@ -256,7 +256,7 @@ def test_epoch_loop_trains_all_its_epochs(run, make, length):
 
 @pytest.mark.parametrize("by_hand", [False, True])
 @pytest.mark.parametrize("is_sharded", [False, True])
-def test_loop_that_skips_batches_on_resume_loses_no_data(run, tmp_path, monkeypatch, by_hand, is_sharded):
+def test_skipping_batches_on_resume_loses_no_data(run, tmp_path, monkeypatch, by_hand, is_sharded):
     monkeypatch.setattr("hf_diloco.integrations.accelerate.num_shards_of", lambda plugin: 1 if is_sharded else None)
     read = []
 

@@ -1,4 +1,4 @@
-"""A run keeps the hash of frozen weights that it was started with."""
+"""Tests that a run keeps using its original digest of the frozen weights."""
 
 import pytest
 import torch
@@ -33,7 +33,7 @@ def test_legacy_digest_is_unchanged():
 
 
 @pytest.mark.parametrize("is_legacy", [False, True])
-def test_base_model_is_checked(run, monkeypatch, is_legacy):
+def test_mismatched_base_model_is_rejected(run, monkeypatch, is_legacy):
     run = run()
     run.thread.start()
 

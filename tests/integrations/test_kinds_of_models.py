@@ -66,7 +66,7 @@ def check_statistics(trainers: list[hf.Trainer], values: dict[str, torch.Tensor]
 
 
 @pytest.mark.parametrize("kind", [kind for kind in model_kinds.WHOLE if kind != "llama"])
-def test_full_model_export(train: Any, tmp_path: Any, kind: str) -> None:
+def test_full_model_export_matches_syncer(train: Any, tmp_path: Any, kind: str) -> None:
     here, trainers = train(kind)
     model, info = model_kinds.WHOLE[kind][1].from_pretrained(tmp_path / "model", output_loading_info=True)
     assert not any(info.values()), info
@@ -89,7 +89,7 @@ def test_full_model_export(train: Any, tmp_path: Any, kind: str) -> None:
 
 @pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16")  # TRL's choice for quantised models
 @pytest.mark.parametrize("kind", ["lora-dpo", "lora-grpo", "lora-head", "lora-quantised"])
-def test_adapter_export(train: Any, tmp_path: Any, kind: str) -> None:
+def test_adapter_export_matches_syncer(train: Any, tmp_path: Any, kind: str) -> None:
     if kind == "lora-quantised":
         pytest.importorskip("bitsandbytes", reason="bitsandbytes is not installed: pip install -e '.[dev-long]'")
     model_kinds.save_base(tmp_path / "base")

@@ -1,4 +1,4 @@
-"""The exported model behaves like the one that save_model() writes, through the loader that a user would call."""
+"""Tests that the exported model, loaded with the usual loader, behaves like the output of save_model()."""
 
 from types import SimpleNamespace
 
@@ -54,7 +54,7 @@ class FailsOnFirstBatch(TrainerCallback):
 
 
 @pytest.mark.fast
-def test_config_of_a_failed_script_is_replaced(run):
+def test_retry_replaces_config_from_failed_attempt(run):
     run = run(expected_learners=1)
     broken, fixed = run.trainer(0, FailsOnFirstBatch()), run.trainer(0)
     broken.model.config.attempt, fixed.model.config.attempt = "broken", "fixed"

@@ -1,4 +1,4 @@
-"""The model ends up where the script put it: in output_dir and, once, on the Hub."""
+"""Tests that the final model is saved to the script's output_dir and pushed to the Hub exactly once."""
 
 import os
 from pathlib import Path
@@ -97,7 +97,7 @@ def test_explicit_learner_directory_is_not_copied(tmp_path, scripted):
     assert os.listdir(tmp_path) == ["learner-2"]
 
 
-def test_copy_error_points_to_the_intact_model(tmp_path, scripted):
+def test_copy_error_reports_original_model_path(tmp_path, scripted):
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
     trainer.train()
     (tmp_path / "out" / "config.json").mkdir()
@@ -108,7 +108,7 @@ def test_copy_error_points_to_the_intact_model(tmp_path, scripted):
     assert_same(weights(tmp_path / "out"), weights(trainer.args.output_dir))
 
 
-def test_replay_neither_reads_nor_writes_the_original_outputs(tmp_path, scripted, monkeypatch):
+def test_replay_does_not_access_original_outputs(tmp_path, scripted, monkeypatch):
     out = tmp_path / "out"
     make_trainer(tmp_path, DiLoCoCallback(plugin()), save_strategy="steps").train()
     before = {path: path.stat().st_mtime_ns for path in out.rglob("*")}
@@ -128,7 +128,7 @@ def test_replay_neither_reads_nor_writes_the_original_outputs(tmp_path, scripted
 @pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("place", ["out", "out/final", "elsewhere"])
 @pytest.mark.parametrize("method", ["save_model", "save_pretrained"])
-def test_local_model_never_replaces_global(tmp_path, scripted, method, place):
+def test_local_model_never_overwrites_global_model(tmp_path, scripted, method, place):
     early = make_trainer(tmp_path, DiLoCoCallback(plugin(0)), StopsEarly())
     last = make_trainer(tmp_path, DiLoCoCallback(plugin(1)))
     early.train()
@@ -150,7 +150,7 @@ def test_later_training_replaces_earlier_result(tmp_path, scripted):
         assert_same(weights(tmp_path / "out"), trainer.model.state_dict())
 
 
-def test_edited_index_keeps_shards(tmp_path, scripted):
+def test_editing_index_file_preserves_model_shards(tmp_path, scripted):
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
     trainer.train()
     trainer.model.save_pretrained(trainer.args.output_dir, max_shard_size="5KB")

@@ -20,7 +20,7 @@ LEFT = "away: told to stop (SIGTERM)"
 
 
 class SendSigterm(TrainerCallback):
-    """Sends SIGTERM to this process at one callback event."""
+    """Sends SIGTERM to the current process when the given callback event fires."""
 
     def __init__(self, event, step=3):
         self._step, self.ended = step, 0
@@ -77,7 +77,7 @@ def test_sigterm_drains_saves_and_exits(tmp_path, learners, handled, event):
     assert sender.ended == 1
 
 
-def test_preemption_checkpoint_resumes(tmp_path, learners):
+def test_training_resumes_from_preemption_checkpoint(tmp_path, learners):
     trainer = make_trainer(tmp_path, SendSigterm("on_step_begin"), DiLoCoCallback(plugin()))
     assert train_until_exit(trainer) == 0
     again = make_trainer(tmp_path, DiLoCoCallback(plugin()))
@@ -157,13 +157,13 @@ def test_preemption_while_joining_saves_nothing(tmp_path, learners):
     assert checkpoints(trainer) == []
 
 
-def test_preemption_with_jit_checkpoints(tmp_path, learners, handled):
+def test_preemption_with_jit_checkpointing_saves_one_checkpoint(tmp_path, learners, handled):
     trainer = make_trainer(tmp_path, SendSigterm("on_step_begin"), DiLoCoCallback(plugin()), enable_jit_checkpoint=True)
     assert train_until_exit(trainer) == 0
     assert checkpoints(trainer) == ["checkpoint-4"]
 
 
-def test_exiting_handler_runs_after_the_checkpoint(tmp_path, learners):
+def test_handler_that_exits_runs_after_checkpoint(tmp_path, learners):
     def handler(number, frame):
         raise SystemExit(7)
 

@@ -1,4 +1,4 @@
-"""`--epochs`, and extending a finished run."""
+"""Tests for `--epochs` and for extending a finished run."""
 
 import dataclasses
 from collections import Counter
@@ -28,14 +28,14 @@ def test_epochs_override_max_steps(run):
     assert not run.lines("warning")
 
 
-def test_epochs_need_a_length(run):
+def test_epochs_require_dataset_length(run):
     with pytest.raises(ConfigError, match="--epochs 1 needs a training set with a length"):
         with_epochs(run(), 0, stream(8), 1).train()
 
 
 @pytest.mark.parametrize("name", ["num_train_epochs", "max_steps"])
 @pytest.mark.parametrize("has_checkpoint", [False, True])
-def test_finished_run_is_extended(run, name, has_checkpoint):
+def test_finished_run_can_be_extended(run, name, has_checkpoint):
     unit = 1 if name == "num_train_epochs" else 10
     seen = Counter()
     for epochs in (1, 2, 3):
@@ -53,7 +53,7 @@ def test_finished_run_is_extended(run, name, has_checkpoint):
         assert latest_run(part.directory).history(part.directory.tape).finished
 
 
-def test_finished_run_of_the_same_length_stays_finished(run):
+def test_finished_run_stays_finished_if_length_is_unchanged(run):
     first = run()
     first.train(learner(first, 0, table(8)))
     unused = run(may_extend=True)

@@ -1,4 +1,4 @@
-"""Which Trainers the runner attaches to, and which scripts it rejects."""
+"""Tests for how the runner attaches to Trainers and rejects unsupported scripts."""
 
 import sys
 from pathlib import Path
@@ -83,7 +83,7 @@ make_trainer(Path(), max_steps=3).train()
     assert ATTACHED not in log
 
 
-def test_unreachable_callback_is_ignored(start):
+def test_callback_in_unexecuted_branch_is_ignored(start):
     body = """
 if "--diloco" not in sys.argv:
     make_trainer(Path()).train()
@@ -94,14 +94,14 @@ else:
     assert "joined for [6]" in log
 
 
-def test_script_that_never_joins_after_a_local_stage_fails(start):
+def test_fails_if_script_only_trains_locally(start):
     code, log = start(STEP + "if '--diloco' in sys.argv:\n    DiLoCoCallback()")
     assert code == NOT_ATTACHABLE, log
     assert "this training stage is not synchronized" in log
     assert "ended without joining the run" in log
 
 
-def test_optimizer_may_run_before_the_trainer(start):
+def test_optimizer_use_before_trainer_is_allowed(start):
     code, log = start(STEP + "Trainer = make_trainer\nTrainer(Path()).train()")
     assert code == 0, log
     assert "joined for [6]" in log
@@ -125,7 +125,7 @@ def test_unattachable_script_is_rejected(start, body, words, remedy):
     assert "joined for" not in log
 
 
-def test_uncertain_second_stage_is_refused_when_it_starts(start):
+def test_conditional_second_stage_is_rejected_at_runtime(start):
     code, log = start(TWO_STAGES.format("if '--one' in sys.argv: sys.exit()"))
     assert code == NOT_ATTACHABLE, log
     assert "The first one's model is in RUN_DIR/model" in log

@@ -1,4 +1,4 @@
-"""The learners' checkpoints for save_every."""
+"""Tests for the learner checkpoints triggered by `save_every`."""
 
 import pytest
 from trainers import Run
@@ -8,7 +8,7 @@ from hf_diloco.syncer.disk.saved_run import latest_run
 pytestmark = pytest.mark.fast
 
 
-def test_trainer_saves_at_the_run_interval(tmp_path):
+def test_trainer_saves_at_save_every_interval(tmp_path):
     run = Run(tmp_path, save_every=4)
     try:
         run.train(run.trainer(0, max_steps=10))

@@ -48,7 +48,7 @@ class StalledLink(InProcessLearnerLink):
 
 
 class Steps(TrainerCallback):
-    """Counts the steps that end while the link stalls, and releases it after enough of them."""
+    """Counts the steps completed while the link is stalled, and unblocks the link after enough steps."""
 
     def __init__(self, link: StalledLink) -> None:
         self.link, self.num_meanwhile = link, 0

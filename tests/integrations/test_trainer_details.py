@@ -27,7 +27,7 @@ METRICS = {
 
 
 class Raises(TrainerCallback):
-    """Raises once, after the given step."""
+    """Raises an exception once, after the given step."""
 
     def __init__(self, error, step=5):
         self.error, self.step = error, step
@@ -50,7 +50,7 @@ def scalars(directory):
     return {tag: events.Scalars(tag) for tag in events.Tags()["scalars"]}
 
 
-def test_logged_metrics(run):
+def test_diloco_metrics_are_logged(run):
     """A callback passed in ``callbacks`` initially comes after the reporting callbacks."""
     run = run()
     trainer = run.trainer(
@@ -85,7 +85,7 @@ def test_logged_metrics(run):
     assert evaluated["eval_of_global_model"] == 1
 
 
-def test_only_learner_loads_the_best_model_of_plain_training(run):
+def test_single_learner_best_model_matches_plain_training(run):
     run = run(wire_format="fp32")
     best = {"save_strategy": "steps", "eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 10}
     best |= {"load_best_model_at_end": True, "greater_is_better": True}  # so that the first checkpoint is the best
@@ -105,7 +105,7 @@ class MovesWeights(TrainerCallback):
             model.lm_head.weight.mul_(0.5)
 
 
-def test_changes_after_the_run_are_reverted_with_a_warning(run):
+def test_updates_after_run_ends_are_reverted_with_warning(run):
     run = run()
     trainer = run.trainer(0, MovesWeights(), max_steps=4, eval_strategy="steps", eval_steps=4)
     with pytest.warns(DiLoCoWarning, match=r"^1 tensors .* changed after the run ended .*'lm_head.weight'"):
@@ -173,7 +173,7 @@ def test_warmup_continues_across_retries(run):
     assert second[:20] == [*rising[3:], *[1e-3] * 3]
 
 
-def test_batch_size_retry_rejoins(run):
+def test_trainer_rejoins_after_batch_size_retry(run):
     """Trainer restarts with a smaller batch size and sends no event for the failed attempt."""
     run = run()
     trainer = run.trainer(0, Raises(RuntimeError("CUDA out of memory.")), max_steps=20, auto_find_batch_size=True)
@@ -186,7 +186,7 @@ def test_batch_size_retry_rejoins(run):
 
 
 @pytest.mark.parametrize("error", [ValueError("a mistake"), KeyboardInterrupt()], ids=["mistake", "interrupted cell"])
-def test_training_again_after_an_exception(run, error):
+def test_trainer_can_rejoin_after_exception(run, error):
     run = run()
     trainer = run.trainer(0, Raises(error), max_steps=20)
     run.thread.start()
@@ -201,7 +201,7 @@ def test_training_again_after_an_exception(run, error):
     assert run.syncer.status()["outer_step"] == 20
 
 
-def test_rerun_notebook_cell_after_an_exception(run):
+def test_notebook_cell_can_be_rerun_after_exception(run):
     """The notebook keeps the exception, which references the first Trainer."""
     run = run()
     run.thread.start()
@@ -245,7 +245,7 @@ def test_trainer_joins_two_runs_in_sequence(run, tmp_path):
 
 
 class Rates(TrainerCallback):
-    """Records learning rates by global step. Sets ``reached`` at the start, or at ``hold_at`` and then waits."""
+    """Records learning rates by global step. Sets ``reached`` at the start, or pauses at ``hold_at`` and sets it."""
 
     def __init__(self, learner_id, *, hold_at=None, reached=None, waits_for=None):
         self.rates = {}
@@ -279,7 +279,7 @@ class Rates(TrainerCallback):
         ("warmup_stable_decay", {"num_decay_steps": 12}),
     ],
 )
-def test_late_joiner_follows_the_schedule_and_stops_with_the_run(run, request, tmp_path, kind, options):
+def test_late_learner_follows_global_schedule_to_end(run, request, tmp_path, kind, options):
     schedule = {"lr_scheduler_type": kind, "lr_scheduler_kwargs": options, "warmup_steps": 4, "max_steps": 40}
     arguments = {**schedule, "optim": "sgd"}  # a stateless optimizer needs no warmup
     whole = Recorder()

@@ -49,7 +49,7 @@ def test_disabled_without_a_syncer(tmp_path, scripted, caplog):
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_unusable_token_fails_at_construction(tmp_path, monkeypatch, is_first):
+def test_insecure_token_file_is_rejected_at_construction(tmp_path, monkeypatch, is_first):
     monkeypatch.setenv("RANK", "0" if is_first else "1")
     (tmp_path / "token").write_text("secret\n")
     (tmp_path / "token").chmod(0o644)
@@ -112,7 +112,7 @@ def test_token_count_matches_trainer(tmp_path, scripted):
     assert not trainer.model._forward_pre_hooks
 
 
-def test_exported_model_files(tmp_path, scripted):
+def test_export_includes_config_and_tokenizer_files(tmp_path, scripted):
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel()
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
@@ -147,7 +147,7 @@ def test_data_order_is_reproducible_and_differs_by_learner(tmp_path, scripted):
     )
 
 
-def test_late_join_reshuffles_and_resume_keeps_the_order(tmp_path, scripted):
+def test_late_join_reshuffles_but_resume_preserves_order(tmp_path, scripted):
     def batches(path, starts_at, resume=None, **arguments):
         scripted.starts_at = starts_at
         recorder = Recorder()
@@ -172,7 +172,7 @@ def test_late_join_reshuffles_and_resume_keeps_the_order(tmp_path, scripted):
         assert sorted(epoch) == sorted(row.tolist() for batch in whole[:10] for row in batch), "each example once"
 
 
-def test_resume_ahead_of_the_run_trains_to_the_end(tmp_path, scripted):
+def test_checkpoint_ahead_of_run_trains_until_run_ends(tmp_path, scripted):
     """Trainer's own loop would end four steps early."""
     arguments = {"max_steps": 25, "save_strategy": "steps", "save_steps": 16}  # 10 batches are an epoch
     scripted.starts_at, scripted.jumps = 2, {16: 25}
@@ -222,7 +222,7 @@ def test_training_ends_after_the_last_epoch(tmp_path, scripted):
     assert scripted.instances[0].calls == ["join", "finish", "close"]
 
 
-def test_lost_syncer_keeps_the_local_model(tmp_path, scripted):
+def test_local_model_is_kept_if_syncer_is_lost(tmp_path, scripted):
     scripted.finishes = False
     trainer = make_trainer(
         tmp_path, DiLoCoCallback(plugin()), save_strategy="steps", eval_strategy="steps", eval_steps=3, save_steps=3,
@@ -254,7 +254,7 @@ def test_best_model_replaces_final_model(tmp_path, scripted):
     torch.testing.assert_close(trainer.model.state_dict(), best.state_dict(), atol=0, rtol=0)
 
 
-def test_early_stopping_leaves_and_keeps_the_local_model(tmp_path, scripted, caplog):
+def test_early_stopping_leaves_run_with_local_model(tmp_path, scripted, caplog):
     scripted.starts_at = 1
     trainer = make_trainer(
         tmp_path, DiLoCoCallback(plugin()), EarlyStoppingCallback(early_stopping_patience=1), max_steps=50,
@@ -271,7 +271,7 @@ def test_early_stopping_leaves_and_keeps_the_local_model(tmp_path, scripted, cap
     assert not holds_global(trainer.model)
 
 
-def test_second_train_closes_the_first_link(tmp_path, scripted):
+def test_second_train_call_closes_previous_link(tmp_path, scripted):
     links = iter(["first", "second"])
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin(), link=lambda: next(links)))
     trainer.train()
@@ -280,7 +280,7 @@ def test_second_train_closes_the_first_link(tmp_path, scripted):
     assert [learner.calls for learner in scripted.instances] == [["join", "finish", "close"]] * 2
 
 
-def test_out_of_memory_retry_joins_again(tmp_path, scripted):
+def test_trainer_rejoins_after_out_of_memory_retry(tmp_path, scripted):
     class OutOfMemory(TrainerCallback):
         raised = False
 
@@ -297,7 +297,7 @@ def test_out_of_memory_retry_joins_again(tmp_path, scripted):
     assert len(trainer.model._forward_pre_hooks) == 0
 
 
-def test_link_closes_when_a_failed_callback_is_collected(tmp_path, scripted):
+def test_failed_callback_closes_link_on_garbage_collection(tmp_path, scripted):
     class Broken(TrainerCallback):
         def on_step_end(self, args, state, control, **kwargs):
             if state.global_step == 2:
@@ -323,7 +323,7 @@ def test_failed_join_closes_the_link(tmp_path, scripted):
     assert scripted.instances[0].calls == ["join", "close"]
 
 
-def test_skipped_optimizer_step_does_not_count(tmp_path, scripted):
+def test_skipped_optimizer_step_is_not_counted(tmp_path, scripted):
     class Skipped(TrainerCallback):
         def on_optimizer_step(self, args, state, control, optimizer=None, **kwargs):
             optimizer._is_overflow = state.global_step == 1  # sets step_was_skipped, as an fp16 overflow does

@@ -57,7 +57,7 @@ def test_shards_are_disjoint_and_complete(files, tmp_path, scripted, kind, num_w
     assert sorted(chain(*first)) == sorted(chain(*second)) == list(range(ROWS))
 
 
-def test_resume_continues_in_the_stream_shard(files, tmp_path, scripted):
+def test_stream_shard_resumes_from_saved_position(files, tmp_path, scripted):
     def read(resume=None):
         recorder = Recorder()
         trainer = make_trainer(

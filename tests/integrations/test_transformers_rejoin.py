@@ -169,7 +169,7 @@ def test_rejoin_without_optimizer_state_warms_up(start, arguments, caplog):
     assert began.trainer_step == (0 if "save_strategy" in arguments else 8)
 
 
-def test_missing_checkpoint_error_names_the_directory(start, tmp_path):
+def test_missing_checkpoint_error_includes_directory(start, tmp_path):
     run = start(save_strategy="no")
     again = run.again
     with pytest.raises(ValueError, match=r"No valid checkpoint found in output directory \(.*out/learner-1\)"):
@@ -179,7 +179,7 @@ def test_missing_checkpoint_error_names_the_directory(start, tmp_path):
     run.rejoin(resume_from_checkpoint=last_checkpoint(again.args.output_dir))
 
 
-def test_schedule_free_rejoin_keeps_moments_and_moves_iterate(start):
+def test_schedule_free_rejoin_keeps_moments_but_updates_z(start):
     run = start(optim="schedule_free_adamw", lr_scheduler_type="constant")
     began = run.rejoin(resume_from_checkpoint=True)
     saved = torch.load(f"{run.first.args.output_dir}/checkpoint-8/optimizer.pt")["state"]

@@ -1,4 +1,4 @@
-"""Trainers as learners of an in-process run."""
+"""Tests for Trainers that join an in-process run."""
 
 import contextlib
 import json
@@ -123,7 +123,7 @@ class AtStart(TrainerCallback):
 
 
 @pytest.mark.filterwarnings("ignore:Learner 0 ran out of")  # Trainer's step count starts at 3
-def test_run_starts_from_first_learners_checkpoint(run, tmp_path):
+def test_run_starts_from_checkpoint_of_first_learner(run, tmp_path):
     before = make_trainer(tmp_path / "before", model=mixtral(0), max_steps=3, save_strategy="steps", save_steps=3)
     before.train()
     run, start = run(), AtStart()
@@ -162,7 +162,7 @@ def test_all_trained_tokens_are_merged(run):
     assert row["tokens_merged"] == pytest.approx(row["tokens_trained"], abs=1)
 
 
-def test_valid_script_gets_no_warnings(run):
+def test_valid_script_emits_no_warnings(run):
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         run = run()
@@ -170,7 +170,7 @@ def test_valid_script_gets_no_warnings(run):
 
 
 def test_batch_size_retry_updates_the_run_length(run):
-    """With auto_find_batch_size the first attempt fails, and smaller batches are more steps."""
+    """With auto_find_batch_size, the first attempt fails and the smaller batch size increases the step count."""
     run = run()
     trainer = run.trainer(0, max_steps=-1, num_train_epochs=5, auto_find_batch_size=True)
 

@@ -7,7 +7,7 @@ from trainers import Run
 pytestmark = pytest.mark.long
 
 
-def test_metrics_and_run_names(tmp_path, monkeypatch):
+def test_wandb_logs_metrics_and_run_names(tmp_path, monkeypatch):
     wandb = pytest.importorskip("wandb", reason="wandb is not installed: pip install -e '.[dev-long]'")
     for name, value in {"MODE": "offline", "DIR": str(tmp_path), "SILENT": "true", "RUN_GROUP": ""}.items():
         monkeypatch.setenv(f"WANDB_{name}", value)

@@ -110,7 +110,7 @@ def plugin(learner_id=2):
 
 
 class Run:
-    """A run whose syncer and Trainers are threads."""
+    """A run whose syncer and Trainers execute in threads."""
 
     def __init__(self, tmp_path, go_back_to=None, may_extend=False, **settings):
         self.path, self.hub = tmp_path, InProcessHub()
