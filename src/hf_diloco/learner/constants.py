@@ -16,10 +16,10 @@ from hf_diloco.model.parameters import ModelParameters
 
 
 class ConstantsClient:
-    """Requests and collects the constants whose values differ from the run's.
+    """Fetches the frozen parameters and buffers that differ between this learner and the syncer.
 
     Args:
-        digests: The hash of each constant that this learner would replace.
+        digests: The hash of each local tensor that may be replaced, by name.
     """
 
     def __init__(self, digests: Mapping[str, str]) -> None:
@@ -28,7 +28,7 @@ class ConstantsClient:
         self._digests = digests
 
     def handle(self, message: ms.Message, payload: Tensor | None) -> ms.NeedConstants | None:
-        """Process a message from the syncer and return a request to send, if any. Each new connection repeats it.
+        """Process a message from the syncer and return a request to send, if any. Reconnecting repeats the request.
 
         Raises:
             MessageError: The syncer sent a tensor that was not requested.
@@ -48,7 +48,7 @@ class ConstantsClient:
 
 
 def adopt_constants(values: dict[str, Tensor], parameters: ModelParameters, ranks: Ranks) -> None:
-    """Move rank 0's ``values`` into the model on all ranks, one tensor at a time. All ranks must call this."""
+    """Broadcast ``values`` from rank 0 and load them into the model one at a time. Must be called on all ranks."""
 
     def receive(name: str) -> Tensor:
         return load(ranks.share(None if ranks.rank else save({"value": values.pop(name)})))["value"]

@@ -1,4 +1,4 @@
-"""Drives a :class:`~hf_diloco.core.data_cursor.DataCursor` from the training thread and the exchange thread."""
+"""Thread-safe wrapper around :class:`~hf_diloco.core.data_cursor.DataCursor`."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from hf_diloco.core.spans import Spans
 
 
 class DataClient:
-    """Requests leases and reports the data that was read. No method waits for the syncer.
+    """Requests data leases from the syncer and reports which examples were read, without blocking.
 
     Args:
         cursor: The state of this learner's data.
-        progress: The state of its steps and merges.
+        progress: The state of this learner's steps and merges.
         lock: The exchange's lock. Messages are sent under it, so that they leave in order and after ``Hello``.
         send: Queues a message for the syncer.
     """
@@ -33,7 +33,7 @@ class DataClient:
         self._send = send
 
     def allot(self, count: int, num_queued: int, warmup_steps: int) -> Allotment:
-        """Allocate up to ``count`` data positions, given ``num_queued`` already queued, and renew the lease if due."""
+        """Take up to ``count`` data positions from the lease, and request a renewal when needed."""
         cursor = self.cursor
         progress = self._progress
         with self._lock:
@@ -46,7 +46,7 @@ class DataClient:
         return allotment
 
     def poll(self) -> bool:
-        """Return whether data is available. If not, request a lease from the syncer when due."""
+        """Return whether leased data is available, and request a new lease if needed."""
         with self._lock:
             if self.cursor.has_data(is_linked=self._progress.linked):
                 return True
@@ -54,12 +54,12 @@ class DataClient:
             return False
 
     def read(self, spans: Spans, **details: Any) -> None:
-        """Record the data of a step; see :meth:`DataCursor.read`."""
+        """Record the examples read in a step; see :meth:`DataCursor.read`."""
         with self._lock:
             self.cursor.read(spans, **details)
 
     def report(self, *, is_last: bool = False) -> None:
-        """Send the records that the syncer does not have yet."""
+        """Send any unreported data usage records to the syncer."""
         with self._lock:
             if self._progress.linked and (report := self.cursor.report(is_last=is_last)):
                 self._send(report)

@@ -1,7 +1,7 @@
-"""Drives :class:`~hf_diloco.core.progress.Progress` from the training thread and two daemon threads.
+"""Exchange messages with the syncer in two daemon threads, and update :class:`~hf_diloco.core.progress.Progress`.
 
-One thread queues link events. The other handles them in order, together with the encoding and hashing deferred by
-step boundaries. ``progress`` changes only under one lock, which is never held while decoding or encoding.
+One thread queues link events. The other handles them in order, and encodes and hashes fragments for the training
+thread. ``progress`` changes only under one lock, which is never held while decoding or encoding.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 _RECEIVE_SECONDS = 0.5
 _PAUSE_SECONDS = 0.2  # between boundaries while idle
 _SHORT_PAUSE_SECONDS = 0.005  # while operations are pending on other ranks
-_BURST_SIZE = 12 << 20  # parameters that may always be read from an accelerator at once
+_BURST_SIZE = 12 << 20  # number of parameters that can always be read from an accelerator at once
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 _new_values = partial(new_buffer, is_inherited=False)
 
@@ -51,8 +51,8 @@ def decoded(
     """Decode a global update.
 
     Returns:
-        The next anchor, or None if its digest is wrong, and the tensor to apply to the model: the correction with
-        ``carries``, otherwise a pinned copy of the anchor with ``pins``, or None to apply the anchor itself.
+        The next anchor (None if its digest is wrong) and the tensor to apply to the model. This is the correction if
+        ``carries`` is set, a pinned copy of the anchor if ``pins`` is set, or else None to apply the anchor itself.
     """
     message = arrival.publication
     anchor = arrival.anchor
@@ -80,7 +80,7 @@ def decoded(
 
 @renamed(last_words="final_messages")
 class Exchange:
-    """Owns the link, the background threads and the learner's progress."""
+    """Manages the connection to the syncer, the background threads and the learner's ``Progress`` state."""
 
     def __init__(
         self, learner_id: int, link: LearnerLink, hello: ms.Hello, clock: Clock, *, pins: bool = False
@@ -126,7 +126,7 @@ class Exchange:
         self._link.close(drain_seconds=drain_seconds)
 
     def check(self) -> None:
-        """Raise the error that ended the exchange, if any."""
+        """Re-raise the fatal error from a background thread, if there is one."""
         if self.fatal is not None:
             if isinstance(self.fatal, DiLoCoError):
                 raise self.fatal
@@ -139,11 +139,11 @@ class Exchange:
         return self._link.last_error()
 
     def notices(self) -> list[str]:
-        """Return the syncer's new notices for the user."""
+        """Return the user-facing notices received from the syncer since the last call."""
         return [self._notices.get() for _ in range(self._notices.qsize())]
 
     def distribute(self, cursor: DataCursor) -> None:
-        """Start leasing data."""
+        """Create the client that requests data leases from the syncer."""
         self.data = DataClient(cursor, self.progress, self._changed, self.send)
 
     def begin(self) -> None:
@@ -155,12 +155,12 @@ class Exchange:
             self.progress.step(loss, time.monotonic())
 
     def plan(self, room: int, *, has_lag: bool = False) -> list[Operation]:
-        """Plan a boundary. ``has_lag`` means that a training step will pass before the operations are executed."""
+        """Return the operations for this step boundary. ``has_lag`` means that they run after another training step."""
         with self._changed:
             return self.progress.plan(room, time.monotonic(), self._max_cuts(has_lag))
 
     def _max_cuts(self, has_lag: bool) -> int | None:
-        """Return the limit on fragment reads at this step boundary, because PyTorch never releases pinned memory."""
+        """Return how many fragments may be read at this step. This bounds pinned memory, which PyTorch never frees."""
         welcome = self.progress.welcome
         if not self._pins or welcome is None:
             return None
@@ -169,7 +169,7 @@ class Exchange:
         return max(min(per_step, (1 + has_lag) * per_step - self.progress.num_cuts), 0)
 
     def settle(self, steps: int, tokens: int, done: Sequence[tuple[Operation, Snapshot | None]]) -> None:
-        """Record a boundary: the newly counted steps and tokens, and the executed operations with their reads."""
+        """Record the steps, tokens and completed operations of a step boundary, and send the resulting messages."""
         for _, live in done:
             if live is not None:
                 self._work.put(live.result)  # resolve even an unused snapshot: other ranks may be sending it
@@ -228,7 +228,7 @@ class Exchange:
         self._work.put(work)
 
     def send_last(self, message: ms.Message) -> None:
-        """Send a message after all pending background work and its payloads."""
+        """Queue a message to be sent after all pending background work and payloads."""
         self._work.put(partial(self.send, message, _EMPTY))
 
     # ------------------------------------------------------------------------------------------- background threads
@@ -366,7 +366,7 @@ class Exchange:
         return value, None
 
     def _compare(self, offer: Arrival) -> None:
-        """Accept an offer if the model already holds the offered values."""
+        """Compare the local fragment with the digest from the syncer, and skip the download if they match."""
         value = offer.live.result()
         offer.live = None
         is_equal = digest(value) == offer.publication.digest

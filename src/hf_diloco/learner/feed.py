@@ -1,4 +1,4 @@
-"""Feeds a training loop with the batches that the syncer has leased to its learner."""
+"""Supply the training loop with batches from the data that the syncer leased to this learner."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from hf_diloco.learner.leader import Leader
 
 
 class DataFeed:
-    """The batches of one rank. All ranks make the same calls, and rank 0 broadcasts the positions once per step.
+    """Produces one rank's batches. All ranks make the same calls; rank 0 broadcasts the data positions once per step.
 
     Args:
-        source: The training set and its batching.
+        source: The training set and its batching settings.
         learner: This rank, after it has joined a run that distributes data.
         group: A gloo group of the learner's ranks, or None if it has one rank.
     """
@@ -36,14 +36,14 @@ class DataFeed:
         self._reader = (StreamReader if plan.spec.order == "stream" else TableReader)(source, plan)
         self._batches: Generator[Batch, None, None] | None = None
         self._ahead: Batch | None = None  # as in Accelerate's dataloaders, which read one batch ahead
-        self._reserve = (1 + self._reader.num_prefetched) * source.batch_size  # positions that reading ahead needs
+        self._reserve = (1 + self._reader.num_prefetched) * source.batch_size  # positions needed for prefetching
         self._num_queued = 0  # allotted positions that the loop has not received
         self._is_short = False  # the last allotment was smaller than requested
         self._read, self._dropped, self._num_padded = SpanQueue(), SpanQueue(), 0  # since the last step
 
     @property
     def is_at_break(self) -> bool:
-        """Whether the last batch ended an epoch or the leased data, which also ends gradient accumulation."""
+        """Whether the last batch was the final one of its epoch or lease. Gradient accumulation stops there."""
         return self._ahead is None
 
     @property
@@ -59,7 +59,7 @@ class DataFeed:
         return self.spec.epoch_at(self._reader.queue.head, self._reader.epoch_ends)[0] if self._reader.queue else -1
 
     def epoch_size(self, batch: Batch) -> int:
-        """Return the size of a batch's epoch, which is very large for a stream whose end is not known yet."""
+        """Return the size of the epoch that contains ``batch``. A stream of unknown length gives a very large value."""
         return size_of([self.spec.epoch_at(batch.spans[0][0], self._reader.epoch_ends)[1]])
 
     def refill(self) -> bool:
@@ -94,7 +94,7 @@ class DataFeed:
         return batch._replace(inputs=inputs)
 
     def commit(self, *, is_step: bool) -> None:
-        """Attribute the batches since the last call to an optimizer step, or to a skipped one."""
+        """Record the batches read since the last call. ``is_step`` is False if no optimizer step used them."""
         self.progress += len(self._read)
         if isinstance(self._learner, Leader):
             self._learner.data.read(

@@ -1,4 +1,4 @@
-"""The ranks other than rank 0, which execute its plans at the same step boundaries."""
+"""Learner logic for non-zero ranks, which execute the operations planned by rank 0."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Follower(Rank):
     uploads = False
 
     def join(self, *, interrupted: Callable[[], bool] = never) -> bool:
-        """Wait for rank 0 to join, and receive the global parameters from it."""
+        """Wait for rank 0 to join the run, then receive the global parameters from rank 0."""
         self._interrupted = interrupted
         if self._follow() is Word.GIVE_UP:
             return False
@@ -44,22 +44,22 @@ class Follower(Rank):
         return word is not Word.STOP and self.global_step < self.total_steps
 
     def wait_for_data(self) -> bool:
-        """Wait with rank 0 for more data. Return False if training ends instead."""
+        """Wait until rank 0 receives more data. Return False if training ends first."""
         return self._follow() is Word.DONE
 
     def metrics(self) -> dict[str, float]:
-        """Return no metrics, because only rank 0 logs."""
+        """Return an empty dict, because only rank 0 logs metrics."""
         return {}
 
     def is_best(self, score: float) -> bool:
-        """Return whether rank 0 found its score to be the run's best so far."""
+        """Return whether the evaluation score on rank 0 is the best of the run so far."""
         return self._ranks.any(False)
 
     def report_evaluation(self, loss: float | None, score: float | None) -> None:
         """Do nothing, because rank 0 reports evaluations."""
 
     def finish(self, *, interrupted: Callable[[], bool] = never) -> bool:
-        """Wait for the final global parameters and receive them from rank 0."""
+        """Wait for the run to end, then receive the final global parameters from rank 0."""
         self._interrupted = interrupted
         if self._follow() is Word.GIVE_UP:
             return False
@@ -69,12 +69,12 @@ class Follower(Rank):
         return True
 
     def leave(self, reason: str, *, drain_seconds: float = 0.0, for_good: bool = True) -> None:
-        """Follow rank 0 until it has left the run."""
+        """Keep executing the operations planned by rank 0 until it has left the run."""
         self._follow()
         self._ranks.share(None)
 
     def _follow(self) -> Word:
-        """Process step boundaries until rank 0 ends its loop."""
+        """Execute the operations planned by rank 0 until it signals the end of the wait."""
         self._ranks.pins_payloads = False  # payloads now arrive in bursts, and PyTorch never frees pinned memory
         word = Word.GO_ON
         while word not in (Word.DONE, Word.GIVE_UP):

@@ -32,7 +32,7 @@ _POLL_SECONDS = 0.01
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 
 
-_ended_at: set[str | None] = set()  # addresses of syncers whose runs this process saw end
+_ended_at: set[str | None] = set()  # addresses of the runs that this process has seen finish
 
 
 def has_ended(address: str | None) -> None:
@@ -62,14 +62,14 @@ class WaitLog:
 
 
 class Patience:
-    """Limits how long a joining learner may be without a connection, and logs what it is waiting for.
+    """Enforces the connection timeout while a learner joins, and logs the reason for waiting.
 
     Args:
         learner_id: Id of the learner.
-        exchange: Its connection to the syncer.
+        exchange: The learner's connection to the syncer.
         address: Address of the syncer.
-        timeout_seconds: The limit until the syncer admits the learner.
-        lost_timeout_seconds: The limit after admission, which leaves time for the syncer to restart.
+        timeout_seconds: The timeout before the syncer admits the learner.
+        lost_timeout_seconds: The timeout after admission, which leaves time for the syncer to restart.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class Patience:
         self._log = WaitLog(learner_id, _SAY_EVERY_SECONDS)
 
     def check(self) -> None:
-        """Log the reason for waiting. Raises ``SyncerUnreachableError`` after too long without a connection."""
+        """Log the reason for waiting, or raise ``SyncerUnreachableError`` if the connection timeout has expired."""
         progress = self._exchange.progress
         if progress.welcome is not None:  # a connection is not enough: an exporting syncer still accepts them
             _ended_at.discard(self._address)
@@ -194,14 +194,14 @@ def supply(
 
 
 def send_files(exchange: Exchange | Upload, files: Mapping[str, bytes]) -> None:
-    """Send the files to export alongside the weights."""
+    """Send the config and tokenizer files that the syncer exports with the weights."""
     for name, content in files.items():
         payload = torch.frombuffer(bytearray(content), dtype=torch.uint8) if content else _EMPTY
         exchange.send(ms.SupplyFile(name=name), payload)
 
 
 def send_statistics(exchange: Exchange, parameters: ModelParameters) -> None:
-    """Send the buffers that training changed, for the final model."""
+    """Send the buffers that changed during training, such as batch norm statistics, for the final model."""
     for name, tensor in parameters.statistics():
         _send_tensor(exchange, ms.Statistic, name, tensor)
 
@@ -218,7 +218,7 @@ def _send_tensor(
 
 
 def check_healed(exchange: Exchange, parameters: ModelParameters) -> None:
-    """Raise ``DiLoCoError`` unless the model holds the global parameters that were written to it."""
+    """Verify that the model matches the global parameters just written to it, or raise ``DiLoCoError``."""
     for index, fragment in enumerate(exchange.fragments):
         if not parameters.holds(fragment, exchange.progress.fragments[index].anchor):
             raise DiLoCoError(

@@ -1,4 +1,4 @@
-"""Rank 0 of a learner. The training thread calls it at step boundaries."""
+"""Learner logic for rank 0, which communicates with the syncer between training steps."""
 
 from __future__ import annotations
 
@@ -223,16 +223,16 @@ class Leader(Rank):
 
     @property
     def data(self) -> DataClient:
-        """This learner's leases, in a run that distributes data."""
+        """The client for this learner's data leases. Only available if the syncer distributes the data."""
         assert self._exchange.data is not None
         return self._exchange.data
 
     def wait_for_data(self) -> bool:
-        """Keep merging until the syncer leases more data, which it does if another learner fails.
+        """Keep merging until the syncer leases more data, for example after another learner fails.
 
         Returns:
-            False if training ends instead: the run has trained its epochs, this learner was interrupted, or the syncer
-            was unreachable for ``lost_timeout_seconds``.
+            False if training ends first: all epochs are complete, this learner was interrupted, or the syncer was
+            unreachable for ``lost_timeout_seconds``.
         """
         self._flush()
         if self._exchange.progress.has_trained:
@@ -267,7 +267,7 @@ class Leader(Rank):
         return tuple(fragment.version for fragment in self._exchange.progress.fragments)
 
     def update_files(self, files: Mapping[str, bytes]) -> None:
-        """Replace files of the exported model. They are sent again at the end, in case the syncer has restarted."""
+        """Send updated files for the exported model. They are resent after training, in case the syncer restarted."""
         self._changed_files.update(files)
         send_files(self._exchange, files)
 
@@ -286,7 +286,7 @@ class Leader(Rank):
         return Word.GO_ON if self._exchange.progress.halts else Word.DONE
 
     def metrics(self) -> dict[str, float]:
-        """Return the metrics of :meth:`hf_diloco.learner.exchange.Exchange.metrics`."""
+        """Return the learner's metrics; see :meth:`hf_diloco.learner.exchange.Exchange.metrics`."""
         return self._exchange.metrics()
 
     def _settle(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
@@ -331,7 +331,7 @@ class Leader(Rank):
             self._exchange.pause(is_idle=self._ranks.is_idle)
 
     def _flush(self) -> None:
-        """Count all steps, before the syncer is told that no more will follow."""
+        """Record any uncounted steps. Call this before telling the syncer that training has stopped."""
         if self._boundary(self._flush_plan()).word is Word.FAILED:
             self._exchange.check()
         if self._ranks.size > 1:

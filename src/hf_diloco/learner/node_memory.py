@@ -22,18 +22,18 @@ _DIRECTORY = Path("/dev/shm")
 
 
 class NodeMemory(NamedTuple):
-    """A buffer that the ranks of one node share."""
+    """A buffer shared by all ranks on the same node."""
 
     buffer: Tensor
     heads: list[int]  # for each rank, the lowest rank that shares its buffer
 
 
 def share_node_memory(group: dist.ProcessGroup, size: int) -> NodeMemory:
-    """Allocate ``size`` fp32 values once per node. All ranks must call this together.
+    """Allocate a shared buffer of ``size`` fp32 values on each node. Must be called on all ranks.
 
-    Every rank opens a file with the same random name and marks its own position in it, so the marks that it then sees
-    are those of its node. Host names would not tell whether containers share memory. A rank that cannot open the file
-    gets a private buffer and counts as a node of its own.
+    Every rank opens a file with the same random name and sets a flag at its own index, so the flags it sees identify
+    the ranks on its node. Host names would not tell whether containers share memory. A rank that cannot open the file
+    gets a private buffer and is treated as a separate node.
     """
     name = torch.tensor([secrets.randbits(63), secrets.randbits(63)])
     group.broadcast(name, 0).wait()

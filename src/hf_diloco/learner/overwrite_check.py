@@ -1,4 +1,4 @@
-"""Detects an optimizer that undoes merges by writing its own copy of the weights back."""
+"""Detect optimizers that undo merges by overwriting the weights with their own copy."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from hf_diloco.core.fragments import Fragment
 from hf_diloco.model.zero import is_zero
 
 LEAST_SYNC_EVERY = 4  # the smallest H at which this is detectable
-_MAX_SAMPLE, _MIN_SAMPLE = 512, 64  # values sampled from a tensor; with fewer, chance would matter
+_MAX_SAMPLE, _MIN_SAMPLE = 512, 64  # values sampled per tensor; smaller samples are too noisy
 _IN_A_ROW = 5
 
 
 class Undone:
-    """Compares sampled values before a merge, after it and after the next step, without waiting for the device.
+    """Detects undone merges by sampling weights before a merge, after it and after the next step, without blocking.
 
     A merge counts as undone if the step reverses more than half of it, which an ordinary step is unlikely to do.
     """
@@ -38,12 +38,12 @@ class Undone:
                 self._before = self._values.to(torch.float32, copy=True)
 
     def after_merges(self) -> None:
-        """Sample again, after all merges of this boundary."""
+        """Sample the same weights again after all merges of this step have been applied."""
         if self._values is not None:
             self._after = self._values.to(torch.float32, copy=True)
 
     def after_step(self) -> Download | None:
-        """Start copying the step's effect to the host for :meth:`judge`. Return None if no merge preceded the step."""
+        """Start measuring how much of the merge survived the optimizer step. Return None if there was no merge."""
         if self._values is None:
             return None
         merged = self._after - self._before
@@ -52,14 +52,14 @@ class Undone:
         return Download(torch.stack([merged.norm(), left.norm()]))
 
     def judge(self, seen: Download) -> bool:
-        """Return whether the optimizer undoes merges. This waits for the download, and may run in any thread."""
+        """Return whether the optimizer undoes merges. Waits for the device-to-host copy; can run in any thread."""
         merged, left = seen.result().tolist()
         self._num_undone = self._num_undone + 1 if left < merged / 2 else 0
         return self._num_undone >= _IN_A_ROW
 
 
 def _sample(tensor: Tensor) -> Tensor | None:
-    """Return a strided view of this rank's values, or None if they are too few or inaccessible."""
+    """Return a strided sample of the local tensor, or None if the tensor is too small or cannot be accessed."""
     if is_zero(tensor):  # DeepSpeed's copies are known and updated
         return None
     held = (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach()

@@ -1,4 +1,4 @@
-"""Detects preemption, so that the learner can flush its steps, disconnect and save."""
+"""Detect preemption, so that the learner can send its remaining progress, disconnect and save a checkpoint."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Preemption:
         self._is_watching = False
 
     def watch(self) -> None:
-        """Start watching, until :meth:`end`."""
+        """Install the SIGTERM handler and start monitoring the launcher process."""
         if threading.current_thread() is not threading.main_thread():
             return
         parent = os.getppid()
@@ -60,7 +60,7 @@ class Preemption:
             lifecycle.report(lifecycle.Kind.TRAINING)
 
     def end(self) -> None:
-        """Stop watching. Idempotent."""
+        """Restore the previous SIGTERM handler and stop monitoring the launcher. Idempotent."""
         self._launcher = None
         if self._is_watching and threading.current_thread() is threading.main_thread():
             self._is_watching = False
@@ -81,7 +81,7 @@ class Preemption:
         return self.reason is not None
 
     def exit(self) -> NoReturn:
-        """Raise the previous handler's exception, or else ``SystemExit(0)``."""
+        """Exit by raising the exception deferred from the previous SIGTERM handler, or ``SystemExit(0)``."""
         raise self._raised or SystemExit(0)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:

@@ -14,15 +14,15 @@ import torch
 
 
 class LearnerRandomness:
-    """Derives the state of the global generators from their current state and the learner's id.
+    """Reseeds the global random number generators from their current state and the learner's id.
 
-    Ranks whose states were equal stay equal, as tensor parallelism requires, and the others stay different. Learner 0
-    keeps the script's own draws, so a run of one learner equals plain training.
+    Ranks with equal states stay equal, as tensor parallelism requires, and the others stay different. Learner 0 is not
+    reseeded at the start of a run, so a single-learner run matches plain training.
 
     Args:
         learner_id: Id of the learner.
-        first_step: The run's step at which this process starts without a checkpoint, or 0. A restarted learner would
-            otherwise repeat the draws of its previous process.
+        first_step: The global step at which this process starts without a checkpoint, or 0. A restarted learner would
+            otherwise repeat the random numbers of its previous process.
     """
 
     def __init__(self, learner_id: int, first_step: int) -> None:

@@ -1,4 +1,4 @@
-"""The work that every rank of a learner does at a step boundary."""
+"""Base class with the logic shared by all ranks of a learner."""
 
 from __future__ import annotations
 
@@ -68,27 +68,27 @@ class Rank(ABC):
 
     @property
     def total_steps(self) -> int:
-        """The length of the run or, before joining, the length that the script requested."""
+        """The total number of steps in the run. Before joining, this is the number that the script requested."""
         return self.clock.total_steps
 
     @property
     def data_plan(self) -> DataPlan | None:
-        """How to read the training data, after joining. None if the run does not distribute it."""
+        """The syncer's plan for reading the training data. None before joining or if data is not distributed."""
         return self._welcome.data if self._welcome else None
 
     @property
     def interrupted(self) -> bool:
-        """Whether a stop was requested. With several ranks, this covers all ranks as of the last step boundary."""
+        """Whether a stop was requested. With several ranks, true if any rank had a request at the last step."""
         return self._was_interrupted or (self._ranks.size == 1 and self._interrupted())
 
     def starts_over(self) -> bool:
-        """Return True once after repeated rejections have reset the model to the global parameters."""
+        """Return whether repeated rejected updates reset the model to the global parameters since the last call."""
         was_set = self._starts_over
         self._starts_over = False
         return was_set
 
     def evaluates(self) -> bool:
-        """Return True once after the syncer has requested an evaluation of the global model."""
+        """Return whether the syncer has requested an evaluation of the global model since the last call."""
         was_set = self._evaluates
         self._evaluates = False
         return was_set
@@ -111,7 +111,7 @@ class Rank(ABC):
                 toggle["train"]()
 
     def _set_aside(self, fragment: Fragment, stash: Stash) -> Callable[[], Tensor]:
-        """Stash a fragment on rank 0 and return a function that loads it. Other ranks load a receive buffer."""
+        """Save a local fragment on rank 0 and return a function that loads it (a receive buffer on other ranks)."""
         snapshot = self._parameters.read(fragment)
         load = partial(self._value, fragment.index) if self._ranks.rank else stash.put(snapshot.result())
         self._ranks.barrier()  # one fragment at a time on every rank
@@ -136,7 +136,7 @@ class Rank(ABC):
         return changed
 
     def close(self) -> None:
-        """Disconnect without notice, as after an exception. The syncer marks this learner absent. Idempotent."""
+        """Disconnect without notifying the syncer, which then marks this learner as absent. Idempotent."""
         self._ranks.close()
 
     def _begin_midway(self) -> None:
@@ -167,12 +167,12 @@ class Rank(ABC):
         return agreed
 
     def _flush_plan(self) -> Plan:
-        """Return a plan that counts the remaining steps. Every wait and shutdown path starts with this plan."""
+        """Return a plan that records any uncounted steps. Used before waiting or shutting down."""
         count = self.flush_count()
         return Plan(steps=0 if self._ranks.rank else count.steps, tokens=count.tokens)
 
     def take_save_wanted(self) -> bool:
-        """Return True once after each multiple of the run's ``save_every``, at the same step on all ranks."""
+        """Return whether a multiple of ``save_every`` was reached since the last call. Identical on all ranks."""
         every = self._welcome.save_every if self._welcome else None
         before = self._save_checked_at or max(self.global_step - 1, 0)
         self._save_checked_at = self.global_step
@@ -215,7 +215,7 @@ class Rank(ABC):
             )
 
     def _apply(self, operation: Operation) -> Snapshot | None:
-        """Apply a published fragment, and read it back if it can be verified bitwise."""
+        """Apply a global update to the model. Return a snapshot if the result can be verified bitwise."""
         fragment = self._fragments[operation.fragment_index]
         welcome = self._welcome
         assert operation.payload is not None
@@ -243,19 +243,19 @@ class Rank(ABC):
 
     @abstractmethod
     def is_best(self, score: float) -> bool:
-        """Return whether the score is the lowest of the run so far."""
+        """Return whether ``score`` is the best (lowest) evaluation score of the run so far."""
 
     @abstractmethod
     def report_evaluation(self, loss: float | None, score: float | None) -> None:
-        """Report an evaluation of the global model. None means that there is no evaluation set."""
+        """Report evaluation results for the global model. The values are None if there is no evaluation set."""
 
     @abstractmethod
     def _settle(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
-        """Record the operations executed at a boundary and the snapshots that they took."""
+        """Record the operations executed at a step boundary and their parameter snapshots."""
 
     @abstractmethod
     def _on_welcome(self) -> tuple[ms.Welcome, Sequence[Fragment]]:
-        """Return the syncer's welcome and the fragment layout that it implies."""
+        """Return the syncer's ``Welcome`` message and the run's fragments."""
 
     @abstractmethod
     def _supply(self) -> None:
@@ -263,4 +263,4 @@ class Rank(ABC):
 
     @abstractmethod
     def _value(self, fragment_index: int) -> Tensor:
-        """Return the published value of a fragment on rank 0, and a receive buffer on other ranks."""
+        """Return a fragment's global parameters on rank 0, or an empty receive buffer on other ranks."""

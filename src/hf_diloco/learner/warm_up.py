@@ -1,4 +1,4 @@
-"""A short learning-rate warm-up for an inner optimizer that joins mid-run without state."""
+"""Warm up the learning rate when a learner joins mid-run without optimizer state."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _END = "_hf_diloco_end_warm_up"  # attribute of the optimizer, so that a later w
 
 
 def has_learned(optimizer: Any) -> bool:
-    """Return whether this rank's optimizer has state. Zeros and counters, which may precede any step, do not count."""
+    """Return whether the optimizer has accumulated state on this rank, ignoring scalars and all-zero tensors."""
     for entry in getattr(optimizer, "state", {}).values():
         for value in entry.values():
             part = value.to_local() if isinstance(value, DTensor) else value
@@ -28,7 +28,7 @@ def has_learned(optimizer: Any) -> bool:
 
 
 def warm_up_steps(optimizer: Optimizer) -> int:
-    """Return the warm-up length, 1 / (1 - beta2) and at most 20. Noisy second moments inflate steps until then."""
+    """Return the number of warm-up steps, ``min(1 / (1 - beta2), 20)``, during which second moments are still noisy."""
     betas = [group["betas"][1] for group in optimizer.param_groups if "betas" in group]
     return min([MOST_STEPS, *(round(1 / (1 - min(float(beta), 0.9999))) for beta in betas)])
 
@@ -37,7 +37,7 @@ def warm_up(optimizer: Optimizer) -> int:
     """Multiply the learning rate of the next n steps by 1/n, 2/n, ..., and return n.
 
     The factor applies only inside ``optimizer.step``, so schedulers and loggers see the scheduled rate. The warm-up
-    outlives the learner that started it. A second one replaces it.
+    continues after the learner is closed. Calling this again restarts it.
     """
     num_steps = warm_up_steps(optimizer)
     num_done = 0
