@@ -1,4 +1,4 @@
-"""A Trainer script that records everything that it can observe."""
+"""A Trainer script that records all training state visible to user code."""
 
 import hashlib
 import math
@@ -33,7 +33,7 @@ def make_model():
 
 
 def make_data(size, kind="list"):
-    """Return examples whose first token is their number."""
+    """Return examples whose first token is the example index."""
     rows = [{"input_ids": [number, 1, 2], "labels": [number, 1, 2]} for number in range(size)]
     return rows if kind == "list" else datasets.Dataset.from_list(rows)
 
@@ -44,7 +44,7 @@ def digest(model):
 
 
 def saved_digest(directory):
-    """Return the digest of a saved model, without from_pretrained, which patches torch for the whole process."""
+    """Return the digest of a saved model. Avoids from_pretrained, which patches torch for the whole process."""
     weights = load_file(Path(directory) / "model.safetensors")
     return hashlib.sha256(b"".join(weights[name].numpy().tobytes() for name in sorted(weights))).hexdigest()
 
@@ -114,7 +114,7 @@ def make_trainer(worker, *callbacks, size=48, data="list", scheduler="linear", *
 
 
 def observed(worker, *, fault=None, resume=None, stop_at_epoch=math.inf, **options):
-    """Train, save to the script's own name for output_dir, and return the record."""
+    """Train, save the model to the output_dir that the script configured, and return the recorded state."""
 
     class Stop(TrainerCallback):
         def on_epoch_end(self, args, state, control, **kwargs):

@@ -34,7 +34,7 @@ def examples(path):
 
 
 def train(path, script, *arguments, num_ranks=1, **environment):
-    """Run two learners to the end, restarting one that was killed. Returns the run's coverage of the data."""
+    """Run two learners to completion, restarting any killed learner, and return the data coverage."""
     # The direct transport starts no further interpreters. The syncer lingers because a restart may outlast the run.
     run = Run(path, **SETTINGS, transport="direct", link_timeout_seconds=120, linger_seconds=600)
     launcher = [*TWO_RANKS, runner.__file__] if num_ranks == 2 else [sys.executable, "-m", RUNNER]
@@ -116,7 +116,7 @@ def test_script_survives_a_kill(tmp_path, command, num_ranks, weights):
 
 
 def load_with_diffusers(is_lora):
-    """Check that diffusers loads the export, and that it computes what the script's own save does."""
+    """Check that diffusers loads the export and that its outputs match those of the model saved by the script."""
     sys.path.insert(0, str(SCRIPTS))
     from diffusion import UNet, make_unet
 

@@ -30,7 +30,7 @@ def batches(records):
     return Counter(tuple(batch.tolist()) for record in records for batch in torch.tensor(record).split(BATCH_SIZE))
 
 
-def test_own_sampler_trains_each_example_once_per_epoch(tmp_path):
+def test_custom_sampler_yields_each_example_once_per_epoch(tmp_path):
     ranks = under_ddp(tmp_path, own_loader)
     learners = under_learners(tmp_path, own_loader, settings={"min_quorum": 2})
     assert Counter(learners[0] + learners[1]) == Counter(ranks[0] + ranks[1]) == dict.fromkeys(range(48), 2)

@@ -1,4 +1,4 @@
-"""Learners draw different numbers wherever DDP ranks do, and start from the same values wherever DDP ranks do."""
+"""Tests that random values differ or match across learners in the same way as across DDP ranks."""
 
 import random
 
@@ -44,7 +44,7 @@ def draws(worker):
     return record
 
 
-def test_random_draws_differ(tmp_path):
+def test_random_draws_differ_across_learners(tmp_path):
     ranks = under_ddp(tmp_path, draws)
     learners = under_learners(tmp_path, draws, processes=True, settings=SETTINGS)
     intended("Random draws")
@@ -95,7 +95,7 @@ def unseeded(worker, *, kind, base):
         *(pytest.param(kind, marks=pytest.mark.long) for kind in ("new token", "trained token", "frozen layer")),
     ],
 )
-def test_frozen_values_come_from_one_process(tmp_path, kind):
+def test_random_frozen_weights_match_across_learners(tmp_path, kind):
     make_model().save_pretrained(tmp_path / "base")
     options = {"kind": kind, "base": str(tmp_path / "base")}
     ranks = under_ddp(tmp_path, unseeded, **options)

@@ -1,4 +1,4 @@
-"""Steps that the syncer rejects are no progress."""
+"""Tests that steps rejected by the syncer do not count as progress."""
 
 import math
 

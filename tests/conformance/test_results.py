@@ -1,4 +1,4 @@
-"""A script finds its best model and its saved files where DDP puts them."""
+"""Tests that the best model and saved files are in the same locations as under DDP."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ ERRORS = [0.9, 0.5, 0.7, 0.8, 0.9, 1.0]  # by epoch
 
 
 def keeps_best(worker, *, patience):
-    """The second epoch is the best. Learner 1 scores it slightly worse, and saves last."""
+    """Train so that the second epoch is the best. Learner 1 reports a slightly worse score and saves last."""
     observer, is_global = Observer(), []
 
     def compute_metrics(prediction):
@@ -50,7 +50,7 @@ def test_best_model_is_loaded_and_saved(tmp_path, patience):
 
 
 def saves_and_reloads(worker):
-    """Write a file before training, as ms-swift does, and read the model back by the script's name for output_dir."""
+    """Write a file before training, as ms-swift does, and reload the model from the configured output_dir."""
     out, found = worker.path / "out", []
 
     class LooksNextToCheckpoint(TrainerCallback):
@@ -69,7 +69,7 @@ def saves_and_reloads(worker):
     return {"found": found, "reloads_own_model": saved_digest(out) == digest(trainer.model)}
 
 
-def test_output_dir_is_current_after_save(tmp_path):
+def test_output_dir_is_up_to_date_after_save(tmp_path):
     expected = under_ddp(tmp_path, saves_and_reloads)[0]
     assert expected == {"found": ["{}"], "reloads_own_model": True}
     intended("Main process")

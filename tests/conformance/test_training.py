@@ -1,4 +1,4 @@
-"""Seeded combinations of arguments, schedulers, datasets and faults give a script what DDP gives it."""
+"""Tests that compare DiLoCo with DDP on seeded combinations of arguments, schedulers, datasets and faults."""
 
 import math
 import os
@@ -55,7 +55,7 @@ CASES = {
         *(pytest.param(draw(seed), id=f"seed {seed}", marks=pytest.mark.long) for seed in range(12)),
     ],
 )
-def test_script_observes_ddp(tmp_path, options):
+def test_observed_training_state_matches_ddp(tmp_path, options):
     fault = options.get("fault")
     ranks = under_ddp(tmp_path, observed, **options)
     learners = under_learners(tmp_path, observed, settings=SETTINGS[fault], **options)
@@ -73,7 +73,7 @@ def test_script_observes_ddp(tmp_path, options):
     check_files(tmp_path / "learners" / "out", tmp_path / "ddp" / "out")
 
 
-def test_ddp_checkpoint_resumes_at_its_epoch(tmp_path):
+def test_ddp_checkpoint_resumes_at_saved_epoch(tmp_path):
     options = {"size": 48, "num_train_epochs": 4, "save_strategy": "epoch"}
     under_ddp(tmp_path, observed, stop_at_epoch=3, **options)
     resume = str(tmp_path / "ddp" / "out" / "checkpoint-18")
@@ -99,7 +99,7 @@ def check_examples(learners, ranks, options):
 
 
 def check_rates(found, expected, options):
-    """Assert that each rate is one that DDP has within a step of the same number of examples."""
+    """Assert that each learning rate matches DDP's after the same number of examples, to within about one step."""
     intended("Steps")
     step = 2 * BATCH_SIZE * options.get("gradient_accumulation_steps", 1) / options["size"]
     expected = [[0, 0], [0, PEAK_RATE], *expected]

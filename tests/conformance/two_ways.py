@@ -30,7 +30,7 @@ SETTINGS = {"expected_learners": 2, "num_fragments": 3, "sync_every": 3}
 
 
 def intended(topic):
-    """Assert that the manual lists a difference from DDP."""
+    """Assert that the given difference from DDP is documented."""
     assert topic in re.findall(r"^\| ([^|]+) \|", DIFFERENCES.read_text(encoding="utf-8"), re.M)
 
 
@@ -83,7 +83,7 @@ def under_learners(tmp_path, script, *, processes=False, settings=None, **option
 
 
 class _ThreadWorker(Worker):
-    """Runs alone until it attaches, because seeds and Accelerate's state are shared by the process."""
+    """A learner thread. Workers are set up one at a time, because seeds and Accelerate's state are process-wide."""
 
     def __init__(self, index, path, hub, barrier):
         super().__init__(index, path, is_learner=True)
