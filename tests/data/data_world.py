@@ -1,4 +1,4 @@
-"""A run in virtual time with the real protocol, ledger and readers. The model is the list of examples it was given."""
+"""A virtual-time run with the real protocol, ledger and readers. The model is just a list of trained examples."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Stream(IterableDataset):
 
 
 class World:
-    """The syncer. It also stands in for its own event tape and links."""
+    """A simulated syncer that also acts as its own event tape and links."""
 
     def __init__(self, spec: DataSpec, **settings):
         self.spec = spec
@@ -108,7 +108,7 @@ class World:
         self.after(seconds, self.resume, rolls_back)
 
     def lose_journal(self, fragment_index, num_kept):
-        """Lose merges that the checkpoint counts, so that the ledger is rebuilt from the whole tape."""
+        """Drop merges already included in the checkpoint, which forces a rebuild of the ledger from the whole tape."""
         for merge in [merge for merge in self.merges() if merge.fragment_index == fragment_index][num_kept:]:
             merge.digest = "void"
         self.saved = msgspec.json.encode(DataState()), 0
@@ -216,7 +216,7 @@ def hello(incarnation, spec):
 
 
 class Learner:
-    """One learner process."""
+    """A simulated learner process."""
 
     def __init__(self, world, learner_id, name, spec, step_seconds):
         self.world = world

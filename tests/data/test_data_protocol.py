@@ -1,4 +1,4 @@
-"""Data distribution in virtual time, counted from the batches that the learners received."""
+"""Virtual-time tests of data distribution, verified against the batches that the learners received."""
 
 import random
 from itertools import pairwise, product
@@ -30,7 +30,7 @@ def make_world(order="random", size=403, num_epochs=2, speeds=SPEEDS, **settings
 
 
 def finish(world):
-    """Run to the end and check that all data is in the global model. Returns the real and the reported repeats."""
+    """Run to completion, check that all data was merged, and return the actual and reported repeat counts."""
     world.run()
     expected = set(product(range(world.spec.num_epochs), range(world.spec.epoch_size)))
     (coverage,) = world.data.coverage()
@@ -41,7 +41,7 @@ def finish(world):
 
 @ORDERS
 @pytest.mark.parametrize("min_quorum", [1, 3])
-def test_data_is_divided_by_speed_without_waiting(order, min_quorum):
+def test_faster_learners_get_more_data_without_waiting(order, min_quorum):
     world = make_world(order, min_quorum=min_quorum)
     assert finish(world) == (0, 0)
     fast, middle, slow = learners = world.learners.values()
@@ -106,12 +106,12 @@ def check_random_faults(seed):
 
 
 @pytest.mark.parametrize("seed", range(16))
-def test_no_example_is_unread_after_random_faults(seed):
+def test_all_examples_are_read_despite_random_faults(seed):
     check_random_faults(seed)
 
 
 @pytest.mark.long
-def test_no_example_is_unread_after_many_random_faults():
+def test_all_examples_are_read_despite_many_random_faults():
     for seed in range(16, 80):
         check_random_faults(seed)
 
@@ -138,7 +138,7 @@ def test_data_lost_by_a_shard_is_retrained(order):
     assert repeated == pytest.approx(12 * 7 * BATCH, abs=3 * SYNC_EVERY * BATCH)
 
 
-def test_distant_stream_gap_is_filled_at_epoch_end(monkeypatch):
+def test_distant_gap_in_stream_is_read_at_epoch_end(monkeypatch):
     monkeypatch.setattr(data_ledger, "_MAX_REWIND", 10)
     world = make_world("stream", speeds=(0.25, 0.25))
     world.after(3, world.kill, 1)
@@ -148,7 +148,7 @@ def test_distant_stream_gap_is_filled_at_epoch_end(monkeypatch):
 
 
 @pytest.mark.parametrize("size", [1, 2, 9])
-def test_tiny_dataset(size):
+def test_tiny_dataset_is_covered_without_repeats(size):
     assert finish(make_world(size=size)) == (0, 0)
 
 
@@ -158,7 +158,7 @@ def test_overwrite_mode_repeats_no_data():
     assert world.reads().total() == len(world.reads()) == world.data.coverage()[0].num_trained == 806
 
 
-def test_discarded_steps_are_trained_again():
+def test_discarded_steps_are_retrained():
     world = make_world(speeds=(0.25,))
     refusal = ms.UpdateRefused(round=ms.RoundId(0, 0), fragment_index=0, reason="NaN", start_over=True)
     world.after(5, world.send, [0], refusal)
@@ -226,7 +226,7 @@ def test_span_set_behaves_like_a_set(changes, query):
 
 
 @pytest.mark.parametrize("size", [1000, 1024, 1025])
-def test_computed_permutation_is_complete_and_mixes_sorted_data(size):
+def test_permutation_is_complete_and_shuffles_sorted_data(size):
     first, second = ([permute(index, size=size, seed=seed) for index in range(size)] for seed in (0, 1))
     assert sorted(first) == sorted(second) == list(range(size))
     assert first != second

@@ -69,7 +69,7 @@ def test_shards_are_disjoint_and_complete(kind, num_shards):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_workers_of_a_data_loader_read_a_shard_once(kind):
+def test_dataloader_workers_read_each_example_once(kind):
     read = []
     for learner_id in range(4):
         shard = shard_dataset(make(kind), plugin=plugin(learner_id, 4))
@@ -190,7 +190,7 @@ def test_shards_are_representative_of_sorted_and_periodic_data(file_starts, num_
         assert Counter(x % 4 for x in shard) == pytest.approx(expected, rel=0.15)
 
 
-def test_stream_keeps_its_features_format_workers_and_reshuffling():
+def test_sharding_preserves_stream_properties():
     whole = make("8 files").shuffle(seed=0).with_format("torch")
     shard = pickle.loads(pickle.dumps(shard_dataset(whole, num_shards=2, shard=0)))
     assert (shard.features, shard.num_shards) == (whole.features, whole.num_shards)
@@ -215,7 +215,7 @@ def test_stream_resumes_from_its_state_dict(num_read):
         assert read + values(second) == values(first)
 
 
-def test_endless_stream_is_read_lazily():
+def test_infinite_stream_is_read_lazily():
     shards = [shard_dataset(stream_of([range(2**62)]), num_shards=2, shard=one) for one in range(2)]
     assert sorted(chain(*(values(shard.take(5)) for shard in shards))) == list(range(10))
 
@@ -231,14 +231,14 @@ def test_by_files_assigns_whole_files_or_raises():
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_explicit_shard_needs_no_syncer_and_overrides_the_learner_id(kind):
+def test_explicit_shard_overrides_learner_id(kind):
     expected = values(shard_dataset(make(kind), plugin=plugin(2, 3)))
     assert values(shard_dataset(make(kind), num_shards=3, shard=2)) == expected
     assert values(shard_dataset(make(kind), shard=2, plugin=plugin(0, 3))) == expected
 
 
 @pytest.mark.parametrize("shard", [-1, 3, 0.5, "1"])
-def test_shard_out_of_range(shard):
+def test_out_of_range_shard_raises(shard):
     with pytest.raises(ConfigError, match="it must be 0 to 2"):
         shard_dataset(make("list"), num_shards=3, shard=shard)
 
@@ -249,7 +249,7 @@ def test_dataset_is_unchanged_without_syncer():
     assert shard_dataset(dataset, num_shards=3) is dataset
 
 
-def test_shard_from_environment(monkeypatch):
+def test_shard_is_read_from_environment(monkeypatch):
     monkeypatch.setenv("HF_DILOCO_SYNCER", "localhost:29600")
     monkeypatch.setenv("HF_DILOCO_LEARNER_ID", "1")
     with pytest.raises(ConfigError, match="Set HF_DILOCO_NUM_SHARDS"):
@@ -276,12 +276,12 @@ def test_more_learners_than_shards_warns(kind, caplog):
     assert "HF_DILOCO_NUM_SHARDS" in record.getMessage()
 
 
-def test_num_shards_out_of_range():
+def test_out_of_range_num_shards_raises():
     with pytest.raises(ConfigError, match="at least 1"):
         shard_dataset(make("table"), num_shards=0, plugin=plugin(0))
 
 
-def test_unsupported_dataset_type():
+def test_unsupported_dataset_type_raises():
     with pytest.raises(TypeError, match="cannot split a generator"):
         shard_dataset((number for number in range(3)), plugin=plugin(0, 2))
     for text in ("imdb", b"imdb"):

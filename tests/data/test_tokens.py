@@ -41,7 +41,7 @@ def test_mask_excludes_padding(llama):
     assert count(llama, input_ids=IDS, attention_mask=MASK.bool()) == 7
 
 
-def test_all_positions_count_without_mask(llama):
+def test_all_positions_are_counted_without_mask(llama):
     assert count(llama, input_ids=IDS) == 12
     assert count(llama, IDS) == 12
     causal = torch.zeros(3, 1, 4, 4)
@@ -67,7 +67,7 @@ def test_images_are_counted_as_samples():
     assert count(model, pixel_values=torch.randn(5, 3, 16, 16), labels=torch.zeros(5, dtype=torch.long)) == 5
 
 
-def test_scalars_are_not_samples():
+def test_scalars_are_not_counted_as_samples():
     class Model(nn.Module):
         def forward(self, num_items_in_batch, x):
             return x
@@ -86,7 +86,7 @@ def test_training_in_eval_mode_is_counted(llama):
     assert count(llama.eval(), input_ids=IDS) == 12
 
 
-def test_tokens_accumulate_until_taken(llama):
+def test_token_count_accumulates_until_read(llama):
     counter = TokenCounter(llama)
     counter.attach()
     counter.attach()
@@ -103,7 +103,7 @@ def test_tokens_accumulate_until_taken(llama):
     assert not llama._forward_pre_hooks
 
 
-def test_compiled_model_stays_one_graph(llama):
+def test_counting_causes_no_graph_breaks(llama):
     graphs = []
 
     def backend(graph, inputs):
