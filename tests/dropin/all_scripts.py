@@ -1,4 +1,4 @@
-"""Every kind of unedited script. Too slow for CI: run it with `make test-scripts`."""
+"""Tests for all unedited example scripts. They are too slow for CI; run them with `make test-scripts`."""
 
 import pytest
 from unedited import OUTPUTS, check_survives_a_kill
@@ -7,5 +7,5 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long, pytest.mark.alone]
 
 
 @pytest.mark.parametrize("kind", OUTPUTS)
-def test_script_survives_a_kill(kind, tmp_path, hub_environment):
+def test_script_recovers_from_killed_learner(kind, tmp_path, hub_environment):
     check_survives_a_kill(kind, tmp_path, hub_environment)

@@ -1,4 +1,4 @@
-"""The part of `make test-scripts` that CI runs."""
+"""The subset of `make test-scripts` that runs in CI."""
 
 import pytest
 from unedited import assert_same_outputs, check_survives_a_kill, launched, load_adapter, tokenize
@@ -19,5 +19,5 @@ def test_trl_sft_fine_tunes_smollm2(tmp_path, hub_environment):
     assert after < before - 0.1
 
 
-def test_sentence_transformers_survives_a_kill(tmp_path, hub_environment):
+def test_sentence_transformers_recovers_from_killed_learner(tmp_path, hub_environment):
     check_survives_a_kill("embeddings", tmp_path, hub_environment)

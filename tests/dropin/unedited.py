@@ -85,7 +85,7 @@ def program(kind, directory):
 
 @contextmanager
 def launched(kind, directory, environment, *options):
-    """Start the run. Leaving the block waits for its successful end."""
+    """Launch the run and, on exiting the context, wait for it to finish successfully."""
     launch = "launch --num-learners 2 --run-dir run --num-fragments 2 --sync-every 2"
     training = "--output_dir out --max_steps 10 --save_steps 2 --per_device_train_batch_size 2 --use_cpu"
     command = [sys.executable, "-m", "hf_diloco.cli.main", *launch.split(), *options]
@@ -96,7 +96,7 @@ def launched(kind, directory, environment, *options):
 
 
 def kill_a_learner(process, directory):
-    """Kill the first learner with a checkpoint, and return its id. The other is paused, so the run cannot end early."""
+    """Kill the first learner to save a checkpoint and return its id. Pauses the other so the run cannot end early."""
 
     def until(condition, what):
         found = wait_until(lambda: condition() or not process.running(), what, DEADLINE_SECONDS)

@@ -1,4 +1,4 @@
-"""Lets the loop scripts report what they observe, and lets a test kill a learner at a known step."""
+"""Helpers that record training state in the loop scripts and let a test kill a learner at a known step."""
 
 import itertools
 import json
