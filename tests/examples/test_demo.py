@@ -1,4 +1,4 @@
-"""The demo, as `make demo` runs it."""
+"""Tests for the demo started by `make demo`."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_demo_passes_its_checks(tmp_path: Path) -> None:
 
 
 def assert_export_matches_tape(run_dir: Path) -> None:
-    """Compare the digest of each exported fragment with that of its last merge on the tape."""
+    """Check that the digest of each exported fragment matches its last merge on the tape."""
     parameters = ModelParameters(AutoModelForCausalLM.from_pretrained(run_dir / "model"))
     tape = read_tape(run_dir / "tape.jsonl")
     [described] = [line for line in tape if line["kind"] == "layout"]

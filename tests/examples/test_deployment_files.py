@@ -67,7 +67,7 @@ def words_of_yaml(value: Any) -> Iterator[list[str]]:
 
 
 def commands_in(path: Path) -> list[list[str]]:
-    """Return a file's calls of `hf-diloco` and `accelerate launch`."""
+    """Return the `hf-diloco` and `accelerate launch` commands found in a file."""
     text = path.read_text(encoding="utf-8")
     if path.suffix == ".yaml":
         found = [words for document in yaml.safe_load_all(text) for words in words_of_yaml(document)]
@@ -146,7 +146,7 @@ def test_environment_variables_exist(path):
     assert set(re.findall(r"HF_DILOCO_[A-Z_]+[A-Z]", path.read_text())) <= fields | {"HF_DILOCO_LOG_LEVEL"}
 
 
-def test_kubernetes_learner_ids():
+def test_kubernetes_manifests_are_consistent():
     text = (EXAMPLES / "cluster" / "kubernetes" / "learner.yaml").read_text()
     job = yaml.safe_load(re.sub("(?m)NUMBER", "3", text))
     assert job["metadata"]["name"] == "diloco-learner-3"

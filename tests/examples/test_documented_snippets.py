@@ -1,4 +1,4 @@
-"""Runs the snippets of the README, the quickstart and the Accelerate page as they are printed."""
+"""Tests that run the code snippets from the README, the quickstart and the Accelerate page verbatim."""
 
 import json
 import re
@@ -76,7 +76,7 @@ def test_quickstart_trains_a_classifier(tmp_path, monkeypatch, hub_environment):
 
 
 def write_script(directory, setup, snippet, *, keeps=" +"):
-    """Write train.py. Of a diff, the lines that start with one of ``keeps`` are used."""
+    """Write train.py. If the snippet is a diff, keep only lines that start with a character in ``keeps``."""
     lines = snippet.splitlines()
     if snippet.startswith("+"):
         lines = [line[1:] for line in lines if line[0] in keeps]
@@ -84,7 +84,7 @@ def write_script(directory, setup, snippet, *, keeps=" +"):
 
 
 def run_without_launcher(directory, *python_options, **environment):
-    """Start a syncer, and train.py as two learners."""
+    """Start a syncer and two learners that run train.py."""
     # A disconnected learner would repeat data. The direct transport starts no further interpreters.
     started = Run(directory, expected_learners=2, link_timeout_seconds=120, transport="direct")
     learners = []
@@ -142,7 +142,7 @@ def test_readme_and_manual_show_the_same_loop_snippets():
         assert first_block("README.md", marker) == first_block(LOOP_PAGE, marker)
 
 
-def test_refusal_recipe_works(tmp_path):
+def test_code_suggested_by_attach_error_works(tmp_path):
     write_script(tmp_path, RECIPE_SETUP, "compute_loss(model, next(iter(dataloader))).backward()\noptimizer.step()")
     command = [sys.executable, "-m", RUNNER, "train.py"]
     environment = {"HF_DILOCO_SYNCER": "127.0.0.1:1", "HF_DILOCO_LEARNER_ID": "0"}

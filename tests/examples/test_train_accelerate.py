@@ -37,7 +37,7 @@ def test_example_trains_without_a_syncer(tmp_path):
 
 
 @pytest.mark.long
-def test_two_learners(tmp_path):
+def test_example_trains_with_two_learners(tmp_path):
     command = (sys.executable, "-m", "hf_diloco.cli.main", "launch", "--num-learners", "2", "--run-dir", "run")
     settings = ("--num-fragments", "6", "--sync-every", "6", "--no-attach")
     printed = run(tmp_path, *command, *settings, str(SCRIPT), "--output_dir", "out", *SHORT, "--max_steps", "60")
