@@ -20,14 +20,14 @@ from hf_diloco.core.messages import Message
 
 @dataclass(frozen=True)
 class LinkUp:
-    """The link to this learner is connected. Its first message will be a Hello."""
+    """Signals that the link to a learner is connected. The learner's first message will be a `Hello`."""
 
     learner_id: int
 
 
 @dataclass(frozen=True)
 class LinkDown:
-    """The link is disconnected. It reconnects by itself unless ``fatal`` is set."""
+    """Signals that the link is disconnected. It reconnects automatically unless ``fatal`` is set."""
 
     learner_id: int
     reason: str
@@ -43,50 +43,50 @@ class Received:
     payload: Tensor | None = None
 
     def release(self) -> None:
-        """Allow the payload's memory to be reused. Any thread may call this, more than once."""
+        """Allow the payload memory to be reused. Thread-safe and idempotent."""
 
 
 LinkEvent = LinkUp | LinkDown | Received
 
 
 class LearnerLink(Protocol):
-    """The learner's end of its link."""
+    """Learner-side interface of the connection to the syncer."""
 
     def open(self) -> None:
         """Start connecting in the background. ``receive`` reports success as :class:`LinkUp`."""
 
     def send(self, message: Message, payload: Tensor | None = None) -> None:
-        """Queue a message. The payload is copied before this returns. Dropped silently while the link is down."""
+        """Queue a message with a copy of its payload. Messages are silently dropped while the link is down."""
 
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
         """Return the next event, or None after ``timeout_seconds``."""
 
     def queued_bytes(self) -> int:
-        """Return the size of the payloads that ``send`` accepted and has not delivered yet."""
+        """Return the total size of the payloads that are queued but not yet delivered."""
 
     def last_error(self) -> str | None:
-        """Return the error of the last connection attempt, or None if no attempt has failed since the link was up."""
+        """Return the latest connection error, or None if there has been none since the link was last up."""
 
     def close(self, *, drain_seconds: float = 0.0) -> None:
-        """Send queued messages for at most ``drain_seconds``, then disconnect and free everything. Idempotent."""
+        """Flush queued messages for up to ``drain_seconds``, then disconnect and release resources. Idempotent."""
 
 
 class SyncerLinks(Protocol):
-    """The syncer's ends of all links."""
+    """Syncer-side interface of the connections to all learners."""
 
     address: str  # "host:port" for learners to connect to
 
     def open(self) -> None:
-        """Listen, and return when learners can connect."""
+        """Start listening, and block until learners can connect."""
 
     def send(self, learner_ids: list[int], message: Message, payload: Tensor | None = None) -> None:
         """Queue a message for each listed learner that is connected. The payload is copied before this returns."""
 
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
-        """Return the next event of any link, or None after ``timeout_seconds``."""
+        """Return the next event from any learner, or None after ``timeout_seconds``."""
 
     def drop(self, learner_id: int, reason: str) -> None:
-        """Disconnect a learner, which may reconnect. ``LinkDown`` follows."""
+        """Disconnect a learner and emit ``LinkDown``. The learner may reconnect."""
 
     def close(self, *, drain_seconds: float = 0.0) -> None:
-        """Send queued messages for at most ``drain_seconds``, then disconnect and free everything. Idempotent."""
+        """Flush queued messages for up to ``drain_seconds``, then disconnect and release resources. Idempotent."""

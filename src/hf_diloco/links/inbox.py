@@ -1,4 +1,4 @@
-"""The queue of link events that have not been handled yet."""
+"""Queue of pending link events."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _MAX_BYTES = 64 << 20  # of JSON per connection; the transports limit payloads
 
 
 class Inbox:
-    """A queue of events, with a limit for each connection."""
+    """An event queue that limits the number and JSON size of pending messages per connection."""
 
     def __init__(self) -> None:
         # In CPython 3.11, SimpleQueue.get(timeout) never returns if a signal is handled just as the timeout expires. A
@@ -30,7 +30,7 @@ class Inbox:
         self._num_bytes: Counter[int] = Counter()
 
     def put(self, number: int, event: LinkEvent, num_bytes: int = 0) -> bool:
-        """Queue an event of connection ``number``. Return False if the connection has exceeded its limit."""
+        """Queue an event for connection ``number``. Return False if its queue limit would be exceeded."""
         if isinstance(event, Received):
             with self._lock:
                 if self._num_messages[number] >= _MAX_MESSAGES or self._num_bytes[number] + num_bytes > _MAX_BYTES:
@@ -72,7 +72,7 @@ def decode(learner_id: int, arrival: Arrival) -> Received:
 
 @dataclass(frozen=True)
 class LentReceived(Received):
-    """A message whose ``release`` runs a callback, at most once."""
+    """A received message whose ``release`` method frees the payload through a one-time callback."""
 
     _once: list[Callable[[], object]] = field(default_factory=list, compare=False, repr=False)
 

@@ -1,4 +1,4 @@
-"""The learner's end of its link: selects the transport, and reconnects whenever the connection fails."""
+"""Learner-side connection to the syncer, with transport selection and automatic reconnection."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ class NetworkLearnerLink:
             self._inbox.put(0, LinkDown(self.learner_id, str(error), fatal=error))
 
     def _run_rpc(self) -> str:
-        """Use RPC until the link is closed or RPC turns out to be unusable, and return the reason."""
+        """Run the RPC transport until the link is closed or RPC is unusable. Return the reason for stopping."""
         try:
             require_rpc()
         except UnsupportedError as error:

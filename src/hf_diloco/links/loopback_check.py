@@ -24,7 +24,7 @@ Event = TypeVar("Event", LinkUp, LinkDown, Received)
 
 @contextmanager
 def connected_pair(transport: str | None = None) -> Iterator[tuple[NetworkSyncerLinks, NetworkLearnerLink]]:
-    """Open both ends of a connection for learner 0 on loopback, and close them on exit."""
+    """Yield a syncer link and a learner link connected over loopback, and close both on exit."""
     token = secrets.token_hex(32)
     with closing(NetworkSyncerLinks("127.0.0.1", 0, token, transport=transport)) as syncer:
         syncer.open()
@@ -37,7 +37,7 @@ def connected_pair(transport: str | None = None) -> Iterator[tuple[NetworkSyncer
 
 
 def wait_for(end: NetworkSyncerLinks | NetworkLearnerLink, kind: type[Event]) -> Event:
-    """Return the next event of this kind. Raise `UnsupportedError` on a lost connection or a timeout."""
+    """Wait for the next event of type `kind`. Raise `UnsupportedError` on a disconnect or timeout."""
     deadline = time.monotonic() + _TIMEOUT_SECONDS
     while event := end.receive(max(deadline - time.monotonic(), 0.0)):
         if isinstance(event, kind):
@@ -49,7 +49,7 @@ def wait_for(end: NetworkSyncerLinks | NetworkLearnerLink, kind: type[Event]) ->
 
 
 def check_transfer(num_bytes: int, transport: str | None = None) -> str:
-    """Send random bytes from a learner's end to a syncer's end and back, and return the transport that was used.
+    """Send random bytes to a loopback syncer link and back, and return the name of the transport used.
 
     Raises:
         DiLoCoError, OSError: The transfer failed or changed the bytes.

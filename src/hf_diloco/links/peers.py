@@ -1,4 +1,4 @@
-"""The syncer's table of connected learners and shards, shared by both transports."""
+"""Syncer-side registry of connected learners and shards, shared by both transports."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _REQUEST_TYPES = {"learner_id": int, "incarnation": str, "host": str}
 
 
 class Peer:
-    """An admitted connection. The `stop` callback makes its transport close it, and must not block."""
+    """An accepted connection from a learner or shard. The `stop` callback closes it and must not block."""
 
     def __init__(self, number: int, request: dict[str, Any], address: str, stop: Callable[[Peer, str], None]) -> None:
         self.number = number
@@ -54,7 +54,7 @@ class Peers:
         self._last_refusal = ("", 0.0)  # text and time
 
     def admit(self, request: dict[str, Any], address: str, stop: Callable[[Peer, str], None]) -> Peer | Ending:
-        """Admit a connection or return the refusal. It replaces an earlier connection of the same incarnation."""
+        """Accept a connection, replacing any earlier connection from the same process, or return why it is refused."""
         with self.changed:
             if refusal := self._check(request):
                 return self.refuse(request, address, refusal)
@@ -81,7 +81,7 @@ class Peers:
         return Ending(f"{text}; give each learner its own HF_DILOCO_LEARNER_ID", "in_use")
 
     def refuse(self, request: dict[str, Any], address: str, refusal: Ending) -> Ending:
-        """Log a refusal and return it. Refused peers retry, so a repeated text is logged only occasionally."""
+        """Log and return the reason for refusing a connection. Repeated warnings are rate-limited."""
         link_id = request.get("learner_id")
         text = f"rejected a {peer_role(link_id) if isinstance(link_id, int) else 'learner'} at {address}: "
         text += refusal.reason
@@ -92,14 +92,14 @@ class Peers:
         return refusal
 
     def set_up(self, peer: Peer) -> None:
-        """Report that the connection is established."""
+        """Mark the connection as established and queue a `LinkUp` event."""
         with self.changed:
             if not peer.is_over:
                 peer.is_up = True
                 self.inbox.put(peer.number, LinkUp(peer.learner_id))
 
     def deliver(self, peer: Peer, arrival: Arrival) -> None:
-        """Queue a message, or end the connection if the message is invalid or exceeds the queue limit."""
+        """Queue a received message, or close the connection if the message is invalid or the queue is full."""
         try:
             received = decode(peer.learner_id, arrival)
         except MessageError as error:
@@ -110,12 +110,12 @@ class Peers:
                 self.end(peer, f"the syncer's receive queue for this {peer.role} is full")
 
     def find(self, learner_ids: list[int]) -> list[Peer]:
-        """Return the current connections of these learners."""
+        """Return the active connections of the given learners."""
         with self.changed:
             return [self._current[learner_id] for learner_id in learner_ids if learner_id in self._current]
 
     def end(self, peer: Peer, reason: str) -> None:
-        """End a connection. Messages that arrive on it later are discarded."""
+        """Close a connection and discard any messages that still arrive on it."""
         with self.changed:
             if peer.is_over:
                 return
@@ -128,7 +128,7 @@ class Peers:
         logger.info("[%s] connection closed: %s", peer_name(peer.learner_id), reason)
 
     def end_all(self, reason: str) -> None:
-        """End every connection."""
+        """Close all connections."""
         with self.changed:
             for peer in list(self._current.values()):
                 self.end(peer, reason)

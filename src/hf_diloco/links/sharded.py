@@ -1,4 +1,4 @@
-"""A learner's connections to the coordinator and the syncer shards, presented as one link."""
+"""Combines a learner's connections to the coordinator and the syncer shards into a single link."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _IN_ORDER = torch.empty(0, dtype=torch.uint8)  # messages with a payload keep th
 
 
 class _ShardConnection(threading.Thread):
-    """Keeps a link to one endpoint open and forwards its events."""
+    """A thread that maintains the connection to one syncer shard and forwards its events."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""The syncer's ends of all links: one port, which serves both transports."""
+"""Syncer-side connections; both transports share one port."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class NetworkSyncerLinks:
         self._acceptor: Acceptor | None = None  # with RPC, it runs in the listener process instead
 
     def open(self) -> None:
-        """Listen, and return when learners can connect.
+        """Start listening, and block until learners can connect.
 
         Raises:
             ConfigError: The address is in use or not one of this machine.
@@ -140,7 +140,7 @@ class NetworkSyncerLinks:
 
 
 class RpcSyncerLinks(NetworkSyncerLinks):
-    """`NetworkSyncerLinks` that require RPC."""
+    """A `NetworkSyncerLinks` variant that requires RPC."""
 
     def __init__(
         self,

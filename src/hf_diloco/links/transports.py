@@ -1,4 +1,4 @@
-"""The interfaces that a transport implements for `learner_end` and `syncer_end`, and the fallback from RPC."""
+"""Interfaces shared by the RPC and direct transports, and the fallback from RPC to direct."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Send = Callable[[Document, "Tensor | None"], None]  # queues a message with a co
 
 
 class Arrival(NamedTuple):
-    """A message as a transport received it, before validation."""
+    """A raw incoming message that has not been validated yet."""
 
     document: Any
     payload: Tensor | None
@@ -30,7 +30,7 @@ class Arrival(NamedTuple):
 
 
 class Ending(NamedTuple):
-    """The reason why a connection or a connection attempt ended.
+    """The reason why a connection closed or a connection attempt failed.
 
     `kind` determines the learner's response: it gives up after "authentication" or "refused", retries for a limited
     time after "in_use", needs the direct transport after "no_rpc", and otherwise keeps retrying.
@@ -51,36 +51,36 @@ class Destination(NamedTuple):
 
 
 class Observer(Protocol):
-    """Receives the events of a learner's connection, from any thread."""
+    """Callbacks for the events of a learner connection. They may be called from any thread."""
 
     def on_timeout(self, seconds: float) -> None:
         """Record the run's heartbeat timeout."""
 
     def on_up(self, send: Send) -> None:
-        """Record that the connection is established. After it ends, `send` drops messages."""
+        """Handle a newly established connection. Once it closes, the `send` callback drops messages."""
 
     def on_message(self, arrival: Arrival) -> None:
-        """Queue a message. Raises `MessageError` if the connection must end."""
+        """Queue a received message. Raise `MessageError` to close the connection."""
 
 
 class Dialer(Protocol):
-    """A transport at the learner's end."""
+    """Learner-side interface of a transport."""
 
     def run(self, observer: Observer) -> Ending:
-        """Make one connection and serve it until it ends."""
+        """Connect to the syncer and exchange messages until the connection closes."""
 
     def queued_bytes(self) -> int:
         """Return the size of the payloads that have not been delivered."""
 
     def drain(self, seconds: float) -> None:
-        """Wait at most `seconds` until everything queued is delivered."""
+        """Wait up to `seconds` for all queued messages to be delivered."""
 
     def close(self) -> None:
-        """End the current connection, make `run` return, and free everything."""
+        """Close the current connection, make `run` return, and release all resources."""
 
 
 def explain(error: Exception, host: str, port: int) -> Ending:
-    """Describe an error that occurred while connecting to the syncer."""
+    """Convert an exception raised while connecting to the syncer into an `Ending` with a readable reason."""
     if isinstance(error, AuthenticationError):
         return Ending(str(error), "authentication")
     if isinstance(error, LearnerRefusedError):
@@ -95,7 +95,7 @@ def explain(error: Exception, host: str, port: int) -> Ending:
 
 
 def require_rpc() -> None:
-    """Raise `UnsupportedError` if this build of PyTorch has no RPC. The fork server tests whether it works."""
+    """Raise `UnsupportedError` if PyTorch was built without RPC support. This does not test that RPC works."""
     import torch
 
     try:
@@ -109,7 +109,7 @@ def require_rpc() -> None:
 
 
 def fall_back(transport: str, reason: str) -> None:
-    """Log that `auto` uses the direct transport, or raise `UnsupportedError` if RPC was requested."""
+    """Log the fallback to the direct transport, or raise `UnsupportedError` if RPC was explicitly requested."""
     if transport == "rpc":
         raise UnsupportedError(f"{reason} Use --transport auto or direct (HF_DILOCO_TRANSPORT).")
     _log_fallback(reason)

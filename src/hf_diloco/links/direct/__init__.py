@@ -1,1 +1,1 @@
-"""The direct transport: typed frames over the authenticated streams, served by threads of the calling process."""
+"""The direct transport, which sends frames over authenticated sockets without using helper processes."""

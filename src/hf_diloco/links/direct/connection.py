@@ -1,4 +1,4 @@
-"""One connection of the direct transport. Both ends run the same code.
+"""A connection of the direct transport, used by both the learner and the syncer.
 
 Messages without a payload, heartbeats and acknowledgements travel on the control stream, so they never wait behind a
 payload. Payloads travel on a stripe. The sender starts a payload only while the receiver holds less than
@@ -32,7 +32,7 @@ from hf_diloco.links.transports import Arrival, Document
 
 
 class Kind(enum.IntEnum):
-    """The frames of the control stream."""
+    """Frame types on the control stream."""
 
     MESSAGE = 1  # JSON
     STATUS = 2  # `STATUS`; also the heartbeat
@@ -115,7 +115,7 @@ class Connection:
         self._num_bytes_received = self._num_bytes_released = 0
 
     def run(self, on_end: Callable[[str], None] = lambda _reason: None) -> str:
-        """Serve the connection until it ends, and return the reason. `on_end` receives the reason before cleanup."""
+        """Run until the connection closes and return the reason, which is also passed to `on_end` before cleanup."""
         threads = []
         try:
             for work in (self._write_control, self._read_control, self._write_payloads, self._read_payloads):
@@ -140,7 +140,7 @@ class Connection:
         return self._reason
 
     def send(self, outgoing: Outgoing) -> None:
-        """Queue a message without waiting. It is dropped if the connection has ended."""
+        """Queue a message without blocking. The message is dropped if the connection is closed."""
         with self._lock:
             if max(len(self._frames), len(self._unacknowledged)) >= _MAX_QUEUED:
                 self.end(f"the {self._peer} is not reading its messages")
@@ -177,7 +177,7 @@ class Connection:
             self._progress.wait_for(lambda: self._reason is not None or is_drained(), seconds)
 
     def end(self, reason: str) -> None:
-        """End the connection without waiting. The peer is sent the reason."""
+        """Start closing the connection and send the reason to the peer. Does not block."""
         with self._lock:
             if self._reason is not None:
                 return
@@ -315,7 +315,7 @@ class Connection:
             self._request_status()
 
     def _gather(self, size: int) -> Tensor:
-        """Receive `size` bytes from the stripe. A large buffer takes memory only as they arrive."""
+        """Receive `size` bytes from the stripe. Memory for large buffers is committed only as data arrives."""
         buffer = new_buffer(size, torch.uint8)
         missing = buffer.numpy()
         while len(missing):

@@ -1,4 +1,4 @@
-"""The direct transport at the learner's end."""
+"""Learner side of the direct transport."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _CLOSED = "the learner's connection ended"
 
 
 class DirectDialer:
-    """Implements `transports.Dialer`."""
+    """Connects a learner to the syncer over the direct transport. Implements `transports.Dialer`."""
 
     def __init__(self, destination: Destination) -> None:
         self._destination = destination

@@ -1,4 +1,4 @@
-"""The direct transport at the syncer's end."""
+"""Syncer side of the direct transport."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class DirectService:
         self._threads: list[threading.Thread] = []
 
     def serve(self, sock: socket.socket, kind: bytes, request: dict[str, Any], address: str) -> None:
-        """Serve a control or data socket until its connection ends. The caller closes the socket."""
+        """Serve a control or data socket until the peer disconnects or is dropped. The caller closes the socket."""
         if kind != handshake.CONTROL:
             return self._add_stream(sock, request)
         round_trip_seconds = handshake.round_trip_of(request)
@@ -55,7 +55,7 @@ class DirectService:
             self._peers.changed.notify_all()
 
     def serve_in_background(self, sock: socket.socket, kind: bytes, request: dict[str, Any], address: str) -> None:
-        """Take over a socket that the listener process has authenticated."""
+        """Start a thread that serves a socket already authenticated by the listener process."""
 
         def serve() -> None:
             with sock, contextlib.suppress(OSError, MessageError):  # the learner sees the socket close
@@ -92,14 +92,14 @@ class DirectService:
                 connection.send(outgoing)
 
     def drain(self, deadline: float) -> None:
-        """Wait until everything queued is delivered, or `time.monotonic` reaches the deadline."""
+        """Wait for all queued messages to be delivered, at most until the `time.monotonic` deadline."""
         with self._peers.changed:
             connections = list(self._connections.values())
         for connection in connections:
             connection.drain(max(deadline - time.monotonic(), 0.0))
 
     def close(self, reason: str) -> None:
-        """End all connections, and wait until their peers have had time to read the reason."""
+        """Close all connections, giving the peers time to read the disconnect reason."""
         with self._peers.changed:
             for peer in list(self._connections):
                 self._peers.end(peer, reason)

@@ -1,1 +1,1 @@
-"""Communication between processes of one machine: an event loop, and messages with payloads in shared memory."""
+"""Local inter-process communication: an event loop and message channels with shared-memory payloads."""

@@ -1,4 +1,4 @@
-"""Reusable memfd regions, in which two processes share payloads.
+"""Reusable shared-memory (memfd) regions for passing payloads between processes.
 
 The sender owns a region and the receiver maps it. Regions have no name, so they cannot leak or fill /dev/shm.
 """
@@ -43,7 +43,7 @@ _F_SEAL_GROW = 4
 
 
 class Borrower(Protocol):
-    """A channel to a process that maps our regions."""
+    """A channel to a process that maps this process's shared-memory regions."""
 
     def post(self, message: dict[str, Any], *, buffer: Buffer | None = None) -> bool: ...
 
@@ -69,12 +69,12 @@ def map_region(fd: int, size: int) -> Tensor:
 
 
 def exact_piece(payload: Tensor, offset: int, size: int) -> Tensor:
-    """Return a view with a storage of exactly this size. RPC would copy an ordinary slice before sending it."""
+    """Return a zero-copy slice with its own storage object, since RPC copies ordinary slices before sending."""
     return torch.frombuffer(payload.numpy(), dtype=torch.uint8, count=size, offset=offset)
 
 
 class Buffer:
-    """A region that this process owns. ``holds`` counts its readers and writers."""
+    """A shared-memory region owned by this process. ``holds`` is its reference count."""
 
     def __init__(self, number: int, size: int) -> None:
         self.number = number
@@ -92,7 +92,7 @@ class Buffer:
         self.passed_to: weakref.WeakSet[Borrower] = weakref.WeakSet()  # channels whose peer has mapped it
 
     def reserve(self, offset: int, size: int) -> None:
-        """Allocate the pages of these bytes, without holding the GIL. Raises `OSError` if memory is exhausted."""
+        """Allocate memory for a byte range without holding the GIL. Raises `OSError` if memory is exhausted."""
         for piece in range(offset // PIECE_BYTES, -(-(offset + size) // PIECE_BYTES)):
             if piece not in self._reserved:
                 start = piece * PIECE_BYTES
@@ -100,20 +100,20 @@ class Buffer:
                 self._reserved.add(piece)
 
     def write(self, offset: int, size: int, piece: Any) -> None:
-        """Write a piece from a peer. Raises `MessageError` unless it is a uint8 tensor of ``size`` bytes."""
+        """Store a chunk received from a peer. Raises `MessageError` unless it is a uint8 tensor of ``size`` bytes."""
         if not isinstance(piece, Tensor) or piece.dtype != torch.uint8 or piece.shape != (size,):
             raise MessageError("a payload chunk has an unexpected type or size")
         self.reserve(offset, size)
         self.tensor[offset : offset + size].copy_(piece)
 
     def destroy(self) -> None:
-        """Drop this process's references. The memory stays valid for others that have mapped it."""
+        """Release the region in this process. The memory stays valid in other processes that have mapped it."""
         os.close(self.fd)
         del self.tensor
 
 
 class BufferPool:
-    """The regions that this process sends from.
+    """A pool of reusable shared-memory regions for outgoing payloads.
 
     Args:
         on_release: Called from any thread whenever a region becomes free.
@@ -146,7 +146,7 @@ class BufferPool:
         return buffer
 
     def lend(self, payload: Tensor, channels: Sequence[Borrower], document: dict[str, Any]) -> None:
-        """Send ``document`` on the channels, with one shared copy of the payload."""
+        """Copy the payload to shared memory once, and send it with ``document`` on each channel."""
         assert (payload.dtype, payload.dim()) == (torch.uint8, 1)
         document = {**document, "size": payload.numel()}
         if not payload.numel():
@@ -167,7 +167,7 @@ class BufferPool:
             buffer.holds += 1
 
     def release(self, buffer: Buffer) -> None:
-        """Drop one hold. After the last, the region can be reused, and the oldest free regions may be evicted."""
+        """Decrement the reference count. At zero, return the region to the pool and evict old regions if needed."""
         with self._lock:
             buffer.holds -= 1
             if buffer.holds:
@@ -183,7 +183,7 @@ class BufferPool:
             self._on_release()
 
     def close(self) -> None:
-        """Destroy the free regions now, and the others when they are released."""
+        """Destroy unused regions now, and regions in use once they are released."""
         with self._lock:
             self._closed, excess, self._free = True, self._free, []
         self._destroy(excess)

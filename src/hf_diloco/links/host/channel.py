@@ -1,4 +1,4 @@
-"""Messages, payloads and descriptors between two processes of one host, over a Unix socket pair.
+"""Sends messages, payloads and file descriptors between two local processes over a Unix socket pair.
 
 A frame is a length, JSON and optional descriptors (SCM_RIGHTS). Payloads are not copied: their region is passed once
 (see :mod:`~hf_diloco.links.host.buffers`), later messages refer to it, and the receiver reports when it is done.
@@ -33,7 +33,7 @@ _MAX_FDS = 16
 
 
 class FrameError(MessageError):
-    """The peer sent an invalid frame."""
+    """Raised when a frame is too large or its file descriptors were lost."""
 
 
 class Frame(NamedTuple):
@@ -53,7 +53,7 @@ class FrameReader:
         self._fds = deque[int]()
 
     def read(self) -> list[Frame] | None:
-        """Return the frames that one recvmsg completes, or None at the end of the stream.
+        """Read from the socket once and return all complete frames, or None at the end of the stream.
 
         Raises:
             BlockingIOError: The socket is non-blocking and has no data.
@@ -92,7 +92,7 @@ class FrameReader:
         return Frame(message, fds, length)
 
     def close(self) -> None:
-        """Close the descriptors that no frame has claimed."""
+        """Close any received file descriptors that were not returned with a frame."""
         while self._fds:
             os.close(self._fds.popleft())
 
@@ -106,7 +106,7 @@ def encode_frame(message: dict[str, Any], num_fds: int = 0) -> bytes:
 
 
 class Channel:
-    """One end of the socket pair, served by a :class:`~hf_diloco.links.host.loop.Loop`.
+    """A message channel over a Unix socket pair, driven by a :class:`~hf_diloco.links.host.loop.Loop`.
 
     ``post`` never blocks and may be called from any thread. ``on_message(message, payload, release)`` and
     ``on_closed(reason)`` run in the loop's thread. ``on_closed`` runs once, after the peer's last message. Payloads
@@ -177,11 +177,11 @@ class Channel:
                 self._write()
 
     def finish(self) -> None:
-        """Close the channel after the peer was reaped, because a fork may keep its socket open. Loop thread only."""
+        """Close the channel after the peer exits, even if a fork keeps its socket open. Loop thread only."""
         self._broken("")
 
     def close(self) -> None:
-        """Close this end without calling ``on_closed``. Loop thread only."""
+        """Close the channel without calling ``on_closed``. Must be called from the event loop thread."""
         self._end()
 
     def _watch(self) -> None:

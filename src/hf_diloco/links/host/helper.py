@@ -35,7 +35,7 @@ _PR_SET_NAME = 15
 
 
 def begin(name: str) -> tuple[socket.socket, int]:
-    """Set up a helper process, and return the socket to its parent and the parent's pid."""
+    """Initialize the current process as a helper. Return the socket connected to the parent and the parent pid."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, signal.SIG_IGN)  # the parent ends this process after draining
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # stray bytes can abort an RPC process
@@ -54,14 +54,14 @@ def begin(name: str) -> tuple[socket.socket, int]:
 
 
 def raise_file_limit() -> None:
-    """Raise the open-file limit to its maximum. The usual 1,024 suffice for only about fifty learners."""
+    """Raise the open-file limit to its maximum, since the default of 1,024 supports only about 50 learners."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid it
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def set_name(name: str) -> None:
-    """Set the name that ps and top show."""
+    """Set the process name shown by `ps` and `top`."""
     ctypes.CDLL(None).prctl(_PR_SET_NAME, f"hfd-{name}".encode()[:15], 0, 0, 0)
 
 
@@ -73,7 +73,7 @@ def end_with(parent: int) -> None:
 
 
 def watch_parent(parent: int) -> None:
-    """Exit when the parent exits. EOF is unreliable for this, because the parent's forks may hold the socket."""
+    """Exit when the parent process exits. Waiting for EOF is unreliable, since forks may keep the socket open."""
 
     def watch() -> None:
         while os.getppid() == parent:
@@ -100,7 +100,7 @@ has_opened_link = threading.Event()  # once set, a standby learner must not rest
 
 
 def start(module: str, arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
-    """Start the process of a :class:`Helper`, and return it with this end of its socket pair."""
+    """Start a helper process, and return it together with a socket connected to it."""
     ours, theirs = socket.socketpair()
     with theirs:
         command = [sys.executable, "-m", f"hf_diloco.links.{module}", str(theirs.fileno()), str(os.getpid())]
@@ -116,7 +116,7 @@ def start(module: str, arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes
 
 
 def end_unused() -> None:
-    """End the processes that were started ahead of time but are not needed."""
+    """Kill any pre-started helper processes that were never used."""
     while ahead:
         _, (process, sock) = ahead.popitem()
         sock.close()
@@ -125,7 +125,7 @@ def end_unused() -> None:
 
 
 class Helper:
-    """A helper process and the channel to it."""
+    """A helper subprocess and the channel used to communicate with it."""
 
     def __init__(
         self,
@@ -155,7 +155,7 @@ class Helper:
         self._process.kill()
 
     def end(self) -> int:
-        """Wait for the process, kill it if it takes too long, and return its exit code."""
+        """Wait for the process to exit, killing it after a timeout, and return its exit code."""
         try:
             return self._process.wait(_END_SECONDS)
         except subprocess.TimeoutExpired:

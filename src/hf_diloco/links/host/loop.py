@@ -1,4 +1,4 @@
-"""An event loop for descriptors and timers, and the heartbeat intervals."""
+"""An event loop for sockets and timers, plus heartbeat timing constants."""
 
 from __future__ import annotations
 
@@ -75,14 +75,14 @@ class Loop:
         self.call_later(seconds, again)
 
     def watch(self, sock: socket.socket, events: int, callback: Callable[[int], None]) -> None:
-        """Pass a socket's events to a callback. Call this in the loop's thread, or before the loop runs."""
+        """Register a callback for socket events. Call this from the loop thread or before the loop starts."""
         try:
             self._selector.modify(sock, events, callback)
         except KeyError:
             self._selector.register(sock, events, callback)
 
     def forget(self, sock: socket.socket) -> None:
-        """Stop watching a socket. Loop thread only."""
+        """Stop watching a socket. Must be called from the event loop thread."""
         with contextlib.suppress(KeyError, ValueError):
             self._selector.unregister(sock)
 
@@ -100,7 +100,7 @@ class Loop:
         self._wake_write.close()
 
     def stop(self) -> None:
-        """Stop the loop from any thread, and wait for the loop's own thread if it has one."""
+        """Stop the loop and join its background thread, if any. May be called from any thread."""
         self._stopping = True
         if self._thread is None:
             return

@@ -1,1 +1,1 @@
-"""The syncer's port: authentication, TLS and the streams beneath both transports."""
+"""Socket-level code shared by both transports: authentication, TLS and data streams."""

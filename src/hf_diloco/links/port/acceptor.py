@@ -1,4 +1,4 @@
-"""Accepts and authenticates connections on the syncer's port. It does not import torch."""
+"""Accepts and authenticates incoming connections to the syncer. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Route = Callable[[socket.socket, bytes, dict[str, Any], str], None]
 
 
 class Acceptor:
-    """Serves each connection in a thread. It answers inquiries itself and passes the rest to `route`.
+    """Accepts connections, each in its own thread. Answers queries directly and passes other connections to `route`.
 
     Args:
         listener: The listening socket.
@@ -73,7 +73,7 @@ class Acceptor:
         self._thread.start()
 
     def close(self) -> None:
-        """Stop accepting, interrupt the remaining connections and wait for their threads."""
+        """Stop accepting connections, interrupt open connections and join their threads."""
         self._is_closed = True
         shut_down(self._listener)
         self._thread.join()

@@ -18,7 +18,7 @@ _MAX_TIMEOUT_SECONDS = 86_400.0
 
 
 class Caller:
-    """The learner's side of the handshakes. Its methods raise the same exceptions as `handshake.connect`.
+    """Performs the learner-side handshakes. Methods raise the same exceptions as `handshake.connect`.
 
     Args:
         destination: The syncer and the learner's identity.
@@ -38,7 +38,7 @@ class Caller:
         self.token = ""
 
     def request_admission(self) -> tuple[socket.socket, dict[str, Any]]:
-        """Open the control socket and measure the round trip. Return the socket and the syncer's decision."""
+        """Open the control socket and measure the round-trip time. Return the socket and the syncer's reply."""
         control, measured = self._connect(handshake.CONTROL)
         try:
             self.round_trip_seconds = self._destination.round_trip_seconds or measured
@@ -70,7 +70,7 @@ class Caller:
         return sock
 
     def open_stream(self, **request: Any) -> socket.socket:
-        """Open a data socket for a stripe and wait for confirmation, because a later refusal would fail the stripe."""
+        """Open a data socket and wait for the syncer to accept it, since a late refusal would break the stripe."""
         sock = self.open_data(**request)
         try:
             if refusal := handshake.receive_document(sock).get("refused"):

@@ -1,4 +1,4 @@
-"""The handshake of every connection to the syncer: protocol version, mutual authentication, and one request.
+"""Connection handshake with the syncer: version check, mutual authentication and the initial request.
 
 Both sides prove that they know the run's secret with an HMAC-SHA256 over both nonces and the kind of connection.
 Between machines, TLS starts first, so the certificate is already verified. This module does not import torch.
@@ -49,11 +49,11 @@ _COPY_TOKEN = (
 
 
 class IncompatiblePeerError(MessageError):
-    """The peer uses another version of the protocol."""
+    """Raised when the peer uses a different protocol version."""
 
 
 def host_key() -> str:
-    """Return a key that is identical for processes on the same loopback interface, or a random key if unknown."""
+    """Return an id for the current machine and network namespace, or a random id if they cannot be determined."""
     try:
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
             return f"{file.read().strip()} {os.readlink('/proc/self/ns/net')}"
@@ -62,7 +62,7 @@ def host_key() -> str:
 
 
 def keep_alive(sock: socket.socket, timeout_seconds: float) -> None:
-    """Make the kernel detect a vanished peer, even during a transfer, and send small packets without delay."""
+    """Enable TCP keepalives and timeouts to detect dead peers, and disable Nagle's algorithm."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     third = max(1, round(timeout_seconds / 3))
@@ -129,7 +129,7 @@ def authenticate(
 
 
 class _TlsRequired(Exception):
-    """The syncer treats this client as remote and requires TLS."""
+    """Raised when the syncer considers this client remote and requires TLS."""
 
 
 def _open_tcp(
@@ -189,7 +189,7 @@ def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> float:
 
 
 def welcome(sock: socket.socket, secret: str, *, may_speak: bool) -> tuple[bytes, dict[str, Any]]:
-    """Run the syncer's side of :func:`connect`, and return the kind of connection and its request.
+    """Perform the syncer side of the handshake, and return the connection type and the client's request.
 
     Raises:
         OSError: The connection broke or timed out.
@@ -220,13 +220,13 @@ def welcome(sock: socket.socket, secret: str, *, may_speak: bool) -> tuple[bytes
 
 
 def round_trip_of(request: dict[str, Any]) -> float:
-    """Return the round trip that the learner reports, in seconds, or 0 if it is missing or implausible."""
+    """Return the round-trip time reported by the learner in seconds, or 0 if it is missing or invalid."""
     seconds = request.get("round_trip")
     return seconds if isinstance(seconds, float) and 0 <= seconds <= _MAX_ROUND_TRIP_SECONDS else 0.0
 
 
 def is_stream_of(request: dict[str, Any], connection_token: str) -> bool:
-    """Return whether a data connection presents the token of this control connection."""
+    """Return whether a data connection request contains the given control connection token."""
     presented = str(request.get("token")).encode(errors="replace")
     return bool(connection_token) and hmac.compare_digest(presented, connection_token.encode())
 

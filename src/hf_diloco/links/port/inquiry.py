@@ -1,4 +1,4 @@
-"""Queries to the syncer's port: the run's status, a learner id, or a speed test. They require the auth token.
+"""Authenticated queries to the syncer for the run status, a learner id or a speed test.
 
 The status comes from the file that the syncer writes every second, so a query never delays a merge.
 """
@@ -22,7 +22,7 @@ _MOST_MEGABYTES = 64
 
 
 class Answer(NamedTuple):
-    """The result of :func:`ask`."""
+    """The run status and transfer times returned by :func:`ask`."""
 
     status: dict[str, Any]  # empty if the syncer has written none yet
     up_seconds: float
@@ -30,7 +30,7 @@ class Answer(NamedTuple):
 
 
 def ask(host: str, port: int, token: Token, timeout: float, *, megabytes: int = 0) -> Answer:
-    """Return the run's status, and time an optional transfer each way. See `handshake.connect` for exceptions."""
+    """Fetch the run status and optionally time an upload and download. See `handshake.connect` for exceptions."""
     with connect(host, port, token, INQUIRY, {"megabytes": megabytes}, timeout) as sock:
         began = time.monotonic()
         for _ in range(megabytes):
@@ -69,7 +69,7 @@ def _assign_learner_id(request: dict[str, Any], status: Path) -> dict[str, Any]:
 
 
 def answer(sock: socket.socket, request: dict[str, Any], status: Path | None) -> None:
-    """Answer a query."""
+    """Respond to a status, learner id or speed test query."""
     if "measure" in request:
         return speed_test.serve(sock, str(request["measure"]))
     if "owner" in request and status is not None:

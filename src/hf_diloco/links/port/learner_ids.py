@@ -23,13 +23,13 @@ class LearnerIds:
         self._path = run_dir / "learner_ids.json"
 
     def reserve(self, learner_ids: Iterable[int]) -> None:
-        """Reserve ids for the learners of `hf-diloco launch`. Call this before the syncer starts."""
+        """Reserve ids for the learners started by `hf-diloco launch`. Call this before the syncer starts."""
         with _lock:
             joined = {learner_id: owner for learner_id, owner in self._read().items() if owner != _LAUNCH}
             self._write(joined | dict.fromkeys(learner_ids, _LAUNCH))
 
     def assign(self, owner: str, seen: Collection[int], wanted: int | None = None) -> int:
-        """Return the id of `owner`. A new owner gets the lowest unused id.
+        """Return the learner id assigned to `owner`, assigning the lowest unused id if it has none.
 
         Args:
             owner: A name that is unique to the learner and stable across its restarts.

@@ -45,7 +45,7 @@ class _UnknownConnection(Exception):
 
 @dataclass
 class _Control:
-    """The control connection of one RPC learner, and its associated state."""
+    """State of the control connection of a learner that uses RPC."""
 
     sock: socket.socket
     decision: queue.SimpleQueue[dict[str, Any]] = field(default_factory=queue.SimpleQueue)
@@ -179,7 +179,7 @@ class _Listener:
 
     @contextlib.contextmanager
     def _admit_data(self, request: dict[str, Any]) -> Iterator[tuple[int, _Control]]:
-        """Find the control connection that a data connection belongs to, and count it against its limit."""
+        """Yield the control connection that a data connection belongs to, enforcing the data socket limit."""
         with self._lock:
             owners = [item for item in self._controls.items() if handshake.is_stream_of(request, item[1].token)]
             if not owners:
@@ -195,7 +195,7 @@ class _Listener:
                 control.num_data_sockets -= 1
 
     def _report(self, number: int, error: Exception) -> None:
-        """Report a faulty stream to the syncer. A closed stream needs no report, because the learner reconnects."""
+        """Report a stream error to the syncer. Plain disconnects are not reported, since the learner reconnects."""
         if isinstance(error, StreamError):
             self._channel.post({"op": "failed", "control": number, "reason": str(error)})
 

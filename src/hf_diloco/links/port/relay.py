@@ -1,4 +1,4 @@
-"""Copies bytes between two sockets: in the kernel with ``splice`` where possible, or into and out of TLS."""
+"""Relays bytes between two sockets, using ``splice`` where possible and encrypting or decrypting for TLS."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MAX_CONNECTIONS = 32  # per learner; RPC opens 9
 
 
 def relay(first: socket.socket, second: socket.socket) -> None:
-    """Relay both ways until one side ends, then close both. At most one of the sockets uses TLS."""
+    """Copy data in both directions until either socket closes, then close both. At most one socket may use TLS."""
     try:
         if isinstance(first, ssl.SSLSocket):
             _relay_tls(first, second)
@@ -42,7 +42,7 @@ def listen_for(port: int, dial: Callable[[], socket.socket]) -> socket.socket:
 
 
 def serve_loopback(port: int, carry: Callable[[socket.socket], None]) -> socket.socket:
-    """Listen on 127.0.0.1:``port``, and call ``carry`` in a thread for each connection.
+    """Listen on 127.0.0.1:``port``, and handle each connection in a thread with the ``carry`` callback.
 
     Raises:
         OSError: The port is in use.
@@ -111,7 +111,7 @@ def _copy(source: socket.socket, sink: socket.socket) -> None:
 
 
 def _relay_tls(secured: ssl.SSLSocket, plain: socket.socket) -> None:
-    """Relay in one thread, because two must not use a TLS socket at once."""
+    """Relay both directions in a single thread, because TLS sockets are not thread-safe."""
     secured.setblocking(False)
     plain.setblocking(False)
     flows = incoming, outgoing = _Flow(secured, plain), _Flow(plain, secured)
@@ -149,7 +149,7 @@ class _Flow:
 
     @property
     def is_over(self) -> bool:
-        """Whether the source has ended and all its bytes were forwarded."""
+        """Whether the source has reached EOF and all its data has been forwarded."""
         return self._source_ended and self._first == self._last
 
     def move(self) -> bool:

@@ -1,4 +1,4 @@
-"""Measures the path to a syncer for `hf-diloco doctor`, with the number of streams that a learner would use."""
+"""Network speed test for `hf-diloco doctor`. It uses as many streams as a learner would."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _MAX_BLOCKS = _MAX_SHARE * MAX_BYTES_PER_STREAM // len(_BLOCK)
 
 
 class PathSpeed(NamedTuple):
-    """The result of `measure`."""
+    """The round-trip time, stream count and transfer rates returned by `measure`."""
 
     round_trip_seconds: float
     num_streams: int
@@ -33,7 +33,7 @@ class PathSpeed(NamedTuple):
 
 
 def measure(host: str, port: int, token: Token, timeout: float) -> PathSpeed:
-    """Measure the round trip, then each direction for at most `MAX_SECONDS` and `MAX_BYTES_PER_STREAM`.
+    """Measure round-trip time and throughput, limiting each direction by `MAX_SECONDS` and `MAX_BYTES_PER_STREAM`.
 
     Raises `MessageError` if too little data arrives. See `handshake.connect` for other exceptions.
     """
@@ -56,7 +56,7 @@ def measure(host: str, port: int, token: Token, timeout: float) -> PathSpeed:
 
 
 def _transfer(streams: list[Stream], pool: ThreadPoolExecutor, *, is_upload: bool) -> float:
-    """Return the rate of the second half of the transfer, which excludes TCP's slow start."""
+    """Measure throughput over the second half of a transfer, to exclude TCP slow start."""
     arrivals: list[float] = []  # one time per block
     is_done = threading.Event()
 
@@ -93,7 +93,7 @@ def _transfer(streams: list[Stream], pool: ThreadPoolExecutor, *, is_upload: boo
 
 
 def serve(sock: socket.socket, direction: str) -> None:
-    """Serve one stream of `measure`."""
+    """Run the syncer side of the speed test on one stream."""
     deadline = time.monotonic() + 4 * MAX_SECONDS
     with sock.makefile("rb") as file:
         for _ in range(_MAX_BLOCKS):

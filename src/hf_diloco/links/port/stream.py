@@ -1,4 +1,4 @@
-"""A TCP or TLS socket that one thread reads while another writes."""
+"""A TCP or TLS socket wrapper that supports reading and writing from separate threads."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _open_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 class StreamError(MessageError):
-    """A stream stalled, ended inside a frame, or carried an invalid frame."""
+    """Raised when a stream stalls, closes in the middle of a frame, or receives an invalid frame."""
 
 
 class Stream:
@@ -45,7 +45,7 @@ class Stream:
         self._lock = threading.Lock()
 
     def read_header(self, size: int) -> bytearray:
-        """Read the start of a frame like `read`, but raise `EOFError` if the stream has ended cleanly."""
+        """Read a frame header. Unlike `read`, raise `EOFError` if the stream was closed cleanly."""
         return self._read(size, may_end=True)
 
     def read(self, size: int) -> bytearray:
@@ -80,7 +80,7 @@ class Stream:
         return data
 
     def write(self, data: bytes | memoryview) -> None:
-        """Write all of `data`. Only `shut_down` or a failure of the socket (`OSError`) interrupts it."""
+        """Write all of `data`, blocking until done. Raises `OSError` after `shut_down` or a socket failure."""
         rest = memoryview(data)
         while rest:
             try:
@@ -92,7 +92,7 @@ class Stream:
                 self._wait(select.POLLIN, None)
 
     def _wait_for_batch(self, num_bytes: int) -> bool:
-        """Wait briefly until this many bytes have arrived, and return whether they have.
+        """Wait briefly for `num_bytes` bytes to become readable, and return whether they did.
 
         Waking up for every packet would take the GIL from the trainer several times as often.
         """
@@ -115,7 +115,7 @@ class Stream:
             raise TimeoutError
 
     def unacknowledged_bytes(self) -> int:
-        """Return the number of written bytes that the kernel still holds, or 0 if unknown."""
+        """Return the number of bytes still in the kernel send buffer, or 0 if unknown."""
         try:
             return int.from_bytes(fcntl.ioctl(self._sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
         except (OSError, ValueError):
@@ -126,7 +126,7 @@ class Stream:
         shut_down(self._sock)
 
     def close(self) -> None:
-        """Close the socket. No thread may still be using it."""
+        """Close the socket. Call this only after all threads have stopped using it."""
         self._sock.close()
 
 
@@ -137,7 +137,7 @@ def shut_down(sock: socket.socket) -> None:
 
 
 def _close_inherited_sockets() -> None:
-    """Keep a DataLoader worker from holding the connection open after its trainer was killed."""
+    """Close sockets inherited by a fork, so DataLoader workers cannot keep a dead trainer's connection open."""
     for sock in list(_open_sockets):
         sock.close()
 

@@ -1,4 +1,4 @@
-"""One ordered sequence of bytes, striped over several streams.
+"""Splits an ordered byte stream across several TCP connections.
 
 A TCP stream carries at most one send buffer per round trip, and containers cannot raise the buffer limit. A stripe cuts
 the bytes into numbered chunks, gives each to the first stream that is free, and restores their order at the other end.
@@ -35,7 +35,7 @@ _NUM_DIAL_ATTEMPTS = 3
 
 
 def num_streams_for(round_trip_seconds: float) -> int:
-    """Return the number of streams for a path: one per 12.5 ms of round-trip time, up to `MAX_STREAMS`."""
+    """Return the number of streams to open: one per 12.5 ms of round-trip time, up to `MAX_STREAMS`."""
     return min(max(math.ceil(round_trip_seconds / _ROUND_TRIP_SECONDS_PER_STREAM), 1), MAX_STREAMS)
 
 
@@ -46,7 +46,7 @@ def limit_unsent_bytes(sock: socket.socket) -> None:
 
 
 class Stripe:
-    """A duplex sequence of bytes. One thread may call `send` while another calls `receive`.
+    """A bidirectional byte stream over several sockets. One thread may call `send` while another calls `receive`.
 
     The failure of any stream fails the whole stripe. Its owner must then call `close`.
 
@@ -84,7 +84,7 @@ class Stripe:
         return len(self._streams)
 
     def add(self, sock: socket.socket) -> None:
-        """Take over an authenticated socket. Raises `StreamError` if the stripe is closed or full."""
+        """Add an authenticated socket as a stream. Raises `StreamError` if the stripe is closed or full."""
         with self._lock:
             if self._over.is_set() or len(self._streams) == MAX_STREAMS:
                 sock.close()
@@ -114,7 +114,7 @@ class Stripe:
             list(pool.map(add_stream, range(self.num_streams, num_streams_for(self._round_trip_seconds))))
 
     def send(self, data: bytes | memoryview) -> None:
-        """Block until the streams have taken all of `data`, which must not change afterwards.
+        """Send `data`, blocking until all of it is assigned to streams. The caller must not modify it afterwards.
 
         Raises `EOFError` if the stripe has failed or was closed.
         """
@@ -148,7 +148,7 @@ class Stripe:
             return True
 
     def close(self) -> None:
-        """Shut down, wait for the threads and free the sockets."""
+        """Shut down the stripe, join its threads and close its sockets."""
         self.shut_down()
         for thread in self._threads:
             thread.join()
@@ -159,7 +159,7 @@ class Stripe:
         self._closed.set()
 
     def wait_closed(self) -> None:
-        """Wait until the owner has closed the stripe."""
+        """Block until `close` has completed."""
         self._closed.wait()
 
     def _run(self, work: Callable[[Stream, int], None], stream: Stream, index: int) -> None:
@@ -195,7 +195,7 @@ class Stripe:
         return chunk
 
     def _watch_rate(self, _stream: Stream, _index: int) -> None:
-        """Measure the delivery rate while data is queued. Writes do not show it, because the kernel buffers them."""
+        """Measure throughput while data is queued. Timing the writes would be misleading due to kernel buffering."""
         sampled_at = time.monotonic()
         num_delivered = 0
         while not self._over.wait(max(self._round_trip_seconds, _MIN_SAMPLE_SECONDS)):
@@ -209,7 +209,7 @@ class Stripe:
             num_delivered = num_written - backlog
 
     def _adapt(self, num_bytes: int, seconds: float) -> None:
-        """Limit the active streams to those that the measured rate needs. More would overflow a slow link's queue."""
+        """Adjust the number of active streams to the measured throughput, to avoid congesting a slow network."""
         self._busy_bytes += num_bytes
         self._busy_seconds += seconds
         if self._busy_seconds > _RATE_WINDOW_ROUND_TRIPS * self._round_trip_seconds:

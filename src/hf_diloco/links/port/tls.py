@@ -1,4 +1,4 @@
-"""TLS 1.3 with a certificate that the auth token pins.
+"""TLS 1.3 with the server certificate pinned by the auth token.
 
 Session resumption is disabled, because it saves no round trip in TLS 1.3 (see benchmarks/relay_rate.py).
 """
@@ -28,7 +28,7 @@ def is_loopback(address: str) -> bool:
 
 
 def server_context(certificate: Path) -> ssl.SSLContext:
-    """Create the syncer's context from a file with its key and certificate."""
+    """Create the server-side TLS context from a file containing the key and certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0
@@ -42,7 +42,7 @@ def speaks_tls(sock: socket.socket) -> bool:
 
 
 def secure(sock: socket.socket, pinned: str, where: str) -> ssl.SSLSocket:
-    """Start TLS on a new socket, which the result replaces, and verify the certificate's fingerprint.
+    """Wrap a new socket in TLS and verify the certificate fingerprint. Use the returned socket from then on.
 
     Raises:
         AuthenticationError: The peer has another certificate.

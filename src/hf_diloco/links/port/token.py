@@ -14,7 +14,7 @@ _FINGERPRINT = re.compile(r"[0-9a-f]{64}")
 
 
 class Token(NamedTuple):
-    """The parts of an auth token."""
+    """A parsed auth token: the secret and an optional certificate fingerprint."""
 
     secret: str
     fingerprint: str | None  # of the only trusted certificate; None without TLS
@@ -32,12 +32,12 @@ def read_token(text: str) -> Token:
 
 
 def write_token(secret: str, certificate: str | None) -> str:
-    """Return the token for this secret and PEM certificate."""
+    """Build an auth token from a secret and a PEM certificate."""
     return secret if certificate is None else f"{secret}.{fingerprint(_der(certificate))}"
 
 
 def with_fingerprint(token: str, pinned: str | None) -> str:
-    """Return the auth token for another listener of the same run, which has its own certificate."""
+    """Return the auth token with its certificate fingerprint replaced, to connect to another shard of the run."""
     own = read_token(token)
     return own.secret if own.fingerprint is None else f"{own.secret}.{pinned or own.fingerprint}"
 
@@ -72,6 +72,6 @@ def make_certificate() -> str:
 
 
 def _der(text: str) -> bytes:
-    """Extract the DER certificate from a PEM file that also holds the key. Raises `ValueError` if there is none."""
+    """Extract the DER certificate from a PEM key and certificate file. Raises `ValueError` if it is missing."""
     start = text.index(ssl.PEM_HEADER)
     return ssl.PEM_cert_to_DER_cert(text[start:])

@@ -21,7 +21,7 @@ class Tunnel:
         self.num_bytes_sent = 0
 
     def run(self) -> None:
-        """Relay until either side ends, then close both."""
+        """Relay data until the socket or the stripe closes, then close both."""
         sender = threading.Thread(target=self._send, daemon=True)
         with self._local, contextlib.closing(self.stripe):
             sender.start()

@@ -1,4 +1,4 @@
-"""The transport over torch.distributed.rpc, which runs in disposable processes."""
+"""Transport based on torch.distributed.rpc, run in separate processes that can be restarted."""
 
 TESTED_TORCH = "2.6 to 2.16"  # by `make test-installs`; RPC is deprecated since 2.16
 FORK_SERVER = "torch_rpc.fork_server"

@@ -1,4 +1,4 @@
-"""A torch.distributed.rpc agent without rendezvous, which is given its peer's address directly.
+"""A torch.distributed.rpc agent that connects to a known peer address without a rendezvous.
 
 This module and ``wire`` hold all uses of private RPC interfaces. :func:`self_test` detects a release that changes them.
 """
@@ -28,7 +28,7 @@ _TEST_PAYLOAD = b"hf-diloco self-test"
 
 
 class Agent:
-    """The process's only agent. It listens on loopback, and ends with the process (``os._exit``)."""
+    """The process-wide RPC agent. It listens on loopback and runs until the process calls ``os._exit``."""
 
     def __init__(self, name: str, *, num_threads: int) -> None:
         os.environ["TP_SOCKET_IFNAME"] = _NO_INTERFACE
@@ -46,7 +46,7 @@ class Agent:
         self._num_peers = 0
 
     def add_peer(self, port: int) -> str:
-        """Return a new name for the agent at this loopback port. Each name gets its own connections."""
+        """Register the agent at a loopback port under a new name and return it. Each name has separate connections."""
         self._num_peers += 1
         name = f"peer{self._num_peers}"
         self._store.set(f"addrs/{name}", f"{_URL_PREFIX}{port}")
@@ -69,7 +69,7 @@ def _shared_payload() -> torch.Tensor:
 
 
 def self_test(*, sandboxed: bool) -> None:
-    """Check that an agent starts, reaches itself without rendezvous and rejects pickles.
+    """Check that an RPC agent can start, call itself without a rendezvous and reject pickled data.
 
     Run this in a disposable process. Raises `UnsupportedError` if a check fails.
     """

@@ -1,4 +1,4 @@
-"""The RPC client process, which carries one connection's messages between the trainer and the RPC server.
+"""The RPC client process, which forwards messages between the trainer and the RPC server.
 
 Only the client makes calls, so it works behind NAT. On any failure, it reports the reason and exits.
 """
@@ -73,7 +73,7 @@ class _Upload:
 
 
 class RpcClient:
-    """Serves one connection, from admission to the first failure."""
+    """Handles a single RPC connection to the syncer, from the handshake until the first failure."""
 
     def __init__(self, sock: socket.socket, args: dict[str, Any]) -> None:
         self._args = args
@@ -136,7 +136,7 @@ class RpcClient:
             self._failed(error, f"{type(error).__name__} in {work.__name__.strip('_')}")
 
     def _failed(self, error: Exception, what: str) -> NoReturn:
-        """Exit after a short delay, because the syncer's disconnect reason may arrive after its RPC server exits."""
+        """Exit after a failure, first waiting briefly in case the syncer sends a disconnect reason."""
         time.sleep(_REASON_WAIT_SECONDS)  # `_watch_control` exits sooner if the reason arrives
         self._end(self._stream_failure or describe_disconnect(error) or f"{what}: {str(error)[:200]}")
 
@@ -175,7 +175,7 @@ class RpcClient:
             del self._tunnels[stripe_id]
 
     def _widen_payload_tunnels(self) -> None:
-        """Add streams to the two RPC connections (of nine) that carry tensors. A padded call identifies them."""
+        """Add streams to the two tensor-carrying connections, detected by sending a padded request."""
         warm_up = partial(wire.call, timeout_seconds=self._timeout)
         padding = torch.zeros(_PADDING_BYTES, dtype=torch.uint8)
         calls = [warm_up(peer, "warm_up", self._token, padding) for peer in (self._up, self._down)]
@@ -191,7 +191,7 @@ class RpcClient:
                 warm_up(self._ctl, "warm_up", self._token).wait()
 
     def _on_stream_failure(self, error: Exception) -> None:
-        """End the connection now. RPC would notice the failure only when it next uses the stream."""
+        """Close the connection when a stream fails, since RPC would only notice on its next use of the stream."""
         is_explained = isinstance(error, StreamError)
         self._stream_failure = self._stream_failure or (str(error) if is_explained else "a data stream was lost")
         threading.Thread(target=self._failed, args=(error, ""), daemon=True).start()
@@ -337,7 +337,7 @@ class RpcClient:
 
 
 def _pieces(upload: _Upload) -> Iterator[tuple[list[Any], bool]]:
-    """Yield the arguments of ``put`` for each piece, and whether it is the last."""
+    """Split an upload into chunks, and yield ``(put_arguments, is_last)`` for each chunk."""
     total = upload.payload.numel()
     last = [upload.message, upload.after]
     if not total:
@@ -351,7 +351,7 @@ def _pieces(upload: _Upload) -> Iterator[tuple[list[Any], bool]]:
 
 
 def describe_disconnect(error: Exception) -> str | None:
-    """Return a readable message for a TensorPipe error (the original cites C++ files), or None for other errors."""
+    """Convert a TensorPipe error into a readable message. Return None for other errors."""
     text = str(error)
     logger.info("%s: %s", type(error).__name__, text)
     return "the connection to the syncer ended" if "originated at tensorpipe" in text else None

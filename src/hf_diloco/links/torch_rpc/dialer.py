@@ -1,4 +1,4 @@
-"""The RPC transport at the learner's end. Each connection is a client process, which a fork server starts."""
+"""Learner side of the RPC transport. A fork server starts a client process for each connection."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _EXIT_GRACE_SECONDS = 0.2  # for the last messages of a process that has exited
 
 @dataclass
 class _Client:
-    """One client process."""
+    """State of an RPC client process."""
 
     number: int
     observer: Observer
@@ -41,7 +41,7 @@ class _Client:
 
 
 class RpcDialer:
-    """Implements `transports.Dialer`. The callbacks run in the thread of its event loop."""
+    """Connects a learner to the syncer over RPC. Implements `transports.Dialer`; callbacks run in the loop thread."""
 
     def __init__(self, destination: Destination) -> None:
         self._destination = destination

@@ -111,7 +111,7 @@ class _ForkServer:
 
 
 def _self_test(*, sandboxed: bool) -> str | None:
-    """Test RPC and return the error message, or None. The test runs in a fork, because an agent starts threads."""
+    """Test RPC in a forked process, since the test starts threads. Return an error message, or None on success."""
     from hf_diloco.links.torch_rpc import agent
 
     read_end, write_end = os.pipe()
@@ -132,7 +132,7 @@ def _self_test(*, sandboxed: bool) -> str | None:
 
 
 def _prepare(fork_server: _ForkServer, name: str) -> tuple[str | None, str | None]:
-    """Import and test RPC. Return the error messages for RPC and for its sandbox, each None on success."""
+    """Import and test RPC. Return ``(rpc_error, sandbox_error)``, where None means success."""
     try:
         import torch
         import torch.distributed.rpc.rref_proxy  # C++ imports it at the first call otherwise

@@ -21,7 +21,7 @@ from hf_diloco.errors import UnsupportedError
 
 
 class NoSandboxError(UnsupportedError):
-    """Seccomp filters are unavailable or ineffective."""
+    """Raised when seccomp filters are unavailable or ineffective."""
 
 
 DATA_BYTES = 1 << 30  # private memory for a peer's data: 40 MiB of JSON per call, and pieces in flight
@@ -76,7 +76,7 @@ _ALL_THREADS = 1
 
 
 def before_agent() -> None:
-    """Block io_uring, because a ring that libuv opened would bypass the second stage. Raises `NoSandboxError`."""
+    """Block io_uring before RPC starts, since an open ring would bypass `lock`. Raises `NoSandboxError`."""
     _install(_program([*_IO_URING.values()], _ENOSYS, []))
 
 
@@ -109,7 +109,7 @@ def limit_memory() -> None:
 
 
 def check_locked(*, may_connect: bool) -> None:
-    """Attempt the forbidden operations in a disposable process, and raise `NoSandboxError` if one is allowed."""
+    """Raise `NoSandboxError` if the sandbox allows a forbidden operation. Run this in a throwaway process."""
     attempts: dict[str, Callable[[], object]] = {
         "opening a file": lambda: os.open("/dev/null", os.O_RDONLY),
         "running a program": lambda: os.execv("/nonexistent/program", ["program"]),
@@ -147,7 +147,7 @@ def _argument(index: int) -> int:
 
 
 def _only_if(number: int, test: list[_Instruction]) -> list[_Instruction]:
-    """Return instructions that refuse a call unless ``test`` ends by skipping one instruction."""
+    """Build BPF instructions that allow a system call only if ``test`` jumps over the next instruction."""
     body = [*test, (_RETURN, 0, 0, _EPERM), (_RETURN, 0, 0, _ALLOW)]
     return [(_EQUAL, 0, len(body), number), *body]
 

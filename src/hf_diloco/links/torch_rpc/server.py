@@ -1,4 +1,4 @@
-"""The RPC server process of one connection. It is sandboxed, holds only that connection's buffers, and never blocks."""
+"""The sandboxed, non-blocking RPC server process. Each connection has its own process and buffers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _MAX_ITEMS = 10_000  # messages that the learner has not fetched
 
 @dataclass
 class _Transfer:
-    """An incoming payload."""
+    """State of a payload that is being received."""
 
     total: int
     buffer: Buffer | None
@@ -59,7 +59,7 @@ class _Outgoing:
 
 
 class RpcServer:
-    """The RPC endpoints, and the channel to the syncer's process."""
+    """Implements the RPC endpoints and forwards messages to and from the syncer process."""
 
     def __init__(self, sock: socket.socket, token: str, timeout_seconds: float) -> None:
         self._token = token
@@ -138,11 +138,11 @@ class RpcServer:
         self._last_call = time.monotonic()
 
     def warm_up(self, token: str, _padding: Tensor | None = None) -> None:
-        """Accept a call that opens connections, before the first heartbeat."""
+        """Check the token and do nothing else. Clients call this to open connections before the first heartbeat."""
         self._check(token)
 
     def beat(self, token: str) -> None:
-        """Record a heartbeat. The first one establishes the connection."""
+        """Record a heartbeat. The first heartbeat marks the connection as established."""
         self._check(token)
         with self._lock:
             if not self._is_up:
@@ -150,7 +150,7 @@ class RpcServer:
                 self._channel.post({"op": "up"})
 
     def poll(self, token: str, seen: int) -> wire.Future:
-        """Return the items after number ``seen``, as soon as there are any."""
+        """Return a future for the queued messages numbered above ``seen``, completed once any are available."""
         self._check(token)
         future: wire.Future = torch.futures.Future()
         with self._lock:
@@ -194,7 +194,7 @@ class RpcServer:
             self._check_drained()
 
     def tell(self, token: str, first: int, messages: list[dict[str, Any]]) -> None:
-        """Forward control messages, numbered from ``first``. The client makes one such call at a time."""
+        """Forward control messages to the syncer, numbered from ``first``. Calls must not overlap."""
         self._check(token)
         with self._lock:
             for number, message in enumerate(messages, first):
@@ -212,7 +212,7 @@ class RpcServer:
         last: list[Any] | None = None,
         piece: Tensor | None = None,
     ) -> wire.Future:
-        """Store a piece of payload ``number``, idempotently. The last piece carries ``[message, after]``.
+        """Store a chunk of payload ``number``, ignoring duplicates. The last chunk includes ``[message, after]``.
 
         The last piece is answered once the syncer has the payload. Pieces of all but the oldest payload also wait for
         free memory. With a limited window of unanswered pieces, the client therefore cannot outrun the syncer.

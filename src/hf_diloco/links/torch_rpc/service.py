@@ -1,4 +1,4 @@
-"""The RPC transport at the syncer's end: the listener process, and a server process for each learner."""
+"""Syncer side of the RPC transport: a listener process and one server process per learner."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _RESTART_SECONDS = 0.2
 
 @dataclass
 class _Server:
-    """One server process."""
+    """State of an RPC server process."""
 
     peer: Peer
     control: int  # the listener's number for the control connection
@@ -43,7 +43,7 @@ class _Server:
 
 
 class RpcService:
-    """Starts and supervises the processes. The callbacks run in the thread of its event loop.
+    """Starts and supervises the listener and RPC server processes. Callbacks run in the event loop thread.
 
     Args:
         peers: The syncer's table of connections.
@@ -90,7 +90,7 @@ class RpcService:
             self._pool.lend(payload, channels, message)
 
     def drain(self, deadline: float) -> None:
-        """Wait until everything queued is delivered, or `time.monotonic` reaches the deadline."""
+        """Wait for all queued messages to be delivered, at most until the `time.monotonic` deadline."""
         with self._changed:
             servers = [server for server in self._servers.values() if server.peer.is_up]
             for server in servers:
@@ -101,7 +101,7 @@ class RpcService:
             )
 
     def close(self, reason: str) -> None:
-        """End all connections and processes."""
+        """Close all connections and stop the helper processes."""
         with self._changed:
             self._is_closed = True
             self._listener.channel.post({"op": "quit", "reason": reason})
@@ -127,7 +127,7 @@ class RpcService:
         self._fork_server = Helper(self._loop, FORK_SERVER, [SERVER_ROLE], *callbacks)
 
     def _restart(self, start: Callable[[], None]) -> None:
-        """Restart a process after a pause, because it may fail again at once."""
+        """Restart a helper process after a delay, to avoid a tight crash loop."""
 
         def restart() -> None:
             try:
@@ -200,7 +200,7 @@ class RpcService:
         self._listener.channel.post({"op": "decision", "control": control, "timeout": self._timeout, **decision})
 
     def _admit(self, control: int, request: dict[str, Any], address: str) -> Ending | None:
-        """Start a server process for the request, or return the refusal."""
+        """Start a server process for a connection request, or return the reason for refusing it."""
         if not self._is_ready:
             return self._peers.refuse(request, address, Ending("the syncer is not ready"))
         try:

@@ -1,4 +1,4 @@
-"""The RPC codec: JSON and a table of tensors, with calls by name from an allowlist.
+"""A pickle-free RPC codec that sends JSON and tensors, and only calls allowlisted functions.
 
 Stock RPC unpickles and runs whatever a peer names. :func:`install` replaces its codec before the agent starts and
 caches it. C++ still runs ATen operators for a peer, so the listener admits only authenticated ones.
@@ -33,17 +33,17 @@ _endpoints: dict[str, Callable[..., Any]] = {}  # the allowlist
 
 
 def offer(name: str, function: Callable[..., Any], *, is_async: bool = False) -> None:
-    """Let the peer call ``function``. With ``is_async`` it returns a Future that may be completed later."""
+    """Register ``function`` as an RPC endpoint. If ``is_async`` is set, it must return a Future."""
     _endpoints[name] = rpc.functions.async_execution(function) if is_async else function
 
 
 def call(to: str, name: str, *args: Any, timeout_seconds: float, is_async: bool = False) -> Future:
-    """Call an endpoint of the peer. ``is_async`` must match its `offer`. A timeout of 0 disables it."""
+    """Call a remote endpoint. ``is_async`` must match the value passed to `offer`. A timeout of 0 means no limit."""
     return rpc.rpc_async(to, _ASYNC_STUBS[name] if is_async else _Stub(name), args=args, timeout=timeout_seconds)
 
 
 class _Stub:
-    """Represents an endpoint of the peer. Only its name is sent."""
+    """Placeholder for a remote endpoint, serialized as just its name."""
 
     def __init__(self, name: str) -> None:
         self.__name__ = self.__qualname__ = name
@@ -93,7 +93,7 @@ class _Codec:
 
 
 class RemoteError(Exception):
-    """The peer's endpoint raised an exception."""
+    """Raised when a remote endpoint fails with an exception."""
 
 
 def _encode(value: Any, tensors: list[torch.Tensor], depth: int = 0) -> Any:
@@ -143,7 +143,7 @@ _REPLACED = ("serialize", "deserialize", "_run_function", "_handle_exception", "
 
 
 def install() -> None:
-    """Replace RPC's codec before the agent starts. Raises `UnsupportedError` if PyTorch has moved it."""
+    """Replace the RPC codec before the agent starts. Raises `UnsupportedError` on incompatible PyTorch versions."""
     missing = [name for name in _REPLACED if not hasattr(internal, name)]
     missing += [name for name in ("_default_pickler", "_internal_rpc_pickler") if not hasattr(api, name)]
     if missing:
