@@ -1,4 +1,4 @@
-"""The interface between a `Run` and the backend that places its learners."""
+"""Interface for backends that start the learners of a `Run`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 @dataclass(frozen=True, kw_only=True)
 class LaunchPlan:
-    """The process-related arguments of a `Run`. None selects the default, and invalid values raise `ConfigError`."""
+    """Process settings of a `Run`. None selects the default, and invalid values raise `ConfigError`."""
 
     script: list[str]
     num_learners: int
@@ -38,7 +38,7 @@ class LaunchPlan:
 
     @property
     def num_processes(self) -> int | None:
-        """Processes per learner, or None if the Accelerate config files decide."""
+        """Number of processes per learner, or None to use the value from the Accelerate config files."""
         return self.nproc_per_learner or self.gpus_per_learner or None
 
 
@@ -46,7 +46,7 @@ class Backend(Protocol):
     """Decides where the learners of a run are started."""
 
     def supervisor(self, directory: RunDirectory, plan: LaunchPlan) -> Supervisor:
-        """Check that the resources exist, and return a supervisor that has not started anything yet."""
+        """Check that the requested resources are available, and create a supervisor without starting it."""
 
 
 def require_count(name: str, value: object, minimum: int) -> None:

@@ -51,7 +51,7 @@ class AccelerateConfig(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, kw_only=True)
 class Launcher:
-    """The processes and devices of one learner.
+    """Launch settings for one learner: its Accelerate config, process count and devices.
 
     Args:
         config_file: The learner's Accelerate config file, if it has one.
@@ -74,12 +74,12 @@ class Launcher:
 
     @property
     def is_plain(self) -> bool:
-        """Whether the learner runs without `accelerate launch`, which saves seconds at each restart."""
+        """Whether the learner can be started without `accelerate launch`, which makes restarts faster."""
         return self.config_file is None and self.num_processes == 1
 
     @property
     def words(self) -> list[str]:
-        """The options for `accelerate launch`."""
+        """Command-line options to pass to `accelerate launch`."""
         words = ["--main_process_port", "0", "--num_processes", str(self.num_processes), "--num_machines", "1"]
         if self.num_processes > 1 and self.one_process_kind:
             words.append("--multi_gpu")  # also starts several processes on the CPU
@@ -96,7 +96,7 @@ class Launcher:
 
 
 def training_command(words: Sequence[str | os.PathLike[str]], *, attach: bool = True) -> list[str]:
-    """Return a training command in the runner's format, or raise `ConfigError` if its program does not exist."""
+    """Convert a training command to runner arguments. Raise `ConfigError` if the program does not exist."""
     command = [str(word) for word in words]
     Target.parse(command)
     return command if attach else [NO_ATTACH, *command]
@@ -155,7 +155,7 @@ def plan_launchers(
 
 
 def config_file_of_each(num_learners: int, config_files: Sequence[Path]) -> list[Path | None]:
-    """Return each learner's Accelerate config file, repeating the last one. Raise `ConfigError` for too many."""
+    """Return one Accelerate config file per learner, repeating the last. Raise `ConfigError` if there are too many."""
     if len(config_files) > num_learners:
         raise ConfigError(
             f"--accelerate-config is given {len(config_files)} times for {num_learners} learners. Pass at most one "
@@ -165,7 +165,7 @@ def config_file_of_each(num_learners: int, config_files: Sequence[Path]) -> list
 
 
 def read_accelerate_config(config_file: Path | None) -> AccelerateConfig:
-    """Read an Accelerate config file, or raise `ConfigError`. None gives the configuration of a single process."""
+    """Read an Accelerate config file; None gives a single-process config. Raise `ConfigError` if it is invalid."""
     if config_file is None:
         return AccelerateConfig("NO")
     try:
@@ -177,7 +177,7 @@ def read_accelerate_config(config_file: Path | None) -> AccelerateConfig:
 
 
 def processes_of(config: AccelerateConfig, config_file: Path | None) -> int:
-    """Return a config file's number of processes, or raise `ConfigError` if it is not positive."""
+    """Return the process count from an Accelerate config. Raise `ConfigError` if it is not positive."""
     if config.num_processes is None and config.starts_one_process:
         return 1
     if config.num_processes is None or config.num_processes < 1:
@@ -188,7 +188,7 @@ def processes_of(config: AccelerateConfig, config_file: Path | None) -> int:
 
 
 def describe_devices(launchers: Sequence[Launcher]) -> str:
-    """Describe where the learners' processes run, as in "4 processes sharing GPU 0, 1"."""
+    """Summarize the learner processes and devices, for example "4 processes sharing GPU 0, 1"."""
     gpus = [gpu for launcher in launchers for gpu in launcher.gpus]
     distinct = list(dict.fromkeys(gpus))
     num_on_gpus = sum(launcher.num_processes for launcher in launchers if launcher.gpus)
@@ -200,7 +200,7 @@ def describe_devices(launchers: Sequence[Launcher]) -> str:
 
 
 def clean_environment() -> dict[str, str]:
-    """Return this process's environment without the rank variables of an enclosing job."""
+    """Return the current environment without rank variables inherited from torchrun, MPI or Slurm."""
     return {
         name: value
         for name, value in os.environ.items()
@@ -209,7 +209,7 @@ def clean_environment() -> dict[str, str]:
 
 
 def shared_environment(launchers: Sequence[Launcher]) -> dict[str, str]:
-    """Return the environment shared by this machine's learners. It divides the cores among their processes."""
+    """Return the environment for local learners, with the CPU cores divided evenly among their processes."""
     num_processes = sum(launcher.num_processes for launcher in launchers)
     shared = {**clean_environment(), "PYTHONUNBUFFERED": "1"}
     shared.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // num_processes)))
@@ -217,7 +217,7 @@ def shared_environment(launchers: Sequence[Launcher]) -> dict[str, str]:
 
 
 def syncer_environment() -> dict[str, str]:
-    """Return the environment of a syncer process, whose idle threads must not spin on the learners' cores."""
+    """Return the environment for a syncer process, with OpenMP busy-waiting disabled to leave CPU for learners."""
     return {"OMP_WAIT_POLICY": "PASSIVE", **clean_environment(), "PYTHONUNBUFFERED": "1"}
 
 
@@ -228,10 +228,10 @@ def shard_arguments(address: str, index: int, run_dir: Path, host: str) -> list[
 
 
 def drain_environment(grace_seconds: float) -> dict[str, str]:
-    """Return the variable that limits how long a stopping learner waits for its last merges."""
+    """Return the environment variable that limits how long a learner waits for final merges at shutdown."""
     return {"HF_DILOCO_DRAIN_SECONDS": f"{_DRAIN_FRACTION * grace_seconds:g}"}
 
 
 def as_flags(settings: Mapping[str, Any]) -> list[str]:
-    """Return the command-line options for these settings."""
+    """Convert settings to command-line options."""
     return [word for name, value in settings.items() for word in (f"--{name.replace('_', '-')}", str(value))]

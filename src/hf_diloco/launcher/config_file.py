@@ -96,7 +96,7 @@ def read_config_file(path: Path) -> ConfigFile:
 
 
 def job_defaults(paths: Sequence[Path]) -> dict[str, Any]:
-    """Return the run settings and command options from all files. Raise `ConfigError` if they are invalid or differ."""
+    """Merge the run settings and CLI options of all config files. Raise `ConfigError` on conflicts or bad values."""
     found: dict[str, Any] = {}
     for path in paths:
         for name, value in read_config_file(path).section.items():
@@ -120,7 +120,7 @@ def learner_settings(path: Path | None) -> dict[str, str]:
 
 
 def file_for_accelerate(path: Path) -> Path:
-    """Return a file with only Accelerate's keys. If that is a temporary copy, it is deleted when this process exits."""
+    """Return a config file that Accelerate can read, creating a temporary copy (deleted at exit) if necessary."""
     config = read_config_file(path)
     if config.is_plain:
         return path

@@ -30,7 +30,7 @@ _USE_CPU = "Set ACCELERATE_USE_CPU=true to train on the CPU."
 
 
 def names_of_gpus() -> list[str]:
-    """Return the accelerators that torch can use, as values of `visibility_variable()`.
+    """Return the ids of the available accelerators, in the format of `CUDA_VISIBLE_DEVICES` or its equivalent.
 
     Raises:
         DiLoCoError: torch fails to list the devices, or their type is not supported.
@@ -66,6 +66,6 @@ def _detect() -> tuple[str, int]:
 
 
 def _is_cpu_build() -> bool:
-    """Return whether torch is CPU-only. Gaudi and Ascend extend a CPU build through an entry point."""
+    """Return whether torch is a CPU-only build without device plugins such as Gaudi or Ascend."""
     has_plugins = bool(importlib.metadata.entry_points(group="torch.backends"))
     return not has_plugins and importlib.metadata.version("torch").endswith("+cpu")

@@ -1,4 +1,4 @@
-"""Keeps the value of `--epochs` in the run directory, for resuming and for the printed join commands."""
+"""Stores `--epochs` in the run directory, for use when resuming and in printed join commands."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ _FILE = "epochs"
 
 
 def stored_epochs(directory: RunDirectory) -> str:
-    """Return the run's `--epochs`, or an empty string if the script sets its length."""
+    """Return the stored `--epochs` value, or an empty string if the script determines the training length."""
     path = directory.path / _FILE
     return path.read_text(encoding="utf-8").strip() if path.exists() else ""
 
 
 def store_epochs(directory: RunDirectory, epochs: str) -> None:
-    """Store the run's `--epochs`. An empty string removes it."""
+    """Save the `--epochs` value in the run directory. An empty string deletes the stored value."""
     path = directory.path / _FILE
     if not epochs:
         path.unlink(missing_ok=True)
@@ -23,6 +23,6 @@ def store_epochs(directory: RunDirectory, epochs: str) -> None:
 
 
 def epochs_option(directory: RunDirectory) -> list[str]:
-    """Return the `hf-diloco join` option that gives a learner the run's length."""
+    """Return the `--epochs` arguments for `hf-diloco join`, or an empty list if the run does not set them."""
     epochs = stored_epochs(directory)
     return ["--epochs", epochs] if epochs else []

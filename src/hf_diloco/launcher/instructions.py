@@ -1,4 +1,4 @@
-"""The instructions that tell users how to add a learner to a run."""
+"""Builds user-facing instructions for adding learners to a run."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def _shard_instructions(address: str, directory: RunDirectory, num_shards: int, 
 
 
 def advertised_address(advertise: str, port: int) -> str:
-    """Return `--advertise` as `host:port`, with `port` as the default port. Raise `ConfigError` if it is invalid."""
+    """Normalize `--advertise` to `host:port`, defaulting to `port`. Raise `ConfigError` if it is invalid."""
     has_port = "]:" in advertise or advertise.count(":") == 1
     address = advertise if has_port else join_address(advertise.strip("[]"), port)
     split_address(address, name="--advertise", any_port=not has_port)
@@ -67,7 +67,7 @@ def advertised_address(advertise: str, port: int) -> str:
 
 
 def dial_address(address: str, own_host: str | None = None) -> str:
-    """Return a listening address with a wildcard host replaced by `own_host`, or by loopback."""
+    """Convert a listen address to a connectable one, replacing a wildcard host with `own_host` or loopback."""
     host, port = split_address(address)
     loopback = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host)
     return join_address(own_host or loopback, port) if loopback else address

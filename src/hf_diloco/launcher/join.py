@@ -1,4 +1,4 @@
-"""Runs one learner of a run whose syncer was started separately."""
+"""Runs a learner that joins a separately started syncer."""
 
 from __future__ import annotations
 
@@ -78,11 +78,11 @@ class JoinedLearner:
         self._status_at = time.monotonic()
 
     def request_stop(self) -> None:
-        """Make `run` stop gracefully; a second request ends the grace period. Safe in signal handlers."""
+        """Request a graceful stop. A second request skips the grace period. Safe to call from signal handlers."""
         self._num_stop_requests += 1
 
     def run(self, reporter: Reporter, echo: Callable[[bytes], object]) -> bool:
-        """Run the learner. Return whether it trained to the end, or the run had already finished.
+        """Run the learner. Return True if it completed training or the run had already finished.
 
         Args:
             reporter: Receives messages about the learner.
@@ -215,7 +215,7 @@ class JoinedLearner:
 
 @contextlib.contextmanager
 def hold_identity(state_dir: Path) -> Iterator[str]:
-    """Lock this host's first free identity file and yield the random name in it.
+    """Lock the first unused identity file for this host, and yield the random name stored in it.
 
     Concurrent learners get different names. A new learner inherits an exited one's name, learner id and checkpoints.
     """

@@ -11,7 +11,7 @@ logger = logging.getLogger("hf_diloco.launcher")
 
 
 class Reporter(Protocol):
-    """Receives a run's messages and status updates. The command line passes its status display."""
+    """Receives messages and status updates from a run. The CLI implements this with its status display."""
 
     def message(self, text: str, style: str = "") -> None:
         """Report an event. `style` is "red" for errors and "yellow" for warnings."""
@@ -31,7 +31,7 @@ class LogReporter:
         logger.log({"red": logging.ERROR, "yellow": logging.WARNING}.get(style, logging.INFO), "%s", text)
 
     def update(self, status: Status) -> None:
-        """Ignore the status, which `Run.watch` provides."""
+        """Do nothing; status updates are available through `Run.watch`."""
 
     def end(self, status: Status) -> None:
         """Ignore the final status."""

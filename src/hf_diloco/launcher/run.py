@@ -258,7 +258,7 @@ class Run:
         return self.wait()
 
     def request_stop(self) -> None:
-        """Request a stop without waiting, like Ctrl-C. A second call kills the processes that are shutting down."""
+        """Request a graceful stop without blocking, like Ctrl-C. A second call kills the stopping processes."""
         self._stop_requested = True
         if self._supervisor is not None:
             self._supervisor.request_stop()

@@ -1,4 +1,4 @@
-"""The life cycle of a run: starts the syncer and the learners, watches them, and stops them in order."""
+"""Starts the syncer and learners of a run, monitors them, and stops them in order."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class RunResult:
 
 
 class Supervisor(abc.ABC):
-    """Runs the syncer on this machine. A subclass decides where the learners run.
+    """Base class for supervising a run. The syncer runs locally, and subclasses decide where learners run.
 
     Args:
         directory: The run directory.
@@ -99,26 +99,26 @@ class Supervisor(abc.ABC):
 
     @abc.abstractmethod
     def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> Process:
-        """Start a learner. `environment` holds its `HF_DILOCO_` variables, except for the auth token."""
+        """Start a learner. `environment` contains its `HF_DILOCO_` variables, except for the auth token."""
 
     @abc.abstractmethod
     def start_shard(self, index: int, log: Path, address: str) -> Process:
-        """Start a shard of the syncer that listens on `address`."""
+        """Start a syncer shard that connects to the syncer at `address`."""
 
     @abc.abstractmethod
     def describe_learners(self) -> str:
         """Describe where the learners run."""
 
     def restart_command(self, learner_id: int) -> str | None:
-        """Return a shell command that restarts a learner manually, if there is one."""
+        """Return a shell command for restarting a learner manually, if the backend supports it."""
         return None
 
     def request_stop(self) -> None:
-        """Make `run` stop gracefully; a second request ends the grace period. Safe in signal handlers."""
+        """Request a graceful stop. A second request skips the grace period. Safe to call from signal handlers."""
         self._num_stop_requests += 1
 
     def run(self, reporter: Reporter, options: Mapping[str, Any]) -> RunResult:
-        """Run until training ends or a stop is requested. No process is left when this returns.
+        """Run until training finishes or a stop is requested. All processes have exited when this returns.
 
         Args:
             reporter: Receives messages and status updates.
@@ -185,14 +185,14 @@ class Supervisor(abc.ABC):
         return None
 
     def _syncer_has_stopped(self) -> bool:
-        """Return whether the syncer stopped gracefully. Its exit code is 1 after both a stop and an error."""
+        """Return whether the syncer reported a graceful stop, since exit code 1 can also mean an error."""
         self._report_notices()
         return self.notices.has_stopped
 
     def _syncer_worker(
         self, process: Process, last_merged: Callable[[], object], confirms_stop: Callable[[], bool] = lambda: False
     ) -> Worker:
-        """Wrap a syncer process. It is restarted even if learners are not, because the run depends on it."""
+        """Create the `Worker` for a syncer process. It restarts even if learner restarts are disabled."""
         return Worker(
             process,
             max_restarts=max(self._max_restarts, DEFAULT_MAX_RESTARTS),
@@ -252,7 +252,7 @@ class Supervisor(abc.ABC):
             time.sleep(POLL_SECONDS)
 
     def check(self) -> None:
-        """Report warnings and exits, and restart the processes that are due."""
+        """Report warnings and process exits, and perform scheduled restarts."""
         assert self.syncer is not None
         self._report_attachment()
         self._report_notices()
@@ -268,7 +268,7 @@ class Supervisor(abc.ABC):
             self.reporter.message(text, learner.style)
 
     def _report_attachment(self) -> None:
-        """Show each distinct `hf-diloco:` line that the learners log before the first merge."""
+        """Report `hf-diloco:` messages from the learner logs until the first merge, skipping duplicates."""
         output = b"\n".join(log.read() for log in self._startup_logs).decode(errors="replace")
         for line in re.findall(r"hf-diloco: [^\r\n]*", output):
             if line not in self._runner_messages:
@@ -299,7 +299,7 @@ class Supervisor(abc.ABC):
         return all(shard.exit_code is None for shard in self.shards)
 
     def _has_learners(self) -> bool:
-        """Return whether a launched learner is running, or one that joined from elsewhere is connected."""
+        """Return whether any launched learner is still running or any externally started learner is connected."""
         return not self._all_learners_exited() or any(row.is_connected for row in self.directory.load_status().learners)
 
     def _cancel_late_learners(self) -> None:
@@ -318,7 +318,7 @@ class Supervisor(abc.ABC):
                 learner.disable_restarts()
 
     def stop_all(self) -> None:
-        """Stop the learners, then the syncer, which merges their last updates, and then its shards."""
+        """Stop the learners first, so the syncer can merge their final updates, then the syncer and its shards."""
         if any(learner.process.poll() is None for learner in self.learners):
             self.reporter.message(
                 f"Stopping the learners. They have {self._grace_seconds:.0f} s to send their updates and save. Press "

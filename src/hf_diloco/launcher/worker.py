@@ -23,7 +23,7 @@ _GUARD_SECONDS = 5.0
 
 
 class Process(Protocol):
-    """A command that runs on this machine or on a cluster."""
+    """Interface for a process running locally or on a cluster."""
 
     name: str
     log: Path
@@ -33,32 +33,32 @@ class Process(Protocol):
         """Return the exit code, or None while the command is running."""
 
     def tail(self) -> LogTail:
-        """Return the end of the output since the last start."""
+        """Return the last lines of output since the most recent start."""
 
     def failed_externally(self) -> bool:
         """Return whether the last failure was caused by the network or a killed rank instead of the program."""
 
     def prepare_restart(self) -> None:
-        """Prepare in advance for a faster `restart`."""
+        """Do setup work ahead of time so that a later `restart` is faster."""
 
     def restart(self) -> None:
         """Start the command again."""
 
     def stop(self) -> None:
-        """Begin a graceful shutdown, and release the command's resources after it."""
+        """Start a graceful shutdown. Resources are released once the process exits."""
 
     def stop_immediately(self) -> None:
-        """End the grace period."""
+        """Stop the process without waiting for the rest of the grace period."""
 
     def wait(self, timeout_seconds: float) -> bool:
-        """Wait for the exit. Return False on timeout."""
+        """Wait for the process to exit. Return False on timeout."""
 
     def kill(self) -> None:
         """Kill the remaining processes of an unresponsive command."""
 
 
 class RestartPolicy:
-    """Exponential backoff that gives up early on a deterministic error.
+    """Restart policy with exponential backoff. Stops retrying early if the same error keeps occurring.
 
     Args:
         max_restarts: Maximum number of consecutive restarts without a merge in between.
@@ -75,7 +75,7 @@ class RestartPolicy:
 
     @property
     def is_deterministic(self) -> bool:
-        """Whether the last failures all had the same error."""
+        """Whether the most recent failures all had the same error message."""
         last = self._errors[-_MAX_SAME_ERRORS:]
         return None not in last and len(last) == _MAX_SAME_ERRORS and len(set(last)) == 1
 
@@ -142,7 +142,7 @@ class Worker:
 
     @property
     def style(self) -> str:
-        """Style for the last message of `check`: a warning for a restart, an error for a permanent failure."""
+        """Display color for the message from `check`: yellow for a restart, red for a permanent failure."""
         return "yellow" if self.exit_code is None else "red" if self.has_failed else ""
 
     @property
@@ -155,13 +155,13 @@ class Worker:
         return (self.was_stopped and code == 128 + signal.SIGTERM) or (code == 1 and self._confirms_stop())
 
     def describe_exit(self) -> str:
-        """Describe the worker's final exit."""
+        """Return a message describing how the worker exited."""
         if self._is_clean_stop(self.exit_code):
             return f"{self.name} has stopped."
         return f"{self.name} exited ({meaning(self.exit_code or 0)})."
 
     def check(self) -> str | None:
-        """Handle an exit or a restart that is due. Return a message for the user if either happened."""
+        """Poll the process, handling exits and scheduled restarts. Return a message for the user, if any."""
         if self._restart_at is not None:
             return self._restart() if time.monotonic() >= self._restart_at else None
         if self.exit_code is not None:
@@ -201,7 +201,7 @@ class Worker:
         return f"{failed} {details}"
 
     def _describe(self, tail: LogTail, *, is_final: bool) -> str:
-        """Format the log tail. A traceback is shown in full only on its first occurrence and its first final exit."""
+        """Format the log tail, shortening repeated tracebacks. Restarts and final exits are tracked separately."""
         key = f"{is_final} {tail.error}"
         if tail.error is not None and key in self._shown_errors:
             tail = dataclasses.replace(tail, lines=[tail.error])
