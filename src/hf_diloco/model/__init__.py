@@ -1,1 +1,1 @@
-"""Read and write the parameters of a live model, however they are sharded."""
+"""Read and write model parameters during training, regardless of how they are sharded."""

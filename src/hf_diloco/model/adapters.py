@@ -42,7 +42,7 @@ def _only_adapter(model: Any, active: list[str]) -> str:
 
 
 def adapter_file_names(model: nn.Module) -> dict[str, str] | None:
-    """Map the names in a PEFT model's adapter file to parameter and buffer names. Returns None for other models.
+    """Map the keys of a saved PEFT adapter to parameter and buffer names. Return None for non-PEFT models.
 
     Raises:
         UnsupportedError: The saved adapter contains computed tensors.
@@ -54,7 +54,7 @@ def adapter_file_names(model: nn.Module) -> dict[str, str] | None:
 
 
 def injected_adapter(model: Any) -> str | None:
-    """Return the active adapter of a Transformers or diffusers model that called ``add_adapter``, or None."""
+    """Return the active adapter added to a Transformers or diffusers model with ``add_adapter``, or None."""
     return _only_adapter(model, list(model.active_adapters())) if vars(model).get("_hf_peft_config_loaded") else None
 
 

@@ -1,4 +1,4 @@
-"""Keeps an optimizer's copies of the weights up to date. Otherwise, the next step would undo a merge."""
+"""Keeps weight copies in the optimizer state in sync, so that the next step does not undo a merge."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Copies:
         self._masters: set[str] | None = None  # keys of the state; known after the first step
 
     def of(self, tensor: Tensor) -> list[Tensor]:
-        """Return a parameter's copies, which are sharded like the parameter."""
+        """Return the optimizer's copies of a parameter. They are sharded the same way as the parameter."""
         state = self._optimizer.state.get(tensor) if self._optimizer is not None else None
         if not state:
             return []
@@ -36,7 +36,7 @@ class Copies:
         return [state[key] for key in self._masters if key in state]
 
     def toward_average(self, tensor: Tensor) -> tuple[Tensor, float] | None:
-        """For a schedule-free optimizer in training mode, return z and the weight w with x = y + w (z - y)."""
+        """Return ``(z, w)`` for the schedule-free average ``lerp(tensor, z, w)`` in training mode, otherwise None."""
         copies = self.of(tensor)
         if not copies or not self._is_schedule_free(tensor) or not self._group(tensor)["train_mode"]:
             return None
@@ -52,7 +52,7 @@ class Copies:
         return id(tensor) in self._groups and "train_mode" in self._group(tensor)
 
     def _find_masters(self) -> set[str]:
-        """Return the state keys whose tensors equal the weights up to rounding. Gradients and moments never do."""
+        """Find the optimizer state keys that store master weights, by comparing their values with the weights."""
         assert self._optimizer is not None
         found: dict[str, bool] = {}
         for tensor in (tensor for group in self._optimizer.param_groups for tensor in group["params"]):
@@ -87,14 +87,14 @@ class CopiedTensor(Stored):
         return self._copies.of(self.tensor)
 
     def rows(self, rows: Rows) -> Tensor:
-        """Return a view, or the computed x of a schedule-free optimizer in training mode."""
+        """Return the given rows, using the averaged weights if a schedule-free optimizer is in training mode."""
         live = self._stored.rows(rows)
         toward = self._copies.toward_average(self.tensor)
         return live if toward is None else live.lerp(self._rows_of(toward[0], rows), toward[1])
 
     @contextmanager
     def changing(self, rows: Rows) -> Iterator[Tensor]:
-        """Yield the rows, then add their change to the copies."""
+        """Yield rows for an in-place update, then apply the same change to the optimizer's copies."""
         live = self._stored.rows(rows)
         copies = self._copies.of(self.tensor)
         if not copies:
@@ -112,12 +112,12 @@ class CopiedTensor(Stored):
             live.add_(change)
 
     def reset(self, rows: Rows, values: Tensor) -> None:
-        """Set the rows and their copies, so that y = x = z."""
+        """Overwrite the given rows in both the parameter and the optimizer's copies."""
         for tensor in (self.tensor, *self._copies.of(self.tensor)):
             self._rows_of(tensor, rows).copy_(values)
 
     def equals(self, rows: Rows, values: Tensor) -> bool:
-        """Compare the rows, allowing for rounding if x is computed."""
+        """Return whether the rows equal ``values``, with a rounding tolerance for schedule-free averages."""
         if self._copies.toward_average(self.tensor) is None:
             return self._stored.equals(rows, values)
         live = self.rows(rows)

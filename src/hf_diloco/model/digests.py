@@ -13,7 +13,7 @@ _CONVERSION_SIZE = 1 << 16  # values; small enough for the processor's cache
 
 
 def hash_tensor(tensor: Tensor, shape: tuple[int, ...], *, is_legacy: bool = False) -> bytes:
-    """Hash a logical shape and the values of a tensor on any device. Half-precision values are converted to fp32.
+    """Hash ``shape`` and the values of a tensor on any device. Half-precision values are converted to fp32.
 
     ``is_legacy`` selects BLAKE2b, as in earlier releases, instead of the much faster XXH3.
     """

@@ -34,7 +34,7 @@ class Gathering:
         self.size = group.size() if group is not None else 1
 
     def rank_of(self, global_rank: int) -> int:
-        """Return the rank in the group, or -1 for a process outside it."""
+        """Convert a global rank to a rank within the learner's group, or -1 if it is not a member."""
         if self._group is None:
             return 0 if not dist.is_initialized() or global_rank == dist.get_rank() else -1
         try:
@@ -63,7 +63,7 @@ class Gathering:
         dist.send(_bytes(values), dist.get_global_rank(self._group, 0), self._group, tag)
 
     def receive(self, target: Tensor, rank: int, tag: int) -> None:
-        """Receive a rank's message into a contiguous CPU tensor."""
+        """Receive a message from another rank into a contiguous CPU tensor."""
         assert self._group is not None
         dist.recv(_bytes(target), dist.get_global_rank(self._group, rank), self._group, tag)
 

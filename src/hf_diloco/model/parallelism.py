@@ -1,4 +1,4 @@
-"""Check how a model is split across the ranks of a learner, and find the ranks that train on the same batch."""
+"""Validate the parallelism layout of a learner, and detect ranks that train on the same batch."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class _Sample(NamedTuple):
 
 
 def repeats_batch(model: nn.Module) -> bool:
-    """Return whether a lower rank of this rank's tensor-parallel group trains on the same batches."""
+    """Return whether this rank duplicates the batches of a lower rank in its tensor-parallel group."""
     for parameter in model.parameters():
         if isinstance(parameter, DTensor) and "tp" in (parameter.device_mesh.mesh_dim_names or ()):
             return parameter.device_mesh.get_local_rank("tp") > 0
@@ -39,7 +39,7 @@ def check_parallel_sizes(model: nn.Module) -> None:
 
 
 def check_parallelism(model: nn.Module, parameters: Mapping[str, Tensor], group: dist.ProcessGroup | None) -> None:
-    """Refuse layouts in which the ranks' tensors do not describe one whole model. All ranks must call this together.
+    """Check that the tensors on all ranks form one complete model. Must be called on all ranks.
 
     Args:
         model: The model without wrappers.
@@ -84,7 +84,7 @@ def check_parallelism(model: nn.Module, parameters: Mapping[str, Tensor], group:
 
 
 def _parallel_size(model: nn.Module, setting: str) -> int:
-    """Return a size from Transformers' ``DistributedConfig`` or Accelerate's ``ParallelismConfig``."""
+    """Look up a parallelism degree in Transformers' ``DistributedConfig`` or Accelerate's ``ParallelismConfig``."""
     configs = [getattr(vars(module).get("config"), "distributed_config", None) for module in model.modules()]
     if is_initialized():
         configs.append(getattr(AcceleratorState(), "parallelism_config", None))
@@ -92,7 +92,7 @@ def _parallel_size(model: nn.Module, setting: str) -> int:
 
 
 def _sample(tensor: Tensor, num_ranks: int) -> _Sample | None:
-    """Checksum a sample of this rank's part of a tensor. Return None if it is quantized or its mesh spans all ranks."""
+    """Checksum a sample of the local tensor values. Return None if it is quantized or its mesh spans all ranks."""
     position: tuple[int, ...] = ()
     values = tensor.detach()
     if isinstance(values, DTensor):

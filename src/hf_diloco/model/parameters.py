@@ -1,4 +1,4 @@
-"""Read and write one fragment of a live model."""
+"""Read and write model parameters during training, one fragment at a time."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _WRAPPER_PREFIXES = ("_orig_mod.", "_checkpoint_wrapped_module.")  # torch.compi
 
 
 class ModelParameters:
-    """The trainable tensors of a model, under names that do not depend on its wrappers. Tied tensors appear once.
+    """Provides access to the trainable tensors of a model by wrapper-independent names. Tied tensors appear once.
 
     Updates use fp32 arithmetic and happen in place, as optimizers, compiled graphs and tied layers require.
 
@@ -79,7 +79,7 @@ class ModelParameters:
         self._warn_of_low_precision()
 
     def _reshard(self) -> None:
-        """Drop the unsharded copies that FSDP2 may keep after an evaluation. The next forward pass would use them."""
+        """Free unsharded FSDP2 parameters left after evaluation, so the next forward pass does not use stale values."""
         for module in self._fsdp_modules:
             module.reshard()
 
@@ -117,7 +117,7 @@ class ModelParameters:
         return Snapshot(lambda: self._assemble(fragment, snapshot, tag))
 
     def _shipped(self, fragment: Fragment, rank: int) -> list[tuple[FragmentSlice, Rows, Region]]:
-        """Return the row ranges that ``rank`` contributes to a read, each with its slice and the rank's region."""
+        """Return ``(slice, rows, region)`` for each row range that ``rank`` provides when a fragment is read."""
         regions = [(piece, self._trainable[piece.name].shipped.get(rank)) for piece in fragment.slices]
         return [
             (piece, Rows(*span), region)
@@ -127,7 +127,7 @@ class ModelParameters:
         ]
 
     def _sources(self, fragment: Fragment, targets: Iterable[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
-        """Pair each target with its source rows."""
+        """Yield ``(target, source)`` pairs for copying the local rows of a fragment."""
         remaining = iter(targets)
         for piece, rows in self._held_rows(fragment):
             stored = self._trainable[piece.name]
@@ -136,7 +136,7 @@ class ModelParameters:
                 yield next(remaining).view(source.shape), source
 
     def _assemble(self, fragment: Fragment, own: Snapshot, tag: int) -> Tensor:
-        """Receive the other ranks' parts on rank 0, and arrange all parts as the fragment's flat vector."""
+        """Receive the shards of the other ranks on rank 0, and combine all shards into a flat fragment vector."""
         runs = [self._shipped(fragment, rank) for rank in range(self._gathering.size)]
         sizes = [[rows.num_rows * region.row_size for _, rows, region in found] for found in runs]
         values = new_buffer(fragment.num_parameters)
@@ -149,7 +149,7 @@ class ModelParameters:
         return values
 
     def add_(self, fragment: Fragment, correction: Tensor) -> None:
-        """Add a flat correction in fp32, and round the sum once to the dtype of the weights."""
+        """Add a flat correction to the weights in fp32, rounding to the weight dtype only once."""
         with torch.no_grad():
             for live, part in self._changing(fragment, correction):
                 live.add_(part)  # computed in the wider dtype of the two, then cast
@@ -168,12 +168,12 @@ class ModelParameters:
                 stored.reset(rows, stored.held.select(upload(part, stored.tensor.device)))
 
     def copies(self) -> list[Tensor]:
-        """Return this rank's part of every copy of the weights that the optimizer keeps."""
+        """Return the local shards of all weight copies in the optimizer state."""
         copies = [copy.detach() for stored in self._trainable.values() for copy in stored.copies]
         return [copy.to_local() if isinstance(copy, DTensor) else copy for copy in copies]
 
     def held_spans(self, fragment: Fragment) -> list[tuple[int, int]]:
-        """Return the start and end offsets of this rank's rows, at full width, in the fragment's flat vector.
+        """Return the ``(start, end)`` offsets of the local rows, including all columns, in the flattened fragment.
 
         Methods that take a flat vector accept either the whole vector or the concatenation of these spans.
         """
@@ -190,12 +190,12 @@ class ModelParameters:
 
     @property
     def model(self) -> nn.Module:
-        """The user's own module, without wrappers."""
+        """The underlying model, with all wrappers removed."""
         return self._model
 
     @property
     def is_on_accelerator(self) -> bool:
-        """Whether updates should be in pinned memory, so that applying them does not wait for a device."""
+        """Whether the model is on an accelerator, where updates need pinned memory to avoid blocking."""
         return any(has_streams(stored.tensor.device) for stored in self._trainable.values())
 
     @property
@@ -203,7 +203,7 @@ class ModelParameters:
         return {name: stored.tensor for name, stored in self._trainable.items()}
 
     def _held(self, fragment: Fragment, flat: Tensor) -> Iterator[tuple[Stored, Rows, Tensor]]:
-        """Yield each tensor of the fragment with this rank's rows and their full-width part of ``flat``."""
+        """Yield ``(tensor, rows, values)`` for each local row range, with all columns of ``values`` from ``flat``."""
         flat = flat.detach().to(torch.float32)
         spans = self.held_spans(fragment)
         if flat.numel() == fragment.num_parameters:
@@ -214,7 +214,7 @@ class ModelParameters:
             yield self._trainable[piece.name], rows, _as_rows(part, piece)
 
     def _changing(self, fragment: Fragment, flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield this rank's rows for an in-place update, with their part of ``flat`` on the same device."""
+        """Yield local rows for an in-place update, paired with the matching values of ``flat`` on the same device."""
         self._reshard()
         for stored, rows, part in self._held(fragment, flat):
             with stored.changing(rows) as live:
@@ -233,11 +233,11 @@ class ModelParameters:
                 yield name, whole
 
     def running(self) -> frozenset[str]:
-        """Return the names of the constants that are running statistics (batch norm)."""
+        """Return the names of the saved buffers that are running statistics, such as those of batch norm."""
         return frozenset(name for name, _, is_running in self._saved_constants() if is_running)
 
     def load_buffers(self, content: bytes) -> None:
-        """Load buffers from safetensors bytes, so that the model equals the exported model."""
+        """Load buffers from serialized safetensors data to match the exported model."""
         values = load(content) if content else {}
         for name, buffer in self._model.named_buffers():
             value = values.get(_canonical(name))
@@ -274,7 +274,7 @@ class ModelParameters:
         return (found for found in self._constants() if wanted is None or found[0] in wanted)
 
     def constants_digest(self, *, is_legacy: bool = False) -> str:
-        """Hash the constants that every learner must load itself, on rank 0. Other ranks return "".
+        """Hash the frozen parameters and buffers that each learner loads itself. Returns "" except on rank 0.
 
         Constants that the run stores contribute only names and shapes; :meth:`shared_digests` covers their values.
         Floating-point dtypes are ignored, because FSDP2 and DeepSpeed may hold a bf16 checkpoint in fp32. Running
@@ -299,11 +299,11 @@ class ModelParameters:
         return digest.hexdigest() if is_legacy else DIGEST_PREFIX + digest.hexdigest()
 
     def shared_digests(self, *, with_buffers: bool = True) -> dict[str, str]:
-        """Return the hash of each constant that the run stores, as of :meth:`constants_digest`."""
+        """Return the hashes computed by :meth:`constants_digest` for frozen tensors and buffers stored by the run."""
         return {name: one for name, one in self._shared_digests.items() if with_buffers or name in self._frozen}
 
     def load_constants(self, values: Iterable[tuple[str, Tensor]]) -> None:
-        """Overwrite frozen parameters and buffers by name. All ranks must pass the same whole tensors."""
+        """Overwrite frozen parameters and buffers by name. All ranks must pass the same unsharded tensors."""
         self._reshard()
         constants = {name: stored for name, stored, _ in self._constants()}
         for name, value in values:
@@ -314,13 +314,13 @@ class ModelParameters:
                 self._buffers_at_start[name] = shape, hash_tensor(value.to(constants[name].tensor.dtype), shape)
 
     def _to_hash(self, stored: Stored) -> Tensor | None:
-        """Return the whole tensor on rank 0. A plain, unsharded tensor is not copied."""
+        """Return the full tensor to hash on rank 0, avoiding a copy if it is a plain, unsharded tensor."""
         if isinstance(stored, WholeTensor) and type(stored.tensor) in (Tensor, nn.Parameter):
             return None if self._gathering.rank else stored.tensor
         return stored.whole()
 
     def _constants(self) -> list[tuple[str, Stored, bool]]:
-        """Return each constant's name, tensor and whether it is a running statistic, sorted by name."""
+        """Return ``(name, tensor, is_running_stat)`` for frozen parameters and persistent buffers, in name order."""
         found: list[tuple[str, Stored, bool]] = [(name, stored, False) for name, stored in self._frozen.items()]
         seen: set[int] = set()
         for prefix, module in self._model.named_modules():

@@ -1,4 +1,4 @@
-"""The part of a tensor that one rank holds, for any combination of DTensor placements."""
+"""Describes the local shard of a tensor for any combination of DTensor placements."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hf_diloco.core.spans import SpanQueue, Spans, size_of
 
 
 class Region(NamedTuple):
-    """The indices that a rank holds along each dimension. A 0-dim tensor counts as one row.
+    """The indices of a rank's shard along each dimension. A 0-dim tensor counts as one row.
 
     The local tensor stores the Cartesian product of these indices in ascending order.
     """
@@ -24,7 +24,7 @@ class Region(NamedTuple):
 
     @classmethod
     def whole(cls, shape: Sequence[int]) -> Region:
-        """Return the region that covers a tensor."""
+        """Return a region covering the entire tensor."""
         rows, *columns = (((0, size),) for size in shape or (1,))
         return cls(rows, tuple(columns))
 
@@ -92,7 +92,7 @@ def _chunks(spans: Spans, num_chunks: int) -> list[Spans]:
 
 
 def _slice_pairs(spans: Spans) -> list[tuple[slice, slice]]:
-    """Return a pair of slices for each span: into the full dimension and into the local dimension."""
+    """Return a ``(global_slice, local_slice)`` pair for each span."""
     ends = itertools.accumulate(stop - start for start, stop in spans)
     return [
         (slice(start, stop), slice(end - stop + start, end)) for (start, stop), end in zip(spans, ends, strict=True)

@@ -1,4 +1,4 @@
-"""Find the trainable shapes of a model without loading or allocating it."""
+"""Compute the shapes of trainable parameters without loading or allocating the model."""
 
 from __future__ import annotations
 

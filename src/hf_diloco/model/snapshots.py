@@ -13,13 +13,13 @@ from hf_diloco.core.device_copies import Marker, has_streams
 
 
 class Snapshot:
-    """A flat CPU tensor that may still be in transit. ``finish`` waits for it and returns it."""
+    """A flat CPU tensor that is filled asynchronously. The ``finish`` callback waits for it and returns it."""
 
     def __init__(self, finish: Callable[[], Tensor]) -> None:
         self._finish = finish
 
     def result(self) -> Tensor:
-        """Wait for the values and return them. Any thread may call this, but only one at a time."""
+        """Wait for the copy to finish and return the tensor. Must not be called from several threads at once."""
         return self._values
 
     @cached_property
@@ -34,7 +34,7 @@ class Snapshots:
         self._streams: dict[torch.device, Any] = {}
 
     def take(self, values: Tensor, pairs: Iterable[tuple[Tensor, Tensor]]) -> Snapshot:
-        """Copy each (target, source) pair. The sources may change as soon as this returns.
+        """Start copying each source tensor to its target. The sources may be modified as soon as this returns.
 
         The targets are views of ``values``, which must be pinned if a source is on a device with streams. Each source
         is cloned in the target's dtype, and the clone uses device memory until its download completes. If memory runs

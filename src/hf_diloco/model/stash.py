@@ -19,7 +19,7 @@ _MAX_MEMORY_BYTES = 32 << 20
 
 
 class Stash(ExitStack):
-    """A context that stores tensors: the first 32 MiB in memory, the rest in an unnamed file under ``TMPDIR``.
+    """Temporary tensor storage: the first 32 MiB stay in memory, the rest goes to a file under ``TMPDIR``.
 
     If the file cannot be written, the tensors stay in memory and a warning is logged.
     """
@@ -65,7 +65,7 @@ class Stash(ExitStack):
 
 
 def _transfer(move: Callable[[memoryview], int | None], tensor: Tensor) -> None:
-    """Read or write all bytes of a tensor; one system call moves at most 2 GiB."""
+    """Read or write all bytes of a tensor, looping because one system call transfers at most 2 GiB."""
     remaining = tensor.view(-1).view(torch.uint8).numpy().data
     while remaining:
         num_bytes = move(remaining)

@@ -39,13 +39,13 @@ class Rows(NamedTuple):
         return self.last - self.first
 
     def overlap(self, first: int, last: int) -> Rows:
-        """Return the intersection with ``first`` to ``last``, which may be empty."""
+        """Return the intersection with the range ``[first, last)``, which may be empty."""
         first = max(self.first, first)
         return Rows(first, max(first, min(self.last, last)))
 
 
 class Stored(ABC):
-    """One tensor of the model. All ranks of the learner make the same calls in the same order."""
+    """Base class for row-wise access to a model tensor. All ranks must make the same calls in the same order."""
 
     tensor: Any  # the model's own object: a Tensor or a subclass
     shape: tuple[int, ...]  # of the whole tensor
@@ -64,25 +64,25 @@ class Stored(ABC):
 
     @abstractmethod
     def rows(self, rows: Rows) -> Tensor:
-        """Return this rank's columns for a range of locally held rows, possibly as a view."""
+        """Return the local values of the given rows, possibly as a view."""
 
     @contextmanager
     def changing(self, rows: Rows) -> Iterator[Tensor]:
-        """Yield locally held rows for an in-place update."""
+        """Yield local rows for an in-place update."""
         yield self.rows(rows)
 
     def reset(self, rows: Rows, values: Tensor) -> None:
-        """Set locally held rows and all copies of them."""
+        """Overwrite local rows, including any copies in the optimizer state."""
         with self.changing(rows) as live:
             live.copy_(values)
 
     def load(self, whole: Tensor) -> None:
-        """Set this rank's part of a frozen tensor or buffer from the whole value."""
+        """Load the local shard of a frozen tensor or buffer from the full tensor."""
         for rows in self.held_rows(*all_rows(self.shape)):
             self.rows(rows).copy_(self.held.select(rows_of(whole, rows)))
 
     def held_rows(self, first: int, last: int) -> list[Rows]:
-        """Return the row ranges between ``first`` and ``last`` in which this rank holds values."""
+        """Return the row ranges within ``[first, last)`` that are stored on this rank."""
         return [Rows(*span) for span in self.held.rows_within(first, last)] if self.held.row_size else []
 
     def beside(self, tensor: Tensor) -> Stored:
@@ -102,7 +102,7 @@ class Stored(ABC):
 
 
 class WholeTensor(Stored):
-    """A tensor that every rank holds in full, as in a single process or DDP."""
+    """A tensor that is fully replicated on every rank, as in single-process training or DDP."""
 
     def __init__(self, tensor: Tensor, gathering: Gathering) -> None:
         self.tensor = tensor
@@ -189,7 +189,7 @@ class ShardedTensor(Stored):
 
 
 def checksum(tensor: Any) -> int:
-    """Sum the bit patterns of this rank's part of a tensor, to detect changes."""
+    """Sum the bit patterns of the local shard of a tensor, to detect changes."""
     held = getattr(tensor, "ds_tensor", tensor)  # the ZeRO-3 partition
     held = held.to_local() if isinstance(held, DTensor) else held
     bits = held.detach().view(_INTEGERS[held.element_size()]).reshape(-1)
@@ -197,10 +197,10 @@ def checksum(tensor: Any) -> int:
 
 
 def rows_of(tensor: Tensor, rows: Rows) -> Tensor:
-    """Return a view of some rows."""
+    """Return a view of the given rows of a tensor."""
     return tensor[rows.first : rows.last] if tensor.dim() else tensor
 
 
 def all_rows(shape: tuple[int, ...]) -> Rows:
-    """Return all rows of a tensor of this shape."""
+    """Return the row range covering a tensor of the given shape."""
     return Rows(0, shape[0] if shape else 1)

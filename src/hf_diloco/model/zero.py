@@ -58,7 +58,7 @@ class ZeroTensor(Stored):
 
     @contextmanager
     def changing(self, rows: Rows) -> Iterator[Tensor]:
-        """Yield rows of a copy of the master weights, then write the copy back to both the master and model weights."""
+        """Yield rows of the master weights to modify, then write the result to both the master and model weights."""
         master = self._master()
         yield rows_of(master, rows)
         if self._is_stage_3:
@@ -70,7 +70,7 @@ class ZeroTensor(Stored):
             self.tensor.copy_(master)
 
     def equals(self, rows: Rows, values: Tensor) -> bool:
-        """Compare the weights (stages 1 and 2) or this rank's partition of the master weights (stage 3)."""
+        """Compare ``values`` with the weights (stages 1 and 2) or the local master weight partition (stage 3)."""
         if not self._is_stage_3:
             live = rows_of(self.tensor.detach(), rows)
             return torch.equal(live, values.to(live.device).to(live.dtype))
@@ -125,7 +125,7 @@ def check_engine(engine: Any) -> None:
 
 
 def check_masters(weights: Iterable[Tensor], keeper: object) -> None:
-    """Raise ``UnsupportedError`` for bf16 or fp16 without ZeRO, where hidden master weights would undo each merge."""
+    """Raise ``UnsupportedError`` for DeepSpeed bf16 or fp16 without ZeRO, whose master weights cannot be updated."""
     if not type(keeper).__module__.startswith("deepspeed."):
         return
     if any(weight.requires_grad and weight.dtype in LOW_PRECISION and not is_zero(weight) for weight in weights):
