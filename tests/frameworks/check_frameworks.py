@@ -92,8 +92,8 @@ def project(request, tmp_path, hub_environment):
         project.process.wait(SECONDS)
 
 
-def test_framework(project):
-    """Train one epoch with a graceful stop and a kill on the way, then merge the adapter."""
+def test_framework_trains_despite_interruptions(project):
+    """Train for one epoch, interrupted by a graceful stop and a kill, then merge the adapter."""
     path, recipe = project.path, project.recipe
     (path / "pause").touch()
     project.launch(*recipe.options)

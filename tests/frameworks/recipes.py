@@ -86,7 +86,7 @@ RECIPES = {
 
 
 def install(recipe):
-    """Create the framework's environment unless it exists, and return its `bin`. All share one PyTorch."""
+    """Create the framework's environment if needed and return its `bin` directory. Environments share one PyTorch."""
     torch = _environment("torch", TORCH)
     return _environment(recipe.package, f"{recipe.package}=={recipe.version}", "-e", str(PROJECT), base=torch) / "bin"
 
