@@ -17,7 +17,7 @@ def pytest_report_header():
 
 @pytest.fixture(autouse=True)
 def device_faults(tmp_path, monkeypatch):
-    """Fail the test if the emulator sees a race in hf-diloco, in any process. Yields the file that lists all faults."""
+    """Fail the test if the emulator detects a race in hf-diloco in any process. Yields the path of the fault log."""
     assert torch.cuda.is_available(), "these tests need a CUDA device; without one, run `make test-emulated`"
     path = tmp_path / "device-faults.txt"
     path.touch()

@@ -1,4 +1,4 @@
-"""An unedited script that fine-tunes a Hub model to tell Python's docstrings from its error messages."""
+"""An unedited script that fine-tunes a Hub model to classify text as a Python docstring or error message."""
 
 import errno
 import inspect

@@ -13,7 +13,7 @@ _PLUMBING = {"torch", "cuda_emulator", "warnings", "_py_warnings", "contextlib",
 
 @contextlib.contextmanager
 def host_waits():
-    """Yield a list that receives the calling line, as ``module:line``, of every wait in this thread."""
+    """Yield a list that records the ``module:line`` of every device synchronization in this thread."""
     sites = []
     thread = threading.current_thread()
 

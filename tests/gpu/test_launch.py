@@ -35,7 +35,7 @@ def accuracy(path):
     return logits.argmax(1).eq(torch.tensor(labels)).float().mean().item()
 
 
-def test_tokens_are_merged_or_lost_after_kill(tmp_path, hub_environment):
+def test_all_tokens_are_accounted_for_after_kill(tmp_path, hub_environment):
     options = "--num-learners 2 --run-dir run --num-fragments 3 --sync-every 3 --min-quorum 1"
     training = "--output_dir out --max_steps 16 --per_device_train_batch_size 4 --learning_rate 3e-4 --save_strategy no"
     command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", *options.split(), finetune.__file__]

@@ -1,4 +1,4 @@
-"""A run of one learner equals plain training, in every layout and however it ends."""
+"""Tests that a single learner matches plain training for every parallel layout and stopping condition."""
 
 import json
 import sys

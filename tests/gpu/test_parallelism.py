@@ -36,7 +36,7 @@ def start_run(tmp_path, monkeypatch):
 
 
 def mixtral():
-    """Create a model with an expert for each of four ranks. Transformers cannot load one with fewer."""
+    """Create a model with four experts, because Transformers needs at least one expert per rank to load it."""
     torch.manual_seed(0)
     sizes = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1}
     return MixtralForCausalLM(MixtralConfig(**sizes, num_attention_heads=2, num_key_value_heads=2, num_local_experts=4))
@@ -63,7 +63,7 @@ def assert_same_model(directory, export):
         pytest.param(4, {"tp_size": 2, "fsdp_size": 2, "ep_size": 2}, id="tensor-expert-fsdp2"),
     ],
 )
-def test_parallel_and_plain_learner_share_a_run(start_run, num_ranks, sizes):
+def test_parallel_and_plain_learners_train_together(start_run, num_ranks, sizes):
     run = start_run(mixtral(), expected_learners=2, min_quorum=2)
     learners = [start_learner(run, 0, num_ranks, sizes), start_learner(run, 1, 1, {})]
     for process in (*learners, run.syncer):
@@ -109,7 +109,7 @@ def test_preempted_learner_resumes_without_optimizer_state(start_run, keeps_run)
         assert loaded == {name: tensor.flatten().tolist() for name, tensor in weights.items()}
 
 
-def test_pipeline_is_refused_before_joining(start_run):
+def test_pipeline_parallelism_is_rejected_before_joining(start_run):
     run = start_run(make_model())
     learner = start_learner(run, 0, 2, {"pp_size": 2})
     assert learner.wait() != 0

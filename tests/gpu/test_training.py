@@ -49,7 +49,7 @@ def test_two_learners_end_with_global_model(run, settings, arguments):
 
 @pytest.mark.fast
 @pytest.mark.usefixtures("one_device")
-def test_large_reads_are_spread_out(run, monkeypatch):
+def test_large_fragments_are_read_one_at_a_time(run, monkeypatch):
     def plan(progress, *args, original=Progress.plan):
         operations = original(progress, *args)
         num_cuts.append(progress.num_cuts)
@@ -66,7 +66,7 @@ def test_large_reads_are_spread_out(run, monkeypatch):
 
 
 class SteadyState(TrainerCallback):
-    """Marks the waits between two logs that both show new merges, and then stops training."""
+    """Records the device synchronization count at each log with new merges, and stops training after two such logs."""
 
     def __init__(self, waits):
         self.marks = []
@@ -84,7 +84,7 @@ class SteadyState(TrainerCallback):
 @pytest.mark.usefixtures("one_device")
 @pytest.mark.filterwarnings("ignore:training ended early")
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
-def test_steps_do_not_wait(run, on_arrival):
+def test_training_steps_do_not_synchronize_device(run, on_arrival):
     run = run(on_arrival=on_arrival)
     run.thread.start()
     with host_waits() as waits:
@@ -112,7 +112,7 @@ def test_join_keeps_no_model_copy_in_pinned_memory(run):
 
 
 @pytest.mark.fast
-def test_model_spans_two_devices(run, tmp_path):
+def test_model_can_span_two_devices(run, tmp_path):
     make_model().save_pretrained(tmp_path / "base")
     places = {"model.embed_tokens": 0, "model.rotary_emb": 0, "model.layers": 1, "model.norm": 1, "lm_head": 1}
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "base", device_map=places)
@@ -124,7 +124,7 @@ def test_model_spans_two_devices(run, tmp_path):
 
 
 @pytest.mark.distributed
-def test_multi_gpu_advice_works(tmp_path):
+def test_commands_suggested_by_multi_gpu_error_work(tmp_path):
     def start(name, *launcher, **environment):
         command = [sys.executable, *launcher, SCRIPT, tmp_path / name]
         return Process(command, tmp_path / f"{name}.log", {"CUDA_VISIBLE_DEVICES": "0,1", **environment})

@@ -1,4 +1,4 @@
-"""Fragments, token counts and losses cross between the device and the host intact, and without waits."""
+"""Tests that fragments, token counts and losses are copied between device and host correctly and without blocking."""
 
 import contextlib
 from concurrent.futures import ThreadPoolExecutor
@@ -56,7 +56,7 @@ def test_read_and_apply_do_not_wait():
     assert torch.equal(in_new_thread(after.result), expected + 1)
 
 
-def test_read_survives_full_device(monkeypatch):
+def test_read_succeeds_when_device_is_out_of_memory(monkeypatch):
     parameters = ModelParameters(make_model().to(DEVICE))
     (fragment,) = FragmentLayout.build(parameters.shapes, 1).fragments
     expected = parameters.read(fragment).result()
@@ -92,7 +92,7 @@ def test_loss_arrives_late():
     assert loss.get() == 2.0
 
 
-def test_steps_stay_with_their_tokens():
+def test_step_and_token_counts_stay_aligned():
     model = torch.nn.Identity()
     model.forward = lambda attention_mask: None
     masks = [torch.ones(1, 10**step, device=DEVICE) for step in range(5)]
@@ -120,7 +120,7 @@ def test_digest_matches_cpu():
     assert len({ModelParameters(model).constants_digest() for model in models}) == 1
 
 
-def test_doctor_tries_each_device(capsys, monkeypatch):
+def test_doctor_checks_each_device(capsys, monkeypatch):
     monkeypatch.setattr("hf_diloco.cli.doctor._transfer", lambda: ("transfer", "not part of this test", ""))
     with contextlib.suppress(typer.Exit):  # this machine may be short of disk space
         doctor()

@@ -103,7 +103,7 @@ class StopAt(TrainerCallback):
 
 
 class SteadyState(TrainerCallback):
-    """Records the waits of the training thread from the end of the first step to the end of the last but one."""
+    """Records device synchronizations in the training thread, excluding the first and last steps."""
 
     def __init__(self, last_step):
         self.waits = []
@@ -158,7 +158,7 @@ def train_with_loop(layout, last_step, after_step, *, leaves=False, **options):
 
 
 def train_plainly(layout, directory):
-    """Return the parameters after each step, for each way of ending."""
+    """Return the parameters after each step for every stopping condition."""
     history = History()
     train_with_trainer(layout, directory, max(LAST_STEPS), history)
     looped = {}

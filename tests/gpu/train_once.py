@@ -1,4 +1,4 @@
-"""``train_once.py DIRECTORY``: a Trainer that makes two steps as a learner, with its syncer in a thread of rank 0."""
+"""``train_once.py DIRECTORY``: train for two steps as a learner, with the syncer in a thread on rank 0."""
 
 import os
 import sys
