@@ -39,7 +39,7 @@ ZERO_CONFIG = {
 
 
 class ScaledNorm(nn.Module):
-    """A norm with a one-row tensor."""
+    """A normalization layer with a single-row tensor."""
 
     def __init__(self, norm: nn.Module) -> None:
         super().__init__()
@@ -89,7 +89,7 @@ def lora(dtype: torch.dtype = torch.float32) -> nn.Module:
 
 
 class Trained:
-    """A model in training, and its parameters."""
+    """A model under training, together with its parameters."""
 
     def __init__(self, model: nn.Module, group: dist.ProcessGroup | None, kind: str) -> None:
         self.model, self.engine = model, "zero" in kind
@@ -273,7 +273,7 @@ def compare(kind: str, group: dist.ProcessGroup) -> None:
 
 
 def compare_with_masters(stage: int, group: dist.ProcessGroup) -> None:
-    """Check that writes reach DeepSpeed's fp32 master weights exactly, and its bf16 weights rounded once."""
+    """Check that writes update DeepSpeed's fp32 master weights exactly and its bf16 weights with one rounding."""
     from deepspeed.runtime.zero import GatheredParameters
 
     trained = Trained(zero(Chain(), stage, bf16=True), group, "zero")

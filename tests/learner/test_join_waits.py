@@ -31,7 +31,7 @@ def exchange():
     ("saw_the_end", "was_admitted", "limit", "message"),
     [(True, False, 10, "has ended"), (False, False, 60, "may have finished"), (True, True, 600, "within 600 s")],
 )
-def test_syncer_exits_during_join(clock, exchange, saw_the_end, was_admitted, limit, message):
+def test_join_times_out_if_syncer_exits(clock, exchange, saw_the_end, was_admitted, limit, message):
     if saw_the_end:
         joining.has_ended("localhost:1")
     if was_admitted:
@@ -55,7 +55,7 @@ def test_upload_waits_for_network(clock, exchange):
 
 
 @pytest.mark.parametrize("change", [{"linked": False}, {"num_connections": 2}, {"interrupted": True}])
-def test_broken_upload_is_not_completed(clock, exchange, change):
+def test_interrupted_upload_is_not_completed(clock, exchange, change):
     exchange.queued_bytes.return_value = 1 << 30
     clock.sleep.side_effect = lambda _: vars(exchange.progress).update(change)
     upload = joining.Upload(0, exchange, lambda: hasattr(exchange.progress, "interrupted"))

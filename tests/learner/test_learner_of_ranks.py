@@ -23,23 +23,23 @@ def assert_equal_to_one_process(directory, kinds, num_ranks=2):
         assert all(f"rank {rank}: {kind} is equal" in said for rank in range(num_ranks)), said
 
 
-def test_ddp_and_fsdp2(tmp_path):
+def test_ddp_and_fsdp2_match_single_process(tmp_path):
     assert_equal_to_one_process(tmp_path, ["ddp", "fsdp2", "fsdp2-schedule-free", "hsdp"])
 
 
 @pytest.mark.long
-def test_two_replicas_of_two_shards(tmp_path):
+def test_hsdp_on_four_ranks_matches_single_process(tmp_path):
     assert_equal_to_one_process(tmp_path, ["hsdp"], num_ranks=4)
 
 
 @pytest.mark.long
-def test_compiled_models_and_adapters(tmp_path):
+def test_compiled_and_lora_models_match_single_process(tmp_path):
     assert_equal_to_one_process(
         tmp_path, ["compile", "fsdp2-compile", "accelerate-fsdp2", "lora-ddp", "lora-ddp-bf16", "lora-fsdp2"]
     )
 
 
 @pytest.mark.long
-def test_deepspeed(tmp_path):
+def test_deepspeed_matches_single_process(tmp_path):
     pytest.importorskip("deepspeed", reason="DeepSpeed is not installed: pip install -e '.[dev-long]'")
     assert_equal_to_one_process(tmp_path, ["zero-1", "zero-2", "zero-3", "masters-1", "masters-2", "masters-3"])

@@ -68,7 +68,7 @@ class Learner:
 
 
 def merges_are_undone(make_optimizer, *, every, dtype=torch.float32, steps=100):
-    """Train two learners, and set each fragment in turn to their mean."""
+    """Train two learners, averaging one fragment at a time between them."""
     learners = [Learner(make_optimizer, number, dtype) for number in range(2)]
     fragments = FragmentLayout.build(learners[0].parameters.shapes, 3).fragments
     for step in range(steps):
@@ -88,21 +88,21 @@ def merges_are_undone(make_optimizer, *, every, dtype=torch.float32, steps=100):
 
 
 @pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_ordinary_optimizer_passes(kind):
-    """A merge at every step is the hardest case, because it is no larger than a step."""
+def test_standard_optimizer_is_not_flagged(kind):
+    """Merging at every step is the hardest case, because each merge changes the weights no more than a step does."""
     assert not merges_are_undone(OPTIMIZERS[kind], every=1)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["AdamW8bit", "Lion8bit"])
-def test_8bit_optimizer_passes(kind):
+def test_8bit_optimizer_is_not_flagged(kind):
     bitsandbytes = pytest.importorskip("bitsandbytes", reason="not installed: pip install -e '.[dev-long]'")
     make = getattr(bitsandbytes.optim, kind)
     assert not merges_are_undone(lambda parameters: make(parameters, lr=3e-3, min_8bit_size=1), every=1)
 
 
 @pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
-def test_bf16_weights_pass():
+def test_bf16_weights_are_not_flagged():
     assert not merges_are_undone(OPTIMIZERS["AdamW"], every=1, dtype=torch.bfloat16)
 
 

@@ -47,7 +47,7 @@ class CountingGroup:
         ("-aaa", WHOLE, {1: SIZE}),
     ],
 )
-def test_one_copy_per_node(nodes, spans, expected, monkeypatch, tmp_path, caplog):
+def test_update_is_sent_once_per_node(nodes, spans, expected, monkeypatch, tmp_path, caplog):
     local = threading.local()
     original = node_memory._map
     monkeypatch.setattr(node_memory, "_map", lambda path, size: original(local.directory / path.name, size))

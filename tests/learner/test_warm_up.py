@@ -42,7 +42,7 @@ class Trained:
 
 
 @pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
-def test_state_is_detected(make: Callable[..., torch.optim.Optimizer]) -> None:
+def test_optimizer_state_is_detected(make: Callable[..., torch.optim.Optimizer]) -> None:
     trained = Trained(make)
     assert not has_learned(trained.optimizer), "Adagrad begins with sums of zero"
     trained.step()
@@ -89,7 +89,7 @@ def test_second_warm_up_replaces_first() -> None:
 
 
 @pytest.mark.parametrize(("beta2", "steps"), [(0.9, 10), (0.95, 20), (0.999, MOST_STEPS), (1.0, MOST_STEPS), (0.0, 1)])
-def test_warm_up_length_follows_beta2(beta2: float, steps: int) -> None:
+def test_warm_up_length_depends_on_beta2(beta2: float, steps: int) -> None:
     parameter = nn.Parameter(torch.zeros(1))
     if beta2 < 1:
         assert warm_up_steps(torch.optim.AdamW([parameter], betas=(0.9, beta2))) == steps
