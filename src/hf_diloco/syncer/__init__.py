@@ -1,1 +1,1 @@
-"""The syncer: holds the global parameters, merges and publishes fragments, and records the run."""
+"""The syncer, which stores the global parameters, merges and publishes fragments, and logs the run's events."""

@@ -22,7 +22,7 @@ _SHOWN_EVALUATIONS = 30
 
 
 class Rate:
-    """The growth per second of a counter over the last two minutes. Sample it about once a second."""
+    """Measures a counter's growth per second over the last two minutes. Sample it about once a second."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, float]] = deque()
@@ -42,7 +42,7 @@ class Rate:
 
 @dataclass
 class Account:
-    """The token counts of one learner id, kept per process because a restart loses unmerged tokens."""
+    """Token counts for one learner ID, tracked per process because a restart discards unmerged tokens."""
 
     learner_id: int
     host: str = ""
@@ -65,7 +65,7 @@ class Account:
         return {item.name: values[item.name] for item in dataclasses.fields(self) if item.init}
 
     def begin(self, hello: Hello) -> int:
-        """Record a connection and return the tokens lost with the previous process, if it was replaced."""
+        """Record a new connection. If the learner restarted, return its previous process's lost token count."""
         lost_before = self.tokens_lost
         self.host = hello.host
         self.has_ended = False
@@ -94,17 +94,17 @@ class Account:
 
     @property
     def tokens_trained(self) -> int:
-        """Tokens trained by all processes under this id."""
+        """Total number of tokens trained by all processes with this learner ID."""
         return sum(self.trained.values())
 
     @property
     def tokens_merged(self) -> int:
-        """Tokens that are part of the global parameters."""
+        """Number of tokens whose updates were merged into the global parameters."""
         return round(sum(self.merged.values()))
 
     @property
     def tokens_lost(self) -> int:
-        """Tokens that will never be merged, because their process ended or overwrote them."""
+        """Number of tokens that will never be merged, because the process exited or overwrote its progress."""
         pending = 0.0
         if not self.has_ended:
             last = self.incarnation
@@ -112,7 +112,7 @@ class Account:
         return max(round(self.tokens_trained - sum(self.merged.values()) - pending), 0)
 
     def reject(self, reason: str, now: float) -> None:
-        """Count a late update. The learner sends that progress again."""
+        """Count a late update. The learner resends its progress in a later update."""
         self.num_late += 1
         self.late = now, reason
 
@@ -137,7 +137,7 @@ class Account:
 
 
 class Ledger:
-    """The accounts of all learners and the run's merge counts. Merged tokens are averaged over the fragments."""
+    """Tracks per-learner token counts and run-wide merge counts. Merged tokens are averaged over the fragments."""
 
     def __init__(self, num_fragments: int) -> None:
         self.accounts: dict[int, Account] = {}
@@ -151,7 +151,7 @@ class Ledger:
         self._rates: defaultdict[str, Rate] = defaultdict(Rate)
 
     def restore(self, facts: Facts, history: History, merges: Iterable[events.Round]) -> None:
-        """Restore a checkpoint's counts and apply the later events. ``merges`` excludes those that were lost."""
+        """Restore the counts from a checkpoint and apply later events. ``merges`` lists the surviving merges."""
         self.accounts = {values["learner_id"]: Account(**values) for values in facts.accounts}
         self.num_merges = facts.num_merges
         self.num_participants = facts.num_participants
@@ -170,7 +170,7 @@ class Ledger:
             self.account(learner_id).incarnation = incarnation
 
     def recount(self, merges: Iterable[events.Round]) -> None:
-        """Replace the counts of merges and merged tokens, given all merges of the run that are not lost."""
+        """Recompute merge and token counts from the surviving merges."""
         self.num_merges = self.num_participants = 0
         for account in self.accounts.values():
             account.merged = {}

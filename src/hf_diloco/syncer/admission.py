@@ -22,7 +22,7 @@ from hf_diloco.syncer.disk import events
 @renamed(objection="rejection_reason", lengthen="extend")
 @dataclass
 class RunSpec:
-    """The settings and model layout, as resolved from the first learner. Every other learner must match them."""
+    """Run settings and model layout, resolved from the first learner. All other learners must match them."""
 
     config: SyncerConfig  # with num_fragments, total_steps and num_shards resolved
     layout: FragmentLayout
@@ -57,7 +57,7 @@ class RunSpec:
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> RunSpec:
-        """Invert :meth:`to_dict`. Raise ``ConfigError`` or ``MessageError`` if the values are incompatible."""
+        """Deserialize :meth:`to_dict` output. Raise ``ConfigError`` or ``MessageError`` if it is incompatible."""
         config = config_from_dict(values["config"])
         hello = from_wire(values["hello"])
         assert isinstance(hello, Hello)
@@ -66,7 +66,7 @@ class RunSpec:
 
     @property
     def num_epochs(self) -> float | None:
-        """The number of epochs, if they set the length of the run. ``total_steps`` is then only an estimate."""
+        """The number of epochs in an epoch-based run, where ``total_steps`` is only an estimate."""
         return self.hello.data.num_epochs if self.hello.data and self.hello.steps_from_epochs else None
 
     @property
@@ -74,7 +74,7 @@ class RunSpec:
         return "" if self.hello.constants_digest.startswith(DIGEST_PREFIX) else self.hello.constants_digest
 
     def layout_event(self, *, is_simulated: bool = False) -> events.Layout:
-        """Describe the model for the event tape."""
+        """Build the tape event that describes the model layout."""
         return events.Layout(
             fingerprint=self.layout.fingerprint,
             num_fragments=self.layout.num_fragments,
@@ -85,7 +85,7 @@ class RunSpec:
         )
 
     def welcome(self, incarnation: int, outer_step: int, plan: DataPlan | None = None) -> Welcome:
-        """Build the reply to an admitted learner."""
+        """Build the ``Welcome`` message for an admitted learner."""
         config = self.config
         assert config.total_steps is not None
         return Welcome(
@@ -119,7 +119,7 @@ class RunSpec:
         return True
 
     def rejection_reason(self, hello: Hello) -> str | None:
-        """Return why a learner cannot join, with the remedy, or ``None`` if it can."""
+        """Return the reason for rejecting a learner and a suggested fix, or ``None`` if it can join."""
         first = self.hello
         who = f"learner {self.learner_id} (first in this run)"
         if hello.library_version != hf_diloco.__version__:
@@ -177,7 +177,7 @@ def num_fragments_error(config: SyncerConfig, hello: Hello) -> ConfigError | Non
 
 
 def unsharded_data_warning(first: int, second: int) -> str:
-    """Return the warning for two learners whose data is neither distributed nor sharded."""
+    """Build the warning that two learners may be training on the same data."""
     return (
         f"The data of learners {first} and {second} is neither distributed nor sharded. If they have the same "
         "dataset, they repeat each other's work: use train_dataset=shard_dataset(dataset) with HF_DILOCO_NUM_SHARDS "

@@ -20,7 +20,7 @@ class _Merge(NamedTuple):
 
 
 class Utilization(NamedTuple):
-    """The fractions of time that the busiest syncer shard spends on arithmetic and on waiting for its disk."""
+    """CPU and disk utilization of the busiest syncer shard, as fractions of elapsed time."""
 
     cpu: float
     disk: float
@@ -34,7 +34,7 @@ class Utilization(NamedTuple):
 
 
 class RecentMerges:
-    """The costs of the last merges."""
+    """Tracks the CPU and disk time of recent merges."""
 
     def __init__(self) -> None:
         self._merges: deque[_Merge] = deque(maxlen=_NUM_MERGES + 1)
@@ -44,7 +44,7 @@ class RecentMerges:
         self._merges.append(_Merge(now, fragment_index, cpu_seconds, disk_seconds))
 
     def utilization(self, num_shards: int) -> Utilization | None:
-        """Return the utilization between the first and the last recorded merge, if time has passed."""
+        """Return the utilization over the recorded merges, or ``None`` if no time has elapsed between them."""
         if not self._merges or (seconds := self._merges[-1].committed_at - self._merges[0].committed_at) <= 0:
             return None
         cpu: defaultdict[int, float] = defaultdict(float)

@@ -27,7 +27,7 @@ _COLLECT_RETRY_SECONDS = 10.0
 
 
 class Checkpointer:
-    """Starts and records checkpoints on all shards, with metadata from ``facts``. Use it from the syncer's thread."""
+    """Coordinates checkpoints across shards; ``facts`` supplies the metadata. Use it from the syncer's thread."""
 
     def __init__(
         self, saver: Saver, shards: RemoteShards, state: GlobalState, tape: Tape, facts: Callable[[], Facts]
@@ -98,7 +98,7 @@ class Checkpointer:
             retry_at = time.monotonic() + _COLLECT_RETRY_SECONDS
 
     def write_complete(self, remote: dict[int, RemoteFragment]) -> None:
-        """Write a checkpoint of the whole model, with the result of :meth:`collect`, and wait for it."""
+        """Write a full-model checkpoint synchronously, using the remote fragments from :meth:`collect`."""
         facts = self._facts()
         self._record(self._saver.write_now(facts, self._tape, lambda: remote), facts.coverage, durable=True)
 

@@ -1,4 +1,4 @@
-"""Sends a joining learner the frozen parameters and buffers that differ from the first learner's."""
+"""Sends frozen parameters and buffers to a joining learner if its copies differ from the first learner's."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hf_diloco.syncer.initialization import InitialModel
 
 
 class ConstantsService:
-    """Answers :class:`~hf_diloco.core.messages.NeedConstants` as soon as the initial values are complete."""
+    """Answers :class:`~hf_diloco.core.messages.NeedConstants` requests once the initial model is uploaded."""
 
     def __init__(self, initial_model: InitialModel, links: SyncerLinks) -> None:
         self._initial_model = initial_model
@@ -25,11 +25,11 @@ class ConstantsService:
         self.answer_all()
 
     def forget(self, learner_id: int) -> None:
-        """Drop the request of a connection that has ended."""
+        """Drop the pending request of a disconnected learner."""
         self._requests.pop(learner_id, None)
 
     def answer_all(self, supplier: int | None = None) -> None:
-        """Answer the pending requests if possible. ``supplier`` has just sent the constants, so it needs none."""
+        """Answer pending requests if possible. No tensors are sent to ``supplier``, which just uploaded them."""
         while self._initial_model.complete and self._requests:
             learner_id, message = self._requests.popitem()
             for name, digest in message.digests:

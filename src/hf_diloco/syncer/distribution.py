@@ -1,4 +1,4 @@
-"""The syncer's side of data distribution: connects the data ledger to learners, the event tape and checkpoints."""
+"""Syncer-side data distribution: connects the data ledger to learners, the event tape and checkpoints."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _ESTIMATE_EVERY_SECONDS = 0.5  # an estimate visits every learner
 
 
 class Distribution:
-    """Distributes a run's training data, if its first learner enabled data distribution.
+    """Assigns training data to learners, if the first learner enabled data distribution.
 
     Every ledger change is recorded on the event tape, so the ledger is exactly as durable as the merges.
     """
@@ -43,7 +43,7 @@ class Distribution:
         return copy.deepcopy(self._ledger.state)
 
     def restore(self, state: DataState, since: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
-        """Restore a checkpoint's ``state`` and apply the later events. Rounds not in ``merges`` count as lost."""
+        """Restore the ledger from a checkpoint and apply later events. Merges not in ``merges`` count as lost."""
         ledger = self._ledger = DataLedger(self._run_spec.config, copy.deepcopy(state))
         kept = {(merge.fragment_index, merge.version) for merge in merges}
         is_void = False
@@ -64,7 +64,7 @@ class Distribution:
                     ledger.record(event.learner_id, event.report)
 
     def rejection_reason(self, learner_id: int, hello: ms.Hello) -> str | None:
-        """Return why a learner's data does not match the run, with the remedy, or ``None`` if it does."""
+        """Return an error message if a learner's data does not match the run, otherwise ``None``."""
         spec = hello.data
         state = self._ledger.state
         num_epochs = self._run_spec.num_epochs
@@ -117,7 +117,7 @@ class Distribution:
         return plan
 
     def take(self, learner_id: int, message: ms.DataReport, rounds: Rounds, now: float) -> ms.DataReport:
-        """Record a report, answer it if it requests a lease, and return the message to pass to ``rounds``."""
+        """Record a data report, grant a lease if requested, and return the message to forward to ``rounds``."""
         reader = self._ledger.state.readers.get(learner_id)
         if reader is None:
             raise MessageError("This learner reports training data, but joined without a dataset.")
@@ -183,7 +183,7 @@ class Distribution:
             )
 
     def _as_stored(self, spec: DataSpec) -> DataSpec:
-        """Switch to the dataset's legacy fingerprint if the run stores the dataset under it."""
+        """Substitute the dataset's legacy fingerprint if the run was saved with that fingerprint."""
         return spec._replace(dataset=spec.alias) if spec.alias in self._ledger.state.datasets else spec
 
     def _epochs_given_as_steps(self, spec: DataSpec) -> str | None:
@@ -205,7 +205,7 @@ class Distribution:
         )
 
     def record_merge(self, merge: events.Round) -> None:
-        """Count the data of a merge as trained. The merge must already be on the tape."""
+        """Mark the examples in a merge as trained. The merge must already be on the tape."""
         for one in merge.participants:
             self._ledger.merged(one.learner_id, one.incarnation, merge.fragment_index, one.at_step, one.steps)
 

@@ -29,7 +29,7 @@ class EvaluationSchedule:
         self._last_step: float = outer_step  # infinite if the learners cannot evaluate
 
     def request_if_due(self, outer_step: int) -> None:
-        """Ask the available learner with the lowest id, unless an evaluation is running."""
+        """Request an evaluation from the available learner with the lowest ID, if one is due and none is running."""
         every = self._rounds.config.eval_every
         if every is None or self.evaluator is not None or self._rounds.phase != "training":
             return
@@ -40,12 +40,12 @@ class EvaluationSchedule:
             self._links.send([self.evaluator], ms.Evaluate(best_score=best and best.score))
 
     def forget(self, learner_id: int) -> None:
-        """Stop waiting for a learner whose answer may have been lost with its connection."""
+        """Stop waiting for an evaluation result from a learner that disconnected or reconnected."""
         if self.evaluator == learner_id:
             self.evaluator = None
 
     def record(self, learner_id: int, message: ms.Evaluated, outer_step: int) -> None:
-        """Record a learner's result."""
+        """Record the evaluation result that a learner reported."""
         self.evaluator = None
         self._last_step = outer_step  # lets the learner train for a while before the next evaluation
         if message.loss is None or message.score is None:

@@ -160,11 +160,11 @@ def _set_dtype(config: dict[str, Any]) -> None:
 
 
 class _UnknownArchitectureError(Exception):
-    """The run's tensors do not match a Transformers model class."""
+    """Raised when the run's tensors do not match a Transformers model class."""
 
 
 def _skeleton(config: dict[str, Any]) -> Any:
-    """Build the model that ``config`` describes on the meta device."""
+    """Instantiate the model from ``config`` on the meta device."""
     import torch
     import transformers
 
@@ -183,7 +183,7 @@ def _skeleton(config: dict[str, Any]) -> Any:
 
 
 def _match_skeleton(shapes: Shapes, skeleton: Any) -> dict[str, str]:
-    """Check names and shapes against the skeleton, and map each alias of a tied tensor to the run's name for it."""
+    """Validate names and shapes against the meta model, and map tied tensor names to their canonical names."""
     tied: dict[int, list[str]] = {}
     for name, parameter in skeleton.named_parameters(remove_duplicate=False):
         tied.setdefault(id(parameter), []).append(name)

@@ -17,7 +17,7 @@ _MIN_GROWTH = 1.05  # the same epochs take slightly different numbers of steps o
 
 
 def longer_spec(saved: SavedRun, hello: Hello, total_steps: int | None) -> RunSpec | None:
-    """Return the spec of the longer run requested by a learner or ``--total-steps``, or None if there is none."""
+    """Return an extended spec if the learner or ``--total-steps`` requests a longer run, otherwise ``None``."""
     run_spec = saved.run_spec
     first, length = run_spec.hello, run_spec.config.total_steps
     assert length is not None

@@ -1,4 +1,4 @@
-"""Mutual exclusion between merges and the checkpoint thread, per fragment."""
+"""Per-fragment locking between merges and the checkpoint thread."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hf_diloco.errors import DiLoCoError
 
 
 class FragmentGate:
-    """Lets a checkpoint write a fragment's live tensors without a copy, while no merge of it is uncommitted."""
+    """Keeps merges from modifying a fragment while it is being checkpointed, so that no copy is needed."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -19,7 +19,7 @@ class FragmentGate:
         self._is_closed = False
 
     def begin_merge(self, fragment_index: int) -> bool:
-        """Mark a fragment as uncommitted. Return ``False`` without blocking if a checkpoint needs it first."""
+        """Mark a merge as in progress. Return ``False`` without blocking if a checkpoint needs the fragment."""
         with self._changed:
             if fragment_index in self._reading:
                 return False
@@ -27,13 +27,13 @@ class FragmentGate:
             return True
 
     def commit(self, fragment_index: int) -> None:
-        """Record that the fragment's merge is on the event tape."""
+        """Mark the fragment's merge as committed to the event tape."""
         with self._changed:
             self._uncommitted.discard(fragment_index)
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Record that no further merge will be committed."""
+        """Close the gate to signal that no more merges will be committed."""
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()

@@ -1,4 +1,4 @@
-"""The merge executor that real runs, simulation and replay share."""
+"""The merge executor shared by real runs, simulation and replay."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _LARGEST_NORM = 1e18  # squares and outer steps of this size are still far from 
 
 
 class CheckedUpdate(NamedTuple):
-    """A valid update. It references the payload without copying it."""
+    """A validated update that references its payload without copying it."""
 
     update: ms.Update
     payload: Encoded
@@ -63,12 +63,12 @@ class MergeExecutor:
         return self._sums[update.round].add(pseudogradient, weight, norms, in_place=True)
 
     def merge(self, round_id: ms.RoundId, fragment_index: int, version: ms.Version, updates: Mapping[int, str]) -> None:
-        """Close a round with an outer step. ``updates`` maps its learners to their update ids."""
+        """Close a round and apply the outer step. ``updates`` maps learner IDs to update IDs."""
         self._state.merge(fragment_index, self._sums[round_id].result(), version, updates)
         self.discard(round_id)
 
     def discard(self, round_id: ms.RoundId) -> None:
-        """Drop the sum of a round, if it has one."""
+        """Discard any updates accumulated for a round."""
         accumulator = self._sums.pop(round_id, None)
         if accumulator is not None and sum(buffer.nbytes for buffer in self._spare) < MERGE_CACHE_BYTES:
             self._spare.append(accumulator.room)

@@ -1,4 +1,4 @@
-"""The model card of an exported model."""
+"""Generates the model card for an exported model."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def run_facts(
     num_participants: int,
     coverage: Sequence[Coverage] = (),
 ) -> dict[str, str]:
-    """Return the lines of the model card by label. ``num_participants`` is summed over all merges."""
+    """Return the model card entries, keyed by label. ``num_participants`` is summed over all merges."""
     accounts = list(accounts)
     merged = sum(item.tokens_merged for item in accounts)
     trained = sum(item.tokens_trained for item in accounts)
@@ -45,7 +45,7 @@ def run_facts(
 
 
 def model_card(kind: str, notes: ModelNotes, facts: Mapping[str, Any]) -> str:
-    """Return the card as Markdown, given the model's architecture, its notes and the result of :func:`run_facts`."""
+    """Render the model card as Markdown from the architecture, model notes and :func:`run_facts` output."""
     is_adapter = notes.adapter_names is not None
     library = "peft" if is_adapter else "sentence-transformers" if notes.parts else "transformers"
     lines = ["---", f"library_name: {library}"]

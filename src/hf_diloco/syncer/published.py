@@ -1,4 +1,4 @@
-"""The published fragments, viewed as named tensors."""
+"""Exposes the published fragments as a mapping of named tensors."""
 
 from __future__ import annotations
 

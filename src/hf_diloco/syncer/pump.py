@@ -1,4 +1,4 @@
-"""The coordinator's source of events. Learners and shards share its links."""
+"""Receives and dispatches the coordinator's events from learners and shards, which share the same links."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ class EventPump:
         self._deferred: deque[LinkEvent] = deque()
 
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
-        """Return the next event of a learner. Return ``None`` after the timeout or after handling a shard's event."""
+        """Return the next learner event, or ``None`` after a timeout or after handling a shard event."""
         return self._deferred.popleft() if self._deferred else self._receive(timeout_seconds)
 
     def wait(self, is_done: Callable[[], bool]) -> None:
-        """Handle only the shards' events until ``is_done``. Learners' events are kept for :meth:`receive`."""
+        """Handle shard events until ``is_done`` returns True. Learner events are queued for :meth:`receive`."""
         while not is_done():
             self._keep_alive()
             if (event := self._receive(_WAIT_POLL_SECONDS)) is not None:

@@ -26,7 +26,7 @@ class Recovery(NamedTuple):
     lost_until: int  # step of the last merge that could not be restored; 0 if there is none
 
     def norms(self) -> list[list[float]]:
-        """Return the norms per inner step of the updates in :attr:`merges`, by fragment."""
+        """Return the update norms in :attr:`merges`, normalized per inner step and grouped by fragment."""
         norms: list[list[float]] = [[] for _ in self.protocol.held]
         for merge in self.merges:
             norms[merge.fragment_index] += [update.norm / update.steps for update in merge.participants]

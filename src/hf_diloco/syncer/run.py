@@ -1,4 +1,4 @@
-"""The coordinator of one run: feeds messages to ``Rounds`` and performs the resulting actions."""
+"""Coordinates a run by passing messages to ``Rounds`` and executing the resulting actions."""
 
 from __future__ import annotations
 
@@ -122,12 +122,12 @@ class Run:
 
     @property
     def outer_step(self) -> int:
-        """The global step. The final merges count as the last step."""
+        """The current global step. The final merges are attributed to the last step."""
         assert self.run_spec.config.total_steps is not None
         return min(self.rounds.outer_step, self.run_spec.config.total_steps)
 
     def has_reached(self, held: Sequence[Version]) -> bool:
-        """Return ``False`` if a learner is ahead of the run, as after a rollback or a restore from an older copy."""
+        """Return whether the run has reached a learner's versions. It may be behind after a rollback or restore."""
         newest = max(version.outer_step for version in self.state.versions)
         return all(version.outer_step <= max(newest, self._lost_until) for version in held)
 
@@ -259,7 +259,7 @@ class Run:
         self._perform(self.rounds.tick(time.monotonic()))
 
     def poll(self) -> None:
-        """Process the shards' reports. Call this after every event and at :meth:`wake_at`."""
+        """Process pending shard reports. Call this after every event and at :meth:`wake_at`."""
         arrivals = self._take_reports()
         self._perform(())
         for arrived in arrivals:
@@ -270,7 +270,7 @@ class Run:
                 self._links.drop(arrived.learner_id, str(error))
 
     def _take_reports(self) -> list[sm.UpdateArrived]:
-        """Commit finished merges and queue the resulting actions. Return the updates that await a decision."""
+        """Commit finished merges and queue the resulting actions. Return the updates to be accepted or rejected."""
         self._on_committed(self._updates.poll())
         arrivals = []
         while self._shards.reports:
@@ -340,7 +340,7 @@ class Run:
         return self.rounds.has_values and self.rounds.phase in ("training", "draining")
 
     def poll_checkpoints(self, now: float) -> None:
-        """Record a completed checkpoint and start the next if due. Raise ``DiLoCoError`` if the initial one fails."""
+        """Record a finished checkpoint and start the next if due. Raise ``DiLoCoError`` if the first one fails."""
         try:
             has_completed = self.checkpointer.poll()
         except DiLoCoError as error:
@@ -377,7 +377,7 @@ class Run:
         )
 
     def save(self) -> None:
-        """Write this process's final checkpoint with all fragments, and set :attr:`saved` on success."""
+        """Write a full-model checkpoint before shutdown, and set :attr:`saved` on success."""
         if self.saved or not self.initial_model.complete:
             return
         self._wait(lambda: not self._updates.is_merging)
@@ -403,12 +403,12 @@ class Run:
         self._pump.wait(check)
 
     def close(self) -> None:
-        """Stop background work and free the buffers of merges. Idempotent."""
+        """Stop background work and free the merge buffers. Idempotent."""
         self._updates.owner.close()
         self._shards.close()
 
     def status(self, now: float) -> Status:
-        """Return the run's part of the status."""
+        """Return the current status of the run and its learners."""
         is_over = self.rounds.phase == "finished"
         members = {
             who: (member.state(now), "" if is_over else member.note(now)) for who, member in self.rounds.members.items()

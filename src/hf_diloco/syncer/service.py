@@ -178,12 +178,12 @@ class Syncer:
             self._tape.close()
 
     def stop(self) -> None:
-        """Make :meth:`run` save a checkpoint and return soon. Safe in a signal handler."""
+        """Ask :meth:`run` to save a checkpoint and return. Safe to call from a signal handler."""
         self._stopping.set()
 
     @property
     def has_model(self) -> bool:
-        """Whether the last parameters are saved as a checkpoint and, once :meth:`run` returns, as a model."""
+        """Whether the shutdown checkpoint was saved. If so, the model is exported before :meth:`run` returns."""
         return self._run is not None and self._run.saved
 
     def model(self) -> tuple[dict[str, Tensor], dict[str, Tensor], dict[str, bytes]]:
@@ -320,7 +320,7 @@ class Syncer:
         return Run(run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation)
 
     def _reopen(self, hello: ms.Hello) -> Run:
-        """Resume a finished run, extended if the first learner requests it, or else to serve the final parameters."""
+        """Reopen a finished run. Extend it if requested; otherwise only serve the final parameters."""
         saved, history = self._saved, self._history
         assert saved is not None
         assert history is not None
@@ -415,7 +415,7 @@ def _length(run_spec: RunSpec) -> str:
 
 
 def _stored_status(saved: SavedRun, history: History, now: float) -> Status:
-    """Return the progress of a run that is not restored yet, according to its checkpoint and tape."""
+    """Build a status from the checkpoint and event tape, for use until the run is restored."""
     ledger = Ledger(saved.run_spec.layout.num_fragments)
     ledger.restore(copy.deepcopy(saved.facts), history, history.merges)  # accounts share the facts' dicts
     status = ledger.status({}, now)

@@ -1,4 +1,4 @@
-"""The global parameters: true values, published values and the outer optimizer of each fragment."""
+"""Stores the global parameters and the outer optimizer state of each fragment."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class GlobalState:
 
     @cached_property
     def arithmetic(self) -> Arithmetic:
-        """The implementation of merges. A replay sets the one that each merge was recorded with."""
+        """The name of the merge implementation. Replay sets it to match each recorded merge."""
         return arithmetic_for("syncer", max(fragment.num_parameters for fragment in self.layout.fragments))
 
     def set_initial(self, fragment_index: int, value: Tensor) -> None:
@@ -113,7 +113,7 @@ class GlobalState:
         self.note_merge(fragment_index, info)
 
     def note_merge(self, fragment_index: int, result: FragmentInfo) -> None:
-        """Advance the metadata of a fragment by one merge."""
+        """Update a fragment's metadata to reflect a merge."""
         self.versions[fragment_index], self.digests[fragment_index] = result.version, result.digest
         self.merged[fragment_index].update(result.merged)
 
@@ -136,7 +136,7 @@ class GlobalState:
         )
 
     def merge(self, fragment_index: int, merged: Tensor, version: Version, updates: Mapping[int, str]) -> None:
-        """Take the outer step and encode the publication. ``updates`` maps learner IDs to the merged update IDs."""
+        """Apply the outer step and encode the difference to publish. ``updates`` maps learner IDs to update IDs."""
         published = self.published[fragment_index]
         if self._config.on_arrival == "overwrite":
             self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
@@ -147,7 +147,7 @@ class GlobalState:
         self.note_merge(fragment_index, FragmentInfo(version, new_digest, dict(updates)))
 
     def offload_difference(self, fragment_index: int, read: Callable[[], Tensor | None]) -> None:
-        """Free a fragment's last difference. ``read`` fetches it again for a learner that is behind."""
+        """Drop a fragment's last difference from memory. ``read`` reloads it if a lagging learner needs it."""
         self._differences[fragment_index] = read
 
     def _difference(self, fragment_index: int) -> Tensor | None:
@@ -161,7 +161,7 @@ class GlobalState:
         return difference, self._config.wire_format
 
     def fill(self, message: Publication) -> tuple[Publication, Tensor]:
-        """Return the completed publication and its payload, which is the full value if the difference is missing."""
+        """Complete a publication and return it with its payload. Uses the full value if there is no difference."""
         index = message.fragment_index
         if message.base is not None and (difference := self._difference(index)) is not None:
             return replace(message, wire_format=self._config.wire_format, digest=self.digests[index]), difference
@@ -170,13 +170,13 @@ class GlobalState:
         return message, _NO_CHANGE if message.is_offer else payload
 
     def release_optimizer(self) -> None:
-        """Free everything but the published values. No merge or checkpoint may follow."""
+        """Free all tensors except the published values. No merge or checkpoint may follow."""
         self.values = self.published
         self._outer = []
         self._previous = [None] * len(self.published)
 
     def settle(self) -> None:
-        """Set the true values to the published ones, so that the final model is exactly what learners hold."""
+        """Reset the true values to the published values, so that the final model exactly matches the learners'."""
         for value, published in zip(self.values, self.published, strict=True):
             value.copy_(published)
 
@@ -186,7 +186,7 @@ class GlobalState:
 
     @property
     def size_bytes(self) -> int:
-        """The memory of all values, differences and momentum buffers."""
+        """The total size in bytes of all values, differences and momentum buffers."""
         momentum = [buffer for outer in self._outer for buffer in outer.state_dict().values()]
         held = [*self.values, *self.published, *self._previous, *self._differences, *momentum]
         return sum(tensor.nbytes for tensor in held if isinstance(tensor, Tensor))
@@ -205,7 +205,7 @@ class GlobalState:
         return SavedFragment(info.version, info.digest, info.merged, tensors)
 
     def load_fragment(self, fragment_index: int, saved: SavedFragment) -> None:
-        """Replace a fragment with a saved one."""
+        """Load a saved fragment, replacing the current state of that fragment."""
         self._previous[fragment_index] = self._differences[fragment_index] = None
         self.values[fragment_index].copy_(saved.tensors["value"])
         self.published[fragment_index].copy_(saved.tensors["published"])

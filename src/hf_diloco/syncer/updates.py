@@ -1,4 +1,4 @@
-"""The coordinator's part of a merge: validates updates by their metadata and commits merges to the tape."""
+"""Coordinator-side merge logic: validates update metadata and commits merges to the event tape."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class _Collected:
 def participant(
     learner_id: int, update: ms.Update, *, tokens_trained: int, loss: float | None, weight: float, norm: float
 ) -> events.Participant:
-    """Describe a merged update for the event tape."""
+    """Build the tape entry for one merged update."""
     return events.Participant(
         learner_id=learner_id,
         update_id=update.update_id,
@@ -57,7 +57,7 @@ def participant(
 def round_event(
     action: MergeRound, report: sm.Merged, participants: list[events.Participant], bytes_received: int
 ) -> events.Round:
-    """Describe a completed merge for the event tape."""
+    """Build the tape event for a completed merge."""
     return events.Round(
         round=action.round,
         fragment_index=action.fragment_index,
@@ -178,7 +178,7 @@ class Updates:
         return self.poll()
 
     def poll(self) -> list[events.Round]:
-        """Commit and return the merges of shard 0 that have reached the disk."""
+        """Commit and return the local shard's merges that have been written to disk."""
         return [self.commit(report) for report in self.owner.poll()]
 
     def commit(self, report: sm.Merged) -> events.Round:
@@ -206,11 +206,11 @@ class Updates:
         return event
 
     def abandon(self, fragment_indices: Sequence[int]) -> None:
-        """Stop waiting for the merges of a shard that failed."""
+        """Stop waiting for merges on a failed shard."""
         self._merging = {key: one for key, one in self._merging.items() if one.fragment_index not in fragment_indices}
 
     def discard(self, round_id: ms.RoundId) -> None:
-        """Forget a round that closed without a merge."""
+        """Discard a round that closed without a merge."""
         if collected := self._collected.pop(round_id, None):
             self._command(collected.fragment_index, sm.Discard(round_id))
 
@@ -240,17 +240,17 @@ class Inspector:
 
     @property
     def norms(self) -> list[list[float]]:
-        """The norms per inner step of each fragment's recently accepted updates."""
+        """The norms of recently accepted updates, normalized per inner step and grouped by fragment."""
         return [list(norms) for norms in self._norms]
 
     def restore(self, *earlier: Sequence[Sequence[float]]) -> None:
-        """Restore the :attr:`norms` of earlier inspectors, oldest first."""
+        """Restore previously saved :attr:`norms`, given oldest first."""
         for norms in earlier:
             for own, given in zip(self._norms, norms, strict=False):
                 own.extend(given)
 
     def judge(self, fragment_index: int, norm_per_step: float) -> str | None:
-        """Return why an update with this norm must not be merged, or ``None``."""
+        """Return the reason for rejecting an update with this norm, or ``None`` if it is acceptable."""
         norms = self._norms[fragment_index]
         median = statistics.median(norms) if len(norms) >= _MIN_UPDATES else math.inf
         if norm_per_step <= _TIMES_MEDIAN * median or median == 0:

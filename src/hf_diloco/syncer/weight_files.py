@@ -72,7 +72,7 @@ def write_weights(
 
 
 def _pack(items: Iterable[T], size: Callable[[T], int], limit: float) -> Iterator[list[T]]:
-    """Group consecutive items up to a total size. An item above the limit forms its own group."""
+    """Group consecutive items into batches of limited total size. An oversized item gets its own batch."""
     group: list[T] = []
     total = 0
     for item in items:

@@ -1,1 +1,1 @@
-"""The run directory."""
+"""On-disk storage for a run: checkpoints, journal, event tape and status."""

@@ -41,7 +41,7 @@ _STEP_NAME = re.compile(r"step-([0-9]{8,})")
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A verified checkpoint."""
+    """A checkpoint whose files passed checksum verification."""
 
     path: Path
     outer_step: int
@@ -202,7 +202,7 @@ def latest_checkpoint(directory: Path) -> Checkpoint | None:
 
 
 def step_name(outer_step: int) -> str:
-    """Return the directory name of a step's checkpoint."""
+    """Return the checkpoint directory name for a global step."""
     return f"step-{outer_step:08d}"
 
 
@@ -288,7 +288,7 @@ def _checksum(path: Path) -> dict[str, Any]:
 
 
 def flush(path: Path) -> None:
-    """Sync a file, or a directory's entries, to disk."""
+    """Flush a file or directory to disk with ``fsync``."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -28,7 +28,7 @@ class Event(Struct, kw_only=True, tag_field="kind"):
 
 
 class Start(Event, kw_only=True, tag="start"):
-    """A syncer process started."""
+    """Records the start of a syncer process."""
 
     format: int = TAPE_FORMAT
     time: float = 0.0  # wall clock; 0 in a simulation
@@ -38,7 +38,7 @@ class Start(Event, kw_only=True, tag="start"):
 
 
 class Layout(Event, kw_only=True, tag="layout"):
-    """The first learner described its model."""
+    """Records the model layout reported by the first learner."""
 
     fingerprint: str = ""
     num_fragments: int
@@ -49,14 +49,14 @@ class Layout(Event, kw_only=True, tag="layout"):
 
 
 class Values(Event, kw_only=True, tag="values"):
-    """The syncer received the initial parameters."""
+    """Records that the syncer received the initial parameters."""
 
     learner_id: int = 0
     digests: list[str] = field(default_factory=list)  # per fragment
 
 
 class Join(Event, kw_only=True, tag="join"):
-    """A learner connected."""
+    """Records that a learner connected."""
 
     learner_id: int
     incarnation: str  # identifies the learner process; unchanged by a reconnect
@@ -66,14 +66,14 @@ class Join(Event, kw_only=True, tag="join"):
 
 
 class Begin(Event, kw_only=True, tag="begin"):
-    """The syncer told learners to start training."""
+    """Records that the syncer told learners to start training."""
 
     learner_ids: list[int]
     outer_step: int
 
 
 class Participant(Struct, kw_only=True):
-    """One learner's update in a merge."""
+    """Describes one learner's contribution to a merge."""
 
     learner_id: int
     update_id: str  # "<learner incarnation>/<round>"
@@ -88,12 +88,12 @@ class Participant(Struct, kw_only=True):
 
     @property
     def incarnation(self) -> str:
-        """The learner process that made the update."""
+        """The ID of the learner process that sent the update."""
         return self.update_id.partition("/")[0]
 
 
 class Round(Event, kw_only=True, tag="round"):
-    """A fragment was merged."""
+    """Records the merge of one fragment."""
 
     round: RoundId
     fragment_index: int
@@ -113,7 +113,7 @@ class Round(Event, kw_only=True, tag="round"):
 
 
 class Applied(Event, kw_only=True, tag="applied"):
-    """A learner applied a merged fragment to its model."""
+    """Records that a learner applied a merged fragment to its model."""
 
     learner_id: int
     fragment_index: int
@@ -128,7 +128,7 @@ class Applied(Event, kw_only=True, tag="applied"):
 
 
 class DataJoin(Event, kw_only=True, tag="data_join"):
-    """A learner connected with a dataset to distribute."""
+    """Records that a learner joined with data distribution enabled."""
 
     learner_id: int
     incarnation: str
@@ -137,14 +137,14 @@ class DataJoin(Event, kw_only=True, tag="data_join"):
 
 
 class Data(Event, kw_only=True, tag="data"):
-    """A learner reported the data of its steps, or received a lease."""
+    """Records the examples that a learner trained on, or a data lease granted to it."""
 
     learner_id: int
     report: DataReport
 
 
 class Leave(Event, kw_only=True, tag="leave"):
-    """A learner disconnected."""
+    """Records that a learner disconnected."""
 
     learner_id: int
     reason: str = ""
@@ -157,7 +157,7 @@ class Leave(Event, kw_only=True, tag="leave"):
 
 
 class Evaluation(Event, kw_only=True, tag="evaluation"):
-    """A learner evaluated the global model."""
+    """Records the result of evaluating the global model."""
 
     learner_id: int
     outer_step: int
@@ -166,14 +166,14 @@ class Evaluation(Event, kw_only=True, tag="evaluation"):
 
 
 class Late(Event, kw_only=True, tag="late"):
-    """An update missed its merge. The learner sends that progress again."""
+    """Records an update that arrived too late to be merged. The learner resends its progress later."""
 
     learner_id: int
     reason: str = ""
 
 
 class Refusal(Event, kw_only=True, tag="refusal"):
-    """The syncer rejected a learner or an update, or a learner rejected a merged fragment."""
+    """Records that the syncer rejected a learner or an update, or that a learner rejected a merged fragment."""
 
     learner_id: int
     reason: str
@@ -183,17 +183,17 @@ class Refusal(Event, kw_only=True, tag="refusal"):
 
     @property
     def rejects_update(self) -> bool:
-        """Whether a single update was rejected."""
+        """Whether this event rejects only a single update."""
         return self.update_id is not UNSET
 
     @property
     def rejects_learner(self) -> bool:
-        """Whether the learner itself was rejected."""
+        """Whether this event rejects the learner itself."""
         return self.update_id is UNSET and self.fragment_index is UNSET
 
 
 class Warned(Event, kw_only=True, tag="warning"):
-    """A warning for the user."""
+    """Records a warning for the user."""
 
     learner_ids: list[int] = field(default_factory=list)
     text: str
@@ -201,14 +201,14 @@ class Warned(Event, kw_only=True, tag="warning"):
 
 
 class Checkpoint(Event, kw_only=True, tag="checkpoint"):
-    """The syncer saved a checkpoint."""
+    """Records that the syncer saved a checkpoint."""
 
     path: str  # relative to the run directory
     coverage: tuple[Coverage, ...] = ()  # per dataset; empty if not tracked
 
 
 class RecoveredFragment(Struct, kw_only=True):
-    """The version of one fragment that a restarted syncer resumed from."""
+    """The version to which a fragment was restored after a syncer restart."""
 
     adopted: Version
     digest: str = ""
@@ -216,7 +216,7 @@ class RecoveredFragment(Struct, kw_only=True):
 
 
 class Recovered(Event, kw_only=True, tag="recovered"):
-    """A restarted syncer restored the global parameters."""
+    """Records that a restarted syncer restored the global parameters."""
 
     incarnation: int
     outer_step: int
@@ -226,14 +226,14 @@ class Recovered(Event, kw_only=True, tag="recovered"):
 
 
 class ShardRestored(Event, kw_only=True, tag="shard"):
-    """A syncer shard connected to a running coordinator and restored its fragments."""
+    """Records that a syncer shard connected to a running coordinator and restored its fragments."""
 
     shard_index: int
     checkpoint: list[tuple[int, Version]]  # each fragment and its version before the journal was replayed
 
 
 class Finish(Event, kw_only=True, tag="finish"):
-    """The syncer shut down cleanly."""
+    """Records a clean shutdown of the syncer."""
 
     merges: int = 0
     stopped: bool  # before the end of the run
@@ -241,14 +241,14 @@ class Finish(Event, kw_only=True, tag="finish"):
 
 
 class Extended(Event, kw_only=True, tag="extended"):
-    """A finished run was extended."""
+    """Records that a finished run was extended."""
 
     total_steps: int | None = None  # an estimate in a run by epochs
     num_epochs: float | None = None
 
 
 class Fault(Event, kw_only=True, tag="fault"):
-    """``hf-diloco chaos`` injected a fault. Stored in ``faults.jsonl``, next to the tape."""
+    """Records a fault injected by ``hf-diloco chaos``. Stored in ``faults.jsonl``, next to the tape."""
 
     time: float = 0.0  # wall clock
     learner_id: int | None  # None: not limited to one learner
@@ -274,7 +274,7 @@ def _plain_int(value: object) -> int:
 
 
 def from_line(line: Line, where: str = "The event tape") -> Event:
-    """Validate a line and return its event. Raise ``DiLoCoError``, naming ``where``, if a field is invalid."""
+    """Parse a tape line into an event. Raise ``DiLoCoError`` with the location ``where`` if a field is invalid."""
     kind = KINDS.get(str(line.get("kind")))
     try:
         return msgspec.convert(line, kind) if kind else msgspec.convert({"seconds": line.get("seconds", 0.0)}, Event)
@@ -285,6 +285,6 @@ def from_line(line: Line, where: str = "The event tape") -> Event:
 
 
 def as_events(lines: Iterable[Event | Line]) -> Iterator[Event]:
-    """Validate plain lines, such as those from ``read_tape``, and pass events through."""
+    """Convert dictionaries, such as ``read_tape`` output, to typed events. Typed events pass through unchanged."""
     for number, line in enumerate(lines, 1):
         yield line if isinstance(line, Event) else from_line(line, f"Line {number} of the event tape")

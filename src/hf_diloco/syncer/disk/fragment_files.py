@@ -1,4 +1,4 @@
-"""The fragment files of a checkpoint. The coordinator and the other shards use the same format."""
+"""Reads and writes per-fragment checkpoint files. All syncer shards use the same format."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ INCOMING = "incoming"  # directory of fragment files that are not part of a chec
 
 
 class RemoteFragment(NamedTuple):
-    """A fragment of another shard, as the coordinator's checkpoint records it."""
+    """The coordinator's checkpoint entry for a fragment owned by another shard."""
 
     info: FragmentInfo
     path: Path | None = None  # a local copy of its file, if there is one
@@ -58,7 +58,7 @@ def read_fragment(path: Path, info: FragmentInfo) -> SavedFragment:
 
 
 def write_initial(directory: Path, fragment_index: int, value: Tensor) -> None:
-    """Write the initial parameters of another shard's fragment."""
+    """Write the initial parameters of a fragment owned by another shard."""
     path = fragment_path(directory, fragment_index)
     try:
         directory.mkdir(exist_ok=True)
@@ -69,7 +69,7 @@ def write_initial(directory: Path, fragment_index: int, value: Tensor) -> None:
 
 
 def stored_fragments(checkpoint: Path | None, wanted: Mapping[int, FragmentInfo]) -> dict[int, Path]:
-    """Return the files in a checkpoint of the coordinator that hold the wanted versions."""
+    """Find the fragment files in a coordinator checkpoint that match the ``wanted`` versions."""
     if checkpoint is None or not wanted:
         return {}
     try:

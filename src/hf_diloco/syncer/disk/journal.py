@@ -1,4 +1,4 @@
-"""The journal: the difference that each merge published, synced to disk before any learner receives it.
+"""Write-ahead journal of parameter differences. Each is synced to disk before any learner receives it.
 
 A file contains only the encoded differences. The tape records the location, length and resulting digest of each, so a
 torn write is detected. Together with the latest checkpoint they restore exactly the parameters that learners hold.
@@ -31,7 +31,7 @@ _OVERLAP_FROM_BYTES = 1 << 20  # smaller writes finish before the event loop's n
 
 
 class Warns(Protocol):
-    """A receiver of warnings for the user, such as the event tape."""
+    """Interface for objects that report warnings to the user, such as the event tape."""
 
     def warn(self, text: str) -> None:
         """Report one warning."""
@@ -45,7 +45,7 @@ class Written(NamedTuple):
 
 
 class Journal:
-    """Appends published differences. Use it from one thread.
+    """Appends published parameter differences to the journal. Use it from one thread.
 
     With ``overlap``, :meth:`submit` writes large differences in the background, so that the next merge can start.
     """
@@ -59,7 +59,7 @@ class Journal:
         self.size_bytes = 0  # written since `begin`
 
     def begin(self, outer_step: int) -> None:
-        """Start the journal file for the merges after the checkpoint of ``outer_step``."""
+        """Start a new journal file for merges that follow the checkpoint at ``outer_step``."""
         self._path = self._directory / step_name(outer_step)
         self.size_bytes = 0
         try:
@@ -80,7 +80,7 @@ class Journal:
         return self._background.submit(self._write_timed, self._path, difference)
 
     def read(self, place: Place, num_bytes: int) -> Tensor | None:
-        """Return a difference that was appended, or ``None`` if its file is gone."""
+        """Read a difference from the journal. Return ``None`` if its file was deleted."""
         return _read(self._directory, place, num_bytes)
 
     def close(self) -> None:
@@ -135,7 +135,7 @@ class Journal:
 
 
 def journal_entry(merge: events.Round) -> JournalEntry:
-    """Convert a ``round`` event to the journal entry that the fragment's owner replays."""
+    """Convert a ``round`` event to a journal entry for replay on the shard that owns the fragment."""
     updates = {one.learner_id: one.update_id for one in merge.participants}
     result = FragmentInfo(merge.version, merge.digest, updates)
     return JournalEntry(merge.fragment_index, result, merge.journal, merge.bytes_published)
@@ -161,7 +161,7 @@ def replay_journal(directory: Path, state: GlobalState, entries: Iterable[Journa
 
 
 def read_difference(directory: Path, line: events.Round) -> Tensor | None:
-    """Return the difference that a merge published, or ``None`` if it is missing or truncated."""
+    """Read a merge's parameter difference from the journal. Return ``None`` if it is missing or truncated."""
     return _read(directory, line.journal, line.bytes_published)
 
 
@@ -179,7 +179,7 @@ def _read(directory: Path, place: Place | None, num_bytes: int) -> Tensor | None
 
 
 def prune_journal(directory: Path, checkpoints: Path) -> None:
-    """Delete the files that are older than the last two checkpoints."""
+    """Delete journal files older than the last two checkpoints."""
     oldest = [*checkpoints_by_step(checkpoints)][-2:][0]
     for step, path in checkpoints_by_step(directory).items():
         if step < oldest:

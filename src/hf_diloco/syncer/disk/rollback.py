@@ -1,4 +1,4 @@
-"""The checkpoints that a run can roll back to."""
+"""Manages the checkpoints that are kept for rollback."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory, link_tree
 
 
 def is_complete(path: Path, meta: Mapping[str, Any]) -> bool:
-    """Return whether a checkpoint with this metadata has every fragment's file and digest."""
+    """Return whether every fragment has a file in the checkpoint and a digest in ``meta``."""
     return all(
         described.get("digest") is not None and fragment_path(path, index).exists()
         for index, described in enumerate(meta["fragments"])
@@ -29,7 +29,7 @@ def _has_all_fragments(path: Path) -> bool:
 
 
 def keep_as_fallback(directory: RunDirectory, checkpoint: Path) -> None:
-    """Protect a checkpoint from pruning if it has all fragments, so that it outlives a lost shard directory.
+    """Keep a checkpoint that contains all fragments as a fallback, in case a shard directory is lost.
 
     The initial parameters are not kept, because a new run has them too.
     """
@@ -48,7 +48,7 @@ def release_fallback(directory: RunDirectory, latest: Path) -> None:
 
 
 def fallback_step(directory: RunDirectory) -> int | None:
-    """Return the step of the newest checkpoint that needs no shard directory, apart from the initial one."""
+    """Return the step of the newest checkpoint that contains all fragments, ignoring the initial checkpoint."""
     paths = all_checkpoints(directory)
     return next((step for step in sorted(paths, reverse=True) if step and _has_all_fragments(paths[step])), None)
 
@@ -60,7 +60,7 @@ def all_checkpoints(directory: RunDirectory) -> dict[int, Path]:
 
 
 def pending_rollback(directory: RunDirectory) -> int | None:
-    """Return the target step of a rollback that was interrupted before all shards completed it, if any."""
+    """Return the target step of an interrupted rollback, or ``None`` if no rollback is pending."""
     path = directory.pending_rollback
     try:
         return int(path.read_bytes()) if path.exists() else None

@@ -1,4 +1,4 @@
-"""The files of a run: event tape, checkpoints, token, certificate and model."""
+"""Manages a run directory: event tape, checkpoints, auth token, certificate and model."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _HEARTBEAT_WAIT_SECONDS = 3.0  # a live syncer writes its status every second
 
 
 class RunDirectory:
-    """The files of one run.
+    """Provides access to the files in a run directory.
 
     Use it as a context manager, or call :meth:`claim`, to lock the directory against other syncers.
 
@@ -94,7 +94,7 @@ class RunDirectory:
             ) from error
 
     def _probe(self) -> None:
-        """Test the file operations that the tape and checkpoints need, to fail before training starts."""
+        """Check that the file system supports the required operations, so that errors surface before training."""
         with tempfile.TemporaryDirectory(prefix=".probe-", dir=self.path) as probe:
             directory = Path(probe, "old")
             directory.mkdir()
@@ -200,7 +200,7 @@ class RunDirectory:
 
     @property
     def has_run(self) -> bool:
-        """Whether the directory holds a run to resume. Checkpoints without a tape are enough."""
+        """Whether the directory contains a resumable run: an event tape, checkpoints or both."""
         return self.has_tape or self.has_checkpoints
 
     @property
@@ -210,7 +210,7 @@ class RunDirectory:
 
     @property
     def has_checkpoints(self) -> bool:
-        """Whether there are any checkpoints, intact or not."""
+        """Whether any checkpoint exists, even a damaged one."""
         return self.checkpoints.is_dir() and any(self.checkpoints.iterdir())
 
     def settings_of_run(self, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -249,7 +249,7 @@ class RunDirectory:
         return settings
 
     def _resolved_settings(self) -> dict[str, Any] | None:
-        """Return the settings that the first learner resolved, or ``None`` before the initial parameters arrived."""
+        """Return the settings resolved from the first learner, or ``None`` before the initial upload."""
         resolved: dict[str, Any] = {}
         for event in read_events(self.tape) if self.tape.exists() else ():
             if isinstance(event, events.Layout):
@@ -296,7 +296,7 @@ class RunDirectory:
             raise DiLoCoError(f"{path} cannot be written: {error}") from error
 
     def write_address(self, address: str) -> None:
-        """Store the address for the run's next syncer."""
+        """Save the listening address so that a restarted syncer can reuse it."""
         write_whole(self.address, f"{address}\n")
 
     def write_config(self, config: SyncerConfig) -> None:
@@ -311,7 +311,7 @@ class RunDirectory:
             return None
 
     def load_status(self) -> status_file.Status:
-        """Return the latest status, which is falsy if the syncer has not written a valid status."""
+        """Load the latest status. The result is falsy if no valid status has been written."""
         return status_file.as_status(self.read_status())
 
     def read_status(self) -> dict[str, Any]:
@@ -338,7 +338,7 @@ def link_or_copy(source: str | Path, target: str | Path) -> None:
 
 @contextlib.contextmanager
 def _building(target: Path) -> Iterator[Path]:
-    """Yield an empty directory that becomes ``target`` if the block succeeds."""
+    """Yield a temporary directory and rename it to ``target`` if the block succeeds."""
     temporary = target.with_name(f".{target.name}.tmp")
     shutil.rmtree(temporary, ignore_errors=True)  # left by a crash
     try:

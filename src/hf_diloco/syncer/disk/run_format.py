@@ -45,12 +45,12 @@ def check_format(run_dir: Path) -> int:
 
 
 def current_format() -> str:
-    """Return the content of ``format.json`` for this release."""
+    """Return the ``format.json`` content that this release writes."""
     return msgspec.json.encode(RunFormat(RUN_FORMAT, __version__)).decode() + "\n"
 
 
 def upgrade_metadata(meta: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the metadata of a checkpoint from the first release. Later metadata is returned unchanged."""
+    """Upgrade checkpoint metadata written by the first release. Newer metadata is returned unchanged."""
     run_spec = meta["terms"]
     facts = meta["facts"]
     if "learner_checkpoints" not in facts:  # both releases of format 1 have the version number 0.1.0
@@ -69,7 +69,7 @@ def upgrade_metadata(meta: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _upgrade_account(old: Mapping[str, Any]) -> dict[str, Any]:
-    """Split a learner's token totals between its last process and all earlier ones. The totals stay the same."""
+    """Split a learner's legacy token totals between its latest and earlier processes, preserving the sums."""
     last = old["incarnation"]
     trained = {last: old["tokens"]}
     merged = {last: old["tokens_merged"]}

@@ -1,4 +1,4 @@
-"""Saves and loads a run's checkpoints, and reads the events that followed them from the tape."""
+"""Saves and loads run checkpoints, and reads later events from the event tape."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class Evaluation(NamedTuple):
 
 @dataclass(frozen=True)
 class Facts:
-    """The metadata of a checkpoint, captured together with the size of the tape."""
+    """Checkpoint metadata, including the size of the event tape when the checkpoint was taken."""
 
     incarnation: int
     outer_step: int
@@ -148,12 +148,12 @@ class SavedRun:
 
     @property
     def versions(self) -> list[Version]:
-        """The version of each fragment when it was written."""
+        """The version of each fragment in this checkpoint."""
         return [Version(*described["version"]) for described in self.checkpoint.meta["fragments"]]
 
     @property
     def is_complete(self) -> bool:
-        """Whether the checkpoint has every fragment's file and digest, and so can initialize any shard."""
+        """Whether the checkpoint contains all fragment files and digests, so that it can initialize any shard."""
         return is_complete(self.checkpoint.path, self.checkpoint.meta)
 
     def info(self, fragment_index: int) -> FragmentInfo:
@@ -215,7 +215,7 @@ class SavedRun:
         return history.read(read_events(tape, facts.tape_bytes)) if tape.exists() else history
 
     def counts_lost_merges(self, tape: Path) -> bool:
-        """Return whether a later recovery lost merges that this checkpoint's ledgers include.
+        """Return whether this checkpoint's counts include merges that a later recovery could not restore.
 
         A checkpoint does not wait for an unavailable shard. It relies on that shard's journal, which can be lost.
         """
@@ -244,7 +244,7 @@ class SavedRun:
 
 
 def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerConfig) -> None:
-    """Protect a checkpoint from regular pruning if it is the first one after a multiple of ``save_every``."""
+    """Exempt the first checkpoint after each multiple of ``save_every`` from regular pruning."""
     every = config.save_every
     name = step_name(outer_step)
     if every and outer_step // every > max(checkpoints_by_step(directory.joint), default=0) // every:
@@ -289,7 +289,7 @@ def read_history(tape: Path, first_byte: int = 0) -> History:
 
 @dataclass
 class History:
-    """The state of a run according to a checkpoint and the events after it."""
+    """The run's state, reconstructed from a checkpoint and later tape events."""
 
     known_learners: set[int]  # joined and have not left permanently
     gone_learners: set[int]  # left permanently
@@ -339,7 +339,7 @@ class History:
 
     @property
     def ended(self) -> bool:
-        """Whether nothing is left to merge."""
+        """Whether the run is over: the parameters are final, or all learners have left permanently."""
         return self.final or (self.started and bool(self.gone_learners) and not self.known_learners)
 
 

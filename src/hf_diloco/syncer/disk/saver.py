@@ -34,7 +34,7 @@ Remote = Callable[[], Mapping[int, RemoteFragment]]  # waits for the checkpoints
 
 
 class Saver:
-    """Writes one checkpoint at a time. Use it from the syncer's thread."""
+    """Writes checkpoints one at a time. Use it from the syncer's thread."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class Saver:
         return self._thread is not None
 
     def is_due(self, now: float) -> bool:
-        """Return whether an interval has passed or the journal has grown to the size of a checkpoint."""
+        """Return whether a checkpoint is due, based on elapsed time, ``save_every`` or journal size."""
         return (
             now >= self.due_at
             or self._has_passed_save_every()
@@ -78,7 +78,7 @@ class Saver:
         return step // every > self._last_step // every
 
     def begin(self, facts: Facts, remote: Remote = dict) -> None:
-        """Start writing a checkpoint. No other may be in progress."""
+        """Start writing a checkpoint in the background. The previous one must have finished."""
         assert self._thread is None
         self._last_step = facts.outer_step
         self._journal.begin(facts.outer_step)
@@ -109,7 +109,7 @@ class Saver:
         return result
 
     def write_now(self, facts: Facts, tape: Tape, remote: Remote = dict) -> Path:
-        """Write a checkpoint and wait for it. Retry on failure, and raise ``DiLoCoError`` only when stopping."""
+        """Write a checkpoint synchronously. Retry on failure, or raise ``DiLoCoError`` if the syncer is stopping."""
         with contextlib.suppress(DiLoCoError):  # this checkpoint supersedes the one in progress
             self.result(wait=True)
         warn_at = 0.0

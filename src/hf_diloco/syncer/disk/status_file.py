@@ -1,4 +1,4 @@
-"""The status of a run, and ``status.json``, which the syncer rewrites once a second.
+"""Defines the run status and its file, ``status.json``, which the syncer rewrites once a second.
 
 Field names are the JSON keys. Numeric fields are also exported as metrics, with their description as the help text.
 Every field has a default, so the status of any release can be read.
@@ -30,7 +30,7 @@ def _help(text: str) -> Meta:
 
 
 class LearnerStatus(Struct, kw_only=True):
-    """Status of one learner ID. Token counts include its earlier processes."""
+    """Status of one learner. Token counts are cumulative across restarts."""
 
     learner_id: int = 0
     state: str = ""  # joining, training, idle, finished, absent (disconnected), left (exited gracefully) or unknown
@@ -100,7 +100,7 @@ class Status(Struct, kw_only=True):
 
     @property
     def is_behind(self) -> bool:
-        """Whether the merge interval exceeds ``sync_every`` by more than 10%, the usual measurement error."""
+        """Whether the merge interval exceeds ``sync_every``, with a 10% tolerance for measurement error."""
         return bool(self.sync_every and (self.effective_sync_every or 0) > 1.1 * self.sync_every)
 
     def __bool__(self) -> bool:
@@ -118,7 +118,7 @@ StatusLike = Status | Mapping[str, Any]
 
 
 def as_status(values: StatusLike) -> Status:
-    """Validate a status given as JSON values, or pass a :class:`Status` through. Raise ``DiLoCoError`` if invalid."""
+    """Convert JSON values to a :class:`Status` if needed. Raise ``DiLoCoError`` if they are invalid."""
     try:
         return msgspec.convert(values, Status)
     except msgspec.ValidationError as error:
@@ -126,7 +126,7 @@ def as_status(values: StatusLike) -> Status:
 
 
 def write_status(path: Path, status: Mapping[str, Any]) -> None:
-    """Replace the file atomically, adding the writer's host, process ID and time."""
+    """Write the status file atomically, adding the current host, process ID and time."""
     temporary = path.with_suffix(".tmp")
     temporary.write_text(json.dumps({**status, "host": os.uname().nodename, "pid": os.getpid(), "time": time.time()}))
     temporary.replace(path)

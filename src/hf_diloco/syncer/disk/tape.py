@@ -107,7 +107,7 @@ def read_events(path: Path, first_byte: int = 0) -> Iterator[Event]:
 
 
 def follow_events(path: Path, first_byte: int = 0) -> Iterator[tuple[int, Event]]:
-    """Like :func:`read_events`, but pair each event with the offset to continue reading from."""
+    """Like :func:`read_events`, but also yield the byte offset after each event."""
     for end, line in follow_tape(path, first_byte):
         yield end, from_line(line, f"{path} (before byte {end:,})")
 
@@ -151,7 +151,7 @@ def _parse_line(written: bytes, path: Path, first_byte: int) -> Line:
 
 
 def whole_bytes(path: Path) -> int:
-    """Return the size of a tape up to the end of its last complete line."""
+    """Return the tape's size in bytes, excluding any incomplete last line."""
     with path.open("rb") as file:
         size = file.seek(0, os.SEEK_END)
         while size:
@@ -165,7 +165,7 @@ def whole_bytes(path: Path) -> int:
 
 
 def _age_seconds(path: Path) -> float:
-    """Return the age of the tape by the wall clock, the only clock that survives a syncer restart."""
+    """Return the tape's age in seconds. Uses wall-clock time, which stays valid across syncer restarts."""
     first = next(read_events(path), Event())
     elapsed = time.time() - first.time if isinstance(first, Start) and first.time else 0.0
     return max(0.0, first.seconds + elapsed)

@@ -1,1 +1,1 @@
-"""Syncer shards: the owners of fragments, and their connection to the coordinator."""
+"""Syncer shards, which each own a subset of the fragments, and their connection to the coordinator."""

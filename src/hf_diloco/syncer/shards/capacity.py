@@ -1,4 +1,4 @@
-"""Checks that a run fits its shards and their hosts, before anything is allocated or written."""
+"""Checks the shard count, memory and disk space before anything is allocated or written."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.lim
 
 
 def checkpoint_bytes_per_parameter(config: SyncerConfig) -> int:
-    """Return the bytes per parameter for the true value, the published value and any outer momentum."""
+    """Return the checkpoint size per parameter, covering the true value, published value and any outer momentum."""
     has_momentum = config.expected_learners > 1 if config.outer_momentum is None else config.outer_momentum > 0
     return 12 if has_momentum else 8
 
 
 def state_bytes_per_parameter(config: SyncerConfig) -> int:
-    """Return the memory that a shard holds permanently for each of its parameters."""
+    """Return a shard's persistent memory use per parameter, in bytes."""
     return checkpoint_bytes_per_parameter(config) + (4 if config.on_arrival == "overwrite" else 0)
 
 
 def memory_limit_bytes() -> int:
-    """Return the memory of this host, or of its container if that is less."""
+    """Return the host's total memory or the container's memory limit, whichever is smaller."""
     limits = [int(psutil.virtual_memory().total)]
     for path in _CGROUP_LIMITS:
         with contextlib.suppress(OSError, ValueError):  # absent, or "max"
@@ -75,7 +75,7 @@ def check_capacity(layout: FragmentLayout, config: SyncerConfig, shard_index: in
 
 
 def check_resharding(config: SyncerConfig, directory: RunDirectory, saved: SavedRun, history: History) -> None:
-    """Raise ``ConfigError`` if the number of shards changes while some state exists only on the previous shards."""
+    """Raise ``ConfigError`` if changing the number of shards would lose state stored only on the old shards."""
     if saved.is_complete and not history.merges:
         return
     previous = saved.run_spec.config.syncer_shards

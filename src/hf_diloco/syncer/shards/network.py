@@ -74,7 +74,7 @@ def rpc_shard(
 
 
 def _local_address_towards(peer: Address) -> str:
-    """Return this host's address on its route to the peer, preferring IPv4. No packet is sent."""
+    """Return the local IP address used to reach a peer, preferring IPv4. No packet is sent."""
     family, kind, _, _, address = min(socket.getaddrinfo(*peer, type=socket.SOCK_DGRAM), key=lambda found: found[0])
     with socket.socket(family, kind) as probe:
         probe.connect(address)

@@ -62,7 +62,7 @@ class FragmentOwner:
 
     @property
     def is_busy(self) -> bool:
-        """Whether :meth:`poll` has merges left to report."""
+        """Whether any merges are pending, so that :meth:`poll` must be called again."""
         return bool(self._waiting or self._syncing)
 
     def receive(
@@ -73,7 +73,7 @@ class FragmentOwner:
         session: str = "",
         release: Callable[[], None] = lambda: None,
     ) -> sm.UpdateArrived:
-        """Check an update and hold it until the coordinator decides. ``release`` is called after that."""
+        """Validate an update and keep it until the coordinator accepts or drops it, then call ``release``."""
         checked = problem = None
         started_at = time.monotonic()
         if update.steps > 0:
@@ -103,7 +103,7 @@ class FragmentOwner:
                 self.state.gate.commit(command.fragment_index)
 
     def poll(self) -> list[sm.Merged]:
-        """Return the merges that have reached the disk since the last call."""
+        """Return the merges that were written to disk since the last call."""
         waiting = self._waiting
         self._waiting = []
         for command in waiting:
@@ -122,7 +122,7 @@ class FragmentOwner:
         return reports
 
     def close(self) -> None:
-        """Release held payloads and abandon uncommitted merges."""
+        """Release pending update payloads and abandon uncommitted merges."""
         for held in self._held.values():
             held.release()
         self._held.clear()

@@ -1,4 +1,4 @@
-"""The coordinator's side of its connections to the other syncer shards."""
+"""Manages the coordinator's connections to the other syncer shards."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _WARN_EVERY_SECONDS = 60.0
 
 
 class Reachable(NamedTuple):
-    """A learner gained or lost its connection to the owner of these fragments."""
+    """Reports that a learner connected to or disconnected from the shard that owns these fragments."""
 
     learner_id: int
     fragment_indices: Sequence[int]
@@ -49,7 +49,7 @@ class Reachable(NamedTuple):
 
 
 class ShardLost(NamedTuple):
-    """The owner of these fragments disconnected. Their open rounds are void."""
+    """Reports that a shard disconnected, which cancels the open rounds of its fragments."""
 
     fragment_indices: Sequence[int]
 
@@ -77,7 +77,7 @@ class _Saving:
 
 
 class RemoteShards:
-    """Admits, restores and commands shards 1 to N-1."""
+    """Registers, restores and sends commands to the remote shards (1 to N-1)."""
 
     def __init__(self, config: SyncerConfig, links: SyncerLinks, directory: RunDirectory, tape: Tape) -> None:
         self.reports: deque[Report] = deque()  # to be drained after each event
@@ -112,12 +112,12 @@ class RemoteShards:
 
     @property
     def unrestored(self) -> list[int]:
-        """The shards that a resuming coordinator is waiting for."""
+        """The shards that must still restore their fragments before the coordinator can resume."""
         return [index for index, phase in self.phases.items() if phase != "restored"]
 
     @property
     def is_saving(self) -> bool:
-        """Whether a shard is still working on the last :meth:`save`."""
+        """Whether any shard is still writing the checkpoint requested by :meth:`save`."""
         return self._saving is not None
 
     def handle(self, event: LinkEvent) -> None:
@@ -229,7 +229,7 @@ class RemoteShards:
         self._send(index, sm.Reject(text))
 
     def begin(self, run_spec: RunSpec, state: GlobalState, *, is_resuming: bool = False) -> None:
-        """Assign the fragments. :attr:`checkpoint` must be set. Resuming shards wait for :meth:`serve_resumed`."""
+        """Assign fragments to shards. Requires :attr:`checkpoint`. Resuming shards wait for :meth:`serve_resumed`."""
         self._is_resuming = is_resuming
         self._run_spec = run_spec
         self._state = state
@@ -238,7 +238,7 @@ class RemoteShards:
             self._assign(peer)
 
     def adopt_restored(self, state: GlobalState) -> tuple[dict[int, ms.Version], list[events.Round]]:
-        """Apply the shards' restored metadata to ``state``. Return their checkpoint versions and the lost merges."""
+        """Copy restored shard metadata into ``state``. Return the checkpoint versions and any unrecovered merges."""
         peers = self._peers.values()
         versions: dict[int, ms.Version] = {}
         for peer in peers:
@@ -251,7 +251,7 @@ class RemoteShards:
         return versions, [merge for merge in merges if merge.version > state.versions[merge.fragment_index]]
 
     def serve_resumed(self) -> None:
-        """Let the shards serve the new incarnation's versions. The recovery must be on the tape."""
+        """Tell the shards to start serving after a coordinator restart. The recovery must already be on the tape."""
         for peer in self._peers.values():
             self._serve(peer)
         self._is_resuming = False
@@ -321,13 +321,13 @@ class RemoteShards:
         self._links.send([learner_id], routes)
 
     def command(self, fragment_index: int, command: sm.ShardMessage) -> None:
-        """Send a command to the owner of a remote fragment, unless it is unavailable."""
+        """Send a command to the shard that owns a fragment. Do nothing if the shard is unavailable."""
         peer = self._peers[owner_of(fragment_index, self._config.syncer_shards)]
         if peer.phase == "serving":
             self._send(peer.index, command)
 
     def publish(self, learner_ids: Sequence[int], publication: ms.Publication) -> None:
-        """Tell the owner of a remote fragment to send it to learners."""
+        """Tell the shard that owns a fragment to send it to learners."""
         sessions = {who: self._sessions[who] for who in learner_ids if who in self._sessions}
         self.command(publication.fragment_index, sm.Publish(publication, sessions))
 
@@ -337,7 +337,7 @@ class RemoteShards:
             self._send(index, sm.Dismiss())
 
     def close(self) -> None:
-        """Fail a checkpoint that is still waiting for shards."""
+        """Abort any checkpoint that is still waiting for shards."""
         saving = self._saving
         self._saving = None
         if saving is not None:

@@ -1,4 +1,4 @@
-"""The process of a syncer shard other than the coordinator."""
+"""Main loop of a non-coordinator syncer shard."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _CLOSE_DRAIN_SECONDS = 2.0
 
 @dataclass
 class _Loaded:
-    """The shard's in-memory state during one connection to the coordinator."""
+    """In-memory shard state, discarded when the coordinator disconnects."""
 
     owner: FragmentOwner
     checkpoint: ShardCheckpoint  # the latest
@@ -114,11 +114,11 @@ class ShardService:
             self._close()
 
     def stop(self) -> None:
-        """Make :meth:`run` return soon. Every committed merge is on disk already. Safe in a signal handler."""
+        """Ask :meth:`run` to return. Committed merges are already on disk. Safe to call from a signal handler."""
         self._stopping.set()
 
     def warn(self, text: str) -> None:
-        """Log a warning here and on the coordinator's event tape."""
+        """Log a warning locally and on the coordinator's event tape."""
         logger.warning("[shard %d] %s", self._index, text)
         self._send(sm.Warn(text))
 

@@ -1,4 +1,4 @@
-"""The directory of a shard other than the coordinator: its identity and checkpoints."""
+"""On-disk storage for the identity and checkpoints of a non-coordinator shard."""
 
 from __future__ import annotations
 
@@ -79,13 +79,13 @@ class ShardStorage:
         return None
 
     def set_aside_after(self, outer_step: int) -> None:
-        """Move later checkpoints to ``gone-back``. They are damaged or were rolled back."""
+        """Archive later checkpoints, which are damaged or were rolled back, in the ``gone-back`` directory."""
         archive_newer_checkpoints(
             self.directory, outer_step, with_journal=False
         )  # the journal of a damaged checkpoint is still needed
 
     def adopt(self, run_id: str, assign: sm.Assign, paths: Mapping[int, Path]) -> ShardCheckpoint:
-        """Turn files downloaded from the coordinator into a checkpoint."""
+        """Create a checkpoint from files downloaded from the coordinator."""
         assert assign.seed is not None
         write_whole(self._identity, msgspec.json.encode(_Identity(run_id, self._shard_index)).decode() + "\n")
         self.run_id = run_id
@@ -118,7 +118,7 @@ class ShardStorage:
 
 
 def _can_restore(stored: Mapping[int, sm.FragmentInfo], assign: sm.Assign) -> bool:
-    """Return whether a checkpoint is usable: it is current, or it is older and the coordinator has no copy."""
+    """Return whether a checkpoint is usable. An outdated one is usable only if the coordinator has no copy."""
     return stored.keys() == assign.committed.keys() and all(
         stored[index].has_value_of(committed)
         or (assign.seed is None and stored[index].version.outer_step < committed.version.outer_step)

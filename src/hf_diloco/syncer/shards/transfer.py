@@ -38,7 +38,7 @@ class Download:
         return sm.FetchChunk(self._left[0], self._offset) if self._left else None
 
     def take(self, chunk: sm.Chunk, payload: Tensor) -> None:
-        """Append the requested chunk to its file."""
+        """Append a received chunk to its fragment file."""
         path = self.paths[self._left[0]]
         if not self._offset:
             path.parent.mkdir(exist_ok=True)
