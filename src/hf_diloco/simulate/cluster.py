@@ -1,4 +1,4 @@
-"""The description of a simulated cluster."""
+"""Configuration of a simulated cluster."""
 
 from __future__ import annotations
 
@@ -89,12 +89,12 @@ class Cluster:
         return self.num_chips // self.chips_per_slice
 
     def transfer_seconds(self, num_values: float, wire_format: str) -> float:
-        """Return the time to send ``num_values`` at one site's bandwidth."""
+        """Return the time to send ``num_values`` values over a site's network link."""
         values_in_block, bytes_of_block = WIRE_FORMATS[wire_format]
         return 8e-9 * num_values * bytes_of_block / values_in_block / self.line_gbits
 
     def stall_seconds(self, method: str, config: SyncerConfig, *, num_sites: int, step_seconds: float) -> float:
-        """Return the seconds per step that computation stalls for a ring all-reduce across sites."""
+        """Return the time per step spent waiting for a ring all-reduce across sites."""
         if method == DECOUPLED or num_sites == 1:
             return 0.0
         ring_factor = 2 * (num_sites - 1) / num_sites

@@ -23,7 +23,7 @@ Numbers = NDArray[np.float64]
 
 
 class ClusterRun:
-    """One simulated run. Its cost is proportional to the number of failures, not to steps or chips.
+    """Simulates one run. Run time is proportional to the number of failures, not to steps or chips.
 
     All failures during a learner's step take effect together at its end. Failures during a pause only change the
     learner's number of slices.
@@ -89,7 +89,7 @@ class ClusterRun:
         return self._stepping / self.now
 
     def run(self, until: float) -> None:
-        """Advance to the given time in seconds."""
+        """Advance the simulation to the given time in seconds."""
         while self._queue[0][0] <= until:
             at, _, action, argument = heapq.heappop(self._queue)
             self._advance(at)
@@ -121,7 +121,7 @@ class ClusterRun:
         self._stop(learner, self._cluster.grow_seconds)
 
     def _stop(self, learner: int, seconds: float) -> None:
-        """Pause at the end of the step, for ``seconds`` if elastic and otherwise for a restart."""
+        """Schedule a pause after the current step, lasting ``seconds`` if elastic and the restart time otherwise."""
         unit = 0 if self._stop_together else learner
         if not self._is_working[unit]:
             return
@@ -154,7 +154,7 @@ class ClusterRun:
         )
 
     def _scavenge(self, arrives: int) -> None:
-        """Add or remove the scavenged learners. They arrive without parameters."""
+        """Add or remove the scavenged (temporary) learners, which must download the parameters when they join."""
         cluster = self._cluster
         scavenged = range(self._cluster.num_learners, len(self._up))
         self._is_present[scavenged] = arrives
@@ -186,7 +186,7 @@ class ClusterRun:
         self._totals_per_second = self._totals(self._rates)
 
     def _totals(self, steps: Numbers) -> tuple[float, float, float]:
-        """Convert per-learner step counts to useful slice time, uptime and slice steps."""
+        """Convert per-learner step counts to useful slice time, uptime and slice-weighted steps."""
         return (
             float((steps * self._step_seconds) @ self._up),
             float((steps * self._pace).max()),

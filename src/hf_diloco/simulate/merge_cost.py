@@ -1,4 +1,4 @@
-"""The CPU time of merges, for `hf-diloco plan`: measured on this machine, or scaled from a reference machine."""
+"""Estimates merge CPU time for `hf-diloco plan`, by benchmarking this machine or scaling reference timings."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def _measure(wire_format: str, orthogonalizes: bool) -> MergeCost:
 
 
 def _timed(action: Callable[[], _Result]) -> tuple[_Result, float]:
-    """Return the result and the lesser of elapsed and CPU time, which discounts load from other processes."""
+    """Run ``action`` and return its result and duration, capped at CPU time to discount other processes' load."""
     started_at = time.perf_counter()
     cpu_before = time.process_time()
     return action(), min(time.perf_counter() - started_at, time.process_time() - cpu_before)

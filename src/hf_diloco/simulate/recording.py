@@ -21,7 +21,7 @@ from hf_diloco.syncer.merging import CheckedUpdate
 
 @dataclass(eq=False)
 class Cut:
-    """A recorded update that was merged."""
+    """A merged learner update, as recorded on the tape."""
 
     learner_id: int
     round: RoundId
@@ -35,7 +35,7 @@ class Cut:
 
 @dataclass(frozen=True)
 class Arrival:
-    """A merged fragment that a learner applied to its model."""
+    """A record of a learner applying a merged fragment to its model."""
 
     version: Version
     at_step: int
@@ -67,7 +67,7 @@ class Restart:
 
 @dataclass(eq=False)
 class LearnerProcess:
-    """One process of a learner."""
+    """The recorded history of one learner process."""
 
     learner_id: int
     incarnation: str
@@ -80,14 +80,14 @@ class LearnerProcess:
     data: dict[int, StepData] = field(default_factory=dict)  # by record number
 
     def scripted_plan(self) -> DataPlan | None:
-        """Return a data plan that repeats the batches of this process."""
+        """Return a data plan that reproduces the batches this process trained on."""
         script = tuple(allotment for _, step in sorted(self.data.items()) for allotment in step.allotments)
         return self.data_plan and self.data_plan._replace(script=script)
 
 
 @renamed(lives="processes", is_whole="is_complete", supplier="initializer")
 class Recording:
-    """The replayable part of a tape. Raises ``DiLoCoError`` if it has no merges or contradicts itself."""
+    """An event tape parsed for replay. Raises ``DiLoCoError`` if the tape has no merges or is inconsistent."""
 
     def __init__(self, lines: Iterable[events.Event | events.Line]) -> None:
         self.config, self.incarnation = SyncerConfig(), 1  # of the syncer
@@ -223,7 +223,7 @@ class Recording:
         self.is_complete = not event.stopped
 
     def _order_operations(self) -> None:
-        """Order each process's operations: an update follows its anchor's arrival and precedes the next arrival."""
+        """Order each process's operations so that every update directly follows the version it was based on."""
         final = {merge.fragment_index: merge.version for merge in self.merges}
         for process in self._by_incarnation.values():
             for arrivals, cuts in zip(process.arrivals, process.cuts, strict=True):

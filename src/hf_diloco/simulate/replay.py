@@ -36,7 +36,7 @@ _UNLIMITED = 1 << 40  # steps
 
 
 class Processes(Protocol):
-    """Starts and kills the learner processes."""
+    """Interface for starting and killing learner processes."""
 
     def start(self, learner_id: int) -> None:
         """Start a learner's script."""
@@ -45,12 +45,12 @@ class Processes(Protocol):
         """Kill a learner and wait until it has exited."""
 
     def exit_message(self, learner_id: int) -> str | None:
-        """Describe a learner's exit, or return ``None`` if it is running."""
+        """Return a message describing how a learner exited, or ``None`` if it is still running."""
 
 
 @dataclass(eq=False)
 class _Learner:
-    """A learner in the replay, and the recorded process that it repeats."""
+    """A replayed learner and its recorded process."""
 
     learner_id: int
     recorded: LearnerProcess
@@ -111,7 +111,7 @@ class Replay:
         return MergeExecutor(self.state)
 
     def run(self) -> None:
-        """Replay the whole recording. Raise ``DiLoCoError`` at the first difference or if a learner exits early."""
+        """Replay the whole recording. Raise ``DiLoCoError`` on the first mismatch or if a learner exits early."""
         self._links.open()
         try:
             for learner_id in self._learners:
@@ -259,7 +259,7 @@ class Replay:
         self._on_merge()
 
     def _restart(self, restart: Restart) -> None:
-        """Repeat a restart's effects: drop the quantization residual and reset the momentum to the checkpoint's."""
+        """Reproduce a syncer restart: drop the quantization residual and restore the checkpointed momentum."""
         index = restart.fragment_index
         state = self.state
         saved = self._saved[index, restart.checkpoint]
@@ -273,7 +273,7 @@ class Replay:
             state.stamp(index, restart.incarnation)
 
     def _retain(self, fragment_index: int) -> None:
-        """Copy the current version if a learner or a restart will need it later."""
+        """Keep a copy of the fragment's current version if a learner or a restart will need it later."""
         key = fragment_index, self.state.versions[fragment_index]
         if key in self._saved:
             self._saved[key] = self.state.save_fragment(fragment_index)
@@ -287,7 +287,7 @@ class Replay:
                 self._serve(learner)
 
     def _serve(self, learner: _Learner) -> None:
-        """Request the learner's operations for this step, then let it train until its next operation."""
+        """Request the learner's operations for the current step, or let it train until its next operation."""
         waiting = [(index, operations[0]) for index, operations in enumerate(learner.recorded.operations) if operations]
         next_step = min((operation.at_step for _, operation in waiting), default=None)
         if next_step is not None and next_step < learner.steps:
@@ -325,7 +325,7 @@ class Replay:
         self._links.send([learner.learner_id], message, payload)
 
     def _replace_process(self, learner: _Learner) -> None:
-        """Kill a process that has no more recorded operations, and start the learner's next one."""
+        """Kill a learner process that has no recorded operations left, and start its replacement."""
         learner_id = learner.learner_id
         self._processes.kill(learner_id)
         if self._next_processes[learner_id]:

@@ -38,12 +38,12 @@ from hf_diloco.syncer.updates import participant, round_event
 
 
 class Model(Protocol):
-    """The model of a virtual learner. Fragments are flat fp32 vectors."""
+    """Interface for a simulated learner's model. Fragments are flat fp32 vectors."""
 
     shapes: dict[str, tuple[int, ...]]  # of the trainable tensors
 
     def begin_step(self, global_step: int) -> None:
-        """Begin an inner step. The model is not modified until it ends."""
+        """Begin an inner step. The model is not modified until :meth:`end_step`."""
 
     def end_step(self) -> int:
         """End the step and return its number of tokens."""
@@ -58,12 +58,12 @@ class Model(Protocol):
         """Overwrite the fragment."""
 
     def forget(self) -> None:
-        """Drop the optimizer state and the current step, as in a crash."""
+        """Simulate a crash by discarding the optimizer state and the current step."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Speed:
-    """The speed of one learner and its connection."""
+    """The step time and network latency of a simulated learner."""
 
     step_seconds: float = 1.0
     link_seconds: float = 0.1  # one-way latency, independent of message size
@@ -71,7 +71,7 @@ class Speed:
 
 @renamed(hear="receive")
 class VirtualRun:
-    """A syncer and one learner per model. ``config`` must set ``total_steps``.
+    """Simulates a syncer and one learner per model. ``config`` must set ``total_steps``.
 
     The first model supplies the initial parameters. ``record`` receives the tape's events, like ``Tape.write``.
     """
@@ -109,7 +109,7 @@ class VirtualRun:
 
     @property
     def is_over(self) -> bool:
-        """Whether every learner has the final parameters, which are in ``state``."""
+        """Whether every learner has received the final parameters."""
         return self._rounds.done(self.now)
 
     @property
@@ -118,13 +118,13 @@ class VirtualRun:
         return self._rounds.outer_step
 
     def run(self, until: float = math.inf) -> None:
-        """Run to the end, or until the given time."""
+        """Run the simulation to completion, or until the given virtual time."""
         while not self.is_over and self._queue[0][0] <= until:
             self.now, _, action = heapq.heappop(self._queue)
             action()
 
     def at(self, time: float, action: Callable[[], None]) -> None:
-        """Schedule an action at a time."""
+        """Schedule an action at the given virtual time."""
         heapq.heappush(self._queue, (time, next(self._order), action))
 
     def after(self, seconds: float, action: Callable[[], None]) -> None:
@@ -258,7 +258,7 @@ class VirtualRun:
 
 
 class VirtualLearner:
-    """A single-rank learner. It drives :class:`Progress` like learner/leader.py and learner/exchange.py."""
+    """A simulated single-rank learner. Mirrors how learner/leader.py and learner/exchange.py use :class:`Progress`."""
 
     def __init__(self, run: VirtualRun, learner_id: int, hello: ms.Hello, model: Model, speed: Speed) -> None:
         self.learner_id = learner_id
