@@ -1,4 +1,4 @@
-"""The status display: a live table on a terminal, plain lines elsewhere."""
+"""Displays the run status as a live table on a terminal, or as plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ class Display:
 
 
 def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
-    """Render the progress of the run, a table of learners and notes on individual learners."""
+    """Render the run's progress, the learner table and per-learner notes."""
     status = as_status(status)
     head = Table.grid(padding=(0, 1), expand=True)
     for ratio in (None, 1, None):

@@ -24,7 +24,7 @@ _BOTTLENECKS: dict[str | None, str] = {
 
 
 def plain_lines(status: StatusLike) -> list[str]:
-    """Return one line for the run, one per learner and one per dataset."""
+    """Format the status as plain text, with one line for the run and one per learner and dataset."""
     status = as_status(status)
     run = [f"{word(status.state)}{start_gate(status)}", steps_line(status), merges_line(status)]
     lines = [" · ".join(part for part in (*run, network_line(status), evaluation_line(status)) if part)]
@@ -39,7 +39,7 @@ def plain_lines(status: StatusLike) -> list[str]:
 
 
 def steps_line(status: Status) -> str:
-    """Describe the progress and the estimated time remaining."""
+    """Format the step progress and the estimated time remaining."""
     line = f"step {count(status.outer_step)} of {count(status.total_steps)}"
     seconds = number(status.ends_in_seconds)
     if seconds and status.state == "training" and 0 < seconds < datetime.timedelta.max.total_seconds():
@@ -48,7 +48,7 @@ def steps_line(status: Status) -> str:
 
 
 def merges_line(status: Status) -> str:
-    """Describe the merges and anything that delays them."""
+    """Format the merge statistics and the cause of any delays."""
     names = [str(learner_id) for learner_id in status.last_participants]
     plural = "s" if len(names) > 1 else ""
     who = f"{len(names)} learners" if len(names) > _MAX_NAMES else f"learner{plural} {', '.join(names)}"
@@ -71,7 +71,7 @@ def _unavailable_shards(status: Status) -> str:
 
 
 def coverage_lines(status: Status) -> list[str]:
-    """Return one line per dataset with the examples trained, repeated and unread."""
+    """Format one line per dataset with the numbers of trained, repeated and unread examples."""
     return [f"data: {dataset}" for dataset in sorted(status.coverage, key=lambda one: one.learner_ids)]
 
 
@@ -90,7 +90,7 @@ def few_merges(status: Status) -> str:
 
 
 def network_line(status: Status) -> str:
-    """Describe the syncer's total traffic and, while it runs, its bandwidth use."""
+    """Format the syncer's total traffic and, while it is running, its current bandwidth use."""
     if not status.bytes_received and not status.bytes_sent:
         return ""
     received = f"{size(status.bytes_received)} received"
@@ -102,7 +102,7 @@ def network_line(status: Status) -> str:
 
 
 def network_of_learner(status: StatusLike) -> tuple[float, float, str]:
-    """Return one learner's upload and download rates in bytes/s, and a note if they will drop later in the run."""
+    """Return the mean upload and download rates per learner in bytes/s, and a note if they will drop later."""
     status = as_status(status)
     num_training = sum(learner.state == "training" for learner in status.learners) or 1
     received = number(status.bytes_received_per_second) or 0.0
@@ -128,7 +128,7 @@ def evaluation_line(status: Status) -> str:
 
 
 def start_gate(status: StatusLike) -> str:
-    """Return the text that follows "waiting" for a run that has not started."""
+    """Describe why training has not started yet, as a suffix for the word "waiting"."""
     status = as_status(status)
     if status.state != "waiting" or status.learners_needed is None:
         return ""
@@ -139,12 +139,12 @@ def start_gate(status: StatusLike) -> str:
 
 
 def learners(status: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the learners of a status given as JSON values."""
+    """Return the per-learner entries of a status as JSON values."""
     return list(status.get("learners", []))
 
 
 def learner_state(learner: LearnerStatus, status: Status) -> str:
-    """Return the state to display. In JSON, ``left`` also covers a learner that exited after finishing."""
+    """Return the display name of a learner's state. A learner that left after finishing is shown as ``finished``."""
     has_finished = status.state == "finished" if learner.finished is None else learner.finished
     if learner.state == "left" and has_finished:
         return "finished"
@@ -152,7 +152,7 @@ def learner_state(learner: LearnerStatus, status: Status) -> str:
 
 
 def cells(learner: LearnerStatus, status: Status) -> dict[str, str]:
-    """Return a learner's table row by column name."""
+    """Return the table cells for a learner, keyed by column name."""
     loss = number(learner.loss)
     computing = number(learner.computing)
     trains = learner.is_connected and learner.state not in ("joining", "unknown")
@@ -185,7 +185,7 @@ def tokens(learner: LearnerStatus) -> str:
 
 
 def shorter(path: Path) -> Path:
-    """Return the shorter of the relative and the absolute form of a path."""
+    """Return the relative or absolute form of a path, whichever is shorter."""
     return Path(min(os.path.relpath(path), str(path.absolute()), key=len))
 
 
@@ -197,7 +197,7 @@ def number(value: object) -> float | None:
 
 
 def count(value: object) -> str:
-    """Format an integer with separators, or a dash if it is missing."""
+    """Format an integer with thousands separators. Return a dash if the value is missing."""
     found = number(value)
     return "-" if found is None else f"{found:,.0f}"
 
@@ -209,7 +209,7 @@ def rate(value: object) -> str:
 
 
 def size(value: object) -> str:
-    """Format bytes with a unit, or a dash if the value is missing."""
+    """Format a byte count with a unit. Return a dash if the value is missing."""
     found = number(value)
     return "-" if found is None else decimal(int(found))
 

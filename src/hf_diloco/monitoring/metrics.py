@@ -39,7 +39,7 @@ METRICS = {  # help text by name, without the prefix "hf_diloco_"
 
 
 def numbers(status: StatusLike) -> dict[str, dict[int | None, float]]:
-    """Return the available metrics by name and learner ID. The ID is None for a metric of the whole run."""
+    """Return metric values keyed by name and learner ID. Run-level metrics have the ID ``None``."""
     status = as_status(status)
     found: dict[str, dict[int | None, float]] = defaultdict(dict)
     if not status:

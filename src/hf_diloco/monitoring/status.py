@@ -1,4 +1,4 @@
-"""Reads and prints the status of a run. It avoids typer, whose import would dominate the command's run time."""
+"""Reads and prints the status of a run. Avoids importing typer to keep startup fast."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def _resume_hint(run_dir: Path, status: Status) -> str:
 
 
 def statuses(run: str, *, watch: bool, every_seconds: float) -> Iterator[dict[str, Any]]:
-    """Yield the status as JSON values and, with ``watch``, each change. See :func:`show_status` for errors."""
+    """Yield the current status as JSON values, then every change if ``watch``. Raises like :func:`show_status`."""
     last: dict[str, Any] | None = None
     while True:
         found = ask_status(run)
@@ -93,7 +93,7 @@ def statuses(run: str, *, watch: bool, every_seconds: float) -> Iterator[dict[st
 
 
 def ask_status(run: str) -> dict[str, Any]:
-    """Return the status of a run directory or syncer address as JSON values; empty if there is none yet."""
+    """Fetch the status from a run directory or syncer address as JSON values. Empty if not written yet."""
     return _ask(run) if is_address(run) else _read(Path(run))
 
 
