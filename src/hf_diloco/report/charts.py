@@ -1,4 +1,4 @@
-"""The charts of the report."""
+"""Builds the Plotly charts for the HTML report."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _TOP, _BOTTOM, _GAP = 40, 40, 60  # pixels
 
 
 class _TimeAxis:
-    """The shared time axis, with a suitable unit and equal bins."""
+    """The time axis shared by all charts. Chooses a display unit and splits the run into equal bins."""
 
     def __init__(self, timeline: Timeline) -> None:
         length = max(timeline.end, 1e-3)
@@ -45,7 +45,7 @@ class _TimeAxis:
         return np.asarray(at) / self._unit_seconds
 
     def sum(self, at: ArrayLike, values: ArrayLike | None = None) -> Numbers:
-        """Sum the values in each bin, or count the times if no values are given."""
+        """Sum the values in each time bin, or count the events if no values are given."""
         return np.histogram(at, self.edges, weights=values)[0].astype(float)
 
     def mean(self, at: ArrayLike, values: ArrayLike) -> Numbers:
@@ -95,7 +95,7 @@ def overview(timeline: Timeline) -> Figure:
 
 
 def _draw_learners(figure: Figure, timeline: Timeline, time: _TimeAxis, rows: dict[int, int], width: float) -> None:
-    """Draw a bar for each interval that a learner spent in one state."""
+    """Draw each learner's states as horizontal bars along the time axis."""
     figure.add_bar(x=[None], y=[None], name="training", marker={"color": _TEAL}, row=2, col=1)
     for state, (name, color) in _STATES.items():
         spans = [span for span in timeline.spans if span.state == state]
@@ -112,7 +112,7 @@ def _draw_learners(figure: Figure, timeline: Timeline, time: _TimeAxis, rows: di
 
 
 def _draw_merging(figure: Figure, time: _TimeAxis, updates: Numbers, rows: dict[int, int], gap: int) -> None:
-    """Shade each learner by the fraction of merges that it took part in."""
+    """Shade each learner's row by the fraction of merges it participated in."""
     merges = time.sum(np.unique(updates[:, 0]))
     shares = [time.sum(updates[updates[:, 1] == learner_id, 0]) / np.maximum(merges, 1) for learner_id in rows]
     figure.add_heatmap(
@@ -123,7 +123,7 @@ def _draw_merging(figure: Figure, time: _TimeAxis, updates: Numbers, rows: dict[
 
 
 def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Numbers, ids: list[int]) -> Numbers:
-    """Draw each learner's loss and the mean, and return the mean."""
+    """Plot the per-learner and mean loss curves, and return the mean loss."""
     color = f"rgba(148, 163, 184, {max(0.12, len(ids) ** -0.5):.2f})"  # fainter with more learners
     _add_legend_entry(figure, "each learner", mode="lines", line={"color": _GREY, "width": 1})
     for learner_id in ids:
@@ -151,7 +151,7 @@ def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Num
 
 
 def _is_training(timeline: Timeline, time: _TimeAxis) -> NDArray[np.bool_]:
-    """Return whether any connected learner is training at the center of each bin."""
+    """Return, for each time bin, whether any connected learner is training at its midpoint."""
     spans = np.reshape([(span.begin, span.end) for span in timeline.spans if span.state == "training"], (-1, 2))
     begun, ended = (np.searchsorted(np.sort(time.place(edges)), time.centers) for edges in spans.T)
     return np.asarray(begun > ended)

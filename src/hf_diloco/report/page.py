@@ -1,4 +1,4 @@
-"""The self-contained HTML page that `hf-diloco report` writes."""
+"""Renders the self-contained HTML page for `hf-diloco report`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from hf_diloco.report.timeline import Incident, IncidentKind, Timeline
 
 
 def page(timeline: Timeline, title: str) -> str:
-    """Render a run that has at least one merge as HTML."""
+    """Render the HTML report. The run must have at least one merge."""
     tokens = timeline.tokens
     trained = sum(tokens)
     learner_ids = {span.learner_id for span in timeline.spans}

@@ -34,7 +34,7 @@ class IncidentKind(str, Enum):
 
 @dataclass
 class Incident:
-    """A failure or warning. A duration is ``None`` if it is unknown or the event never happened."""
+    """A failure or warning during a run. Durations are ``None`` if unknown or not applicable."""
 
     at: float
     learner_id: int | None  # None: the syncer
@@ -61,7 +61,7 @@ class StateSpan(NamedTuple):
 
 
 class Merge(NamedTuple):
-    """One merge, with the run's token counts after it."""
+    """A merge and the cumulative token counts at that point."""
 
     at: float
     num_participants: int
@@ -72,7 +72,7 @@ class Merge(NamedTuple):
 
 
 class Tokens(NamedTuple):
-    """Trained tokens by outcome, averaged over the fragments."""
+    """Token counts by outcome, averaged over the fragments."""
 
     merged: float
     pending: float
@@ -127,7 +127,7 @@ class Timeline:
     _outage: Incident | None = None  # not followed by a merge yet
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> Timeline:
-        """Read a whole tape, oldest event first."""
+        """Populate the timeline from tape events, given in chronological order."""
         handlers: dict[type[events.Event], Callable[[Any, float], None]] = {
             events.Start: self._on_start,
             events.Join: self._on_join,
