@@ -1,4 +1,4 @@
-"""Disk faults of a chaos test. They affect only the test's own syncer and run directory."""
+"""Disk faults for chaos tests. They affect only the syncer and run directory under test."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class DiskFaults:
                 syncer.rlimit(psutil.RLIMIT_FSIZE, limits)
 
     def corrupt_checkpoint(self) -> bool:
-        """Flip a bit in the latest checkpoint if an intact fallback remains. Return whether it was corrupted."""
+        """Flip a bit in the latest checkpoint if an older intact one exists. Return whether a bit was flipped."""
         latest = sorted(self._directory.checkpoints.glob("step-*"))[-2:]
         if len(latest) < 2 or self._corrupted.intersection(latest):
             return False

@@ -1,4 +1,4 @@
-"""Measures how long the learners and the syncer were down in a chaos test. Times are seconds on the tape."""
+"""Measures learner and syncer downtime in a chaos test. Times are in seconds since the start of the tape."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Interval = tuple[float, float]
 
 
 class Rejoin(NamedTuple):
-    """The seconds of each phase of a learner's restart, or ``None`` for a phase that was not observed."""
+    """The duration in seconds of each phase of a learner restart, or ``None`` if the phase was not observed."""
 
     learner_id: int
     detect: float | None  # from the kill until the syncer noticed; overlaps `start`
@@ -35,7 +35,7 @@ def summary(values: Iterable[float | None]) -> dict[str, float | None]:
 
 
 def downtime(tape: Sequence[events.Event], faults: Sequence[tuple[Fault, Interval]], seconds: float) -> dict[str, Any]:
-    """Return the report's entries on downtime. Totals cover at most ``seconds`` from the first merge."""
+    """Compute the downtime section of the report. Totals cover at most ``seconds`` after the first merge."""
     merges = [event.seconds for event in tape if isinstance(event, events.Round)]
     window = (merges[0], min(merges[0] + seconds, merges[-1])) if merges else (0.0, 0.0)
     starts = [event.seconds for event in tape if isinstance(event, events.Start)]
@@ -75,7 +75,7 @@ def _hits_learner(fault: Fault, learner_id: int) -> bool:
 
 
 def _rejoins(tape: Sequence[events.Event], learner_id: int, kills: Sequence[float]) -> Iterator[tuple[float, Rejoin]]:
-    """Yield the time of each death of a learner, and the restart that followed it."""
+    """Yield the failure time and phase durations for each restart of a learner."""
     joins: dict[str, float] = {}  # by incarnation
     merged: dict[str, float] = {}
     leaves = []

@@ -69,7 +69,7 @@ _LONG_SECONDS = (10.0, 30.0)
 @renamed(victim="target", concerns_one="affects_one_learner")
 @dataclass(frozen=True)
 class Fault:
-    """A fault that starts ``at_seconds`` after training does and lasts ``seconds``."""
+    """A scheduled fault that begins ``at_seconds`` after the start of training and lasts ``seconds``."""
 
     kind: str
     target: str
@@ -87,14 +87,14 @@ class Fault:
 
     @property
     def kills_syncer(self) -> bool:
-        """Whether the syncer must be restarted."""
+        """Whether the fault kills the syncer, which must then be restarted."""
         return self.kind in ("late", "broken_checkpoint") or (
             self.kind == "kill" and self.target in ("syncer", "syncer+learner", "everything")
         )
 
 
 def choose(names: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str], ...]:
-    """Resolve names such as ``kill:syncer`` to (kind, target) pairs, or raise ``ConfigError``. Empty means defaults."""
+    """Parse fault names into (kind, target) pairs, using the defaults if empty. Raise ``ConfigError`` if invalid."""
     defaults = KINDS
     if syncer_shards > 1:  # a learner's faulty network relays only the coordinator's port
         defaults = (*(pair for pair in KINDS if pair[0] not in NETWORK_KINDS), *SHARD_KINDS)

@@ -33,7 +33,7 @@ class InjectedFault:
     hit: list[psutil.Process] = field(default_factory=list)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the fault's line in ``faults.jsonl``."""
+        """Serialize the fault as an entry for ``faults.jsonl``."""
         learner_id = self.fault.learner_id if self.fault.affects_one_learner else None
         lasted_seconds = (self.ended_at or self.began_at) - self.began_at
         return events.to_line(
@@ -86,7 +86,7 @@ class FaultInjector:
             self.inject(self._faults.popleft())
 
     def end(self) -> None:
-        """Cancel the remaining faults and revert the active ones."""
+        """Cancel pending faults and revert active faults."""
         self._faults.clear()
         for one in self._active():
             self.revert(one)
@@ -138,7 +138,7 @@ class FaultInjector:
                     process.resume()
 
     def _update_network(self, learner_id: int) -> None:
-        """Apply the learner's most recent network fault that is still active."""
+        """Apply the most recent active network fault for a learner."""
         kinds = [one.fault.kind for one in self._active() if one.fault.learner_id == learner_id]
         active = ["", *(kind.replace("late", "cut") for kind in kinds if kind in NETWORK_KINDS)]
         (self._networks / f"learner-{learner_id}").write_text(active[-1])

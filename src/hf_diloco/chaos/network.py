@@ -49,7 +49,7 @@ class Relay:
         self._to_corrupt: set[asyncio.StreamWriter] = set()  # streams that have yet to lose bytes
 
     async def serve(self, listener: socket.socket, is_needed: Callable[[], bool]) -> None:
-        """Relay connections to ``listener`` while ``is_needed`` returns True."""
+        """Relay connections accepted on ``listener`` while ``is_needed`` returns True."""
         server = await asyncio.start_server(self._relay, sock=listener, limit=_BLOCK_BYTES)
         while is_needed():
             before = self._fault
@@ -79,7 +79,7 @@ class Relay:
         self._connections.discard(pair)
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *blocked_by: str) -> None:
-        """Forward one direction until it closes, pausing during the faults in ``blocked_by``."""
+        """Forward data in one direction until EOF, pausing while a fault in ``blocked_by`` is active."""
         with contextlib.suppress(OSError):
             while block := await reader.read(_BLOCK_BYTES):
                 if self._fault == "slow":

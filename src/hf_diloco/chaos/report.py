@@ -66,7 +66,7 @@ def build_report(
 
 
 def comparison(report: Mapping[str, Any], calm: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the report entries that compare a run with its fault-free baseline, ``calm``."""
+    """Compute the report entries that compare a run with the fault-free baseline ``calm``."""
     goodput = report["merged_in_window"] / calm["merged_in_window"] if calm["merged_in_window"] else None
     available = report["share_left_by_faults"]
     baseline = {name: calm[name] for name in ("seconds", "merged_in_window", "gaps", "eval_loss", "cpu_share")}
@@ -81,7 +81,7 @@ def comparison(report: Mapping[str, Any], calm: Mapping[str, Any]) -> dict[str, 
 def _process_accounts(
     tape: Sequence[events.Event], accounts: Iterable[Account], survivors: Collection[int]
 ) -> list[dict[str, Any]]:
-    """Split each learner process's tokens by outcome. ``voided`` counts tokens of merges lost in a restart."""
+    """Break down each learner process's tokens by outcome. ``voided`` counts tokens in merges undone by a restart."""
     kept = set(map(id, History(set(), set(), incarnation=0).read(tape).merges))
     voided: Counter[str] = Counter()
     for event in tape:
@@ -163,7 +163,7 @@ def accounting_errors(
 
 
 def _describe_fault(tape: Sequence[events.Event], one: InjectedFault, began_at: float) -> dict[str, Any]:
-    """Describe a fault, with the seconds until it was detected and until merging resumed."""
+    """Build the report entry for a fault, including the time to detect it and to resume merging."""
     fault = one.fault
     at = one.began_at - began_at
     until = (one.ended_at or one.began_at) - began_at + _DETECTION_SECONDS

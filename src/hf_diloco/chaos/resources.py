@@ -16,7 +16,7 @@ _EXIT_SECONDS = 2.0  # helper processes exit shortly after their parent
 
 
 class ResourceMonitor:
-    """Samples the resource use of ``processes``, which are keyed by learner id, or None for the syncer."""
+    """Samples the resource use of ``processes``, keyed by learner ID (``None`` for the syncer)."""
 
     def __init__(self, processes: Callable[[], Mapping[int | None, list[psutil.Process]]]) -> None:
         self._processes = processes
@@ -42,7 +42,7 @@ class ResourceMonitor:
         self._first = self._first or dict(self._last)
 
     def report(self) -> dict[str, Any]:
-        """Return the report's entries on resources. Call it after the run."""
+        """Return the resource usage section of the report. Call this after the run."""
         cores_used = (_children_cpu_seconds() - self._cpu_before) / (time.monotonic() - self._started_at)
         psutil.wait_procs(filter(_is_alive, self._names), timeout=_EXIT_SECONDS)
         return {

@@ -33,7 +33,7 @@ class Pace(TrainerCallback):
         self._until = 0.0
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
-        """Sleep until the previous step's minimum time has passed."""
+        """Sleep if needed so that the previous step lasts at least the minimum step time."""
         time.sleep(max(self._until - time.monotonic(), 0.0))
         self._until = time.monotonic() + self._seconds
 
