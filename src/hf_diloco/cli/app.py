@@ -36,7 +36,7 @@ class _Command(TyperCommand):
 
 
 class _AddressCommand(_Command):
-    """Accepts options before and after the first positional argument. Option parsing stops at the second."""
+    """A command that also accepts options between its first two positional arguments, but not after the second."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         valued = [param for param in self.get_params(ctx) if not getattr(param, "is_flag", True)]

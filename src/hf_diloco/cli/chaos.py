@@ -1,4 +1,4 @@
-"""``hf-diloco chaos``."""
+"""Implements the ``hf-diloco chaos`` command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Moves a fragment through each accelerator as a learner does, for ``hf-diloco doctor``."""
+"""Accelerator checks for ``hf-diloco doctor``: reads and applies a test fragment on each device."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _REMEDY = "Do not train on this device. Check its driver and your PyTorch build,
 
 
 def check_devices() -> Iterator[tuple[str, str, str]]:
-    """Yield the name of the check, the finding and the remedy for each device. An empty remedy means success."""
+    """Yield a (check name, result, suggested fix) tuple for each device. The fix is empty if the check passed."""
     accelerator = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
     if accelerator is None:
         yield "device", f"PyTorch {torch.__version__} finds no accelerator, so learners train on the CPU", ""
@@ -40,7 +40,7 @@ def check_devices() -> Iterator[tuple[str, str, str]]:
 
 
 def _round_trip(device: torch.device) -> dict[str, Tensor]:
-    """Return the result of each stage. The device is kept busy to expose missing synchronization."""
+    """Read and update a test fragment, keeping the device busy to expose missing synchronization."""
     start = torch.randint(-64, 64, _SHAPE, generator=torch.Generator().manual_seed(0)).float()  # sums are exact
     weight = start.to(device, copy=True)
     parameters = ModelParameters(nn.ParameterList([nn.Parameter(weight)]))

@@ -1,4 +1,4 @@
-"""``hf-diloco doctor``."""
+"""Implements the ``hf-diloco doctor`` command."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def doctor(
 
 
 def _network(address: str) -> Iterator[Finding]:
-    """Check the connection to the syncer, up to the first failure."""
+    """Check the connection to the syncer step by step, stopping at the first failure."""
     host, port = split_address(address)
     plugin = DiLoCoPlugin(syncer=address, learner_id=0)
     try:
@@ -122,7 +122,7 @@ def _clock(ahead_seconds: float) -> Finding:
 
 
 def _bandwidth(status: Status, up: float, down: float) -> Finding:
-    """Compare the measured bandwidth with what the run's learners currently need."""
+    """Compare the measured bandwidth with the current traffic of the run's learners."""
     *needs, early = network_of_learner(status)
     found = f"{decimal(int(up))}/s up, {decimal(int(down))}/s down"
     if any(needs):

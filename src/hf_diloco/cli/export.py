@@ -1,4 +1,4 @@
-"""``hf-diloco export``."""
+"""Implements the ``hf-diloco export`` command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``hf-diloco guard``."""
+"""Implements the ``hf-diloco guard`` command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``hf-diloco join``."""
+"""Implements the ``hf-diloco join`` command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``hf-diloco launch``."""
+"""Implements the ``hf-diloco launch`` command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The entry point of ``hf-diloco``, and its error output."""
+"""Entry point and error reporting for the ``hf-diloco`` command."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def _fail(error: DiLoCoError, code: int) -> NoReturn:
 
 
 def __getattr__(name: str) -> object:
-    """Build ``app``, the Typer application, only for callers that import it."""
+    """Build the Typer application lazily when ``app`` is first accessed."""
     if name != "app":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from hf_diloco.cli.app import make_app

@@ -1,4 +1,4 @@
-"""Options that several commands share, including one for each field of `SyncerConfig`."""
+"""Command-line options shared by several commands, including an option for each `SyncerConfig` field."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ MetricsPort = Annotated[
 
 
 def read_job_file(ctx: typer.Context, value: Any) -> Any:
-    """Use the config files' `diloco_config` sections as defaults for the command's other options."""
+    """Load option defaults from the `diloco_config` sections of the config files."""
     defaults = job_defaults([Path(path) for path in (value if isinstance(value, list | tuple) else [value]) if path])
     if ctx.command.name == "launch":  # `Run` reads these two, so that either flag overrides both
         defaults = {name: one for name, one in defaults.items() if name not in ("epochs", "total_steps")}
@@ -124,7 +124,7 @@ def read_job_file(ctx: typer.Context, value: Any) -> Any:
 
 
 def config_file_option(text: str) -> Any:
-    """Return the `--accelerate-config` option, which is read before the others."""
+    """Return the `--accelerate-config` option, which is processed before all other options."""
     return typer.Option(
         metavar="FILE",
         exists=True,
@@ -168,7 +168,7 @@ def with_settings(command: Command) -> Command:
 
 
 def with_transport(command: Command) -> Command:
-    """Add `--transport`. It sets `HF_DILOCO_TRANSPORT`, which the command and the processes that it starts read."""
+    """Add the `--transport` option, which sets `HF_DILOCO_TRANSPORT` for this process and its children."""
     option = typer.Option(
         metavar="auto|rpc|direct",
         show_default=f"{TRANSPORT_VARIABLE}, or auto",
@@ -190,7 +190,7 @@ def with_transport(command: Command) -> Command:
 
 
 def _with_parameters(command: Command, parameters: list[inspect.Parameter]) -> Command:
-    """Replace the signature that Typer inspects."""
+    """Override a command's signature so that Typer exposes the given parameters."""
     keywords = [item.replace(kind=inspect.Parameter.KEYWORD_ONLY) for item in parameters]
     command.__signature__ = inspect.Signature(keywords)  # type: ignore[attr-defined]
     command.__annotations__ = {item.name: item.annotation for item in parameters}
@@ -243,7 +243,7 @@ def _option(field: dataclasses.Field[Any], panel: str, starts_learners: bool) ->
 
 
 def _shown(default: Any) -> str | bool:
-    """Format a default as it is typed on the command line. False hides it."""
+    """Format a default value for `--help`. Return ``False`` to hide a default of ``None``."""
     return (
         False if default is None else ":".join(map(str, default if isinstance(default, tuple) else [default])).lower()
     )

@@ -1,4 +1,4 @@
-"""``hf-diloco plan``."""
+"""Implements the ``hf-diloco plan`` command."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def _learner_load(needs: Needs, site: Site) -> float:
 
 
 def _figures(value: float) -> str:
-    """Format with three significant digits, but without rounding the integer part."""
+    """Format a number with three significant digits, or as a whole number if it is 100 or more."""
     return f"{value:.3g}" if value < 100 else f"{value:,.0f}"
 
 

@@ -1,4 +1,4 @@
-"""``hf-diloco replay``."""
+"""Implements the ``hf-diloco replay`` command."""
 
 from __future__ import annotations
 

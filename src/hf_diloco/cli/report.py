@@ -1,4 +1,4 @@
-"""``hf-diloco report``."""
+"""Implements the ``hf-diloco report`` command."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def report(
 
 
 def _events(directory: RunDirectory) -> Iterator[events.Event]:
-    """Yield the tape's events and the faults that `hf-diloco chaos` injected, ordered by time."""
+    """Yield the tape events and any faults injected by `hf-diloco chaos`, in chronological order."""
     start = next(read_events(directory.tape), None)
     faults = []
     if directory.faults.exists() and isinstance(start, events.Start):

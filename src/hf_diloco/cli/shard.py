@@ -1,4 +1,4 @@
-"""``hf-diloco shard``."""
+"""Implements the ``hf-diloco shard`` command."""
 
 from __future__ import annotations
 

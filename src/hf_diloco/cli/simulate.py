@@ -1,4 +1,4 @@
-"""``hf-diloco simulate``."""
+"""Implements the ``hf-diloco simulate`` command."""
 
 from __future__ import annotations
 
@@ -183,7 +183,7 @@ def _cell(row: Row, name: str) -> str:
 
 
 def _draw(rows: Sequence[Row], varied: Sequence[str], path: Path) -> None:
-    """Plot goodput against the first varied option, with a line per method and remaining option value."""
+    """Plot goodput against the first swept option, with one line per method and combination of other options."""
     from plotly.graph_objects import Figure
 
     figure = Figure()

@@ -1,4 +1,4 @@
-"""``hf-diloco status``."""
+"""Implements the ``hf-diloco status`` command."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def _how_to_join(run: str) -> str:
 
 
 def _describe_one_more_learner(status: Status) -> str:
-    """Estimate the throughput and traffic of one more learner from those that are training."""
+    """Estimate the throughput and traffic of an additional learner, based on the active learners."""
     training = [row for row in status.learners if row.state == "training" and row.tokens_per_second]
     if not training or not status.model_bytes:
         return ""

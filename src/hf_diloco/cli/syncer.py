@@ -1,4 +1,4 @@
-"""``hf-diloco syncer``."""
+"""Implements the ``hf-diloco syncer`` command."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def _serve(
 
 
 def _previous_port(directory: RunDirectory, host: str) -> int:
-    """Return the port that the run last used on this host, so that its learners can reconnect, or 0."""
+    """Return the port previously used on this host, so that learners can reconnect. Return 0 if there is none."""
     address = directory.read_address()
     if address is None:
         return 0
@@ -175,7 +175,7 @@ def parse_listen(listen: str) -> tuple[str, int]:
 
 
 def _set_up_logging(console: Console, directory: RunDirectory) -> None:
-    """Log to stdout or, if it is a terminal with the status table, log to a file and print only warnings."""
+    """Configure logging. On a terminal, log to a file and print only warnings; otherwise log to stdout."""
     logging.captureWarnings(True)
     root = logging.getLogger()
     handlers: list[logging.Handler] = []
