@@ -84,8 +84,8 @@ class Trained:
 
 @pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_added_correction_persists(kind):
-    """All copies shift equally, so the trajectory is the original one plus the correction."""
+def test_correction_persists_across_optimizer_steps(kind):
+    """All weight copies shift equally, so the new trajectory equals the original plus the correction."""
     trained, alone = Trained(kind).train(), Trained(kind).train()
     for fragment in trained.fragments:
         trained.parameters.add_(fragment, torch.full((fragment.num_parameters,), 0.5))
@@ -95,7 +95,7 @@ def test_added_correction_persists(kind):
 
 
 @pytest.mark.parametrize("kind", ["AdamWScheduleFree", "RAdamScheduleFree", "SGDScheduleFree"])
-def test_schedule_free_sends_average(kind):
+def test_schedule_free_optimizer_sends_averaged_weights(kind):
     trained = Trained(kind).train(10)
     shipped, live = trained.values(), trained.live()
     shown = trained.shown()
@@ -106,7 +106,7 @@ def test_schedule_free_sends_average(kind):
 
 @pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_reset_survives_mode_changes(kind):
+def test_reset_persists_across_train_and_eval_modes(kind):
     trained = Trained(kind).train(10)
     for fragment in trained.fragments:
         value = torch.randn(fragment.num_parameters, generator=trained.generator).bfloat16().float()
@@ -119,8 +119,8 @@ def test_reset_survives_mode_changes(kind):
         assert all(torch.equal(*pair) for pair in zip(final, trained.model.parameters(), strict=True))
 
 
-def test_step_counter_is_not_a_weight_copy():
-    """A layer scale stays 1 while the learning rate is 0, and so equals the counter."""
+def test_step_counter_is_not_mistaken_for_weight_copy():
+    """With a learning rate of 0, a layer scale stays at 1 and therefore equals the step counter."""
     model = nn.Linear(8, 64)
     model.scale = nn.Parameter(torch.tensor(1.0))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)

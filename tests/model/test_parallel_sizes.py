@@ -1,4 +1,4 @@
-"""Kinds of parallelism that a learner cannot serve are refused from their configuration."""
+"""Tests that unsupported types of parallelism are rejected based on their configuration."""
 
 from unittest.mock import Mock
 
@@ -23,13 +23,13 @@ def configure(monkeypatch):
 
 
 @pytest.mark.parametrize(("setting", "kind"), [("cp_size", "Context"), ("sp_size", "Sequence")])
-def test_split_sequences_are_refused(configure, setting, kind):
+def test_parallelism_that_splits_sequences_is_rejected(configure, setting, kind):
     configure(**{setting: 2})
     with pytest.raises(UnsupportedError, match=rf"{kind} parallelism \({setting}=2\).*use DDP, FSDP2"):
         check_parallel_sizes(nn.Linear(2, 2))
 
 
-def test_tensor_parallelism_needs_dtensors(configure):
+def test_tensor_parallelism_requires_dtensors(configure):
     configure(tp_size=2)
     model = nn.Linear(2, 2)
     with pytest.raises(UnsupportedError, match=r"tp_size=2.*not DTensors.*Upgrade Transformers"):

@@ -1,4 +1,4 @@
-"""Reading and writing fragments of real models, however they are wrapped."""
+"""Tests for reading and writing fragments of real models, with and without wrappers."""
 
 import threading
 
@@ -107,7 +107,7 @@ def test_write_does_not_alias_input():
     assert torch.equal(by_hand(model, fragment), expected)
 
 
-def test_write_preserves_identity_ties_and_gradients():
+def test_write_preserves_parameter_objects_tying_and_gradients():
     model = llama(tied=True)
     parameters = ModelParameters(model)
     held = {name: (parameter, parameter.data_ptr()) for name, parameter in model.named_parameters()}
@@ -138,7 +138,7 @@ def test_optimizer_keeps_written_values():
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
-def test_arithmetic_is_fp32(dtype):
+def test_arithmetic_uses_fp32(dtype):
     model = nn.Linear(33, 9).to(dtype)
     if dtype == torch.float64:
         parameters = ModelParameters(model)
@@ -156,7 +156,7 @@ def test_arithmetic_is_fp32(dtype):
 
 
 def test_anchor_keeps_small_bf16_updates():
-    """50 updates of 1e-5 to weights of about 0.02, whose bf16 neighbours are 1e-4 apart."""
+    """Apply 50 updates of 1e-5 to weights of about 0.02, where adjacent bf16 values are 1e-4 apart."""
     torch.manual_seed(0)
     model = nn.Linear(64, 64, bias=False).to(torch.bfloat16)
     nn.init.normal_(model.weight, std=0.02)
@@ -178,7 +178,7 @@ def test_anchor_keeps_small_bf16_updates():
     assert torch.equal(model.weight.float().view(-1), anchor.bfloat16().float())
 
 
-def test_scalars_empty_and_non_contiguous_tensors():
+def test_scalar_empty_and_non_contiguous_tensors_are_supported():
     model = nn.Module()
     model.scale = nn.Parameter(torch.tensor(3.0))
     model.none = nn.Parameter(torch.empty(0, 4))
@@ -212,7 +212,7 @@ def test_names_do_not_depend_on_wrappers(tmp_path):
         torch.distributed.destroy_process_group()
 
 
-def test_layer_named_module():
+def test_layer_named_module_is_not_unwrapped():
     model = nn.Module()
     model.module = nn.Linear(2, 2)
     assert sorted(ModelParameters(model).shapes) == ["module.bias", "module.weight"]
@@ -237,7 +237,7 @@ def test_unsupported_layouts_are_refused(tmp_path):
         torch.distributed.destroy_process_group()
 
 
-def test_single_process_fsdp2(tmp_path):
+def test_single_process_fsdp2_matches_plain_model(tmp_path):
     from torch.distributed.fsdp import fully_shard
 
     torch.distributed.init_process_group("gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
@@ -339,7 +339,7 @@ def test_trainable_and_constant_tensors_cover_the_state_dict():
         assert model.state_dict().keys() - names <= tied
 
 
-def test_digest_detects_base_model_but_not_training():
+def test_digest_depends_on_base_model_not_training():
     def make(fill=1.0, dtype=torch.float32):
         model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
         model[0].weight.requires_grad_(False).fill_(fill)

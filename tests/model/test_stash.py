@@ -11,7 +11,7 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("is_writable", [True, False])
-def test_round_trip(is_writable, monkeypatch, tmp_path, caplog):
+def test_stashed_tensors_are_restored_exactly(is_writable, monkeypatch, tmp_path, caplog):
     monkeypatch.setattr(stash, "_MAX_MEMORY_BYTES", 16)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path if is_writable else tmp_path / "missing"))
     tensors = [torch.rand(4), torch.rand(3, 5).bfloat16().T, torch.empty(0, 2), torch.tensor(0.1, dtype=torch.float64)]
