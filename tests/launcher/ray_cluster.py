@@ -40,7 +40,7 @@ cli.main()
 
 
 class Node:
-    """One machine. Its directory `disk` is mounted at `home`, a path that all nodes have but do not share."""
+    """A simulated machine. Its `disk` directory is mounted at `home`, which has the same path on every node."""
 
     def __init__(self, number: int, root: Path, home: Path) -> None:
         self.address = f"10.77.0.{number}"
@@ -90,7 +90,7 @@ class Node:
 
 
 class Cluster:
-    """The first node is the head. Only it has the training script and the run directory."""
+    """A Ray cluster. The first node is the head, and only the head has the training script and the run directory."""
 
     def __init__(self, root: Path) -> None:
         self.nodes: list[Node] = []
@@ -142,7 +142,7 @@ class Cluster:
         assert condition(), self.output
 
     def merges_on(self, *nodes: Node, seconds: float = DEADLINE_SECONDS) -> None:
-        """Wait until a learner on each of these nodes has more tokens merged than when it was first seen there."""
+        """Wait until the merged token count of a learner increases on each of the given nodes."""
         first = {}
 
         def has_merged(node):

@@ -24,7 +24,7 @@ for kind in (transformers.AutoModel, transformers.AutoTokenizer):
 """
 
 
-def test_hub_model_is_fine_tuned_while_a_node_is_replaced(cluster, tmp_path, hub_environment):
+def test_fine_tuning_survives_node_replacement(cluster, tmp_path, hub_environment):
     model, pause = tmp_path / "model", tmp_path / "pause"
     subprocess.run([sys.executable, "-c", DOWNLOAD, model], env=os.environ | hub_environment, check=True)
     pause.touch()
@@ -56,7 +56,7 @@ def test_hub_model_is_fine_tuned_while_a_node_is_replaced(cluster, tmp_path, hub
     assert [(one["label"], one["score"] > 0.6) for one in predictions] == [("LABEL_0", True), ("LABEL_1", True)]
 
 
-def test_multi_node_learner_waits_for_its_nodes(cluster):
+def test_multi_node_learner_waits_for_all_nodes(cluster):
     cluster.add_node()
     shutil.copy(TRAIN, cluster.project / "train.py")
     config = "compute_environment: LOCAL_MACHINE\ndistributed_type: MULTI_CPU\nnum_processes: 2\n"
@@ -76,7 +76,7 @@ def test_multi_node_learner_waits_for_its_nodes(cluster):
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_learners_get_distinct_gpus_and_exit_with_the_driver(cluster, number):
-    """Ray's GPUs are only numbers here. The third learner never gets one."""
+    """The GPUs are only logical Ray resources, and none is left for the third learner."""
     head = cluster.add_node(num_cpus=3, num_gpus=2)
     (cluster.project / "idle.py").write_text("import time; time.sleep(1000)")
     cluster.launch("--num-learners", 3, "--gpus-per-learner", 1, "--env", "NOTE=a b", "--no-attach", "-m", "idle")
@@ -88,7 +88,7 @@ def test_learners_get_distinct_gpus_and_exit_with_the_driver(cluster, number):
     cluster.assert_nothing_left()
 
 
-def test_shard_with_shared_storage_survives_its_node(cluster):
+def test_shard_with_shared_storage_survives_node_failure(cluster):
     head, doomed = cluster.add_node(), cluster.add_node(num_cpus=0)
     shutil.copy(TRAIN, cluster.project / "train.py")
     shared = cluster.project / "run"  # the head's disk, by a path that all nodes have

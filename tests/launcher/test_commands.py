@@ -1,4 +1,4 @@
-"""Launch commands as Accelerate parses them, GPU assignment and the learners' environment."""
+"""Tests for the generated Accelerate launch commands, GPU assignment and learner environment variables."""
 
 import json
 
@@ -36,7 +36,7 @@ def parsed(launcher):
     return args
 
 
-def test_outer_job_variables_are_removed(monkeypatch):
+def test_parent_job_environment_variables_are_removed(monkeypatch):
     for name in [*OUTER_JOB, "HF_TOKEN", "SLURM_JOB_ID"]:
         monkeypatch.setenv(name, "1")
     assert not clean_environment().keys() & set(OUTER_JOB)
@@ -47,14 +47,14 @@ def test_outer_job_variables_are_removed(monkeypatch):
     ("gpus", "environment"),
     [([], {"ACCELERATE_USE_CPU": "true"}), (["4", "5"], {"CUDA_VISIBLE_DEVICES": "4,5"})],
 )
-def test_two_processes_without_a_file(gpus, environment):
+def test_two_processes_launch_without_config_file(gpus, environment):
     (launcher,) = plan_launchers(1, [], 2, gpus)
     args = parsed(launcher)
     assert launcher.environment == environment
     assert (args.num_processes, args.multi_gpu) == (2, True)
 
 
-def test_one_process_without_a_file_needs_no_launcher():
+def test_single_process_without_config_needs_no_launcher():
     (launcher,) = plan_launchers(1, [], None, ["4"])
     assert launcher.environment == {"CUDA_VISIBLE_DEVICES": "4"}
     assert launcher.command(["train.py", "--lr", "1"]) == ["-m", RUNNER, "train.py", "--lr", "1"]
@@ -73,7 +73,7 @@ def test_config_files_are_assigned_in_order(config):
         plan_launchers(2, [first] * 3, None, [])
 
 
-def test_numbers_may_be_quoted(config):
+def test_config_accepts_quoted_numbers(config):
     (launcher,) = plan_launchers(1, [config(num_machines="1", num_processes="2")], None, ["0", "1"])
     assert (parsed(launcher).num_machines, parsed(launcher).num_processes) == (1, 2)
 
@@ -110,7 +110,7 @@ def test_distributed_type_is_preserved(config, values):
         (3, 2, "0 1 2", ["0 1", "2 0", "1 2"]),
     ],
 )
-def test_gpu_assignment(num_learners, nproc, gpus, expected):
+def test_gpus_are_divided_among_learners(num_learners, nproc, gpus, expected):
     launchers = plan_launchers(num_learners, [], nproc, gpus.split())
     assert [" ".join(launcher.gpus) for launcher in launchers] == expected
 
@@ -131,7 +131,7 @@ def test_unsupported_launch_is_rejected(config, values, nproc, message):
 
 
 @pytest.mark.parametrize("text", ["[", "- a", "num_processes: 2", "\x00"])
-def test_invalid_config_file(tmp_path, text):
+def test_invalid_config_file_is_rejected(tmp_path, text):
     (tmp_path / "a.yaml").write_text(text)
     with pytest.raises(ConfigError, match=r"a\.yaml (cannot be read|is not an Accelerate config file)"):
         plan_launchers(1, [tmp_path / "a.yaml"], None, [])

@@ -57,7 +57,7 @@ def write(tmp_path, monkeypatch):
     ],
     ids=["plain", "BOM and CRLF", "UTF-16", "quoted", "other numbers", "other names", "odd spaces", "JSON"],
 )
-def test_saved_forms_give_the_same_job(write, content):
+def test_equivalent_config_formats_are_parsed_identically(write, content):
     path = write(content)
     config = read_config_file(path)
     assert (config.accelerate, config.section) == (ACCELERATE, SECTION)
@@ -79,12 +79,12 @@ def test_saved_forms_give_the_same_job(write, content):
         ("outer_lr", "num_epochs", "epochs is set twice"),
     ],
 )
-def test_mistakes_are_named(write, old, new, message):
+def test_invalid_config_raises_descriptive_error(write, old, new, message):
     with pytest.raises(ConfigError, match=message):
         read_config_file(write(TEXT.replace(old, new)))
 
 
-def test_files_must_agree_on_the_run(write):
+def test_conflicting_run_settings_are_rejected(write):
     assert job_defaults([write(), write(TEXT.replace("false", "true"), "b.yaml")])["sync_every"] == 10
     with pytest.raises(ConfigError, match=r"b\.yaml sets sync_every to 20, but an earlier config file sets it to 10"):
         job_defaults([write(), write(TEXT.replace("10", "20"), "b.yaml")])
@@ -112,23 +112,23 @@ def invoke(monkeypatch, owner, name, command):
         ("--total-steps 9", (3, None, {"sync_every": 10, "outer_lr": 0.001, "total_steps": 9})),
     ],
 )
-def test_launch_flags_win(write, monkeypatch, flags, expected):
+def test_launch_flags_override_config_file(write, monkeypatch, flags, expected):
     run, _ = invoke(monkeypatch, Run, "start", f"launch {flags} --accelerate-config {write().name} train.py")
     assert (run._plan.num_learners, run._epochs, run._settings) == expected
 
 
-def test_python_api_reads_the_section(write):
+def test_python_api_reads_diloco_config(write):
     run = Run("train.py", num_learners=2, accelerate_config=write(TEXT + "  run_dir: a\n"), config={"sync_every": 5})
     assert (run.run_dir.name, run._epochs, run._settings) == ("a", 2.0, {"sync_every": 5, "outer_lr": 0.001})
 
 
-def test_syncer_reads_the_section(write, monkeypatch):
+def test_syncer_command_reads_diloco_config(write, monkeypatch):
     write(TEXT + "  run_dir: a\n  listen: 127.0.0.1:0\n")
     config, host, *_ = invoke(monkeypatch, syncer, "_serve", "syncer --accelerate-config job.yaml --outer-lr 0.5")
     assert (config.sync_every, config.outer_lr, host) == (10, 0.5, "127.0.0.1")
 
 
-def test_join_reads_the_section(write, monkeypatch):
+def test_join_command_reads_diloco_config(write, monkeypatch):
     write(TEXT + "  token_file: token\n  join_timeout_seconds: 5\n")
     command = "join localhost:1 --accelerate-config job.yaml train.py"
     plugin, launcher, _ = invoke(monkeypatch, join, "JoinedLearner", command)

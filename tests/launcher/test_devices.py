@@ -1,4 +1,4 @@
-"""Device detection, against a stand-in for torch."""
+"""Tests for device detection, using a fake torch module."""
 
 import pytest
 
@@ -46,18 +46,18 @@ def test_rocm_learners_get_different_devices(fake_torch, monkeypatch, inherited)
     assert [launcher.environment for launcher in launchers] == [{"HIP_VISIBLE_DEVICES": name} for name in "35"]
 
 
-def test_one_process_gets_several_gpus():
+def test_single_process_can_use_multiple_gpus():
     launchers = plan_launchers(2, [], 1, list("0123"), gpus_per_learner=2)
     assert [launcher.gpus for launcher in launchers] == [("0", "1"), ("2", "3")]
     assert describe_devices(launchers) == "2 processes on GPU 0, 1, 2, 3"
 
 
-def test_cpu_is_named(fake_torch):
+def test_device_description_reports_cpu(fake_torch):
     fake_torch(TORCH.format(kind="cuda", count=0))
     assert describe_devices(plan_launchers(1, [], None, devices.names_of_gpus())) == "1 process on the CPU"
 
 
-def test_broken_driver_is_an_error(fake_torch, monkeypatch):
+def test_broken_gpu_driver_raises(fake_torch, monkeypatch):
     fake_torch("raise OSError('driver too old')")
     with pytest.raises(DiLoCoError, match="driver too old"):
         devices.names_of_gpus()

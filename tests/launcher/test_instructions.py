@@ -1,4 +1,4 @@
-"""The printed join commands."""
+"""Tests for the join commands that the launcher prints."""
 
 import shlex
 import socket
@@ -13,7 +13,7 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 pytestmark = pytest.mark.fast
 
 
-def test_loopback_hosts():
+def test_loopback_hosts_are_detected():
     assert all(is_loopback(host) for host in ("127.0.0.1", "127.0.0.2", "::1", "localhost"))
     assert not any(is_loopback(host) for host in ("0.0.0.0", "10.0.0.1", "::", "host.example"))
 
@@ -27,7 +27,7 @@ def test_command_can_be_pasted_and_hides_the_token(tmp_path):
     assert token not in text + join_instructions("0.0.0.0:29600", directory)
 
 
-def test_wildcard_is_replaced_by_the_machines_addresses(tmp_path, monkeypatch):
+def test_wildcard_host_is_replaced_with_local_addresses(tmp_path, monkeypatch):
     addresses = [SimpleNamespace(family=socket.AF_INET, address=one) for one in ("127.0.0.1", "10.9.0.7", "10.8.0.7")]
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: {"lan": addresses})
     text = join_instructions("0.0.0.0:1", RunDirectory(tmp_path))

@@ -11,7 +11,7 @@ from hf_diloco.links.port.learner_ids import LearnerIds
 pytestmark = pytest.mark.fast
 
 
-def test_concurrent_requests_get_distinct_ids_and_keep_them(tmp_path):
+def test_concurrent_requests_get_distinct_stable_ids(tmp_path):
     def assign(owner):
         return LearnerIds(tmp_path).assign(owner, seen={3})
 
@@ -35,7 +35,7 @@ def test_corrupt_id_file_is_reported(tmp_path):
         LearnerIds(tmp_path).assign("a", ())
 
 
-def test_identity_is_reused_only_after_its_release(tmp_path):
+def test_identity_is_reused_only_after_release(tmp_path):
     with hold_identity(tmp_path) as first:
         with hold_identity(tmp_path) as second:
             assert first != second

@@ -28,7 +28,7 @@ def specs(nodes_per_learner=1, **arguments):
         ({"gpus_per_learner": 16, "nodes_per_learner": 2}, {"CPU": 8, "GPU": 8}, 1),
     ],
 )
-def test_learner_resources(arguments, bundle, num_fitting):
+def test_resource_bundles_and_capacity_are_computed(arguments, bundle, num_fitting):
     assert specs(**arguments)[0].bundle == bundle
     assert count_fitting(specs(**arguments), NODES) == num_fitting
 
@@ -49,7 +49,7 @@ def test_impossible_resource_requests_are_rejected():
 @pytest.mark.distributed
 @pytest.mark.long
 @pytest.mark.alone
-def test_node_replacement_and_ctrl_c_cleanup(cluster):
+def test_node_is_replaced_and_ctrl_c_cleans_up(cluster):
     head, doomed = cluster.add_node(), cluster.add_node()
     note = "import pathlib, socket; pathlib.Path(socket.gethostname()).write_text('from a learner')\n"
     (cluster.project / "train.py").write_text(note + TRAIN.read_text())

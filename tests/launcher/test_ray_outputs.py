@@ -1,4 +1,4 @@
-"""The files that are copied back from Ray's temporary working directories."""
+"""Tests for copying output files back from Ray's temporary working directories."""
 
 import os
 from pathlib import Path
@@ -40,7 +40,7 @@ def test_latest_results_are_copied_once(tmp_path, monkeypatch):
     assert copied == results | {"out/learner-1/log": "1"}
 
 
-def test_global_model_wins_over_a_later_local_one(tmp_path):
+def test_global_model_is_preferred_over_newer_local_model(tmp_path):
     found = []
     for learner_id, (text, written_at) in enumerate([("global", 1), ("local", 2)]):
         node = Workspace(text, text, tmp_path / text, started_ns=0)

@@ -1,4 +1,4 @@
-"""What the Ray backend uploads."""
+"""Tests for the selection of files that the Ray backend uploads."""
 
 import os
 import shutil
@@ -45,7 +45,7 @@ def test_secrets_of_other_runs_are_not_uploaded(tmp_path):
     assert uploaded(root, root / "exp/b") == set(kept)
 
 
-def test_link_cycle_is_excluded(tmp_path):
+def test_symlink_cycle_is_excluded(tmp_path):
     (tmp_path / "loop").symlink_to(tmp_path)
     assert "/loop" in runtime_environment(tmp_path, tmp_path / "run")["excludes"]
 

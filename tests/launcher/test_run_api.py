@@ -33,7 +33,7 @@ def working_directory(tmp_path, monkeypatch):
         ({"accelerate_config": "missing.yaml"}, "missing.yaml cannot be read"),
     ],
 )
-def test_invalid_arguments_leave_nothing_behind(tmp_path, arguments, message):
+def test_invalid_arguments_create_no_files(tmp_path, arguments, message):
     with pytest.raises(ConfigError, match=message):
         Run(**{"command": TRAIN, "num_learners": 2, **arguments}).start()
     assert not list(tmp_path.iterdir())
@@ -45,14 +45,14 @@ def test_run_directories_are_unique():
 
 
 @pytest.mark.fast
-def test_waiting_requires_a_start():
+def test_wait_before_start_raises():
     with pytest.raises(DiLoCoError, match="has not been started"):
         Run(TRAIN, num_learners=1).wait()
 
 
 @pytest.mark.fast
 @pytest.mark.filterwarnings("ignore:hf_diloco.cli.* is deprecated:DeprecationWarning")
-def test_released_import_paths():
+def test_old_import_paths_still_work():
     from hf_diloco.cli.local_run import shorter as first
     from hf_diloco.cli.shared.local_run import shorter as second
 
@@ -63,7 +63,7 @@ def test_released_import_paths():
 
 @pytest.mark.distributed
 @pytest.mark.long
-def test_start_watch_and_stop(capfd):
+def test_run_can_be_started_watched_and_stopped(capfd):
     command, config = [TRAIN, "--steps", "100000", "--slow"], SyncerConfig(num_fragments=4, sync_every=4)
     with Run(command, num_learners=1, config=config, shutdown_seconds=120) as run:
         assert any(status.merges for status in run.watch(0.1))

@@ -1,4 +1,4 @@
-"""What `launch` reports when a run ends early, with scripted processes."""
+"""Tests for the output of `launch` when a run ends early, using fake processes."""
 
 import sys
 import time
@@ -51,7 +51,7 @@ class Scripted:
 
 @pytest.fixture
 def launch(tmp_path, monkeypatch, capsys):
-    """Launch into a directory with an old model. If no process has an exit code, the user stops the run."""
+    """Launch in a directory that contains an old model. Simulates a user stop if no process has an exit code."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "500")
     for name in ("POLL_SECONDS", "_DISCONNECT_SECONDS", "_SHARD_EXIT_SECONDS"):
@@ -112,7 +112,7 @@ def launch(tmp_path, monkeypatch, capsys):
         ({"saves": False}, {0: 1}, "The syncer failed: exit code 1. See syncer.log"),
     ],
 )
-def test_summary_names_only_the_failed_syncer_process(launch, script, failed, cause):
+def test_summary_lists_only_failed_syncer_process(launch, script, failed, cause):
     result, _, summary = launch(**script)
     assert (result.failed_syncers, result.failed_learners, result.model_is_stale) == (failed, {}, True)
     assert summary == [
@@ -136,7 +136,7 @@ def test_clean_stop_is_not_a_failure(launch):
 
 
 @pytest.mark.parametrize("script", [{"learner": 1}, {"learner": 1, "shard": 2}, {"stopped_learner": 1}])
-def test_learners_own_failure_is_reported(launch, script):
+def test_learner_failure_is_reported(launch, script):
     result, _, summary = launch(**script)
     assert result.failed_learners == {0: 1}
     assert "Learner 0 failed: exit code 1. See learner-0.log" in summary

@@ -34,7 +34,7 @@ def test_merge_resets_the_failure_count():
         (["a", "a", None, "a"], False),
     ],
 )
-def test_only_a_repeated_error_ends_restarts_early(errors, discards_progress):
+def test_restarts_stop_early_only_on_repeated_error(errors, discards_progress):
     policy = RestartPolicy(10)
     delays = [policy.delay(was_merged=False, error=error) for error in errors]
     assert [delay is None for delay in delays] == [False] * (len(errors) - 1) + [discards_progress]
@@ -53,7 +53,7 @@ def supervise(code, log, max_restarts):
 
 
 @pytest.mark.distributed
-def test_deterministic_error_ends_with_its_traceback(tmp_path):
+def test_repeated_error_stops_restarts_and_shows_traceback(tmp_path):
     log = tmp_path / "log"
     first, second, restart, last = supervise("raise ValueError('oh')", log, 10)
     assert log.read_text().count("ValueError: oh") == 3
