@@ -1,4 +1,4 @@
-"""Describes dataloaders that have their own sampler, or that only expose their batches."""
+"""Data distribution for dataloaders that use a custom sampler or can only be iterated over."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from hf_diloco.errors import ConfigError
 
 
 class NotDistributableError(Exception):
-    """The dataloader must keep its own sampling. The message says why."""
+    """Raised when a dataloader's data cannot be distributed among learners. The message gives the reason."""
 
 
 def sampler_source(
@@ -33,7 +33,7 @@ def sampler_source(
     is_per_rank: bool,
     is_split: bool = False,
 ) -> Source:
-    """Describe a map-style dataset in the order of its batch sampler.
+    """Build a ``Source`` that reads a map-style dataset in the order given by a custom batch sampler.
 
     Args:
         loader: A dataloader that Accelerate has not wrapped.
@@ -93,7 +93,7 @@ def follows_its_sampler(loader: DataLoader[Any], sampler: Any) -> bool:
 
 
 def batch_stream_source(loader: Any, batches_per_step: int) -> Source:
-    """Describe any iterable of batches as a stream. Each rank reads its own iterable.
+    """Build a ``Source`` that treats an iterable of batches as a stream. Each rank reads its own iterable.
 
     Raises:
         NotDistributableError: The batches differ from one pass to the next.
@@ -127,7 +127,7 @@ def _is_reproducible(order: SamplerOrder, start: list[Any]) -> bool:
 
 
 def _num_repeats(batches: list[Any]) -> int:
-    """Return how often every batch is repeated in a row, as by GRPO, which generates once for all repeats."""
+    """Return how many times each batch is repeated consecutively (GRPO does this to reuse its generations)."""
     count = len(list(next(itertools.groupby(batches))[1]))
     is_regular = all(batch == batches[index - index % count] for index, batch in enumerate(batches))
     return count if is_regular else 1
@@ -141,7 +141,7 @@ def _has_length(loader: Any) -> bool:
 
 
 class _Probe(list[Any]):
-    """A batch sampler that records whether it was read."""
+    """A batch sampler that records whether it was iterated over."""
 
     was_read = False
 
@@ -151,7 +151,7 @@ class _Probe(list[Any]):
 
 
 class _Batches(IterableDataset[Any]):
-    """A dataloader as a dataset whose examples are its batches."""
+    """Wraps a dataloader as an iterable dataset that yields whole batches."""
 
     def __init__(self, loader: Any) -> None:
         self.loader = loader

@@ -29,12 +29,12 @@ class Fingerprints(NamedTuple):
 
 
 def table_fingerprint(dataset: Any) -> str:
-    """Fingerprint a map-style dataset. Values that change between two reads, such as augmented images, are ignored."""
+    """Fingerprint a map-style dataset, ignoring columns that differ between reads, such as augmented images."""
     return table_fingerprints(dataset).current
 
 
 def table_fingerprints(dataset: Any) -> Fingerprints:
-    """Return :func:`table_fingerprint` with its alias."""
+    """Return the fingerprint of a map-style dataset together with its legacy alias."""
     if isinstance(dataset, datasets.Dataset):
         dataset = dataset.with_format(None)
     size = len(dataset)
@@ -54,7 +54,7 @@ def stream_fingerprint(dataset: Any) -> str | None:
 
 
 def stream_fingerprints(dataset: Any) -> Fingerprints | None:
-    """Return :func:`stream_fingerprint` with its alias."""
+    """Return the fingerprint of a stream together with its legacy alias, or None if it is not reproducible."""
     if any(isinstance(value, Iterator) for value in (dataset, *vars(dataset).values())):
         return None  # reading it would consume examples
     # `datasets` seeds its own shuffling. Any other stream may draw its order from the global generators.
@@ -72,7 +72,7 @@ def _head(dataset: Any) -> Iterator[Any]:
 
 
 def _digests(examples: Iterator[Any], seed: int) -> dict[tuple[str, bool], bytes]:
-    """Return two digests per column, keyed by (column name, whether Python floats are unrounded)."""
+    """Hash each column twice, with rounded and with exact Python floats. Keys are (column name, is exact)."""
     digests: dict[tuple[str, bool], bytes] = {}
     with seeded(seed):
         for example in examples:
@@ -109,7 +109,7 @@ def _content(value: Any, exact: bool) -> bytes:
 
 
 def _floats(value: Any) -> list[Any]:
-    """Flatten a float or nested lists of floats. Any other value gives an empty list."""
+    """Flatten a float or nested lists of floats into one list. Return an empty list for any other value."""
     if not isinstance(value, list | tuple):
         return [value] if isinstance(value, float | np.floating) else []
     floats = []
@@ -121,7 +121,7 @@ def _floats(value: Any) -> list[Any]:
 
 
 def _is_plain(value: Any) -> bool:
-    """Return whether an attribute is data. Other objects may refer back to their owner or describe the machine."""
+    """Return whether a value is plain data. Other objects may contain cycles or machine-specific state."""
     if isinstance(value, list | tuple):
         return all(map(_is_plain, value))
     return isinstance(value, str | int | float | torch.Tensor | np.ndarray)
@@ -137,7 +137,7 @@ def _combine(size: int, digests: Mapping[tuple[str, bool], bytes]) -> Fingerprin
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Seed the global generators, and restore them afterwards."""
+    """Temporarily seed the global Python, NumPy and PyTorch random number generators."""
     states = random.getstate(), np.random.get_state(), torch.get_rng_state()
     random.seed(seed)
     np.random.seed(seed % 2**32)

@@ -1,4 +1,4 @@
-"""The order in which all learners read an epoch of a map-style dataset."""
+"""Computes the per-epoch order of a map-style dataset, which is the same on all learners."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Turn queued positions into one rank's batches, with the settings of the script's own DataLoader."""
+"""Loads the batches for queued dataset positions, using the settings of the script's DataLoader."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _WORKER_OPTIONS = ("timeout", "worker_init_fn", "multiprocessing_context", "pref
 
 @dataclass(frozen=True, kw_only=True)
 class Source:
-    """A training set, and how the script batches it."""
+    """A training dataset and its batching settings."""
 
     dataset: Any
     loader: DataLoader[Any]  # supplies the collate function and the worker settings
@@ -41,25 +41,25 @@ class Source:
     warmup_steps: int = 0  # of the learning-rate schedule, if given as a number of steps
 
     def own_part(self, batch: list[_T], filler: Iterator[_T]) -> tuple[list[_T], int]:
-        """Return this rank's part of a batch, and the number of examples added to fill all ranks."""
+        """Return this rank's batch slice and the number of padding examples."""
         num_padded = self.batch_size - len(batch) if self.num_ranks > 1 or self.drop_last else 0
         size = self.batch_size // self.num_ranks
         return [*batch, *islice(filler, num_padded)][self.rank * size : (self.rank + 1) * size], num_padded
 
     def worker_options(self) -> dict[str, Any]:
-        """Return the DataLoader arguments that configure its workers."""
+        """Return the worker-related keyword arguments of the script's DataLoader."""
         return {name: getattr(self.loader, name) for name in _WORKER_OPTIONS}
 
 
 def with_batches(loader: DataLoader[Any], batches: Iterable[Any]) -> DataLoader[Any]:
-    """Return a copy of a dataloader, of the same class, that takes its indices from ``batches``."""
+    """Return a shallow copy of a dataloader that uses ``batches`` as its batch sampler."""
     loader = copy.copy(loader)
     vars(loader).update({"sampler" if loader.batch_sampler is None else "batch_sampler": batches, "_iterator": None})
     return loader
 
 
 class Batch(NamedTuple):
-    """One rank's batch, with the positions of all ranks."""
+    """The model inputs for one rank, and the dataset positions of the whole batch across ranks."""
 
     inputs: Any
     epoch: int
@@ -68,7 +68,7 @@ class Batch(NamedTuple):
 
 
 class TableReader:
-    """Reads a map-style dataset."""
+    """Loads batches from a map-style dataset."""
 
     def __init__(self, source: Source, plan: DataPlan) -> None:
         self.queue = SpanQueue()
@@ -92,7 +92,7 @@ class TableReader:
         )
 
     def batches(self) -> Generator[Batch, None, None]:
-        """Yield batches until the queue is empty or continues in another epoch."""
+        """Yield batches until the queue is empty or the next position belongs to another epoch."""
         epoch = self._sampler.start_epoch()
         if hasattr(self._source.dataset, "set_epoch"):
             self._source.dataset.set_epoch(epoch)
@@ -162,7 +162,7 @@ class StreamReader:
         self._epoch, self._position = -1, 0  # of the next example
 
     def batches(self) -> Generator[Batch, None, None]:
-        """Yield batches until the queue is empty or continues in another epoch.
+        """Yield batches until the queue is empty or the next position belongs to another epoch.
 
         Raises:
             ConfigError: An epoch of the stream has no batch, or is shorter than it was before.
@@ -190,7 +190,7 @@ class StreamReader:
         self._examples = iter(())
 
     def _read(self, epoch: int, span: Span, position: int) -> list[Any]:
-        """Return the example at ``position`` in a list, which is empty if the epoch ends before it."""
+        """Return the example at ``position`` as a one-element list, or an empty list if the epoch ends earlier."""
         if epoch != self._epoch or position < self._position:
             if hasattr(self._source.dataset, "set_epoch"):
                 self._source.dataset.set_epoch(epoch)

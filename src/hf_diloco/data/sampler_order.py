@@ -1,4 +1,4 @@
-"""Maps positions to the batches of a script's own sampler, so that any reproducible order can be leased."""
+"""Maps dataset positions to the batches of a custom sampler, so that its data can be distributed among learners."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from typing import Any
 from hf_diloco.data.fingerprint import seeded
 from hf_diloco.data.samplers import copy_for_epoch
 
-NUM_COMPARED = 64  # leading items that learners compare to identify an order
+NUM_COMPARED = 64  # number of leading items that learners compare to check that their orders match
 
 
 @dataclass(frozen=True, kw_only=True)
 class SamplerOrder:
-    """The order of a batch sampler. A position is one item of a batch: an index or, with packing, a list of indices.
+    """The order in which a batch sampler yields its items: dataset indices or, with packing, lists of indices.
 
     Attributes:
-        sampler: The batch sampler. Only copies of it are read.
-        num_batches: Its length.
-        batch_size: Its items per batch. None if that varies, in which case a position is a whole batch.
-        is_per_rank: Whether each rank has its own sampler. The ranks then take turns by position.
-        seed_offset: The difference between this rank's seed and that of rank 0.
+        sampler: The batch sampler. It is copied before each iteration.
+        num_batches: The length of the sampler.
+        batch_size: The number of items (positions) per batch. None if it varies; each batch is then one position.
+        is_per_rank: Whether each rank has its own sampler. Positions are then assigned to ranks round-robin.
+        seed_offset: This rank's seed minus the seed of rank 0.
     """
 
     sampler: Any
@@ -41,7 +41,7 @@ class SamplerOrder:
             )
 
     def lookup(self, seed: int, epoch: int) -> Callable[[Sequence[int]], Any]:
-        """Return a function that maps one rank's offsets in an epoch to its batch. A short epoch wraps around."""
+        """Return a function that maps offsets in an epoch to a batch of indices, wrapping around at the end."""
         batches, size = self.batches(seed, epoch), self.batch_size
         if size is None or uniform_size(batches) is None:  # batches of varying size must stay intact
             return lambda offsets: batches[offsets[0] // (size or 1) % len(batches)]
@@ -50,24 +50,24 @@ class SamplerOrder:
 
 
 def read_batches(sampler: Any, limit: int) -> list[Any]:
-    """Return up to ``limit`` batches as plain values. A sampler may yield arrays, or reuse one list."""
+    """Read up to ``limit`` batches, copied to plain lists because a sampler may yield arrays or reuse a list."""
     return [_plain(batch) for batch in islice(sampler, limit)]
 
 
 def uniform_size(batches: Sequence[Any]) -> int | None:
-    """Return the size that all batches have, apart from a shorter last one, or None if there is no such size."""
+    """Return the common size of the batches, or None if their sizes vary. The last batch may be shorter."""
     sizes = [len(batch) if isinstance(batch, Sized) else 0 for batch in batches]
     return sizes[0] if 0 < sizes[-1] <= sizes[0] and set(sizes[:-1]) <= {sizes[0]} else None
 
 
 def first_items(batches: Sequence[Any]) -> tuple[str, ...]:
-    """Return the start of an order in a form that does not depend on its batch size."""
+    """Return the first items of the flattened batches, so that orders can be compared across batch sizes."""
     items = chain.from_iterable(batch if isinstance(batch, list) else [batch] for batch in batches)
     return tuple(map(repr, islice(items, NUM_COMPARED)))
 
 
 def order_digest(starts: Sequence[Sequence[str]]) -> str:
-    """Hash the ranks' first items, interleaved so that round-robin samplers match for any number of ranks."""
+    """Hash the first items of all ranks, interleaved so that round-robin samplers match for any world size."""
     items = list(islice(chain.from_iterable(zip(*starts, strict=False)), NUM_COMPARED))
     return hashlib.blake2b(repr(items).encode(), digest_size=4).hexdigest()
 

@@ -1,4 +1,4 @@
-"""Seeds and copies the samplers of any dataloader. Samplers keep their randomness in a few well-known attributes."""
+"""Utilities to seed and copy arbitrary samplers through their common seed and generator attributes."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ _SCRIPT_SEEDS = "_hf_diloco_script_seeds"
 
 
 def reseed(dataloader: Any, seed: int) -> None:
-    """Give a learner whose data is not distributed its own order, before the first batch is drawn. Idempotent.
+    """Reseed a dataloader's samplers so that each learner shuffles differently. Idempotent.
 
-    An iterable dataset keeps its order, because its seed may define a split.
+    Call this before reading undistributed data. An iterable dataset is not reseeded: its seed may define a split.
     """
     batches = getattr(dataloader, "batch_sampler", None)
     for sampler in _walk(getattr(dataloader, "sampler", None) if batches is None else batches):
@@ -36,7 +36,7 @@ def reseed(dataloader: Any, seed: int) -> None:
 
 
 def seed_of(sampler: Any) -> int:
-    """Return the seed that the script gave a sampler, falling back to the global generator's seed."""
+    """Return the sampler's seed, or the seed of the global generator if it has none."""
     for one in _walk(sampler):
         generators = (value for value in vars(one).values() if isinstance(value, torch.Generator))
         for seed in (*_seeds(one, "initial_seed").values(), *(generator.initial_seed() for generator in generators)):
@@ -45,7 +45,7 @@ def seed_of(sampler: Any) -> int:
 
 
 def copy_for_epoch(sampler: Any, seed: int, epoch: int) -> Any:
-    """Return a copy whose order depends on ``seed`` and ``epoch``, and not on how often the original was read."""
+    """Return a copy of a sampler that is reset to the given ``seed`` and ``epoch``."""
     sampler = _copy(sampler)
     for one in _walk(sampler):
         for name in _seeds(one, "initial_seed"):
@@ -70,7 +70,7 @@ def _walk(sampler: Any) -> Iterator[Any]:
 
 
 def _copy(sampler: Any) -> Any:
-    """Copy a sampler and the state that iteration may change. A deep copy could include the dataset or Trainer."""
+    """Copy a sampler and its mutable state. ``deepcopy`` is avoided because it could copy the dataset or Trainer."""
     sampler = copy.copy(sampler)
     for name, value in list(getattr(sampler, "__dict__", {}).items()):
         if _is_inner(name, value):
@@ -109,7 +109,7 @@ def _seed_generators(sampler: Any, seed: int) -> None:
 
 
 def _splits_across_learners(sampler: Any) -> bool:
-    """Return whether the script divides the data among learners itself, which only works with equal seeds."""
+    """Return whether the sampler already partitions the data among learners, which requires equal seeds."""
     num_ranks = dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
     counts = (vars(sampler).get(name) for name in _NUM_PARTS)
     return "learner_id" in vars(sampler) or any(isinstance(count, int) and count > num_ranks for count in counts)

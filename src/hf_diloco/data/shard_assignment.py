@@ -29,7 +29,7 @@ def shard_positions(start: int, stop: int, num_shards: int, shard: int) -> NDArr
 
 
 def shard_mask(num_shards: int, shard: int) -> Iterator[bool]:
-    """Yield, for positions 0, 1, 2 and so on, whether the position belongs to ``shard``."""
+    """Yield an endless boolean mask that is True at the positions that belong to ``shard``."""
     for start in count(0, _NUM_POSITIONS_PER_CHUNK):
         mask = np.zeros(_NUM_POSITIONS_PER_CHUNK, dtype=bool)
         mask[shard_positions(start, start + len(mask), num_shards, shard) - start] = True

@@ -97,7 +97,7 @@ def shard_dataset(
 
 
 def num_shards_of(plugin: DiLoCoPlugin) -> int | None:
-    """Return the number of shards if :func:`shard_dataset` chose a shard for this learner, otherwise None."""
+    """Return the number of shards that :func:`shard_dataset` used to pick this learner's shard, or None."""
     return _divided.get((plugin.syncer, plugin.learner_id))
 
 

@@ -1,4 +1,4 @@
-"""Find out what a dataloader reads, and whether its data can be distributed."""
+"""Inspects a dataloader to determine its dataset, its sampling order and whether its data can be distributed."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ __all__ = ["NotDistributableError", "source_of"]
 
 
 def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stream: Any = None) -> Source:
-    """Describe a training dataloader.
+    """Build a ``Source`` that describes the dataset and batching of a training dataloader.
 
     Args:
         loader: The dataloader, which need not be prepared by Accelerate.
@@ -108,7 +108,7 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
 
 
 def _sampler_of(loader: DataLoader[Any]) -> Any:
-    """Return the sampler that yields each batch's indices, without ``skip_first_batches``, which a run replaces."""
+    """Return the loader's batch sampler (or sampler), unwrapping the one added by ``skip_first_batches``."""
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     return sampler.batch_sampler if isinstance(sampler, SkipBatchSampler) else sampler
 
@@ -143,7 +143,7 @@ def _order_of(sampler: Any) -> Order | None:
         return "random"
     if kind is SubsetRandomSampler and isinstance(sampler.indices, range) and sampler.indices == range(len(sampler)):
         return "random"
-    # By name, because an Accelerate loop need not import Transformers.
+    # Compare by name to avoid importing Transformers in an Accelerate loop.
     if (kind.__module__, kind.__name__) == ("transformers.trainer_pt_utils", "LengthGroupedSampler"):
         return "by_length"
     return "sequential" if kind is SequentialSampler else None

@@ -72,7 +72,7 @@ def shard_stream(
 
 
 def _is_per_example(stage: Any) -> bool:
-    """Return whether sharding the input of this stage gives a shard of its output."""
+    """Return whether a pipeline stage handles examples independently, so that its input can be sharded."""
     name = type(stage).__name__
     if name in ("MappedExamplesIterable", "FilteredExamplesIterable"):
         return not stage.batched and not stage.with_indices
@@ -89,7 +89,7 @@ def _is_split_by_files(stage: Any) -> bool:
 
 
 class _ShardStage(_BaseExamplesIterable):  # type: ignore[misc]
-    """Keeps one shard of each part of a source. A part is a file, or the whole source if it is position-dependent.
+    """A pipeline stage that keeps one shard of each part (a file, or a whole position-dependent source).
 
     Epochs, ranks and workers reorder and split the parts but not the source, so every example has the same position on
     all learners. The source must therefore not be named ``ex_iterable``, an attribute that datasets traverses.
@@ -153,7 +153,7 @@ class _ShardStage(_BaseExamplesIterable):  # type: ignore[misc]
                     yield key, table if len(rows) == len(table) else table.take(rows)
 
     def _remaining_parts(self) -> Iterator[tuple[Any, Iterator[bool], dict[str, int]]]:
-        """Yield each unread part, the mask of this shard's examples in it, and the state to keep up to date."""
+        """Yield each unread part with the mask that selects this shard's examples and the iteration state."""
         state = self._state_dict or copy(self)._init_state_dict()
         for index in self._parts[state["num_parts_read"] :]:
             part = self._source

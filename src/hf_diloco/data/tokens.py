@@ -1,4 +1,4 @@
-"""Count the tokens that a model is trained on, from its own forward calls."""
+"""Counts training tokens by hooking into the model's forward pass."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _IGNORED_LABEL = -100
 
 
 class Count(NamedTuple):
-    """Optimizer steps and their tokens."""
+    """A number of optimizer steps and the number of tokens that they processed."""
 
     steps: int = 0
     tokens: int = 0
@@ -63,7 +63,7 @@ class TokenCounter:
             self._handle = None
 
     def end_step(self, *, wait: bool = False) -> Count:
-        """End an optimizer step, and return the steps whose counts have arrived. With ``wait``, return all."""
+        """End an optimizer step and return the counts that are ready. With ``wait``, wait for all pending counts."""
         self._ended.append(self._step)
         self._step = _Step()
         if wait or not self._ended[-1].downloads:
@@ -79,12 +79,12 @@ class TokenCounter:
         return self.end_step(wait=wait).tokens
 
     def skip_step(self) -> bool:
-        """Drop the tokens of a step that the optimizer skipped, and return whether there were any."""
+        """Discard the token count of a skipped optimizer step, and return whether the step had any tokens."""
         step, self._step = self._step, _Step()
         return bool(step.tokens or step.downloads)
 
     def flush(self) -> Count:
-        """Wait for the steps that were held back, and return them."""
+        """Wait for all pending token counts and return their total."""
         return self._pop(len(self._ended))
 
     def _pop(self, num_steps: int) -> Count:

@@ -202,7 +202,7 @@ class DiLoCo:
 
     @property
     def learner_id(self) -> int | None:
-        """This learner's id, or None outside a run."""
+        """The id of this learner, or None if no syncer is configured."""
         return self._plugin.learner_id if self._plugin.syncer else None
 
     @property
@@ -212,19 +212,19 @@ class DiLoCo:
 
     @property
     def global_step(self) -> int:
-        """The run's step as known to this learner, or 0 outside a run."""
+        """The latest global step known to this learner, or 0 before it joins a run."""
         return self._session.member.learner.global_step if self._session is not None else 0
 
     def metrics(self) -> dict[str, float]:
-        """Return this learner's ``diloco/*`` metrics for ``accelerator.log``. Empty outside a run."""
+        """Return the ``diloco/*`` metrics to pass to ``accelerator.log``, or an empty dict before joining a run."""
         return self._session.member.learner.metrics() if self._session is not None else {}
 
     def state_dict(self) -> dict[str, int]:
-        """Return the data position and the run's step, for ``accelerator.save_state``."""
+        """Return the data position and the global step. Called by ``accelerator.save_state``."""
         return self._loaded or (self._session.state_dict() if self._session else {"global_step": 0})
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        """Restore the state, for ``accelerator.load_state``.
+        """Restore the data position and the global step. Called by ``accelerator.load_state``.
 
         Args:
             state: The result of :meth:`state_dict`.
@@ -240,7 +240,7 @@ class DiLoCo:
         self._loaded = dict(state)
 
     def _register(self) -> None:
-        """Register for checkpointing. An earlier object is replaced, because a notebook cell may run again."""
+        """Register this object for checkpointing, replacing any earlier instance (e.g. from a rerun notebook cell)."""
         objects = self._setup.accelerator._custom_objects
         for index, known in enumerate(objects):
             if isinstance(known, DiLoCo):
@@ -261,7 +261,7 @@ class DiLoCo:
         return backward(*args, **kwargs)
 
     def _check_scheduler(self) -> None:
-        """Warn if the scheduler did not step with the first update."""
+        """Warn if ``scheduler.step()`` was not called after the first optimizer step."""
         began_at = self._began_at
         self._began_at = None
         if began_at is not None and num_steps(self._setup.scheduler) == began_at:

@@ -17,7 +17,7 @@ _PROGRAM_OPTIONS = ("training_script", "training_script_args", "module", "no_pyt
 
 
 def find_target(words: Sequence[str]) -> Target:
-    """Parse the command line, or exit with a message if its program does not exist."""
+    """Parse the training command, and exit with an error if the program does not exist."""
     try:
         return Target.parse(words)
     except ConfigError as error:
@@ -25,7 +25,7 @@ def find_target(words: Sequence[str]) -> Target:
 
 
 def run(target: Target) -> None:
-    """Run the program as a learner. Its Trainer or Accelerate loop is attached, unless that is turned off."""
+    """Run the program as a learner, attaching to its Trainer or Accelerate loop unless ``--no-attach`` is set."""
     begin_rank(target)
     if target.attaches:
         install()

@@ -37,7 +37,7 @@ def main() -> None:
 
 
 def _restart_if_environment_changes(words: list[str], directory: str, sources: str, event: str, _: object) -> None:
-    """Re-execute if the script sets an environment variable before joining, since libraries read them on import."""
+    """Restart the process if the script sets an environment variable that a preloaded library may have read."""
     if event != "os.putenv" or helper.has_opened_link.is_set():
         return
     frame = sys._getframe(1)

@@ -1,4 +1,4 @@
-"""Decoupled DiLoCo for ``transformers.Trainer``: one callback."""
+"""A callback that trains a ``transformers.Trainer`` with Decoupled DiLoCo."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ class DiLoCoCallback(TrainerCallback):
             adapter.after_prediction()
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        """Record that this step has a checkpoint."""
+        """Record that a checkpoint was saved at the current step."""
         if adapter := self._adapter(state):
             adapter.after_save()
 
@@ -192,7 +192,7 @@ class DiLoCoCallback(TrainerCallback):
             self._adapters[trainer] = TrainerAdapter(trainer, self, self._plugin, distributes=self._distributes)
 
     def _adapt_late(self, args: TrainingArguments) -> TrainerAdapter:
-        """Adapt a Trainer that received this callback through ``add_callback``, which sends no event."""
+        """Set up a Trainer that received this callback through ``add_callback``, which skips ``on_init_end``."""
         trainer = trainer_above()
         if trainer is None:
             raise UnsupportedError("DiLoCoCallback needs a transformers.Trainer. Wrap other loops in DiLoCo(...).")

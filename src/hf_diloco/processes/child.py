@@ -1,4 +1,4 @@
-"""A command that runs on this machine, with all the processes that it starts."""
+"""Starts, restarts and stops a local command and all its subprocesses."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ NODE_LOST = -1  # replaces the exit code of a remote process that can no longer 
 
 
 class Leash:
-    """A socket pair that serves as a guard's standard input. The guard stops its command when the input ends."""
+    """A socket pair used as the standard input of a guard process, which stops its command on EOF."""
 
     def __init__(self) -> None:
         self.holder_end, self.guard_end = socket.socketpair()
 
     def cut(self) -> None:
-        """Close the guard's input. May be called repeatedly."""
+        """Close the socket pair, so that the guard stops its command. Idempotent."""
         if self.holder_end.fileno() >= 0:
             self.holder_end.shutdown(socket.SHUT_WR)  # unlike close, this also works while a fork holds a copy
             self.holder_end.close()
@@ -123,11 +123,11 @@ class Child:
             return self.processes() if self.poll() is None else []
 
     def tail(self) -> LogTail:
-        """Return the end of the output since the last start."""
+        """Return the tail of the log written since the command was last started."""
         return LogTail.read(self.log, self._log_offset)
 
     def failed_externally(self) -> bool:
-        """Return whether the last failure was caused by the network or a killed rank instead of the program."""
+        """Return whether the last failure was caused by a network error or a killed rank, not by the program."""
         return lifecycle.has_external_cause(lifecycle.read(self._events))
 
     def prepare_restart(self) -> None:
@@ -157,7 +157,7 @@ class Child:
         self._leash.cut()
 
     def stop_immediately(self) -> None:
-        """End the grace period started by `stop`."""
+        """Kill the command without waiting for the rest of the grace period. Call this after `stop`."""
         for guard in self._guards:
             if guard.poll() is None:
                 guard.terminate()  # a guard that is already stopping responds with SIGKILL
@@ -190,7 +190,7 @@ def _kill(guard: subprocess.Popen[bytes]) -> None:
 
 
 def meaning(code: int) -> str:
-    """Describe an exit code; 128 + n stands for signal n."""
+    """Return a readable description of an exit code, treating 128 + n as signal n."""
     if code == NODE_LOST:
         return "its node or actor was lost"
     try:

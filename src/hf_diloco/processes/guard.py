@@ -156,7 +156,7 @@ class Guard:
         self._signal_once(targets or _descendants())
 
     def _terminate_rest(self) -> None:
-        """Stop trainers that started late. After the last trainer exits, stop all remaining processes."""
+        """Send SIGTERM to trainers that started late and, once all trainers have exited, to all other processes."""
         if trainers := self._trainers():
             self._signal_once(trainers)
         elif self._nested or self._exit_code is not None:
@@ -171,7 +171,7 @@ class Guard:
         self._signalled |= pids
 
     def _reap(self, main: int) -> bool:
-        """Collect exit codes, and return whether any process is left."""
+        """Reap exited child processes, and return whether any are still running."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -188,7 +188,7 @@ class Guard:
                 self._orphans[pid] = code
 
     def _result(self) -> int:
-        """Return the command's exit code, or the ranks' exit code if one of their ancestors was killed by SIGTERM."""
+        """Return the exit code to report. If SIGTERM killed a parent of the ranks, derive it from the ranks."""
         code = self._exit_code or 0
         if self._nested:  # the trainers' ancestors were terminated, so their exit codes are meaningless
             last = {event.pid: event.kind for event in lifecycle.read(self._events)}

@@ -40,14 +40,14 @@ class Kind(enum.IntEnum):
 
 
 class Event(NamedTuple):
-    """One line of the file."""
+    """A lifecycle event, stored as one JSON line."""
 
     kind: Kind
     pid: int
 
 
 def report(kind: Kind) -> None:
-    """Report an event for this process, and arrange for its exit to be reported too."""
+    """Append an event for this process to the lifecycle file, and register the exit handler."""
     if path := os.environ.get(VARIABLE):
         watch_exit()
         with contextlib.suppress(OSError), open(path, "ab", buffering=0) as file:  # /proc may hide the guard
@@ -61,7 +61,7 @@ def watch_exit() -> None:
 
 
 def read(path: str | os.PathLike[str]) -> list[Event]:
-    """Return the complete lines of the file, oldest first."""
+    """Return the events in a lifecycle file, oldest first, ignoring an incomplete last line."""
     try:
         lines = Path(path).read_bytes().split(b"\n")[:-1]
     except OSError:
@@ -70,7 +70,7 @@ def read(path: str | os.PathLike[str]) -> list[Event]:
 
 
 def has_external_cause(events: list[Event]) -> bool:
-    """Return whether a failed command may succeed if it is repeated: the network failed or a rank was killed."""
+    """Return whether a failure was caused by a network error or a killed rank, so that a retry may succeed."""
     failures = [event.kind for event in events if event.kind > Kind.EXITED]
     return failures[0] is Kind.DISRUPTED if failures else bool(_without_exit(events))
 

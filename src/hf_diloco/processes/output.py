@@ -1,4 +1,4 @@
-"""Finds the part of a process's output that explains why it failed."""
+"""Extracts the cause of a failure from the log of a process."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _LOST_PEER = re.compile(r"connect|time[d ]*out|NCCL", re.IGNORECASE)  # only sel
 
 @dataclass(frozen=True)
 class LogTail:
-    """The end of a process's log.
+    """The last lines of a log, for use in error messages.
 
     Attributes:
         log: Path of the full log.
@@ -100,6 +100,6 @@ def _exception(traceback: list[str]) -> str:
 
 
 def _root_cause(tracebacks: list[list[str]], *, has_ranks: bool) -> list[str]:
-    """Return the last traceback, skipping ranks that only lost their connection to the failed rank."""
+    """Return the last traceback, ignoring the connection errors that a failed rank causes in other ranks."""
     own = [lines for lines in tracebacks if not _LOST_PEER.search(_exception(lines))]
     return own[-1] if own and has_ranks else tracebacks[-1]

@@ -1,1 +1,1 @@
-"""Turns an unedited training script into a learner. Imports neither torch nor Transformers before the script does."""
+"""Runs an unmodified training script as a learner, without importing torch or Transformers before the script."""

@@ -1,4 +1,4 @@
-"""Attaches to a script's Trainer or Accelerate loop, and stops a script that trains without joining the run."""
+"""Hooks that attach to a Trainer or an Accelerate loop, and reject scripts that train without joining the run."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _STARTUP = str(Path(__file__).with_name("startup"))
 
 
 class _Hooks:
-    """The patches and attachment state of this process."""
+    """Patches Trainer, Accelerator and optimizers, and tracks whether this process has attached to a run."""
 
     def __init__(self) -> None:
         self.loops: weakref.WeakSet[AttachedLoop] = weakref.WeakSet()
@@ -38,7 +38,7 @@ class _Hooks:
         self._earlier_optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 
     def patch_trainer(self, module: Any) -> None:
-        """Patch Trainer to attach in ``train()``, because the script can add its own callback until then."""
+        """Patch Trainer to add ``DiLoCoCallback`` when ``train()`` is called, unless the script has added one."""
         original_init = module.Trainer.__init__
         original_train = module.Trainer.train
 
@@ -99,7 +99,7 @@ class _Hooks:
             print(f"{ATTACHED} to {type(trainer).__name__}.", file=sys.stderr, flush=True)
 
     def patch_accelerator(self, module: Any) -> None:
-        """Watch each accelerator that the script creates. It joins the run only if the script trains with it."""
+        """Patch Accelerator to attach to each new instance. An instance joins the run only once it trains."""
         original_init = module.Accelerator.__init__
 
         @functools.wraps(original_init)
@@ -119,7 +119,7 @@ class _Hooks:
             loop.detach_if_idle()
 
     def watch_optimizers(self, module: Any) -> None:
-        """Check the optimizer steps that are taken before the process joins the run."""
+        """Register a global optimizer hook that detects training before the process has joined the run."""
         until_joined.enter_context(module.register_optimizer_step_pre_hook(self._check_step))
 
     def _check_step(self, optimizer: Any, *_: object) -> None:
@@ -138,7 +138,7 @@ _hooks = _Hooks()
 
 @functools.cache
 def install() -> None:
-    """Install the hooks in this process, and in the Python processes that it starts before it joins the run."""
+    """Install the hooks in this process, and in any Python subprocess started before it joins the run."""
     when_imported("transformers.trainer_utils", redirect_get_last_checkpoint)
     when_imported("transformers.trainer", _hooks.patch_trainer)
     when_imported("accelerate.accelerator", _hooks.patch_accelerator)
@@ -149,7 +149,7 @@ def install() -> None:
 
 @contextmanager
 def program() -> Iterator[None]:
-    """Run the program in this block. If it succeeds, a loop that stopped early leaves the run permanently."""
+    """Wrap the user script; on success, permanently disconnect loops that stopped early."""
     try:
         yield
     except SystemExit as error:

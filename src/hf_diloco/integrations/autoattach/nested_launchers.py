@@ -1,4 +1,4 @@
-"""Keeps a learner's number of ranks fixed when its program runs ``torchrun`` or ``accelerate launch`` itself."""
+"""Prevents ``torchrun`` or ``accelerate launch`` calls inside a training program from starting extra ranks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _RANK_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "ACCELERATE_USE_CPU", "OMP_NUM_
 
 
 def limit_nested_launchers() -> None:
-    """Make launchers in this process start one rank. Does nothing if the user did not set the number of ranks."""
+    """Limit launchers called from this process to one rank, if the user has set the number of ranks."""
     if NUM_RANKS in os.environ:
         when_imported("torch.distributed.launcher.api", _patch_torchrun)
     if int(os.environ.get(NUM_RANKS, 1)) > 1:
@@ -43,7 +43,7 @@ def _patch_torchrun(module: Any) -> None:
 
 
 def _patch_accelerate(module: Any) -> None:
-    """Stop Accelerate's single-process launcher from replacing the address of the learner's process group."""
+    """Patch Accelerate's single-process launcher to preserve the learner's process group address."""
     original, own = module.prepare_simple_launcher_cmd_env, _own_variables()
 
     @functools.wraps(original)

@@ -1,4 +1,4 @@
-"""Hooks that every Python process of a learner needs, whether or not it trains."""
+"""Hooks installed in every Python process of a learner, including processes that do not train."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hf_diloco.processes.target import NUM_RANKS, Target
 
 
 def begin_rank(target: Target) -> None:
-    """Set up the process that the launcher started as a rank."""
+    """Initialize this process as a rank of a learner: report its start and install the process hooks."""
     if int(os.environ.get("WORLD_SIZE") or 1) > 1:
         os.environ[NUM_RANKS] = os.environ["WORLD_SIZE"]
     if target.kind != "executable":  # an executable would never report its exit
@@ -22,7 +22,7 @@ def begin_rank(target: Target) -> None:
 
 @functools.cache
 def install_process_hooks() -> None:
-    """Set up a rank or one of its child processes. Idempotent."""
+    """Install the hooks for exit reporting, nested launchers and ``main_process_first()``. Idempotent."""
     lifecycle.watch_exit()
     limit_nested_launchers()
     take_turns_in_main_process_blocks()

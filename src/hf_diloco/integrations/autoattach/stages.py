@@ -21,7 +21,7 @@ _EXITS = {"exit", "_exit", "quit"}
 
 
 def next_stage() -> str | None:
-    """Return the file and line of a new Trainer's ``train()`` call that is certain to follow the current one."""
+    """Return ``file:line`` if the script will certainly call ``train()`` on a second Trainer, otherwise None."""
     for frame, line in traceback.walk_stack(sys._getframe()):
         if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
             source = "".join(linecache.getlines(frame.f_code.co_filename))
@@ -33,7 +33,7 @@ def next_stage() -> str | None:
 
 
 def _next_train(source: str, line: int) -> int | None:
-    """Return the line of a new Trainer's ``train()`` call among the unconditional statements after ``line``."""
+    """Return the line number of the first unconditional ``train()`` call on a new Trainer after ``line``."""
     trainers: set[str] = set()
     for statement in _statements_after(source, line):
         nodes = list(ast.walk(statement))
@@ -67,7 +67,7 @@ def _statements_after(source: str, line: int) -> Iterator[ast.stmt]:
 
 
 def _creates_trainer(node: ast.expr) -> bool:
-    """Return whether an expression calls a class that has the name of a loaded Trainer class."""
+    """Return whether an AST node instantiates Trainer or one of its imported subclasses, matching by name."""
     pending = [sys.modules["transformers.trainer"].Trainer]
     while pending and isinstance(node, ast.Call):
         if (kind := pending.pop()).__name__ == _name(node.func):

@@ -1,4 +1,4 @@
-"""Makes the learners on one host take turns in ``main_process_first()`` blocks.
+"""Serializes ``main_process_first()`` blocks across the learners on one host.
 
 These blocks let one process fill a cache that the others then read, but every learner has its own main process.
 """
@@ -23,7 +23,7 @@ _HOLDER = "HF_DILOCO_TURN_HOLDER"  # set while the lock is held, so nested block
 
 
 def take_turns_in_main_process_blocks() -> None:
-    """Patch the blocks of Transformers and Accelerate once they are imported."""
+    """Patch ``main_process_first()`` in Transformers and Accelerate to run in one learner at a time."""
     when_imported("transformers.training_args", lambda module: _patch(module.TrainingArguments, "main_process_first"))
     for name in ("main_process_first", "local_main_process_first"):
         when_imported("accelerate.state", lambda module, name=name: _patch(module.PartialState, name))  # type: ignore[misc]
@@ -44,7 +44,7 @@ def _patch(owner: type, name: str) -> None:
 
 @contextlib.contextmanager
 def turn() -> Iterator[None]:
-    """Exclude the run's other learners on this host until the block ends, or this process joins the run."""
+    """Acquire a host-wide lock for this run. It is released when the block exits or this process joins the run."""
     with contextlib.ExitStack() as stack:
         if (syncer := os.environ.get("HF_DILOCO_SYNCER")) and _HOLDER not in os.environ:
             name = f"hf-diloco-{os.getuid()}-{hashlib.sha256(syncer.encode()).hexdigest()[:16]}.lock"
@@ -58,7 +58,7 @@ def turn() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _lock(path: Path) -> Iterator[None]:
-    """Lock a file and remove it afterwards. A POSIX lock is released when its process exits, even if forks remain."""
+    """Lock a file and delete it on exit. Uses a POSIX lock, so that forked children cannot keep it locked."""
     has_reported = False
     while True:
         with open(os.open(path, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600), "wb") as file:

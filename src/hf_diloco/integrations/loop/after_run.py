@@ -30,7 +30,7 @@ class AfterRun:
         self._hook = register(self._drop_gradients) if register and not self._is_deepspeed else None
 
     def batches(self, own_batches: OwnBatches, num_extra_passes: int) -> Iterator[Any]:
-        """Yield one step's batches. Extra passes double in length, so a step-counting loop ends quickly."""
+        """Yield the batches for one step, doubling their number on extra passes so that the loop ends quickly."""
         num_batches = self._setup.accelerator.gradient_accumulation_steps << min(max(num_extra_passes - 2, 0), 30)
         yield from islice(own_batches(), num_batches)
         self._setup.dataloader.end()
@@ -43,7 +43,7 @@ class AfterRun:
         return result
 
     def close(self) -> None:
-        """Let the optimizer update the model again."""
+        """Remove the hook that discards gradients."""
         if self._hook is not None:
             self._hook.remove()
 

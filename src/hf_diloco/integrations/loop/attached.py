@@ -1,4 +1,4 @@
-"""Makes an unedited Accelerate loop a learner, by watching its dataloaders, backward passes and optimizer steps."""
+"""Turns an unmodified Accelerate loop into a learner by hooking its dataloaders, backward passes and optimizer."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def attach(
     link: Callable[[], LearnerLink] | None = None,
     **options: Any,
 ) -> AttachedLoop:
-    """Attach to an accelerator, in place of an earlier attachment. ``DiLoCoPlugin.attach`` documents the options."""
+    """Attach to an accelerator, or reconfigure its existing attachment. See ``DiLoCoPlugin.attach`` for options."""
     if not isinstance(accelerator, Accelerator):
         raise TypeError(f"attach() takes an accelerate.Accelerator, not a {type(accelerator).__name__}.")
     if link is None and not is_automatic:
@@ -54,18 +54,18 @@ def attach(
 
 
 def loop_of(accelerator: Accelerator) -> AttachedLoop | None:
-    """Return the loop that is attached to an accelerator, if any."""
+    """Return the ``AttachedLoop`` of an accelerator, or None."""
     return getattr(accelerator, _ATTRIBUTE, None)
 
 
 def detach(accelerator: Accelerator) -> None:
-    """Remove the accelerator's attachment, unless it has joined the run."""
+    """Remove the hooks from an accelerator, unless it has already joined the run."""
     if loop := loop_of(accelerator):
         loop.detach_if_idle()
 
 
 class AttachedLoop:
-    """Detects which loops over the accelerator's dataloaders are training loops, and joins the run at the first one.
+    """Hooks into an accelerator and joins the run when the script starts its first training loop.
 
     A loop fetches its first batch before its body runs, so the detection is a prediction that may be corrected later.
     """
@@ -95,7 +95,7 @@ class AttachedLoop:
         self._in_training_mode()
 
     def configure(self, plugin: DiLoCoPlugin, options: dict[str, Any], *, is_automatic: bool) -> None:
-        """Set the learner's settings. An ``attach`` call in the script overrides the launcher's settings."""
+        """Set the plugin and options. An ``attach`` call in the script overrides the launcher's settings."""
         if self.training is not None:
             raise DiLoCoError("attach() was called after training had started. Call it before the training loop.")
         self._plugin = plugin
@@ -105,7 +105,7 @@ class AttachedLoop:
         state_directories.show_only(plugin.learner_id)
 
     def detach_if_idle(self) -> None:
-        """Remove all hooks, unless this loop is the process's learner."""
+        """Remove all hooks, unless this loop has joined or is joining the run."""
         if self.training is None and not self._is_joining and self.is_attached:
             self.detach()
 
@@ -117,7 +117,7 @@ class AttachedLoop:
 
     @property
     def is_attached(self) -> bool:
-        """Whether the hooks are in place."""
+        """Whether this loop is still attached to its accelerator."""
         return loop_of(self._accelerator) is self
 
     def _intercept(self, loader: Any, own_batches: OwnBatches) -> Iterator[Any] | None:
@@ -127,7 +127,7 @@ class AttachedLoop:
         return self._batches(original, num_skipped, own_batches)
 
     def _batches(self, loader: Any, num_skipped: int, own_batches: OwnBatches) -> Generator[Any, None, None]:
-        """Yield the run's batches while the loop trains on the training dataloader, else the original batches."""
+        """Yield batches from the run during training, and the dataloader's original batches otherwise."""
         self._end_batch(loader, is_fed=False)
         is_fed = self._expects_training(loader) and self._join(loader)
         number = 0
@@ -183,7 +183,7 @@ class AttachedLoop:
         return loader is expected and torch.is_grad_enabled() and bool(accelerator._optimizers) and not evaluates
 
     def _only_reads(self) -> bool:
-        """Return whether a presumed training loop has read too many batches without training."""
+        """Return whether the loop has fetched too many batches without training to be a training loop."""
         limit = self._max_lookahead
         return limit is not None and self.training is not None and self.training.num_untrained > limit
 
@@ -230,7 +230,7 @@ class AttachedLoop:
         return True
 
     def _check_step(self, optimizer: Any) -> None:
-        """Stop the program if an optimizer trains outside the run."""
+        """Exit with an error if an optimizer step would not be synchronized with the run."""
         training = self.training
         if threading.get_ident() != self._thread or (training is not None and training.owns_step(optimizer)):
             return
@@ -270,7 +270,7 @@ class AttachedLoop:
             )
 
     def _save_unasked(self) -> str | None:
-        """Save on preemption or for ``--save-every``, where the script will look for the checkpoint."""
+        """Save a checkpoint on preemption or for ``--save-every``, at the path that the script would use."""
         assert self.training is not None
         path = [self._checkpoints.path_for(self._accelerator, self.training.num_updates)]
         if self._accelerator.num_processes > 1:  # scripts may save on rank 0 alone

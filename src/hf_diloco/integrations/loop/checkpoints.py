@@ -1,4 +1,4 @@
-"""``save_state`` and ``load_state`` of an attached loop."""
+"""Per-learner handling of ``accelerator.save_state`` and ``accelerator.load_state`` in attached loops."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _NUMBERED = re.compile(r"(.*?)(\d+)")
 
 
 class LoopCheckpoints:
-    """Saves and loads this learner's part of the script's checkpoints.
+    """Saves and loads the state of one learner within a checkpoint directory shared by all learners.
 
     The learner's position is stored in a separate file, not in a registered object, so that Accelerate can load the
     state without hf-diloco and an attached loop can load a checkpoint from data-parallel training.
@@ -72,7 +72,7 @@ class LoopCheckpoints:
         return state
 
     def path_for(self, accelerator: Accelerator, num_updates: int) -> Path | None:
-        """Return where the script would save after ``num_updates``, or None if unknown or it adds its own files."""
+        """Predict the checkpoint path at ``num_updates``. Returns None if unknown or if the script adds files to it."""
         if (automatic := _automatic_directory(accelerator)) or self._latest is None:
             return automatic
         checkpoint, saved_at = self._latest
@@ -88,7 +88,7 @@ class LoopCheckpoints:
         return sorted((path for path in paths if _NUMBERED.fullmatch(path.name)), key=_number)
 
     def _next_automatic(self, accelerator: Accelerator, directory: Path) -> Path:
-        """Name the next checkpoint, and delete this learner's oldest ones beyond ``total_limit``."""
+        """Return the next automatic checkpoint path, and delete this learner's checkpoints beyond ``total_limit``."""
         settings = accelerator.project_configuration
         existing = self._numbered(directory)
         accelerator.wait_for_everyone()
@@ -110,7 +110,7 @@ def _number(checkpoint: Path) -> int:
 
 
 def _num_updates(accelerator: Accelerator) -> int:
-    """Infer a data-parallel checkpoint's step from the optimizer, falling back to the scheduler."""
+    """Infer the step count of a checkpoint saved without hf-diloco from the optimizer or the scheduler."""
     for optimizer in accelerator._optimizers:
         for state in optimizer.state.values():
             if "step" in state:

@@ -55,17 +55,17 @@ class LoopData:
 
     @property
     def num_untrained(self) -> int:
-        """The number of batches in the current pass, or 0 once the loop has trained in it."""
+        """The number of batches fetched in this pass before the loop started training, or 0 once it has."""
         return len(self._untrained)
 
     @property
     def is_at_break(self) -> bool:
-        """Whether the last batch ended an epoch or the leased data."""
+        """Whether the last batch was the end of an epoch or of the data leased to this learner."""
         return self._feed.is_at_break and not self._returned
 
     @property
     def resume_epoch(self) -> int:
-        """The latest epoch at which the script may resume from a checkpoint that it saves now."""
+        """The highest epoch number that the script could resume at if it saved a checkpoint now."""
         return max(self._epoch + (self.counts_passes and not self._is_in_pass), self._feed.next_epoch)
 
     def mark_trained(self) -> None:
@@ -74,7 +74,7 @@ class LoopData:
         self._is_probing = self._is_reading_ahead = False
 
     def after_batch(self, *, has_stepped: bool) -> None:
-        """Record the end of a training batch. Warns if the first one did not come from the dataloader."""
+        """Record that a training batch has finished. Warn if the first batch bypassed the dataloader."""
         self.mark_trained()
         self._has_stepped |= has_stepped
         self.may_skip = False
@@ -87,7 +87,7 @@ class LoopData:
         self._has_checked_reads = True
 
     def batches(self, num_skipped: int = 0) -> Generator[Any, None, None]:
-        """Yield the batches of one pass. In a run by steps, ``num_skipped`` shortens it."""
+        """Yield the batches of one dataloader pass. ``num_skipped`` shortens the pass if the run length is in steps."""
         if not self.counts_passes:
             self._epoch = max(self._epoch, self._feed.next_epoch)
         elif not self._is_probing:

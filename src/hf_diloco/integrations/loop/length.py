@@ -1,4 +1,4 @@
-"""The length of a run, as given by the user or implied by a loop's learning rate scheduler."""
+"""Determines the length of a run from the user's settings or from the learning rate scheduler."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Length:
 
 
 def steps_per_epoch(accelerator: Accelerator, dataloader: Any) -> int | None:
-    """Return the optimizer steps in one pass over a prepared dataloader, or None for a stream without a length."""
+    """Return the number of optimizer steps per epoch of a prepared dataloader, or None if it has no length."""
     try:
         return math.ceil(len(dataloader) / int(accelerator.gradient_accumulation_steps))
     except TypeError:
@@ -41,7 +41,7 @@ def steps_per_epoch(accelerator: Accelerator, dataloader: Any) -> int | None:
 
 
 def given_length(accelerator: Accelerator, dataloader: Any, num_epochs: float | None, steps: int | None) -> Length:
-    """Return the length that the user has set, preferring epochs.
+    """Return the run length set by the user. ``num_epochs`` takes precedence over ``steps``.
 
     Raises:
         ConfigError: Epochs are given for a dataloader without a length.
@@ -58,13 +58,13 @@ def given_length(accelerator: Accelerator, dataloader: Any, num_epochs: float | 
 
 
 def inferred_length(accelerator: Accelerator, dataloader: Any, schedulers: Sequence[Any]) -> Length:
-    """Return the length that the schedulers agree on. It is in epochs if it amounts to whole epochs."""
+    """Infer the run length from the schedulers, in whole epochs if possible. It is unset if they disagree."""
     lengths = {_length_of(accelerator, dataloader, scheduler) for scheduler in schedulers} - {Length()}
     return lengths.pop() if len(lengths) == 1 else Length()
 
 
 def steps_per_update(accelerator: Accelerator, scheduler: Any) -> int:
-    """Return how often a scheduler steps per update. A prepared scheduler steps once per rank."""
+    """Return the number of scheduler steps per optimizer step. A prepared scheduler steps once per rank."""
     if not isinstance(scheduler, AcceleratedScheduler) or isinstance(scheduler, DeepSpeedSchedulerWrapper):
         return 1
     return accelerator.num_processes if scheduler.step_with_optimizer and not scheduler.split_batches else 1
@@ -95,7 +95,7 @@ def _declared_steps(scheduler: Any) -> int | None:
 
 
 def _decay_steps(scheduler: Any) -> int | None:
-    """Return the length of a PyTorch decay, which may be counted in steps or in epochs."""
+    """Return the length of a PyTorch decay schedule, which may be in steps or epochs, or None."""
     if isinstance(scheduler, CosineAnnealingLR):
         return scheduler.T_max
     if isinstance(scheduler, PolynomialLR) or (isinstance(scheduler, LinearLR) and scheduler.end_factor == 0):
@@ -104,7 +104,7 @@ def _decay_steps(scheduler: Any) -> int | None:
 
 
 def _whole_epochs(accelerator: Accelerator, dataloader: Any, steps: int, per_update: int) -> int | None:
-    """Find the number of epochs for which one of the usual formulas gives ``steps`` scheduler steps."""
+    """Return the whole number of epochs that corresponds to ``steps`` scheduler steps, or None."""
     per_epoch = steps_per_epoch(accelerator, dataloader)
     if not per_epoch:
         return None

@@ -1,4 +1,4 @@
-"""Intercepts ``for batch in dataloader`` on prepared dataloaders, and finds the one that a script trains on."""
+"""Intercepts iteration over prepared dataloaders, and identifies the training dataloader."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def _intercepted(original: Callable[[Any], Iterator[Any]]) -> Callable[[Any], It
 
 
 def find_original(accelerator: Accelerator, loader: Any) -> tuple[Any, int]:
-    """Undo ``skip_first_batches``: return the prepared dataloader and the number of skipped batches."""
+    """Return the dataloader that was passed to ``skip_first_batches`` and the number of skipped batches."""
     prepared = accelerator._dataloaders
     if not any(loader is known for known in prepared):
         skipping = [one for one in (loader.batch_sampler, loader.sampler) if isinstance(one, SkipBatchSampler)]
@@ -68,7 +68,7 @@ def find_original(accelerator: Accelerator, loader: Any) -> tuple[Any, int]:
 
 
 def likely_training_loader(loaders: Sequence[Any]) -> Any:
-    """Guess the training dataloader: prefer shuffled ones, then streams, then the largest dataset, then the first."""
+    """Guess the training dataloader: prefer shuffled loaders, then streams, and break ties by dataset size."""
 
     def rank(loader: Any) -> tuple[int, int]:
         if isinstance(loader.dataset, IterableDataset):

@@ -1,4 +1,4 @@
-"""Guards the saves of an attached loop, whose learners all write to the same paths."""
+"""Prevents conflicts when the attached loops of several learners save to the same path."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class LoopOutputs:
 
     @contextlib.contextmanager
     def unguarded(self) -> Iterator[None]:
-        """Temporarily write files in place. Use this for a directory that only this learner writes to."""
+        """Temporarily disable the save guard, for writing to a directory that no other learner uses."""
         saver = self._saver
         self._saver = None
         try:
@@ -45,7 +45,7 @@ class LoopOutputs:
             self._saver = saver
 
     def close(self) -> None:
-        """Stop guarding."""
+        """Restore the original save functions."""
         self._guard.close()
         for override in self._overrides:
             override.remove()

@@ -1,4 +1,4 @@
-"""Makes the learning rate of an attached loop follow the run, however the script steps its schedulers."""
+"""Synchronizes the learning rate schedulers of an attached loop with the progress of the run."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def find_schedulers(accelerator: Accelerator, optimizer: Any) -> list[Any]:
 
 
 class LoopSchedule:
-    """Observes the first updates to learn which schedulers step with the optimizer, then sets them to the run's step.
+    """Detects which schedulers step with the optimizer, and keeps them synchronized with the global step.
 
     The other schedulers are left to the script, which steps them once per epoch or by a metric.
 
@@ -48,14 +48,14 @@ class LoopSchedule:
         self._is_trusted = False
 
     def trust(self) -> None:
-        """Follow the run immediately. Call this if the schedulers' length implies one step per update."""
+        """Synchronize all schedulers immediately. Use this if their length implies one step per optimizer step."""
         self._is_trusted = True
         self.per_step = list(map(ScheduleFollower, self._schedulers))
         self.follow()
         self._counts = self._read_counts()
 
     def after_update(self, num_batches: int) -> None:
-        """Record an update computed from ``num_batches`` batches. Call this between two batches."""
+        """Record an optimizer step that used ``num_batches`` batches. Call this between batches."""
         self._num_observed += 1
         if self._num_observed <= 2:
             self.accumulation = max(self.accumulation, num_batches // self._batches_per_step)
@@ -69,7 +69,7 @@ class LoopSchedule:
         return [num_steps(scheduler) for scheduler in self._schedulers]
 
     def follow(self) -> None:
-        """Set the schedulers that step with the optimizer to the run's step."""
+        """Set the per-step schedulers to the current step of the run."""
         member = self._member
         for follower in self.per_step:
             follower.follow(member.schedule_step // (self.accumulation if member.is_by_epochs else 1))

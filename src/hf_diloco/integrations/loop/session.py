@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class LoopSetup:
-    """The training objects and run settings of a loop. ``DiLoCo`` documents the fields."""
+    """The training objects and run settings of an Accelerate loop. See ``DiLoCo`` for the fields."""
 
     accelerator: Accelerator
     plugin: DiLoCoPlugin
@@ -45,7 +45,7 @@ class LoopSetup:
 
 
 class LoopSession:
-    """Joins the run and blocks until it starts.
+    """Connects an Accelerate loop to a run. The constructor blocks until the run starts.
 
     Args:
         setup: The loop's objects and settings.
@@ -90,19 +90,19 @@ class LoopSession:
         self.data = LoopData(setup.accelerator, setup.dataloader, member, first_epoch) if member.feed else None
 
     def reseed(self, dataloader: Any) -> None:
-        """Seed a dataloader with this learner's own data order, which is preserved on resume."""
+        """Reseed a dataloader with a per-learner seed that is preserved on resume."""
         learner_id = self.setup.plugin.learner_id
         assert learner_id is not None
         reseed(dataloader, data_seed(self._order["seed"], learner_id, self._order["from_step"]))
 
     def state_dict(self) -> dict[str, int]:
-        """Return the order of the data, the position in it and the run's step."""
+        """Return the data seed, the data position and the global step, for checkpointing."""
         feed = self.member.feed
         position = {"position": feed.progress, "epoch": self.data.resume_epoch} if feed and self.data else {}
         return {**self._order, "global_step": self.member.learner.global_step, **position}
 
     def step(self, loss: float | torch.Tensor | None) -> bool:
-        """End a training batch: send and apply the fragments that are due. Returns False if training is over."""
+        """Synchronize the fragments that are due after a training batch. Returns False if training is over."""
         member = self.member
         setup = self.setup
         if member.has_ended:
@@ -125,14 +125,14 @@ class LoopSession:
         return continues
 
     def finish(self) -> None:
-        """End the loop: wait until the run has ended and the model holds the global parameters."""
+        """Wait for the run to end and load the final global parameters into the model."""
         if not self.member.has_ended and not self.member.stop_requested:
             self.member.end_loop()
         self.exit_if_preempted()
         self.member.keep_global()
 
     def exit_if_preempted(self) -> None:
-        """After a stop request, send the unmerged steps, save a checkpoint and exit."""
+        """If a stop was requested, send the unmerged steps, save a checkpoint and exit."""
         if self.member.stop_requested:
             self._exit()
 

@@ -1,7 +1,7 @@
-"""Keeps the ``save_state`` checkpoints of learners apart when a script gives all of them the same path.
+"""Separates the ``save_state`` checkpoints of learners that save to the same path.
 
-Each learner saves to ``PATH/learner-N-state``. Scripts list and delete their checkpoints with the standard library, so
-listings hide the checkpoints that lack this learner's state, and ``shutil.rmtree`` spares the state of other learners.
+Each learner saves to ``PATH/learner-N-state``. Scripts list and delete checkpoints with the standard library, so it is
+patched: listings hide checkpoints without this learner's state, and ``shutil.rmtree`` keeps other learners' states.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def find_state(checkpoint: Path, learner_id: int | None) -> Path | None:
 
 
 def holds_only_states(checkpoint: Path) -> bool:
-    """Return whether a checkpoint has learners' states and nothing else."""
+    """Return whether a checkpoint directory contains only ``learner-N-state`` directories."""
     return checkpoint.is_dir() and all(map(_STATE.fullmatch, _listdir(checkpoint)))
 
 
@@ -78,7 +78,7 @@ def own_checkpoints(directory: Path, learner_id: int | None) -> list[Path]:
 
 
 def show_only(learner_id: int | None) -> None:
-    """Make this process list and delete only the checkpoints of one learner. None restores the standard library."""
+    """Patch ``os`` and ``shutil`` to list and delete only one learner's checkpoints. Pass None to undo this."""
     global _learner_id
     _learner_id = learner_id
     if learner_id is None:
@@ -105,7 +105,7 @@ def _is_hidden(directory: Path, name: str, learner_id: int | None) -> bool:
 
 
 def _filter_for(path: Any) -> Callable[[str], bool] | None:
-    """Return the predicate for visible names, or None if the directory holds no checkpoints of learners."""
+    """Return a predicate that selects the visible entries of a directory, or None if it needs no filtering."""
     name = os.fspath(path) if isinstance(path, os.PathLike) else path
     if not isinstance(name, str) or not os.path.exists(os.path.join(name, _MARKER)):
         return None
@@ -120,7 +120,7 @@ def _own_listdir(path: Any = ".") -> list[Any]:
 
 
 class _Entries:
-    """The interface of ``os.scandir`` over a list of entries."""
+    """Wraps a list of directory entries to behave like the iterator returned by ``os.scandir``."""
 
     def __init__(self, entries: list[os.DirEntry[str]]) -> None:
         self._entries = iter(entries)
@@ -161,7 +161,7 @@ def _own_rmtree(path: Any, *args: Any, **kwargs: Any) -> None:
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
-    """Lock the marker file, if supported. Publishing locks the directory itself and lists it under that lock."""
+    """Lock the marker file, if supported. The directory is not used, since ``publish`` locks it while listing it."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
             descriptor = os.open(directory / _MARKER, os.O_RDWR)

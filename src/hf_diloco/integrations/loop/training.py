@@ -1,4 +1,4 @@
-"""The training of an attached loop, from joining the run until the script ends."""
+"""Manages an attached Accelerate loop from the moment it joins the run until the script ends."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ _SET_LENGTH = "Pass --epochs or --total-steps to `hf-diloco launch`, or num_epoc
 
 
 class AttachedTraining:
-    """Joins the run, and takes a step of the run after each of the script's optimizer steps.
+    """Joins the run, and synchronizes with it after each optimizer step of the script.
 
-    The step is taken when the loop asks for its next batch, after everything that the script does with an update. An
+    Synchronization is deferred until the loop fetches its next batch, when the script has finished with the update. An
     update that may be the last one is handled at once, because the script may evaluate, save or ``break`` after it.
 
     Args:
@@ -133,17 +133,17 @@ class AttachedTraining:
 
     @property
     def can_restart(self) -> bool:
-        """Whether rejoining loses no work: the run is past step 0, and the script has only fetched a batch."""
+        """Whether rejoining would lose no work: the run is past step 0 and this learner has not trained yet."""
         return not self._has_stepped and self._session.member.learner.global_step > 0
 
     @property
     def num_untrained(self) -> int:
-        """The number of batches in the current pass, or 0 once the loop has trained in it."""
+        """The number of batches fetched in this pass before the loop started training, or 0 once it has."""
         data = self._session.data
         return data.num_untrained if data and self.is_open else 0
 
     def owns_step(self, optimizer: Any) -> bool:
-        """Return whether a step of this optimizer belongs to the run."""
+        """Return whether a step of ``optimizer`` is part of the synchronized training."""
         return self._depth > 0 or optimizer is inner_optimizer(self._session.setup.optimizer)
 
     def metrics(self) -> dict[str, float]:
@@ -160,7 +160,7 @@ class AttachedTraining:
         return state
 
     def batches(self, own_batches: OwnBatches, num_skipped: int, number: int) -> Iterator[Any]:
-        """Yield the rest of a training pass, after its first ``number`` batches."""
+        """Yield the batches of one pass over the training dataloader, starting after the first ``number``."""
         data = self._session.data
         self._num_passes += not number
         if self.is_open:
@@ -179,7 +179,7 @@ class AttachedTraining:
                 yield batch
 
     def backward(self, backward: Callable[[], Any], loss: Any) -> Any:
-        """Run the script's backward pass."""
+        """Run the script's backward pass and record its loss."""
         if self._after_run is not None:
             return self._after_run.backward(backward)
         self._uses_backward = True
@@ -189,7 +189,7 @@ class AttachedTraining:
             return backward()
 
     def end_batch(self, *, is_fed: bool = False) -> None:
-        """Call this before each batch of any dataloader. ``is_fed`` means that the last batch came from the run."""
+        """Process the previous batch before any dataloader yields the next. Set ``is_fed`` if the run supplied it."""
         self._raise_deferred()
         if not self.is_open:
             return
@@ -204,7 +204,7 @@ class AttachedTraining:
             self._session.exit_if_preempted()
 
     def after_break(self) -> None:
-        """Finish if the script exited its loop at its planned last step, which happens after repeating lost steps."""
+        """Finish training if the script broke out of its loop at its planned last step, before the run ended."""
         if self.is_open and self.num_updates >= self._planned_updates and self._has_stepped:
             try:
                 self._finish()
@@ -324,7 +324,7 @@ def _length(accelerator: Accelerator, plugin: DiLoCoPlugin, dataloader: Any, sch
 
 
 def _announce_later_training(finished: Any) -> None:
-    """Tell the user when another optimizer first trains after the run. The hook outlives the accelerator."""
+    """Register a global hook that notifies the user if another optimizer trains after the run has ended."""
     known = weakref.ref(finished)
     is_due = True
 

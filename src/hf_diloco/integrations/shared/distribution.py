@@ -1,4 +1,4 @@
-"""Decides whether a learner's data is distributed. Shared by the Trainer and Accelerate integrations."""
+"""Decides whether the training data can be distributed among learners."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _VARIABLE = "HF_DILOCO_DISTRIBUTE_DATA"
 
 
 def wants_distribution(distribute_data: bool | None) -> bool:
-    """Resolve the ``distribute_data`` argument: its value, else the environment's, else True.
+    """Return ``distribute_data`` if it is set, otherwise ``HF_DILOCO_DISTRIBUTE_DATA``, which defaults to True.
 
     Raises:
         TypeError: The argument is not a boolean.
@@ -42,7 +42,7 @@ def wants_distribution(distribute_data: bool | None) -> bool:
 def agree_on_source(
     describe: Callable[[], Source], plugin: DiLoCoPlugin, group: dist.ProcessGroup | None
 ) -> Source | None:
-    """Describe the training data on all ranks. If it cannot be distributed, log why and return None."""
+    """Return the data source shared by all ranks. If it cannot be distributed, log the reason and return None."""
     source = None
     reason = "the ranks of this learner have different datasets"
     try:
@@ -66,7 +66,7 @@ def agree_on_source(
 
 
 class _RankData(NamedTuple):
-    """The data description that the ranks of a learner compare."""
+    """A summary of one rank's training data, used to check that all ranks match."""
 
     dataset: str
     batch_size: int
@@ -76,7 +76,7 @@ class _RankData(NamedTuple):
 
 
 def _agree(source: Source | None, group: dist.ProcessGroup | None) -> Source | None:
-    """Return None unless all ranks have the same dataset. A custom order becomes part of the fingerprint."""
+    """Return the source, with any custom order added to its fingerprint, or None if the ranks have different data."""
     own = source and _RankData(
         source.spec.dataset, source.batch_size, source.rank, source.spec.seed, source.first_items
     )

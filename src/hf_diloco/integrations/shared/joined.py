@@ -1,4 +1,4 @@
-"""Records that this process has joined a run, for the hooks that wait for it."""
+"""Tracks whether this process has joined a run, and runs cleanup callbacks when it does."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _joined = threading.Event()
 
 
 def mark_joined() -> None:
-    """Record that this process is a learner, so its optimizers and child processes need no hooks."""
+    """Mark this process as joined, and remove the hooks that are only needed before joining."""
     _joined.set()
     until_joined.close()
 

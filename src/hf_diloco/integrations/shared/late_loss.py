@@ -11,14 +11,14 @@ from hf_diloco.core.device_copies import Download
 
 
 class LateLoss:
-    """The newest finite loss that has reached the host, which on an accelerator is a step or two old."""
+    """Copies the loss to the host asynchronously. On an accelerator, the value lags by a step or two."""
 
     def __init__(self) -> None:
         self._value: float | None = None
         self._downloads: list[Download] = []
 
     def put(self, loss: object) -> None:
-        """Start reading a number or a tensor's mean. Other objects are ignored."""
+        """Record a loss given as a number or a tensor, whose mean is used. Other types are ignored."""
         if isinstance(loss, Tensor):
             local = loss.to_local().detach() if isinstance(loss, DTensor) else loss.detach()
             self.get()
@@ -28,7 +28,7 @@ class LateLoss:
             self._value = float(loss)
 
     def get(self) -> float | None:
-        """Return the loss, or None if none has arrived yet."""
+        """Return the latest finite loss that has been copied to the host, or None."""
         while self._downloads and self._downloads[0].is_ready():
             loss = float(self._downloads.pop(0).result())
             self._value = loss if math.isfinite(loss) else self._value

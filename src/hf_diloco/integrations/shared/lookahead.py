@@ -22,12 +22,12 @@ _VARIABLES = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF")
 
 
 def joins_later() -> bool:
-    """Return whether the program can still create a ``DiLoCoCallback`` or a ``DiLoCo``."""
+    """Return whether the rest of the program may create a ``DiLoCoCallback`` or a ``DiLoCo``."""
     return any(_derives(one, "hf_diloco", _INTEGRATIONS) or one is _LATER_IMPORT for one in _objects_ahead())
 
 
 def trains_later() -> bool:
-    """Return whether the program can still call ``train`` on a Transformers Trainer."""
+    """Return whether the rest of the program may call ``Trainer.train``."""
     ahead = list(_objects_ahead())
     has_trainer = any(_derives(one, "transformers", ("Trainer",)) for one in ahead)
     return has_trainer and any(one is _TRAIN_METHOD for one in ahead)
@@ -47,13 +47,13 @@ def _package(module_name: object) -> str:
 
 
 def _is_program(names: Mapping[str, Any]) -> bool:
-    """Return whether a module's namespace belongs to the program, and not to a library that it calls."""
+    """Return whether a module's globals belong to the user's program rather than to a library."""
     package = _package(names.get("__package__") or names.get("__name__"))
     return package not in _LIBRARIES and package not in sys.stdlib_module_names
 
 
 def _objects_ahead() -> Iterator[object]:
-    """Yield the objects used by the remaining code of each caller, and by the functions that this code calls."""
+    """Yield the objects referenced by code that may still run in the calling frames, including their callees."""
     pending: list[tuple[CodeType, int, Mapping[str, Any]]] = [
         (frame.f_code, frame.f_lasti, frame.f_globals)
         for frame, _ in traceback.walk_stack(sys._getframe())
@@ -71,7 +71,7 @@ def _objects_ahead() -> Iterator[object]:
 
 
 def _code_of(value: Any, names: Mapping[str, Any]) -> Iterator[tuple[CodeType, Mapping[str, Any]]]:
-    """Yield the code of a nested function, or of a function or class that is not from an installed package."""
+    """Yield the code objects and globals of a user-defined function or class. Installed packages are skipped."""
     if type(value) is CodeType:
         yield value, names
     for member in vars(value).values() if issubclass(type(value), type) else [value]:
@@ -102,7 +102,7 @@ def _objects_in(code: CodeType, offset: int, names: Mapping[str, Any]) -> Iterat
 
 
 def _reachable(code: CodeType, offset: int) -> list[dis.Instruction]:
-    """Return the instructions that can follow the one at ``offset`` unless an exception is raised."""
+    """Return the bytecode instructions reachable from ``offset``, ignoring exception handlers."""
     instructions = list(dis.get_instructions(code))
     index_of = {instruction.offset: index for index, instruction in enumerate(instructions)}
     pending = [max(index for start, index in index_of.items() if start <= max(offset, 0))]

@@ -50,7 +50,7 @@ _STEPS_WITHOUT_TOKENS = 10  # in a row
 
 
 def check_token(plugin: DiLoCoPlugin) -> None:
-    """Raise ``ConfigError`` for an unusable auth token before a model is loaded. Only rank 0 needs one."""
+    """Validate the auth token on rank 0, so that ``ConfigError`` is raised before the model is loaded."""
     rank = next((os.environ[name] for name in _RANK_NAMES if name in os.environ), "0")
     if rank == "0":
         read_token(plugin.read_token())
@@ -58,7 +58,7 @@ def check_token(plugin: DiLoCoPlugin) -> None:
 
 @renamed(told_to_stop="stop_requested")
 class Membership:
-    """A learner's part in a run, from joining to leaving.
+    """Manages the participation of a learner in a run, from joining to leaving.
 
     All ranks call :meth:`join`, :meth:`step` after each update, and :meth:`end`. Only rank 0 is connected. If training
     raises and :meth:`end` is never called, the connection closes when this object is collected.
@@ -201,7 +201,7 @@ class Membership:
         return self.progress.schedule_step if self.progress and self.is_by_epochs else self.learner.global_step
 
     def result(self) -> Result:
-        """Describe the current parameters, to prioritize saves to a directory that learners share."""
+        """Return a ``Result`` for the current parameters, which determines their priority when saved."""
         return Result(is_global=self.holds_global, joined_at=self._joined_at, step=self.learner.global_step)
 
     def has_peers(self) -> bool:
@@ -215,7 +215,7 @@ class Membership:
         return self._ranks.any(self._versions != previous)
 
     def step(self, *, loss: float | None = None, is_last: bool = False, was_skipped: bool = False) -> bool:
-        """Count an update, and send and apply the fragments that are due. The gradients must be released.
+        """Record an optimizer step and synchronize the fragments that are due. Call this after clearing gradients.
 
         Args:
             loss: The latest training loss.
@@ -257,7 +257,7 @@ class Membership:
         return continues
 
     def evaluate(self, evaluate: Callable[[], tuple[float, float] | None] | None) -> None:
-        """Evaluate the global model if the syncer asked. ``evaluate`` returns loss and score (lower is better)."""
+        """Evaluate the global model if the syncer requested it. ``evaluate`` returns (loss, score); lower is better."""
         if not self.learner.evaluates() or self.has_ended or self.stop_requested:
             return
         found = None
@@ -276,7 +276,7 @@ class Membership:
             self.learner.update_files(changed)
 
     def _check_tokens(self, count: Count, is_last: bool) -> None:
-        """Refuse updates without tokens, which have no weight and would never be merged."""
+        """Raise if several consecutive steps counted no tokens, because such steps would never be merged."""
         self._num_tokens += count.tokens
         self._num_tokenless = 0 if count.tokens else self._num_tokenless + count.steps
         if self._num_tokenless >= _STEPS_WITHOUT_TOKENS or (is_last and not self._num_tokens):
@@ -288,11 +288,11 @@ class Membership:
 
     @property
     def stop_requested(self) -> bool:
-        """Whether this learner is being preempted. Several ranks agree on that at each step boundary."""
+        """Whether this learner is being preempted. With several ranks, it is synchronized at each step boundary."""
         return self.preemption.requested() if self._ranks.size == 1 else self.learner.interrupted
 
     def end_loop(self) -> None:
-        """Wait for the final parameters after the loop has ended. Warns if the run is much longer."""
+        """Wait for the final global parameters after the training loop exits, and warn if it exited too early."""
         step = self.learner.global_step
         total = self.learner.total_steps
         if self.is_by_epochs and self._ranks.rank == 0:
@@ -322,7 +322,7 @@ class Membership:
             has_ended(self._plugin.syncer)
 
     def keep_global(self, best: str | None = None) -> None:
-        """Undo changes to the final global model, with a warning, unless the checkpoint ``best`` was loaded."""
+        """Restore the final global parameters and warn if they changed, unless a ``best`` checkpoint was loaded."""
         if self.holds_global and not best and (changed := self.learner.put_back()):
             warnings.warn(
                 f"{len(changed)} tensors of the model changed after the run ended (the first: {changed[0]!r}), "
@@ -379,7 +379,7 @@ _memberships: weakref.WeakValueDictionary[tuple[str | None, int | None], Members
 
 
 def _check_alone(plugin: DiLoCoPlugin) -> None:
-    """Raise if this process is still training as the same learner. End a membership whose training has failed."""
+    """Raise if this process is already training as this learner, and clean up after an earlier failed attempt."""
     other = _memberships.get((plugin.syncer, plugin.learner_id))
     if other is None or other.has_ended:
         return

@@ -1,4 +1,4 @@
-"""The files that ``save_model()`` writes next to a model's weights."""
+"""Collects the non-weight files of a model, such as its configuration and tokenizer, for export."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def model_files(parameters: ModelParameters, processing_class: Any = None) -> di
 
 
 def changed_files(parameters: ModelParameters, known: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return the model's files that differ from ``known``. For example, the first forward sets ``problem_type``."""
+    """Return the files that differ from ``known``, e.g. after the first forward pass sets ``problem_type``."""
     try:
         files = _collect(parameters, [])
     except (OSError, TypeError, ValueError) as error:
@@ -80,7 +80,7 @@ def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[
 
 
 def _save_part(model: nn.Module, root: Path, directory: str, prefix: str) -> ModelPart:
-    """Write the configuration of a model in ``root / directory``, and return where its weights belong."""
+    """Save a model's configuration to ``root / directory``, and return a ``ModelPart`` that locates its weights."""
     (root / directory).mkdir(exist_ok=True)
     if is_diffusers_model(model):
         return save_diffusers_config(model, _class(model), root, ModelPart(directory=directory, prefix=prefix))
@@ -116,11 +116,11 @@ def _save_adapter_config(model: Any, directory: str) -> None:
 
 
 def _class(model: nn.Module) -> type:
-    """Return the user's class, which FSDP2 replaces with a subclass."""
+    """Return the model's original class, ignoring the subclass that FSDP2 creates."""
     return next(kind for kind in type(model).__mro__ if not issubclass(kind, FSDPModule))
 
 
 def _base_model(model: nn.Module) -> str | None:
-    """Return the base model's name on the Hub. A local path would be useless elsewhere."""
+    """Return the Hub id of the base model, or None if it was loaded from a local path."""
     name = getattr(getattr(model, "config", None), "_name_or_path", None)
     return name if name and _HUB_NAME.fullmatch(name) and not Path(name).exists() else None

@@ -1,4 +1,4 @@
-"""Several models that a run trains as one."""
+"""A container for training several models in one run."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from torch import nn
 
 
 class ModelGroup(nn.ModuleDict):
-    """Holds models that one optimizer trains. Each is exported to a directory named after it."""
+    """A container for models that share an optimizer. Each model is exported to its own subdirectory."""
 
     def forward(self, *args: Any, **kwargs: Any) -> None:
-        """Do nothing. The group is called only so that its forward hooks see the models' inputs."""
+        """Do nothing. This method exists so that forward hooks on the group receive the inputs of its models."""
 
     def relay_inputs(self) -> list[Any]:
-        """Call the group with the inputs of its models, so that their tokens are counted. Returns the hooks."""
+        """Register and return hooks that pass each model's inputs to the group, so that tokens are counted."""
         hook = torch.compiler.disable(self._relay)  # type: ignore[no-untyped-call]
         return [model.register_forward_pre_hook(hook, with_kwargs=True) for model in self.values()]
 

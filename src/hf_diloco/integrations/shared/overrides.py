@@ -47,7 +47,7 @@ class Override:
         setattr(target, name, method)
 
     def remove(self) -> None:
-        """Restore the method, or pass calls through if another override was added on top. Idempotent."""
+        """Restore the original method, or just disable the wrapper if it was overridden again. Idempotent."""
         self._wrapper = lambda: None
         target, method = self._target(), self._method()
         if target is not None and method is not None and vars(target).get(self._name) is method:

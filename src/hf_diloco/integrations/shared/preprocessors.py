@@ -55,5 +55,5 @@ def _variables(frame: FrameType) -> list[Any]:
 
 
 def _instances(values: list[Any], kind: type) -> list[Any]:
-    """Return the distinct instances of a class, without ``isinstance``, which would evaluate lazy proxies."""
+    """Return the distinct instances of ``kind`` in ``values``. Avoids ``isinstance``, which evaluates lazy proxies."""
     return list({id(value): value for value in values if kind in type(value).__mro__}.values())

@@ -1,4 +1,4 @@
-"""The run's progress through its distributed data, as one learner's script sees it."""
+"""Tracks how much of the distributed training data the run has consumed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class RunProgress:
         self.first_epoch = min(start, self.epoch)
 
     def update(self, *, was_skipped: bool = False) -> None:
-        """Catch up with the feed. A step that overflowed reads data but does not advance the schedule, as under DDP."""
+        """Update the progress from the data feed. As in DDP, a skipped step does not advance the schedule."""
         feed = self._feed
         self._num_skipped += was_skipped
         self.position = max(self.position, min(feed.progress, feed.spec.limit))

@@ -1,4 +1,4 @@
-"""Stops a program that trains outside the run, or tells the user if that stage is meant to be local."""
+"""Errors and notices for scripts that train without joining the run."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ def say_once(text: str) -> None:
 
 
 def reject(reason: str) -> NoReturn:
-    """Print why the program cannot be a learner, and exit with the code that prevents restarts."""
+    """Print the reason for rejecting the program, and exit with a code that tells the launcher not to restart it."""
     say(reason)
     raise SystemExit(NOT_ATTACHABLE)
 
 
 def reject_loop(problem: str) -> NoReturn:
-    """Exit with instructions for writing a loop that can be attached."""
+    """Exit with an error that explains how to write a supported training loop."""
     otherwise = f"If this stage is meant to stay local, pass {NO_ATTACH} and join the run in the script."
     reject(f"cannot attach to the training loop, because {problem}. {RECIPE} {otherwise}")
 
@@ -59,7 +59,7 @@ def is_training_step(optimizer: Any) -> bool:
 
 
 def is_earlier_stage() -> bool:
-    """Return whether the program joins the run after the current training stage, and notify the user if so."""
+    """Return whether the program may join the run after the current training stage, and notify the user if so."""
     is_earlier = lookahead.joins_later() or lookahead.trains_later()
     if is_earlier:
         announce_earlier_stage()
@@ -67,10 +67,10 @@ def is_earlier_stage() -> bool:
 
 
 def announce_earlier_stage() -> None:
-    """Tell the user that the current stage stays local."""
+    """Notify the user that the current training stage is not synchronized."""
     say_once(_EARLIER_STAGE)
 
 
 def has_earlier_stage() -> bool:
-    """Return whether a stage was left local because the program was expected to join later."""
+    """Return whether a training stage ran unsynchronized because the program was expected to join later."""
     return _EARLIER_STAGE in _notices

@@ -39,7 +39,7 @@ class Result(NamedTuple):
 
     @property
     def priority(self) -> Priority:
-        """The save priority: the best evaluated global model, then the final one, then the newest local one."""
+        """The save priority. The best evaluated global model ranks first, then the final one, then local models."""
         if not self.is_global:
             return 1, self.step
         return (2, 0) if self.score is None else (3, -self.score)
@@ -51,7 +51,7 @@ class _Entry(msgspec.Struct):
 
 
 def priority(path: Path) -> Priority:
-    """Return the priority with which a file was published, or the lowest if it was written in another way."""
+    """Return the priority recorded for a published file, or the lowest priority if it was written directly."""
     entry = _read_record(path.parent).get(_key(path.name))
     return entry.priority if entry and path.stat().st_mtime_ns <= entry.published_ns else (0, 0)
 
@@ -143,7 +143,7 @@ def _read_record(directory: Path) -> dict[str, _Entry]:
 
 
 def _now_ns(directory: Path) -> int:
-    """Read the file system's clock, which can differ from this machine's."""
+    """Return the current time according to the file system, whose clock may differ from the local one."""
     probe = directory / f".{uuid.uuid4().hex}"
     probe.touch()
     try:
@@ -171,7 +171,7 @@ def _replacing(path: Path) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
-    """Exclude the other learners, if the file system supports locks."""
+    """Lock a directory against other learners, if the file system supports locks."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
             descriptor = os.open(directory, os.O_RDONLY)

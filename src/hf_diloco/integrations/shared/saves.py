@@ -1,4 +1,4 @@
-"""Applies the priorities of :mod:`~hf_diloco.integrations.shared.results` to a script's ``save_pretrained`` calls."""
+"""Intercepts ``save_pretrained`` so that a learner never overwrites a higher-priority model of another learner."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _thread = threading.local()
 
 
 class SaveGuard:
-    """Protects one learner's saves from conflicting with other learners', for as long as this object lives.
+    """Prevents conflicts between learners that save to the same directory. Active until closed or collected.
 
     ``save_pretrained`` is overridden on classes, because an attribute of the model would be copied and pickled with it.
 
@@ -74,7 +74,7 @@ class SaveGuard:
         return returned
 
     def close(self) -> None:
-        """Stop guarding. Idempotent."""
+        """Deactivate the guard. Idempotent."""
         _guards.pop(self, None)
 
     def _owns(self, directory: Any) -> bool:

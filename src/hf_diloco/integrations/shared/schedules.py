@@ -1,4 +1,4 @@
-"""Makes learning-rate schedulers follow the run."""
+"""Synchronizes learning rate schedulers with the global step."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _SCHEDULED = ("lr", "momentum", "betas")  # in parameter groups
 
 
 class ScheduleFollower:
-    """Keeps a scheduler (if any) at the run's step, although the training loop steps it after every update.
+    """Keeps a scheduler at the global step, even though the training loop also calls ``scheduler.step()``.
 
     Most torch schedulers compute each rate from the previous one and cannot step back. When the run has not advanced,
     the loop's step is undone from a snapshot.
@@ -34,7 +34,7 @@ class ScheduleFollower:
         self._groups: list[dict[str, Any]] = []
 
     def follow(self, step: int) -> None:
-        """Move the scheduler to update ``step``. A scheduler that starts ahead pauses until the run catches up."""
+        """Move the scheduler to ``step``. A scheduler that starts ahead is paused until the run catches up."""
         scheduler, steps_per_update = _unwrap(self._scheduler)
         if self._states and (num_steps(scheduler) or 0) > step * steps_per_update:
             for part, state in self._states:
@@ -52,7 +52,7 @@ class ScheduleFollower:
 
 
 def follow(scheduler: Any, global_step: int) -> None:
-    """Move the scheduler to update ``global_step``. Only a closed-form scheduler can move backwards."""
+    """Move the scheduler to ``global_step``. Only closed-form schedulers can move backwards."""
     current = num_steps(scheduler)
     scheduler, steps_per_update = _unwrap(scheduler)
     if current is None:
@@ -74,7 +74,7 @@ def follow(scheduler: Any, global_step: int) -> None:
 
 
 def warn_if_stuck(scheduler: Any, *, stacklevel: int) -> bool:
-    """Warn and return True if a scheduler cannot follow the run."""
+    """Warn and return True if a scheduler has no step count to synchronize, such as ``ReduceLROnPlateau``."""
     if scheduler is None or num_steps(scheduler) is not None:
         return False
     warnings.warn(
@@ -102,7 +102,7 @@ def warn_of_length(own_steps: int, run_steps: int, *, stacklevel: int) -> None:
 
 
 def num_steps(scheduler: Any) -> int | None:
-    """Return how often a scheduler has stepped, or None if there is none or it follows a metric."""
+    """Return the step count of a scheduler, or None if the scheduler is missing or metric-based."""
     scheduler = _unwrap(scheduler)[0]
     if _is_from_deepspeed(scheduler):
         return int(scheduler.last_batch_iteration) + 1
@@ -123,7 +123,7 @@ def _is_from_deepspeed(scheduler: Any) -> bool:
 
 
 def _unwrap(scheduler: Any) -> tuple[Any, int]:
-    """Return the inner scheduler and its steps per update. Accelerate steps it once per process."""
+    """Return the unwrapped scheduler and the number of times that Accelerate steps it per optimizer step."""
     if not isinstance(scheduler, AcceleratedScheduler):
         return scheduler, 1
     by_engine = isinstance(scheduler, DeepSpeedSchedulerWrapper)

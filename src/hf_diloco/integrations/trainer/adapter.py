@@ -1,4 +1,4 @@
-"""Binds one Trainer to a run."""
+"""Connects a Trainer to a run."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _DATA = "hf-diloco data"  # in trainer_state.json
 
 
 class TrainerAdapter:
-    """Receives the events of one Trainer from ``DiLoCoCallback``, and overrides its methods where no event exists.
+    """Handles the ``DiLoCoCallback`` events of one Trainer, and overrides Trainer methods that have no event.
 
     It holds the Trainer and the callback weakly, so that a discarded Trainer releases its connection.
 
@@ -72,7 +72,7 @@ class TrainerAdapter:
 
     @property
     def trainer(self) -> Trainer:
-        """The Trainer."""
+        """The Trainer that this adapter belongs to."""
         return cast(Trainer, self._reference())
 
     def begin(
@@ -159,7 +159,7 @@ class TrainerAdapter:
             self._exit_preempted(self.member, after=None)
 
     def after_save(self) -> None:
-        """Record that this step has a checkpoint."""
+        """Record that a checkpoint was saved at the current step."""
         self._saved_at = self.trainer.state.global_step
 
     def extend_logs(self, logs: dict[str, Any]) -> None:
@@ -199,7 +199,7 @@ class TrainerAdapter:
         self._ended_with_global = is_global
 
     def close(self) -> None:
-        """Disconnect, and remove the overrides of one ``train()``. Idempotent."""
+        """Disconnect and remove the overrides installed for the current ``train()`` call. Idempotent."""
         for part in (self._epochs, self._data, self._loss):
             if part is not None:
                 part.close()
@@ -249,7 +249,7 @@ class TrainerAdapter:
         self._has_loaded_best = True
 
     def _end_loop(self, member: Membership) -> None:
-        """Flush the unmerged steps, because Trainer makes no more updates. Idempotent."""
+        """Send the unmerged steps after Trainer's last optimizer step. Idempotent."""
         trainer = self.trainer
         is_training = not (member.stop_requested or member.has_ended)
         if is_training and trainer.control.should_training_stop:
@@ -269,7 +269,7 @@ class TrainerAdapter:
             member.drain()
 
     def _order_data(self, member: Membership, dataloader: Any) -> None:
-        """Seed undistributed data with this learner's own order, which is preserved on resume."""
+        """Give this learner its own shuffling seed if the data is not distributed. The seed is preserved on resume."""
         args, state = self.trainer.args, self.trainer.state
         if state.global_step == 0:
             cast(dict[str, Any], state.stateful_callbacks)[_DATA] = {"from_step": member.learner.global_step}
@@ -279,7 +279,7 @@ class TrainerAdapter:
             reseed(dataloader, data_seed(seed, self._plugin.learner_id, _first_step(state)))
 
     def _exit_preempted(self, member: Membership, *, after: TrainerCallback | None) -> NoReturn:
-        """Flush and save this step, send ``on_train_end`` to the callbacks that follow ``after``, and exit."""
+        """Send the unmerged steps, save a checkpoint, call ``on_train_end`` on callbacks after ``after``, and exit."""
         trainer = self.trainer
         member.drain()
         if self._saved_at != trainer.state.global_step:
@@ -306,7 +306,7 @@ def save(trainer: Trainer) -> None:
 
 
 def end_training(trainer: Trainer, *, after: TrainerCallback | None) -> None:
-    """Send ``on_train_end`` to the callbacks that follow ``after``, or to all."""
+    """Call ``on_train_end`` on the callbacks listed after the callback ``after``, or on all if it is None."""
     handler = trainer.callback_handler
     callbacks = handler.callbacks
     handler.callbacks = callbacks[callbacks.index(after) + 1 :] if after is not None else callbacks
@@ -317,12 +317,12 @@ def end_training(trainer: Trainer, *, after: TrainerCallback | None) -> None:
 
 
 def _first_step(state: TrainerState) -> int:
-    """Return the step of the run at which this learner started."""
+    """Return the global step at which this learner started training."""
     return int(cast(dict[str, Any], state.stateful_callbacks).get(_DATA, {}).get("from_step", 0))
 
 
 def _stop(trainer: Trainer) -> None:
-    """End training at this step, with the evaluation and checkpoint that Trainer makes at its own last step."""
+    """Stop training at this step, and request the evaluation and checkpoint that Trainer runs at its last step."""
     args = trainer.args
     trainer.control.should_training_stop = True
     if args.eval_strategy == IntervalStrategy.STEPS and args.eval_delay <= trainer.state.global_step:

@@ -1,4 +1,4 @@
-"""Finds, loads and keeps a learner's Trainer checkpoints."""
+"""Utilities for finding, loading and saving the Trainer checkpoints of a learner."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def keep_best(trainer: Trainer) -> None:
 
 
 def is_split_at_load(model: Any) -> bool:
-    """Return whether ``from_pretrained(distributed_config=...)`` sharded a model, which Trainer then cannot load."""
+    """Return whether the model was sharded by ``from_pretrained(distributed_config=...)``. Trainer cannot reload it."""
     return isinstance(model, PreTrainedModel) and getattr(model, "is_distributed_loading_by_transformers", False)
 
 

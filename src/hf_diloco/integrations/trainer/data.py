@@ -1,4 +1,4 @@
-"""Makes a Trainer train on distributed data, with the epochs of the whole run."""
+"""Feeds a Trainer with distributed data, counting epochs across all learners."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _PROGRESS = "hf-diloco data progress"  # in trainer_state.json, for a new run th
 
 
 def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
-    """Describe the training data of a Trainer that is about to train.
+    """Build a ``Source`` for the training data of a Trainer at the start of ``train()``.
 
     Raises:
         NotDistributableError: The Trainer must keep its own sampling.
@@ -43,7 +43,7 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
 
 
 def _position_of(state: TrainerState, source: Source) -> int:
-    """Return the data position of a checkpoint from plain training, which may have had another global batch size."""
+    """Compute the data position of a checkpoint saved without hf-diloco, possibly with another batch size."""
     size = source.spec.epoch_size
     if size is None or not state.epoch:
         return source.spec.position_after(state.global_step)
@@ -53,7 +53,7 @@ def _position_of(state: TrainerState, source: Source) -> int:
 
 
 class _UnboundedEpochs(int):
-    """An unbounded epoch count for Trainer's loop, which prints as the requested number in its summary."""
+    """A very large epoch count that is formatted as the requested number of epochs in Trainer's log."""
 
     requested: int
 
@@ -62,7 +62,7 @@ class _UnboundedEpochs(int):
 
 
 class OpenEpochs:
-    """Lifts the bound on Trainer's epoch loop, which is fixed before ``on_train_begin``.
+    """Removes the epoch limit from Trainer's loop, which Trainer computes before ``on_train_begin``.
 
     A learner reads only a part of each epoch, and may have to repeat work that was lost. Training still ends at
     ``state.max_steps``, or when the callback ends it.
@@ -80,7 +80,7 @@ class OpenEpochs:
 
 
 class _NoBatch(dict[str, Any]):
-    """A placeholder batch that pads a short step, because Trainer counts batches to find the end of a step."""
+    """An empty batch that pads a short step, because Trainer expects a fixed number of batches per step."""
 
 
 class TrainerData:
@@ -111,7 +111,7 @@ class TrainerData:
             state.compute_steps(trainer.args, state.max_steps)  # intervals given as fractions
 
     def after_step(self, state: TrainerState, control: TrainerControl) -> None:
-        """Make Trainer's epoch loop and length follow the feed.
+        """Update Trainer's epoch loop and ``max_steps`` from the progress of the data feed.
 
         Raises:
             UnsupportedError: The Trainer bypassed the feed, so that the run's epochs would never end.
@@ -163,6 +163,6 @@ class TrainerData:
 
 
 def _empty_like(inputs: Any) -> _NoBatch:
-    """Return a batch without examples, in which Trainer counts no tokens."""
+    """Return an empty batch with the same tensor keys, so that Trainer counts no tokens for it."""
     columns = inputs.items() if isinstance(inputs, Mapping) else ()
     return _NoBatch({name: value[:0] for name, value in columns if torch.is_tensor(value) and value.dim()})

@@ -1,4 +1,4 @@
-"""Each learner's own directory below ``output_dir``, and the checkpoints in it."""
+"""Manages the per-learner subdirectories of ``output_dir`` and finds checkpoints in them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def learner_directory(output_dir: str | os.PathLike[str], learner_id: int | str 
 
 
 def current_learner_directory(output_dir: str | os.PathLike[str]) -> Path | None:
-    """Return the directory of the learner that the environment describes, or None outside a run."""
+    """Return the output directory of the learner set in the environment variables, or None outside a run."""
     learner_id = os.environ.get("HF_DILOCO_LEARNER_ID")
     return learner_directory(output_dir, learner_id) if learner_id and os.environ.get("HF_DILOCO_SYNCER") else None
 
@@ -50,7 +50,7 @@ def use_learner_directory(args: TrainingArguments, learner_id: int | None) -> No
 
 
 def is_assigned(directory: Path) -> bool:
-    """Return whether hf-diloco chose this directory. If the script did, its parent is not an output directory."""
+    """Return whether a directory is a learner subdirectory assigned by hf-diloco, not a path set by the script."""
     return directory in _assigned
 
 

@@ -44,7 +44,7 @@ class RunEpochs:
         state.epoch = min(self._epoch, self._num_ended + 1)
 
     def ends(self) -> Iterator[None]:
-        """Send the epoch events that are due. Yields after each ``on_epoch_end``, to log, evaluate and save."""
+        """Fire pending epoch events, yielding after each ``on_epoch_end`` so the caller can log, evaluate and save."""
         self._epoch = max(self._epoch, self._progress.epoch)
         while (epoch := self._next_end()) is not None:
             self._begin()

@@ -1,4 +1,4 @@
-"""Evaluates the global model with a Trainer, and lets the Trainer choose its best model among global ones."""
+"""Evaluates the global model with a Trainer, so that the best checkpoint is selected among global models."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PREFIX = "eval_global"  # of the metrics for --eval-every
 
 
 class EvaluationAborted(Exception):
-    """Ends an evaluation of the global model, so that the local parameters are restored before a checkpoint."""
+    """Raised on preemption to abort an evaluation of the global model and restore the local parameters."""
 
 
 class Evaluations:
@@ -34,18 +34,18 @@ class Evaluations:
         Override(trainer, "_save_checkpoint", self._save_checkpoint)
 
     def reset(self) -> None:
-        """Prepare for a new ``train()``."""
+        """Reset the best-model tracking for a new ``train()`` call."""
         self._is_best_global = True  # a checkpoint's best model was chosen by the same rule
         self._last_saved: tuple[int, float | None] | None = None  # step and best metric
 
     @property
     def best_score(self) -> float | None:
-        """The score of Trainer's best model if that is a global one. Lower is better."""
+        """The score of the best checkpoint (lower is better), or None if it is not a global model."""
         metric = self._trainer.state.best_metric
         return _score(self._trainer.args, metric) if metric is not None and self._is_best_global else None
 
     def log_save_evaluate(self, member: Membership, original: Callable[[], Any]) -> None:
-        """Run Trainer's ``_maybe_log_save_evaluate``, on the global model if that may become the best checkpoint."""
+        """Call ``_maybe_log_save_evaluate``, using the global parameters if it may select a best checkpoint."""
         trainer = self._trainer
         if not (trainer.control.should_evaluate and _keeps_best(trainer.args)):
             original()
@@ -63,7 +63,7 @@ class Evaluations:
             self._is_best_global = is_global
 
     def evaluate_for_syncer(self, member: Membership) -> tuple[float, float] | None:
-        """Evaluate for ``--eval-every`` without changing what Trainer does next, and keep the best model.
+        """Evaluate the global model for ``--eval-every`` and save it if it is the best. Preserves ``trainer.control``.
 
         Returns:
             The mean loss over the evaluation sets and the score, or None if there is no loss.
@@ -108,7 +108,7 @@ class Evaluations:
             self.is_running = was_running
 
     def _save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        """Keep the best checkpoint if a worse model is saved at the same step, as when several epochs end there."""
+        """Save a checkpoint, unless it would overwrite the best checkpoint with a worse model from the same step."""
         state = self._trainer.state
         saved = state.global_step, state.best_metric
         is_best_step = _keeps_best(self._trainer.args) and state.best_global_step == state.global_step

@@ -10,7 +10,7 @@ from hf_diloco.errors import ConfigError
 
 
 def apply_epochs(trainer: Trainer, epochs: float | None) -> None:
-    """Replace the length in the Trainer's arguments, before ``train()`` builds its schedule. None keeps it.
+    """Set ``num_train_epochs`` to ``epochs``, unless it is None. Call this before Trainer creates its scheduler.
 
     Raises:
         ConfigError: The training set has no length.

@@ -1,4 +1,4 @@
-"""A recent training loss for the status display, for Trainers that log rarely."""
+"""Tracks a recent training loss for the status display, even if Trainer logs infrequently."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _WINDOW_STEPS = 10
 
 
 class RecentLoss:
-    """The latest logged loss or, if Trainer logs less often, the mean loss of this rank's last few steps."""
+    """Tracks the latest logged loss, or the mean loss of the last few steps if Trainer logs infrequently."""
 
     def __init__(self, trainer: Trainer | None = None) -> None:
         self._late = LateLoss()
@@ -34,7 +34,7 @@ class RecentLoss:
         return self._late.get()
 
     def update(self, loss: object) -> None:
-        """Use ``loss`` if it is a finite number."""
+        """Record ``loss`` if it is a finite number."""
         self._late.put(loss)
 
     def step(self) -> float | None:

@@ -59,7 +59,7 @@ class Outputs:
 
     @classmethod
     def begin(cls, trainer: Trainer) -> Outputs:
-        """Suspend copies and uploads while the Trainer trains, because its checkpoints hold local parameters."""
+        """Suspend copying and uploading during training, because checkpoints contain local parameters."""
         self = _of_trainer[trainer] = _of_trainer.get(trainer) or cls(trainer)
         self._own = Path(trainer.args.output_dir or ".").absolute()
         self._pushes = self._pushes or trainer.args.push_to_hub
@@ -130,7 +130,7 @@ class Outputs:
         return found
 
     def _mirror(self) -> None:
-        """Copy the script's own files from ``output_dir``, because frameworks look for them next to a checkpoint."""
+        """Copy user files from ``output_dir`` to the learner directory, where frameworks expect to find them."""
         if not (self._writes and is_assigned(self._own)):
             return
         for path in filter(Path.is_file, self._own.parent.glob("*")):

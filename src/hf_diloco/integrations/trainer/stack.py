@@ -9,7 +9,7 @@ from transformers import Trainer, TrainerCallback
 
 
 def trainer_above(frame: FrameType | None = None) -> Trainer | None:
-    """Return the innermost Trainer among the callers of ``frame``, or of this function."""
+    """Return the innermost Trainer on the call stack, starting at ``frame`` or at the caller."""
     return None if (found := _trainer_frame(frame or sys._getframe(1))) is None else found.f_locals["self"]
 
 
@@ -22,7 +22,7 @@ def resumed_from() -> str | None:
 
 
 def serves(callback: TrainerCallback | None, frame: FrameType | None) -> bool:
-    """Return whether ``frame`` runs inside a Trainer with this callback. Trainer sends no event when it raises."""
+    """Return whether ``frame`` is running inside a Trainer that has this callback."""
     trainer = trainer_above(frame) if callback is not None and frame is not None else None
     return trainer is not None and callback in trainer.callback_handler.callbacks
 
