@@ -29,7 +29,7 @@ for number in range(3):
 
 
 @pytest.mark.distributed
-def test_full_disk_drops_output_and_reports_it(tmp_path, small_disk):
+def test_output_dropped_on_full_disk_is_reported(tmp_path, small_disk):
     (tmp_path / "log").symlink_to(small_disk.path / "log")
     child = python(PRINTS, tmp_path)
 
@@ -52,7 +52,7 @@ def test_full_disk_drops_output_and_reports_it(tmp_path, small_disk):
 
 @pytest.mark.distributed
 def test_log_is_complete_after_exit(tmp_path):
-    """A leftover process that holds the output pipe is killed."""
+    """A leftover process that keeps the output pipe open is killed."""
     script = (
         "import subprocess, sys; subprocess.Popen(['sleep', '600'], start_new_session=True)\n"
         "sys.stderr.write('first\\n'); sys.stdout.write('x' * 10_000_000 + '\\nlast\\n'); sys.exit(3)"

@@ -1,4 +1,4 @@
-"""Trainers that run below other processes: stops, failures, launchers and `main_process_first`."""
+"""Tests for Trainers in child processes: stopping, failures, launchers and `main_process_first`."""
 
 import os
 import signal
@@ -77,7 +77,7 @@ def test_stop_reaches_a_trainer_in_a_child_process(start, ending, code):
     assert learner.poll() == code
 
 
-def test_trainer_saves_if_its_parent_dies_of_sigterm(start):
+def test_trainer_saves_if_sigterm_kills_parent(start):
     learner = start(PARENT, TRAINER)
     printed(learner, "training")
     (parent,) = (one for one in learner.processes() if RUNNER in one.cmdline())
@@ -108,7 +108,7 @@ def test_failure_is_classified_by_type(start, failure, code, is_external):
     assert learner.failed_externally() == is_external
 
 
-def test_learners_take_turns_even_if_one_is_killed(start, tmp_path):
+def test_main_process_first_lock_is_released_on_kill(start, tmp_path):
     environment = {"HF_DILOCO_SYNCER": "localhost:1", "TMPDIR": str(tmp_path)}
     first = start(BLOCK, **environment)
     printed(first, "inside")
@@ -119,7 +119,7 @@ def test_learners_take_turns_even_if_one_is_killed(start, tmp_path):
     printed(second, "inside")
 
 
-def test_joining_ends_the_turn(tmp_path, monkeypatch):
+def test_main_process_first_lock_is_released_on_join(tmp_path, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_SYNCER", "localhost:1")
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     with turns.turn():
@@ -128,7 +128,7 @@ def test_joining_ends_the_turn(tmp_path, monkeypatch):
         assert not list(tmp_path.iterdir())
 
 
-def test_torchrun_inside_a_rank_starts_only_that_rank(start):
+def test_nested_torchrun_starts_only_current_rank(start):
     torchrun = "from torch.distributed.run import main; main(['--nproc-per-node', '3', 'child.py'])"
     child = "import os; print('rank', *(os.environ[name] for name in ('RANK', 'WORLD_SIZE', 'MASTER_PORT')))"
     learner = start(torchrun, child, RANK="1", LOCAL_RANK="1", WORLD_SIZE="2", MASTER_PORT="7")

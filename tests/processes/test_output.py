@@ -1,4 +1,4 @@
-"""Which part of a log explains a failure."""
+"""Tests for extracting the cause of a failure from a log."""
 
 import pytest
 

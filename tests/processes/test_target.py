@@ -51,7 +51,7 @@ def test_shell_script_children_get_hooks_and_sitecustomize(tmp_path, options):
 
 
 @pytest.mark.fast
-def test_console_command_lookup(tmp_path, monkeypatch):
+def test_console_command_resolves_to_entry_point(tmp_path, monkeypatch):
     (tmp_path / "trl").mkdir()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", "")
