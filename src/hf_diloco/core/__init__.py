@@ -1,1 +1,1 @@
-"""The algorithm and the protocol: no I/O, no clock, no threads, no ``torch.distributed``."""
+"""The DiLoCo algorithm and protocol logic, independent of I/O, clocks, threads and ``torch.distributed``."""

@@ -1,4 +1,4 @@
-"""Per-merge arithmetic of the learners and the syncer, implemented with tensor operations."""
+"""Reference implementation of the tensor arithmetic that learners and the syncer perform for each merge."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hf_diloco.core.outer import OuterOptimizer
 
 
 class Arithmetic:
-    """The reference implementation, which ``kernels.fused`` overrides. Vectors are flat fp32 tensors."""
+    """Merge arithmetic on flat fp32 tensors in plain PyTorch. ``kernels.fused`` provides a faster subclass."""
 
     name = "tensor"  # stored with each merge on the event tape
 
@@ -52,7 +52,7 @@ class Arithmetic:
         published: Tensor,
         wire_format: str,
     ) -> tuple[Tensor, str]:
-        """Take the outer step, then move ``published`` as close to the true value as the wire format allows.
+        """Take the outer step, then add the quantized difference between the new global value and ``published`` to it.
 
         Returns the encoded difference and the new digest of ``published``. May overwrite ``merged``.
         """
@@ -67,7 +67,7 @@ class Arithmetic:
 
 
 def write_correction(value: Tensor, anchor: Tensor, own: Encoded | None, out: Tensor) -> None:
-    """Write ``value - anchor + own`` to ``out``: the merge's change, excluding the learner's own update."""
+    """Write ``value - anchor + own`` to ``out``. This is the global change without the learner's own update."""
     if own is None:
         torch.sub(value, anchor, out=out)
         return

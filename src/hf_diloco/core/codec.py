@@ -42,7 +42,7 @@ NOT_FINITE = "int8, int4 and int2 cannot carry NaN or infinity; has the training
 
 @dataclass(frozen=True, eq=False)
 class Encoded:
-    """An encoded vector, not yet validated. Calling it decodes it, so it serves as :data:`Slabs`."""
+    """An encoded vector that has not been validated. Call it to iterate over the decoded slabs."""
 
     data: Tensor
     wire_format: str
@@ -89,7 +89,7 @@ def encode(tensor: Tensor, wire_format: str, *, minus: Tensor | None = None) -> 
 
 
 def as_exact_bf16(tensor: Tensor) -> Tensor | None:
-    """Return an fp32 CPU tensor encoded as bf16, or None if that is lossy. Weights from bf16 checkpoints are exact."""
+    """Encode an fp32 CPU tensor as bf16 if that is lossless, as for bf16 checkpoints. Otherwise return None."""
     if tensor.dtype != torch.float32 or not tensor.numel():
         return None
     flat = tensor.detach().reshape(-1).contiguous()
@@ -133,7 +133,7 @@ def decode(data: Tensor, wire_format: str, shape: Sequence[int]) -> Tensor:
 
 
 def decoded_slabs(data: Tensor, wire_format: str, num_values: int, *, out: Tensor | None = None) -> Iterator[Tensor]:
-    """Decode like :func:`decode`, but yield one slab at a time. Without ``out``, each overwrites the previous one."""
+    """Decode like :func:`decode`, but yield one slab at a time. Without ``out``, all slabs share one buffer."""
     check_encoded(data, wire_format, num_values)
     if not data.is_contiguous() or data.storage_offset() % 4:  # required for a view as another dtype
         data = data.clone(memory_format=torch.contiguous_format)
@@ -168,12 +168,12 @@ def digest(tensor: Tensor) -> str:
 
 
 def slabs(flat: Tensor) -> Iterator[Tensor]:
-    """Yield slabs: consecutive views of a vector that are small enough to stay in cache."""
+    """Split a vector into slabs, which are consecutive views small enough to fit in the CPU cache."""
     return (flat[start : start + _SLAB] for start in range(0, len(flat), _SLAB))
 
 
 def encoded_slabs(data: Tensor, wire_format: str) -> Iterator[Tensor]:
-    """Yield the encoded data of each slab, as values or as rows of one block each."""
+    """Split encoded data into one view per slab. Integer formats give one row per block."""
     if wire_format not in _ROW_BYTES:
         return slabs(data.view(torch.float32 if wire_format == "fp32" else torch.bfloat16))
     rows = data.view(-1, _ROW_BYTES[wire_format])
@@ -181,7 +181,7 @@ def encoded_slabs(data: Tensor, wire_format: str) -> Iterator[Tensor]:
 
 
 def new_slab(beside: Tensor) -> Tensor:
-    """Allocate an fp32 slab on the device of ``beside``. Reuse it, as page faults cost more than the arithmetic."""
+    """Allocate an fp32 scratch slab on the same device as ``beside``. Reuse it to avoid costly page faults."""
     return new_scratch(_SLAB, beside.device)
 
 
@@ -261,7 +261,7 @@ def _encode_int4(blocks: Tensor, rows: Tensor) -> None:
 
 
 def _int4_pairs() -> Tensor:
-    """Return the two fp32 levels of each byte as one int64, so that one lookup fetches both."""
+    """Build a lookup table from each byte to its two fp32 levels, packed into one int64."""
     levels = [0.0, *(2.0**exponent for exponent in range(-6, 1))]
     levels += [-level for level in levels]
     pairs = torch.tensor([[levels[byte & 15], levels[byte >> 4]] for byte in range(256)], dtype=torch.float32)

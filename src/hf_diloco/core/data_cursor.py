@@ -1,4 +1,4 @@
-"""Learner-side state machine of data distribution: prefetches leases and reports the positions each step read."""
+"""Learner-side state machine for data distribution, which requests leases and reports the data used by each step."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class DataCursor:
         self._must_request = False
 
     def has_data(self, count: int = 1, *, is_linked: bool) -> bool:
-        """Return whether positions are available, taking up to ``count`` spare positions if the next lease is late."""
+        """Return whether data is available. If the next lease is late, fall back to up to ``count`` spare positions."""
         # Near the end of a run, spare positions would be read twice, so a connected learner waits for a lease.
         if not (is_linked and self.lease is not None and self.lease.is_scarce):
             while len(self._leased) < count and (span := next(self._spare, None)):
@@ -88,7 +88,7 @@ class DataCursor:
         return bool(self._leased) or self._script is not None
 
     def allot(self, count: int, *, is_linked: bool, global_step: int = 0, warmup_steps: int = 0) -> Allotment:
-        """Move up to ``count`` positions to the dataloader."""
+        """Take up to ``count`` leased positions for the dataloader to read."""
         if self._script is not None:  # steps after the recorded ones were never merged, so any data will do
             return self._script.popleft() if self._script else Allotment(((0, self.spec.step_size),), 0, 0)
         self.has_data(count, is_linked=is_linked)
@@ -108,7 +108,7 @@ class DataCursor:
         dropped: Spans = (),
         epoch_ends: tuple[int, ...] = (),
     ) -> None:
-        """Record the data of an optimizer step. Data of a skipped step (``is_step=False``) is not read again."""
+        """Record the data read in an optimizer step. If the step was skipped (``is_step=False``), it is not reread."""
         self.num_steps += is_step
         self._num_read += size_of(spans + dropped)
         self._allotted.remove(spans + dropped)
@@ -189,7 +189,7 @@ class DataCursor:
 
 
 def _own_share(lease: DataLease, learner_id: int, spec: DataSpec, used: SpanSet) -> Iterator[Span]:
-    """Return the spare positions that a learner reads without a lease.
+    """Yield this learner's share of the spare positions, which it may read without a lease.
 
     Blocks are assigned round-robin, so readers do not collide while the syncer is down. A shared epoch is read from its
     end, away from the leases that connected learners keep receiving. A stream can only be read forwards.

@@ -25,7 +25,7 @@ _MAX_STALL_SECONDS = 600.0  # how long the end of a run waits for a stalled lear
 
 @dataclass
 class Reader:
-    """The data state of a learner's latest process."""
+    """Tracks the data that is leased to or read by a learner's current process."""
 
     incarnation: str
     dataset: str
@@ -80,7 +80,7 @@ class DatasetState:
 
 @dataclass
 class DataState:
-    """The part of the ledger that checkpoints store."""
+    """The data ledger state that is saved in checkpoints."""
 
     datasets: dict[str, DatasetState] = field(default_factory=dict)
     readers: dict[int, Reader] = field(default_factory=dict)
@@ -99,7 +99,7 @@ class DataLedger:
         self._taken: dict[str, SpanSet] = {}  # cache, by dataset, of the positions that are not free
 
     def join(self, learner_id: int, incarnation: str, spec: DataSpec) -> DataPlan:
-        """Register a process. The unmerged positions of the learner's previous process become free."""
+        """Register a learner process, and free any unmerged data that its previous process had leased."""
         if spec.dataset not in self._datasets:
             self._datasets[spec.dataset] = DatasetState(spec, trained=SpanSet.of([(0, min(spec.start, spec.limit))]))
         data = self._datasets[spec.dataset]
@@ -120,7 +120,7 @@ class DataLedger:
         return DataPlan(data.spec, data.epoch_ends)
 
     def record(self, learner_id: int, report: DataReport) -> None:
-        """Record what a learner has read and what it still holds. Duplicate records count once."""
+        """Record the positions that a learner has read and still has leased. Duplicate records are ignored."""
         reader = self._readers[learner_id]
         data = self._datasets[reader.dataset]
         if report.first_record > reader.num_records and report.held is None:
@@ -161,11 +161,11 @@ class DataLedger:
                 self._rejected_until[learner_id] = at_step
 
     def rejected(self, learner_id: int) -> None:
-        """Record a rejected update. The learner's steps until its next merge count as progress only once trained."""
+        """Record a rejected update. Until the learner's next merge, its steps count as progress only once merged."""
         self._rejected_until[learner_id] = math.inf
 
     def lease(self, learner_id: int, request: DataRequest, members: Mapping[int, Member], now: float) -> DataLease:
-        """Answer a request that has been passed to :meth:`record`."""
+        """Create a lease in response to ``request``. Call :meth:`record` with the request first."""
         reader = self._readers[learner_id]
         data = self._datasets[reader.dataset]
         self._heard_at[learner_id] = now
@@ -195,7 +195,7 @@ class DataLedger:
         return tuple(data.coverage() for data in self._datasets.values())
 
     def steps_left(self, members: Mapping[int, Member]) -> int:
-        """Estimate how many more steps the fastest learner takes until the requested epochs are read."""
+        """Estimate the number of steps that the fastest learner needs until all requested epochs are read."""
         estimates = [0]
         for dataset, data in self._datasets.items():
             readers = {who: reader for who, reader in self._active(dataset).items() if who in members}
@@ -207,7 +207,7 @@ class DataLedger:
         return max(estimates)
 
     def _num_pending(self, learner_id: int) -> int:
-        """Count a learner's positions that do not count as progress: unread positions and those of rejected steps."""
+        """Count the positions leased to a learner that are still unread or were used in rejected steps."""
         reader, until = self._readers[learner_id], self._rejected_until.get(learner_id, -1)
         return size_of(reader.held) + sum(size_of(step.spans) for step in reader.unmerged if step.step <= until)
 
@@ -218,7 +218,7 @@ class DataLedger:
         reader.merged_until[fragment_index] = max(reader.merged_until[fragment_index], at_step)
 
     def _resolve(self, reader: Reader) -> None:
-        """Mark the steps that every fragment has passed as trained, or free them if they were discarded."""
+        """Resolve steps that no fragment can still merge: mark their data as trained, or free it if discarded."""
         until = min(reader.merged_until)
         resolved = [step for step in reader.unmerged if step.step <= until]
         del reader.unmerged[: len(resolved)]
@@ -233,7 +233,7 @@ class DataLedger:
                 self._taken.clear()
 
     def _expire(self, members: Mapping[int, Member], now: float, *, wanted: str | None) -> None:
-        """Expire the leases of absent or stalled learners. Readers of the ``wanted`` dataset time out sooner."""
+        """Expire the leases of absent or stalled learners, with a shorter timeout for the ``wanted`` dataset."""
         for learner_id in self._readers.keys() - self._expired:
             member = members.get(learner_id)
             if member is None or member.left or member.finished:
@@ -300,7 +300,7 @@ def _first(count: int, free: Sequence[Span], data: DatasetState, step_size: int)
 
 
 def _spare(data: DatasetState, taken: SpanSet) -> Spans:
-    """Return fallback positions for a late lease: the largest gap in ``taken`` and all positions after its end."""
+    """Return the positions to use if a lease is late: the largest gap in ``taken`` and everything after its end."""
     gaps = [] if data.spec.order == "stream" else taken.missing([(0, taken.stop)])
     largest = sorted(gaps, key=lambda gap: gap[0] - gap[1])[:1]
     return (*largest, (taken.stop, max(taken.stop, data.spec.limit)))

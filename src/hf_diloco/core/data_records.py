@@ -1,7 +1,7 @@
-"""Records of the data distribution protocol.
+"""Data structures for distributing training data to learners.
 
-The epochs of a dataset are laid end to end, each in its own seeded order, and a *position* is an index into that
-sequence. The syncer only handles ranges of positions. Learners turn them into examples.
+The epochs of a dataset are concatenated, each in its own seeded order, and a *position* is an index into that
+sequence. The syncer only handles ranges of positions. Learners map them to examples.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Order = Literal["random", "sequential", "by_length", "sampler", "stream"]
 
 
 class DataSpec(NamedTuple):
-    """A learner's training data. The first learner with a dataset fixes the order for all that share it."""
+    """Describes a learner's training data. Learners that share a dataset use the order set by the first to join."""
 
     dataset: str  # fingerprint of the length and sampled content
     order: Order
@@ -40,7 +40,7 @@ class DataSpec(NamedTuple):
         return epochs * self.epoch_size + steps * self.step_size
 
     def steps_until(self, position: int) -> int:
-        """Invert :meth:`position_after`, rounding down."""
+        """Return the number of steps that a single learner has completed at ``position``, rounded down."""
         assert self.epoch_size is not None
         epochs, offset = divmod(position, self.epoch_size)
         return epochs * math.ceil(self.epoch_size / self.step_size) + offset // self.step_size
@@ -64,7 +64,7 @@ class DataSpec(NamedTuple):
 
 
 class Allotment(NamedTuple):
-    """Positions that a learner queues in its dataloader. The sequence of allotments determines all batches."""
+    """Data positions to queue in a learner's dataloader. The sequence of allotments determines all batches."""
 
     spans: Spans
     progress: int  # positions that the whole run has read
@@ -73,7 +73,7 @@ class Allotment(NamedTuple):
 
 
 class StepData(NamedTuple):
-    """The data of one optimizer step."""
+    """A record of the data positions used by one optimizer step."""
 
     step: int  # inner steps that the process has completed, including this one
     spans: Spans

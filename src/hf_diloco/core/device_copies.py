@@ -19,12 +19,12 @@ def has_streams(device: torch.device) -> bool:
 
 
 def upload(values: Tensor, device: torch.device) -> Tensor:
-    """Copy values to a device. The copy is non-blocking only for pinned values, which must then stay unchanged."""
+    """Copy a tensor to a device. Pinned tensors are copied asynchronously and must not be modified afterwards."""
     return values.to(device, non_blocking=has_streams(device))
 
 
 class Marker:
-    """Marks the work that has been queued so far on a device's current stream. Any thread may use it."""
+    """A thread-safe event that tracks the work queued so far on a device's current stream."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -33,18 +33,18 @@ class Marker:
         self._event.record(self._module.current_stream(device))
 
     def is_reached(self) -> bool:
-        """Return whether the work is done, without waiting."""
+        """Return whether the work queued before this marker has completed, without blocking."""
         with self._module.device(self._device):
             return bool(self._event.query())
 
     def wait(self) -> None:
-        """Wait until the work is done."""
+        """Block until the work queued before this marker has completed."""
         with self._module.device(self._device):  # a new thread starts on device 0, and would create a context there
             self._event.synchronize()
 
 
 class Download:
-    """A non-blocking copy of a few values to the host. On devices without streams, :meth:`result` does the copy."""
+    """An asynchronous device-to-host copy of a small tensor. Without streams, :meth:`result` does the copy."""
 
     def __init__(self, values: Tensor) -> None:
         self._values = values.detach()

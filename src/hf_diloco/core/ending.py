@@ -1,4 +1,4 @@
-"""The end of a run: stopping learners, the final rounds, saving the result and releasing the learners."""
+"""Logic for ending a run: stop the learners, run the final merges, save the model and let the learners exit."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _LONG_PAUSE_SECONDS = 600.0  # long enough for an evaluation, but finite in case
 
 
 class SaveFinal:
-    """Action: save the published values as the final model, then call :meth:`Rounds.saved`."""
+    """An action that tells the syncer to save the final model and then call :meth:`Rounds.saved`."""
 
 
 class Ending:
@@ -27,7 +27,7 @@ class Ending:
         self._saved_at = 0.0  # when the final values were saved
 
     def stop_stragglers(self, now: float) -> list[Send]:
-        """Stop the learners that are still training ``finish_wait_seconds`` after the first has finished."""
+        """Stop any learners that are still training ``finish_wait_seconds`` after the first learner finished."""
         if self._finish_at is None and any(member.finished for member in self._members.present):
             self._finish_at = now + self._config.finish_wait_seconds
         actions: list[Send] = []
@@ -69,7 +69,7 @@ class Ending:
             self._saved_at = now
 
     def release(self, current: Sequence[Version], now: float) -> list[Send]:
-        """Release the learners that hold the final versions (``current``), once these are saved."""
+        """Once the final model is saved, send ``Released`` to each learner that has applied the final versions."""
         actions: list[Send] = []
         if self.phase != "finished":
             return actions
@@ -84,7 +84,7 @@ class Ending:
         return actions
 
     def done(self, now: float) -> bool:
-        """Return whether the final values are saved and every learner has them, has left or has timed out."""
+        """Return whether the final model is saved and every learner has received it, left or timed out."""
         if self.phase != "finished":
             return False
         timeout = self._config.link_timeout_seconds
@@ -97,7 +97,7 @@ class Ending:
         )
 
     def _waits_until(self, member: Member) -> float:
-        """Return when to stop waiting for a connected learner that neither trains nor applies the final fragments."""
+        """Return the deadline for a connected learner that is neither training nor applying the final updates."""
         active_at = max(self._saved_at, member.linked_at, member.applied_at)
         return active_at + max(self._config.finish_wait_seconds, _LONG_PAUSE_SECONDS)
 

@@ -19,7 +19,7 @@ _MAX_JOIN_TRANSFERS = 4
 
 
 def min_num_fragments(shapes: Iterable[Sequence[int]]) -> int:
-    """Return the number of fragments that keeps each within ``MAX_FRAGMENT_BYTES``, at 1.1 times the mean size."""
+    """Return the minimum number of fragments so that none exceeds ``MAX_FRAGMENT_BYTES``, allowing 10% imbalance."""
     return math.ceil(1.1 * _model_bytes(shapes) / MAX_FRAGMENT_BYTES)
 
 
@@ -36,7 +36,7 @@ class Flow:
         self._min_window = _MIN_WINDOW_BYTES
 
     def set_model(self, shapes: Iterable[Sequence[int]]) -> None:
-        """Size the limits for a model with these trainable tensors."""
+        """Set the flow control limits from the shapes of the model's trainable tensors."""
         self._min_window = _MIN_WINDOW_BYTES * self._config.num_fragments // max(_model_bytes(shapes), 1)
 
     @property
@@ -44,13 +44,13 @@ class Flow:
         return self._min_window >= 2 * self._config.num_fragments
 
     def window(self, member: Member) -> int:
-        """Return how many global updates may await this learner's acknowledgement."""
+        """Return the maximum number of unacknowledged global updates for this learner."""
         return max(self.steady_window(member), self._min_window)
 
     def steady_window(self, member: Member) -> int:
-        """Return the part of :meth:`window` that a learner needs between bursts.
+        """Return the number of unacknowledged global updates that a learner needs in steady state.
 
-        This is the number of fragments that fall due while the learner applies one, so the limit does not stretch H.
+        This is the number of fragments that become due while the learner applies one, so the limit does not increase H.
         It lets every syncer shard send at the same time.
         """
         config = self._config
@@ -60,7 +60,7 @@ class Flow:
         return max(round(num_steps * config.num_fragments / config.sync_every), config.syncer_shards, 2)
 
     def _update_room(self, member: Member) -> int:
-        """Return how many more updates a learner may send. It stores each update until it applies the merge."""
+        """Return how many more updates a learner may send. Each uses memory until the learner applies its merge."""
         return 2 * self.window(member) - sum(held.awaits_merge and held.reachable for held in member.fragments)
 
     def may_ask(self, member: Member, num_older_rounds: int) -> bool:
@@ -68,7 +68,7 @@ class Flow:
         return self._is_unlimited or self._update_room(member) > num_older_rounds
 
     def max_open_rounds(self) -> int:
-        """Return how many rounds may be open."""
+        """Return the maximum number of concurrent merge rounds."""
         limit = self._config.max_open_rounds
         if self._is_unlimited or not self._members.present:
             return limit

@@ -25,7 +25,7 @@ _EMBEDDING = re.compile(r"(^|\.)(\w*(embed\w*|_emb)|emb|wte|wpe|shared|lm_head)(
 
 @dataclass(frozen=True, kw_only=True)
 class FragmentSlice:
-    """Rows ``first_row`` to ``last_row`` (exclusive) of one tensor; a 0-dim tensor is one row."""
+    """A range of rows of one tensor, from ``first_row`` to ``last_row`` (exclusive). A scalar counts as one row."""
 
     name: str
     first_row: int
@@ -46,7 +46,7 @@ class FragmentSlice:
 
 @dataclass(frozen=True, kw_only=True)
 class Fragment:
-    """Slices that are synchronized together. The fragment's flat vector is their row-major concatenation."""
+    """A group of tensor slices that are synchronized together, as one flat vector in row-major order."""
 
     index: int
     slices: tuple[FragmentSlice, ...]  # by name, then by row
@@ -170,7 +170,7 @@ def _check(shapes: Mapping[str, Shape], num_fragments: int) -> None:
 
 @dataclass(frozen=True, order=True)
 class _Piece:
-    """Consecutive rows of one tensor. Pieces are placed in their sort order."""
+    """A range of consecutive rows of one tensor. The sort order determines which piece is placed first."""
 
     rank: tuple[int, ...]
     name: str
@@ -198,7 +198,7 @@ def _num_rows(shape: Sequence[int]) -> int:
 
 
 def _split(shapes: Mapping[str, Shape], num_bins: int) -> list[list[_Piece]]:
-    """Return the pieces of each bin, placing the longest rows first if the order by size is too uneven."""
+    """Distribute the tensors over bins, largest first. If the result is unbalanced, retry with longest rows first."""
     total = sum(math.prod(shape) for shape in shapes.values())
     by_size = _fill(shapes, num_bins, total, by_row=False)
     if not _too_large(_largest(by_size), num_bins, total):
@@ -208,7 +208,7 @@ def _split(shapes: Mapping[str, Shape], num_bins: int) -> list[list[_Piece]]:
 
 
 def _fill(shapes: Mapping[str, Shape], num_bins: int, total: int, *, by_row: bool) -> list[list[_Piece]]:
-    """Place each piece into the smallest bin, splitting those that do not fit and leaving no bin empty."""
+    """Place each piece into the smallest bin, splitting pieces that do not fit. No bin is left empty."""
     queue = [
         _piece(name, 0, _num_rows(shape), math.prod(shape[1:]), by_row)
         for name, shape in shapes.items()

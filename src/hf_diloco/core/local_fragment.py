@@ -16,7 +16,7 @@ _CARRY_LIMIT = 4  # local progress is discarded if it is still unmerged this man
 
 @dataclass(frozen=True)
 class SentUpdate:
-    """An encoded update. It is kept for resending, and to subtract it from the model once it is merged."""
+    """An update that was sent to the syncer, kept for resending and for correcting the model after its merge."""
 
     update: ms.Update
     payload: Any = None  # None if the update has no steps
@@ -40,7 +40,7 @@ class PendingUpdate:
 
 @dataclass(eq=False)
 class Arrival:
-    """An incoming publication, to be decoded and passed to ``Progress.decoded``."""
+    """A global update received from the syncer, to be decoded and passed to ``Progress.decoded``."""
 
     publication: ms.Publication
     anchor: Any  # the value that a difference is added to
@@ -86,12 +86,12 @@ class LocalFragment:
 
     @property
     def has_arrived(self) -> bool:
-        """Whether a decoded publication waits for the next step boundary."""
+        """Whether a decoded global update is ready to be applied at the next step boundary."""
         return self.arrival is not None and self.arrival.value is not None
 
     @property
     def has_offer(self) -> bool:
-        """Whether an offer must be compared with the live parameters at the next step boundary."""
+        """Whether a digest offered by the syncer still has to be compared with the local parameters."""
         return self.arrival is not None and self.arrival.publication.is_offer and not self.arrival.is_read
 
     def publish(self, message: ms.Publication, learner_id: int) -> Arrival | AppliedVersion | ms.NeedFull | None:
@@ -110,11 +110,11 @@ class LocalFragment:
         return self.arrival
 
     def ask_for(self, ask: ms.Ask, steps: int, now: float) -> SentUpdate | None:
-        """Record a request, or return the update that already answered it."""
+        """Record an update request from the syncer. If it was already answered, return the update to resend."""
         if self.asked_at is None:
             self.asked_at = steps
         if self.shipped is not None and self.shipped.update.round == ask.round:
-            # The answer was lost with a connection, so resend identical bytes.
+            # The answer was lost when the connection dropped, so resend identical bytes.
             return SentUpdate(replace(self.shipped.update, held_seconds=0.0), self.shipped.payload)
         self.ask = ask, now
         return None
@@ -124,20 +124,20 @@ class LocalFragment:
             self.ask = None
 
     def close(self, round: ms.RoundId) -> None:
-        """Record that a round has closed. The steps of a late update go into a later round."""
+        """Record that a round has closed. If the update arrived too late, its steps are sent in a later round."""
         self.forget_ask(round)
         if self.shipped is not None and self.shipped.update.round == round:
             self.shipped = None
 
     def carries_too_much(self, steps: int, sync_every: int) -> bool:
-        """Return whether unmerged progress is too old to keep. It is kept while an update may still be merged."""
+        """Return whether unmerged progress is too old to keep. Always False while an update is in flight."""
         # Count from the first request: nothing can be merged while the syncer is down or lacks a quorum.
         if self.shipped is not None or self.cut is not None or self.asked_at is None:
             return False
         return steps - max(self.accounted_steps, self.asked_at) > _CARRY_LIMIT * sync_every
 
     def take(self, *, discards_progress: bool) -> AppliedVersion:
-        """Make the pending publication, if any, the new anchor."""
+        """Replace the anchor with the pending global update, if there is one."""
         arrival = self.arrival
         self.arrival = None
         merged = arrival.merged if arrival is not None else None
@@ -153,7 +153,7 @@ class LocalFragment:
         )
 
     def start_over(self) -> AppliedVersion:
-        """Discard all local progress. Forget updates in transit, so that a later merge of them is applied in full."""
+        """Discard all local progress and in-flight updates. If these are merged later, the merge is applied in full."""
         settled = self.take(discards_progress=True)
         self.shipped = None
         if self.cut is not None:

@@ -18,7 +18,7 @@ _SILENT_SECONDS, _SILENT_STEPS = 5.0, 3  # the corresponding limits for showing 
 
 @dataclass
 class HeldFragment:
-    """The state of one fragment on one learner."""
+    """The syncer's view of one fragment on one learner."""
 
     version: Version | None = None  # the last version applied; set through Member.hold
     in_flight: Version | None = None  # sent but not yet acknowledged
@@ -37,11 +37,11 @@ class HeldFragment:
         return self.merged_version is not None and (self.version is None or self.version < self.merged_version)
 
     def needs(self, current: Version) -> bool:
-        """Return whether the learner lacks the current version and no transfer is in flight."""
+        """Return whether the current version should be sent to the learner, which lacks it and is not receiving it."""
         return self.reachable and self.in_flight is None and (self.version != current or self.full_needed)
 
     def accepts_difference(self, base: Version | None) -> bool:
-        """Return whether the learner can apply a difference from ``base``."""
+        """Return whether the learner can be sent a difference from version ``base`` instead of the full fragment."""
         return base is not None and self.version == base and not self.full_needed
 
 
@@ -75,18 +75,18 @@ class Member:
     num_held: int = 0  # number of fragments of which it holds a version
 
     def hold(self, fragment_index: int, version: Version | None) -> None:
-        """Record the version of a fragment that the learner holds, or ``None`` if it holds no usable one."""
+        """Record which version of a fragment the learner has. ``None`` means that it has no usable version."""
         held = self.fragments[fragment_index]
         self.num_held += (version is not None) - (held.version is not None)
         held.version = version
 
     @property
     def healed(self) -> bool:
-        """Whether the learner holds a version of every fragment."""
+        """Whether the learner has received every fragment at least once."""
         return self.num_held == len(self.fragments)
 
     def idle_at(self) -> float | None:
-        """Return when the learner becomes idle without another step, or ``None`` if it cannot become idle."""
+        """Return the time at which the learner counts as idle unless it takes a step, or ``None`` if it never will."""
         if self.finished or self.out_of_data or self.to_merge or self.progressed_at is None:
             return None
         return self.progressed_at + max(IDLE_SECONDS, IDLE_STEPS * self.step_seconds)
@@ -103,7 +103,7 @@ class Member:
         return self.linked and not waits and not self.present(now)
 
     def may_be_asked(self, fragment_index: int) -> bool:
-        """Return whether the learner is reachable and has applied the merge of its last update of this fragment."""
+        """Return whether the learner can be asked for this fragment: it is reachable and applied its last merge."""
         held = self.fragments[fragment_index]
         return held.reachable and not held.awaits_merge
 
@@ -140,7 +140,7 @@ class Member:
 
 @renamed(look="refresh")
 class Members(dict[int, Member]):
-    """All learners that have ever joined, by id."""
+    """A mapping from learner id to ``Member`` for all learners that have ever joined the run."""
 
     def __init__(self, config: SyncerConfig) -> None:
         super().__init__()
@@ -170,7 +170,7 @@ class Members(dict[int, Member]):
         return self.pace_setter.step_seconds if self.pace_setter else 1.0
 
     def may_return(self, now: float) -> set[int]:
-        """Return the ids of recently disconnected learners, which the end of the run still waits for."""
+        """Return the ids of learners that disconnected recently enough that the run still waits for them."""
         timeout = self._config.link_timeout_seconds
         return {
             member.learner_id

@@ -1,4 +1,4 @@
-"""Allocation of fragment-sized buffers, and buffer limits that are shared with `hf-diloco plan`."""
+"""Allocate large buffers, and define the buffer size limits that `hf-diloco plan` also uses."""
 
 from __future__ import annotations
 

@@ -125,7 +125,7 @@ class MergeAccumulator:
         return norm
 
     def result(self) -> Tensor:
-        """Finish the merge in place and return the flat pseudogradient. No update may follow.
+        """Finish the merge in place and return the flat pseudogradient. No more updates can be added afterwards.
 
         Raises:
             ValueError: No update had a positive weight.
@@ -142,7 +142,7 @@ class MergeAccumulator:
         return row_norms(self._fragment, update)
 
     def _combine(self, update: Slabs, operation: Operation, factors: PerRow, *, in_place: bool) -> None:
-        """Apply an operation of :meth:`_Mean.add`, whose factors are 1 for "set" and all equal for "lerp"."""
+        """Combine an update with the running sum. ``factors`` are all 1 for "set" and all equal for "lerp"."""
         column = _as_column(factors, self._sum.dtype)
         scale = Tensor.mul_ if in_place else Tensor.mul
         for rows, first, values in _parts(self._fragment, update()):
@@ -163,7 +163,7 @@ class MergeAccumulator:
             values.mul_(column(rows))
 
     def _pooled(self, norms: Tensor, of_embeddings: float) -> PerRow:
-        """Return the norm that scales each row: the row's own norm or, with "rda-per-tensor", the norm of its slice.
+        """Return the norm used to scale each row. With "rda-per-tensor", all rows of a slice use the slice's norm.
 
         The paper averages embeddings, which equals RDA if all updates count as parallel unit vectors.
         """
@@ -196,12 +196,12 @@ def row_norms(fragment: Fragment, flat: Slabs) -> Tensor:
 
 
 def squared_norm(values: Tensor) -> float:
-    """Return a slab's squared norm, independent of the number of threads."""
+    """Return the squared norm of a slab. The result does not depend on the number of threads."""
     return float(_squares(values.view(1, -1))[0])
 
 
 def _squares(values: Tensor) -> PerRow:
-    """Return the squared row norms. Short sums in fp32 are accurate enough, and faster than fp64."""
+    """Return the squared norm of each row, summing short chunks in fp32 because that is faster than fp64."""
     num_rows, width = values.shape
     if width <= _CHUNK or width % _CHUNK == 0:
         norms = torch.linalg.vector_norm(values.view(-1, min(width, _CHUNK)), dim=1)
@@ -267,7 +267,7 @@ class _Mean:
 
     @np.errstate(all="ignore")
     def add(self, norms: PerRow, weight: float, total_weight: float) -> tuple[Operation, PerRow]:
-        """Count an update, and return the operation and the factors that combine it with the sum."""
+        """Register an update, and return the operation and per-row factors for adding it to the running sum."""
         self._num_updates += 1
         share = weight / total_weight
         units = np.where(norms == 0, 0.0, np.reciprocal(norms) * weight)
@@ -317,13 +317,13 @@ def _check_total(total_weight: float) -> None:
 
 
 def fits_fp32(factors: PerRow) -> NDArray[np.bool_]:
-    """Return which factors are safely within the range of fp32."""
+    """Return a mask of the factors that are safely within the range of fp32."""
     fits: NDArray[np.bool_] = (factors == 0) | ((factors > 1e-30) & (factors < 1e30))
     return fits
 
 
 def _as_column(factors: PerRow, dtype: torch.dtype) -> Callable[[slice], Tensor]:
-    """Return a function that gives the factors of a row range in ``dtype``, or in fp64 if they exceed fp32's range."""
+    """Return a function that maps a row range to its factors, in ``dtype`` or in fp64 if they do not fit in fp32."""
     exact = torch.from_numpy(factors[:, None])
     rounded = exact.to(dtype)
     fits = fits_fp32(factors)

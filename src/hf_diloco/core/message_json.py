@@ -1,4 +1,4 @@
-"""JSON serialization of messages. Every field is validated, because any token holder can send a message."""
+"""JSON serialization of messages. Every field is validated, because any client with the auth token can send them."""
 
 from __future__ import annotations
 

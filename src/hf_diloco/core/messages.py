@@ -1,6 +1,6 @@
 """Messages between learners and the syncer.
 
-Each message is a frozen dataclass, serialized by :mod:`hf_diloco.core.message_json`. Some carry a payload (one uint8
+Each message is a frozen dataclass, serialized by :mod:`hf_diloco.core.message_json`. Some have a payload (one uint8
 tensor). Messages with a payload, even an empty one, arrive in order. Messages without one may overtake them.
 """
 
@@ -53,13 +53,13 @@ class Hello:
 
     @property
     def arrivals(self) -> list[list[int]]:
-        """The (incarnation, outer step, inner step) of each held fragment, for the event tape."""
+        """The (incarnation, outer step, inner step) at which each fragment was last updated, for the event tape."""
         return [[*version, at_step] for version, at_step in zip(self.held, self.applied_at, strict=False)]
 
 
 @dataclass(frozen=True, kw_only=True)
 class SupplyFragment:
-    """One fragment's initial value. Payload: fp32, or bf16 if that is exact."""
+    """Uploads the initial parameters of one fragment. The payload is fp32, or bf16 if that is lossless."""
 
     fragment_index: int
     wire_format: Literal["fp32", "bf16"] = "fp32"
@@ -67,7 +67,7 @@ class SupplyFragment:
 
 @dataclass(frozen=True, kw_only=True)
 class SupplyConstant:
-    """One frozen parameter or persistent buffer. Payload: its bytes."""
+    """Transfers one frozen parameter or persistent buffer. The payload contains the tensor's bytes."""
 
     name: str
     dtype: str  # as in "float32"
@@ -78,7 +78,7 @@ class SupplyConstant:
 
 @dataclass(frozen=True, kw_only=True)
 class Statistic:
-    """A buffer that training has changed, sent when a learner finishes or leaves. Payload: its bytes."""
+    """Uploads a buffer that changed during training, when a learner finishes or leaves. The payload is its bytes."""
 
     name: str
     dtype: str  # as in "float32"
@@ -87,14 +87,14 @@ class Statistic:
 
 @dataclass(frozen=True, kw_only=True)
 class SupplyFile:
-    """A file to export with the weights, such as config.json. Payload: its bytes."""
+    """Uploads a file to export with the weights, such as config.json. The payload is the file's content."""
 
     name: str
 
 
 @dataclass(frozen=True, kw_only=True)
 class Supplied:
-    """Marks the end of the initial parameters, constants and files. An empty payload keeps it ordered after them."""
+    """Marks the end of the initial model transfer. It has an empty payload so that it arrives last."""
 
     global_step: int = 0  # the step of the checkpoint that the parameters come from
 
@@ -115,7 +115,7 @@ class Progress:
 
 @dataclass(frozen=True, kw_only=True)
 class Update:
-    """A learner's answer to :class:`Ask`. Payload: the encoded ``anchor - value``; empty if ``steps`` is 0."""
+    """A learner's reply to :class:`Ask`. The payload is the encoded ``anchor - value``, or empty if ``steps`` is 0."""
 
     round: RoundId
     fragment_index: int
@@ -130,7 +130,7 @@ class Update:
 
 @dataclass(frozen=True, kw_only=True)
 class Applied:
-    """Acknowledges that the learner has applied a publication."""
+    """Acknowledges that the learner has applied a global update."""
 
     fragment_index: int
     version: Version
@@ -140,21 +140,21 @@ class Applied:
 
 @dataclass(frozen=True, kw_only=True)
 class NeedFull:
-    """Requests the full fragment after a publication with the wrong base version or digest."""
+    """Requests a full copy of a fragment, after a global update had the wrong base version or digest."""
 
     fragment_index: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class NeedConstants:
-    """Requests the constants whose hashes differ: a :class:`SupplyConstant` for each, and then :class:`Supplied`."""
+    """Requests the frozen tensors that differ. The syncer replies with ``SupplyConstant`` messages and ``Supplied``."""
 
     digests: tuple[tuple[str, str], ...]  # name and hash of each constant that the learner would replace
 
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluated:
-    """The learner's answer to :class:`Evaluate`."""
+    """Reports a learner's evaluation results, in reply to :class:`Evaluate`."""
 
     outer_step: int  # the latest outer step known to the learner
     loss: float | None  # None if the learner has no evaluation dataset
@@ -163,7 +163,7 @@ class Evaluated:
 
 @dataclass(frozen=True, kw_only=True)
 class DataReport:
-    """The data of the learner's latest steps. It is sent before the updates that contain those steps."""
+    """Reports the data used by a learner's latest steps. It is sent before the updates that include those steps."""
 
     first_record: int  # the index of ``steps[0]`` among all records of this process
     steps: tuple[StepData, ...] = ()
@@ -174,7 +174,7 @@ class DataReport:
 
 @dataclass(frozen=True, kw_only=True)
 class DataRequest(DataReport):
-    """A report that asks for a :class:`DataLease`. A learner has one request in flight at a time."""
+    """A data report that also requests a :class:`DataLease`. Each learner has at most one request in flight."""
 
     number: int
     num_wanted: int  # positions
@@ -191,7 +191,7 @@ class Leaving:
 
 @dataclass(frozen=True, kw_only=True)
 class Goodbye:
-    """The learner's last message. An empty payload keeps it ordered after earlier messages."""
+    """The last message before a learner disconnects. It has an empty payload so that it arrives last."""
 
     reason: str
     for_good: bool = True  # False if the learner is expected to restart, in which case the run waits for it
@@ -228,21 +228,21 @@ class SendValues:
 
 @dataclass(frozen=True, kw_only=True)
 class Refused:
-    """Rejects the learner."""
+    """Tells a learner that the syncer has rejected it, and why."""
 
     reason: str  # the cause and the remedy
 
 
 @dataclass(frozen=True, kw_only=True)
 class Start:
-    """Starts training, once enough learners hold the initial parameters."""
+    """Tells a learner to start training. It is sent once enough learners have the initial parameters."""
 
     outer_step: int  # the current outer step
 
 
 @dataclass(frozen=True, kw_only=True)
 class Ask:
-    """Requests the learner's update of a fragment at its next step boundary."""
+    """Asks a learner to send its update for a fragment at the next step boundary."""
 
     round: RoundId
     fragment_index: int
@@ -250,7 +250,7 @@ class Ask:
 
 @dataclass(frozen=True, kw_only=True)
 class DataLease:
-    """The answer to a :class:`DataRequest`."""
+    """Assigns data positions to a learner, in reply to a :class:`DataRequest`."""
 
     number: int
     spans: Spans  # positions for this learner alone
@@ -271,7 +271,7 @@ class Evaluate:
 
 @dataclass(frozen=True, kw_only=True)
 class UpdateRefused:
-    """Rejects an invalid update, which will never be merged."""
+    """Notifies a learner that its update was invalid and will not be merged."""
 
     round: RoundId
     fragment_index: int
@@ -281,7 +281,7 @@ class UpdateRefused:
 
 @dataclass(frozen=True, kw_only=True)
 class RoundClosed:
-    """Closes a round. An unanswered request is cancelled, and a late update was not merged."""
+    """Notifies learners that a round has closed: pending requests are cancelled and late updates are discarded."""
 
     round: RoundId
     fragment_index: int
@@ -289,7 +289,7 @@ class RoundClosed:
 
 @dataclass(frozen=True, kw_only=True)
 class Publication:
-    """A new version of one fragment. Payload: the encoded difference from ``base``, or the full fp32 value.
+    """Publishes a new version of a fragment. The payload is the encoded difference from ``base``, or the fp32 value.
 
     An offer has no payload. The learner compares the digest with its own model and answers :class:`NeedFull` if it
     differs.
@@ -309,7 +309,7 @@ class Publication:
 
 @dataclass(frozen=True, kw_only=True)
 class Stop:
-    """Stops training at the next step boundary. The learner then waits for the final parameters."""
+    """Tells a learner to stop training at the next step boundary and wait for the final parameters."""
 
     reason: str
 
@@ -323,7 +323,7 @@ class TrainUntil:
 
 @dataclass(frozen=True, kw_only=True)
 class Released:
-    """Confirms that the final parameters are saved and applied. Payload, if any: the final buffers (safetensors)."""
+    """Tells a learner that the final model is saved and it may exit. Any payload is the final buffers (safetensors)."""
 
     uploads: bool = False  # whether this learner pushes the model to the Hub
 
@@ -349,7 +349,7 @@ class ShardEndpoint(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class ShardRoutes:
-    """Coordinator to learner: the shards known so far. See :mod:`hf_diloco.core.shards` for sessions."""
+    """Tells a learner the addresses of the known shards. Sessions are explained in :mod:`hf_diloco.core.shards`."""
 
     session: str
     endpoints: tuple[ShardEndpoint, ...]
@@ -357,14 +357,14 @@ class ShardRoutes:
 
 @dataclass(frozen=True, kw_only=True)
 class Attach:
-    """Learner to shard: the following messages belong to this session. Payload: empty."""
+    """Tells a shard which session the learner's subsequent messages belong to. The payload is empty."""
 
     session: str
 
 
 @dataclass(frozen=True, kw_only=True)
 class Attached:
-    """Shard to learner: these fragments are served in this session. Payload: empty."""
+    """A shard's reply to :class:`Attach`, listing the fragments that it serves. The payload is empty."""
 
     session: str
     fragment_indices: tuple[int, ...]
@@ -372,7 +372,7 @@ class Attached:
 
 @dataclass(frozen=True, kw_only=True)
 class ShardControl:
-    """Wraps a message from :mod:`hf_diloco.core.shard_messages`. Payload: usually empty."""
+    """Wraps a message from :mod:`hf_diloco.core.shard_messages`. The payload is usually empty."""
 
     body: str
 
@@ -387,7 +387,7 @@ Message = (
 
 
 class Send(NamedTuple):
-    """Action: send a message to these learners."""
+    """An action that tells the syncer to send a message to the given learners."""
 
     learner_ids: tuple[int, ...]
     message: Message

@@ -1,4 +1,4 @@
-"""Model metadata that the export needs besides the tensors and the configuration.
+"""Extra metadata needed to export a model, in addition to its weights and configuration.
 
 The first learner sends it as one of the model's files. It is stored in checkpoints, but not exported.
 """
@@ -19,7 +19,7 @@ _RELATIVE_PATH = re.compile(r"\w[^/\\\0]*(/\w[^/\\\0]*)*")
 
 @dataclass(frozen=True, kw_only=True)
 class ModelPart:
-    """A submodule whose weights are saved in a directory of their own."""
+    """A submodule whose weights are saved in a separate directory."""
 
     directory: str = ""  # relative to the model's directory
     prefix: str = ""  # of the submodule's tensor names, including the final dot
@@ -39,12 +39,12 @@ class ModelNotes:
     paths: Mapping[str, str] = field(default_factory=dict)  # of files in subdirectories: name in the run -> path
 
     def to_bytes(self) -> bytes:
-        """Return the content of :data:`NOTES_FILE`."""
+        """Serialize the notes as JSON, for storage in :data:`NOTES_FILE`."""
         return msgspec.json.encode(self)
 
     @classmethod
     def of(cls, files: Mapping[str, bytes]) -> ModelNotes:
-        """Return the notes among these files, or empty notes if there are none.
+        """Parse the notes from :data:`NOTES_FILE` in ``files``, or return empty notes if it is missing.
 
         Raises:
             MessageError: The notes are malformed, or name a path outside the model's directory.

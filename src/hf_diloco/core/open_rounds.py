@@ -1,4 +1,4 @@
-"""Merge rounds in progress: which learners they ask, when they close and who took part."""
+"""Track merge rounds in progress, from requesting updates to closing the round."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ _RAMP_DIVISOR = 16  # early in a run, the merge interval is the step count divid
 
 @dataclass(frozen=True)
 class AcceptUpdate:
-    """Action: add the current update to its round's sum."""
+    """An action that tells the syncer to add the received update to the sum of its round."""
 
     stale_anchor: bool  # its anchor is an earlier published version
 
 
 @dataclass(frozen=True)
 class RejectUpdate:
-    """Action: drop the current update. A separate message informs its sender."""
+    """An action that tells the syncer to drop the received update. The learner is notified separately."""
 
     learner_id: int
     reason: str
@@ -33,7 +33,7 @@ class RejectUpdate:
 
 @dataclass(frozen=True, kw_only=True)
 class MergeRound:
-    """Action: take the outer step with the round's sum, then call :meth:`Rounds.merged`."""
+    """An action that tells the syncer to take the outer step for a round and then call :meth:`Rounds.merged`."""
 
     round: RoundId
     fragment_index: int
@@ -46,14 +46,14 @@ class MergeRound:
 
 @dataclass(frozen=True)
 class DiscardRound:
-    """Action: drop a round that closed without a quorum. It produces no new version."""
+    """An action that tells the syncer to discard a round that closed without a quorum."""
 
     round: RoundId
 
 
 @dataclass
 class OpenRound:
-    """One round, from its opening to the end of its merge."""
+    """The state of a round that is collecting updates or being merged."""
 
     id: RoundId
     fragment_index: int
@@ -73,7 +73,7 @@ class OpenRound:
 
 
 class OpenRounds(dict[int, OpenRound]):
-    """The open rounds, by fragment index. ``last_closed`` holds each fragment's most recently closed round."""
+    """Maps fragment indices to open rounds. ``last_closed`` stores the last closed round of each fragment."""
 
     def __init__(
         self,
@@ -138,14 +138,14 @@ class OpenRounds(dict[int, OpenRound]):
         return actions
 
     def forget_asks(self, learner_id: int, fragment_indices: Sequence[int] | None = None) -> None:
-        """Forget the unanswered requests of a lost connection, so that they are repeated after reconnecting."""
+        """Clear a disconnected learner's unanswered requests, so that they are sent again when it reconnects."""
         for round in self.values():
             is_affected = fragment_indices is None or round.fragment_index in fragment_indices
             if is_affected and learner_id not in round.answered:
                 round.asked_at.pop(learner_id, None)
 
     def cancel(self, fragment_index: int, due: DueFragments) -> list[Send | DiscardRound]:
-        """Cancel a fragment's round, even during its merge, and make the fragment due again."""
+        """Cancel a fragment's round, even if it is already being merged, and schedule the fragment again."""
         if (round := self.pop(fragment_index, None)) is None:
             return []
         self.last_closed[fragment_index] = round.id
@@ -154,7 +154,7 @@ class OpenRounds(dict[int, OpenRound]):
         return [Send(recipients, RoundClosed(round=round.id, fragment_index=fragment_index)), DiscardRound(round.id)]
 
     def close(self, now: float) -> list[Send | MergeRound | DiscardRound]:
-        """Close the rounds that have all answers or whose grace window has expired."""
+        """Close the rounds in which all learners have answered or the grace window has expired."""
         actions: list[Send | MergeRound | DiscardRound] = []
         quorum = self._members.quorum()
         for round in list(self.values()):
@@ -237,9 +237,9 @@ class OpenRounds(dict[int, OpenRound]):
 
 @renamed(hasten="expedite")
 class DueFragments(dict[int, int]):
-    """The fragments that are waiting for a round, oldest first, each with the outer step of its next version.
+    """Maps each fragment that is waiting for a round to the outer step of its next version, oldest first.
 
-    Fragment p is due at each step s with s mod H = floor(p * H / P). If it falls due again, it keeps its place and
+    Fragment p is due at each step s with s mod H = floor(p * H / P). If it becomes due again, it keeps its place and
     takes the newer step. With the default H, early merges are more frequent: the interval is a sixteenth of the steps
     so far.
     """
@@ -252,7 +252,7 @@ class DueFragments(dict[int, int]):
         self.interval = float(self._sync_every)  # the current number of steps between merges of a fragment
 
     def advance(self, old: int, new: int) -> None:
-        """Add the fragments that fall due between the outer steps ``old`` and ``new``, each at most once."""
+        """Schedule the fragments that become due between the outer steps ``old`` and ``new``, each at most once."""
         if self._has_ramp:
             self.interval = min(max(new / _RAMP_DIVISOR, 1.0), float(self._sync_every))
         for step in range(max(old + 1, new - self._sync_every + 1), new + 1):
@@ -262,7 +262,7 @@ class DueFragments(dict[int, int]):
                         self[fragment_index] = step
 
     def _equivalent_step(self, step: int) -> int:
-        """Return the step at which a constant interval H gives as many merges: H ∫ ds / interval(s)."""
+        """Map ``step`` to the step with the same number of merges at a constant interval H: H ∫ ds / interval(s)."""
         if not self._has_ramp:
             return step
         if step < _RAMP_DIVISOR:
@@ -273,7 +273,7 @@ class DueFragments(dict[int, int]):
         return round(step + ramp_steps * math.log(self._sync_every))
 
     def expedite(self, present: Iterable[Member], open_fragments: Iterable[int], outer_step: int) -> None:
-        """Make the fragments of leaving learners due immediately."""
+        """Schedule immediate rounds for the fragments in which a leaving learner may have unmerged steps."""
         for member in present:
             if not member.to_merge:
                 continue
@@ -282,6 +282,6 @@ class DueFragments(dict[int, int]):
                     self[fragment_index] = outer_step
 
     def all_at(self, outer_step: int) -> None:
-        """Make every fragment due for its final round."""
+        """Schedule the final round of every fragment."""
         self.clear()
         self.update(dict.fromkeys(range(self._num_fragments), outer_step))

@@ -56,7 +56,7 @@ def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str) -> None:
 
 
 def batches(step: Tensor, fragment: Fragment, num_values: int = _BATCH_VALUES, min_blocks: int = 1) -> Iterator[Tensor]:
-    """Yield views of shape (blocks, rows, columns) that cover each matrix, except for a block of a single row."""
+    """Split each matrix into blocks and yield views of shape (blocks, rows, columns), skipping one-row blocks."""
     for part in fragment.slices:
         if part.is_embedding:
             continue
@@ -72,7 +72,7 @@ def batches(step: Tensor, fragment: Fragment, num_values: int = _BATCH_VALUES, m
 
 @contextmanager
 def single_thread() -> Iterator[None]:
-    """Limit BLAS to one thread, because its rounding depends on the thread count and replays must match."""
+    """Temporarily limit BLAS to one thread, so that rounding does not depend on the thread count."""
     num_threads = torch.get_num_threads()
     if num_threads == 1:
         yield
@@ -103,7 +103,7 @@ def equalize_(blocks: Tensor, wire_format: str) -> None:
 
 
 def mixing_matrices(gram: Tensor, wire_format: str) -> Tensor:
-    """Return U (S' / S) Uᵀ for a batch of matrices Y Yᵀ, of which only the lower triangles matter."""
+    """Compute U (S' / S) Uᵀ for a batch of Gram matrices Y Yᵀ. Only their lower triangles are read."""
     mean_square = gram.diagonal(dim1=1, dim2=2).mean(1)[:, None, None]
     # A block that is zero, or whose squares leave the range of fp32, is multiplied by the identity.
     is_usable = (mean_square > 1e-28) & mean_square.isfinite()

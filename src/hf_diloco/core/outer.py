@@ -35,7 +35,7 @@ from hf_diloco.core.settings import SyncerConfig
 
 
 class OuterStep(NamedTuple):
-    """The state and coefficients for the next outer step of one value."""
+    """The state and coefficients for one tensor's next outer optimizer step."""
 
     value: Tensor
     buffer: Tensor | None  # b; None without momentum
@@ -90,7 +90,7 @@ class OuterOptimizer:
         return optimizer
 
     def step(self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1) -> None:
-        """Take one outer step with the merged Δ of each value, from this many learners.
+        """Take one outer step. ``num_learners`` is the number of learners merged into the pseudogradients.
 
         Raises:
             ValueError: The names, shapes or dtypes differ from those of the values. No value has changed.
@@ -100,7 +100,7 @@ class OuterOptimizer:
 
     @torch.no_grad()
     def moved_slabs(self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1) -> Iterator[Tensor]:
-        """Step like :meth:`step`, and yield each updated slab. The caller must exhaust the iterator."""
+        """Run :meth:`step` incrementally, yielding each updated slab. The caller must exhaust the iterator."""
         self._check(pseudogradients, "pseudogradient")
         for name in self._values:
             step = self.begin_step(name, num_learners)
@@ -123,7 +123,7 @@ class OuterOptimizer:
                 yield moving.sub_(mean, alpha=lr * step.momentum if self._nesterov else lr)
 
     def begin_step(self, name: str, num_learners: int) -> OuterStep:
-        """Create or drop a value's momentum buffer, and return the step that the caller must then take."""
+        """Prepare the momentum buffer for ``name``, and return the state and coefficients for its next step."""
         value = self._values[name]
         momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
         is_first = name not in self._buffers
@@ -142,7 +142,7 @@ class OuterOptimizer:
         )
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Return the momentum buffers by name, without copying. It is empty until a step has used momentum."""
+        """Return the momentum buffers by name, without copying. The dict is empty until a step has used momentum."""
         return dict(self._buffers)
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -169,7 +169,7 @@ class OuterOptimizer:
 
 
 def _new_like(tensor: Tensor) -> Tensor:
-    """Allocate outside the heap, so that the export can reuse the memory of freed momentum."""
+    """Allocate a tensor of the same shape outside the heap, so that its memory is released when it is freed."""
     return new_buffer(tensor.numel(), device=tensor.device).view(tensor.shape)
 
 

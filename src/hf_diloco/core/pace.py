@@ -1,4 +1,4 @@
-"""Timing: the learner's clock, the grace window (paper Eq. 3) and the moving averages used to compute it."""
+"""Timing utilities: the learner's step counter, the grace window (Eq. 3 of the paper) and moving averages."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def grace_seconds(
 
 
 class Average:
-    """Exponential moving average that starts at its first value."""
+    """An exponential moving average, initialized with the first measurement."""
 
     def __init__(self) -> None:
         self.value: float | None = None
@@ -79,9 +79,9 @@ class Pace:
         return min(max(by_eq_3, slowest_seconds), self._config.max_grace_seconds)
 
     def most_open_rounds(self, step_seconds: float, interval: float, limit: int = MOST_OPEN_ROUNDS) -> int:
-        """Return the number of fragments that fall due during one round, between tau and ``limit``.
+        """Return how many rounds should run concurrently to keep up with training, between tau and ``limit``.
 
-        Fewer concurrent rounds would stretch ``interval``, the current number of steps between merges of a fragment.
+        Fewer concurrent rounds would increase ``interval``, the current number of steps between merges of a fragment.
         """
         due_every_seconds = step_seconds * interval / self._config.num_fragments
         if self.round_seconds.get() >= limit * due_every_seconds:
@@ -93,7 +93,7 @@ class Pace:
 @renamed(keep_up="advance_to")
 @dataclass
 class Clock:
-    """A learner's global step, identical across ranks."""
+    """A learner's global step counter, which is identical on all ranks."""
 
     global_step: int = 0
     total_steps: int = 0
@@ -103,7 +103,7 @@ class Clock:
         self.global_step = min(self.global_step + 1, self.total_steps)
 
     def advance_to(self, outer_step: int) -> None:
-        """Advance to the outer step of an applied version, or to the syncer's step after reconnecting."""
+        """Advance the global step to ``outer_step``, without moving backwards or exceeding ``total_steps``."""
         self.global_step = max(self.global_step, min(outer_step, self.total_steps))
 
 

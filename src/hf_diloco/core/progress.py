@@ -31,7 +31,7 @@ _MAX_STEP_FACTOR = 4  # multiple of the average step time; limits the effect of 
 
 
 class Kind(IntEnum):
-    """The type of an operation. A payload is the fragment's flat fp32 vector."""
+    """The type of an ``Operation``. Where there is a payload, it is the fragment's flat fp32 vector."""
 
     WELCOME = 1  # share the run's settings with all ranks
     SUPPLY = 2  # read the whole model, to initialize the syncer
@@ -56,7 +56,7 @@ class Kind(IntEnum):
 
 @dataclass(eq=False)
 class Operation:
-    """Work that all ranks do at the same step boundary. Only rank 0 has the fields after ``payload``."""
+    """An operation that all ranks run at the same step boundary. Fields after ``payload`` are set only on rank 0."""
 
     kind: Kind
     fragment_index: int = 0
@@ -114,13 +114,13 @@ class Progress:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the learner holds every fragment and may train."""
+        """Whether the learner has received every fragment and may start training."""
         is_healed = bool(self.fragments) and all(fragment.version is not None for fragment in self.fragments)
         return is_healed and (self.started_at is not None or self.released) and not self._priority_operations
 
     @property
     def has_final_values(self) -> bool:
-        """Whether the run has finished and all its global updates are applied or planned."""
+        """Whether the run has finished and all final global updates have been applied or scheduled."""
         return self.released and all(fragment.arrival is None for fragment in self.fragments)
 
     @property
@@ -184,7 +184,7 @@ class Progress:
     # Connection and messages
 
     def link_up(self) -> ms.Hello:
-        """Record a new connection and return its first message, which lists the versions held."""
+        """Record a new connection and return the ``Hello`` message with the learner's current fragment versions."""
         self.linked = self.ever_linked = True
         self.num_connections += 1
         self._sent_reason = None
@@ -320,7 +320,7 @@ class Progress:
         self._stepped_at = now
 
     def final_messages(self, reason: str = "") -> list[ms.Message]:
-        """Return the messages that follow the last step, once per connection because the syncer may have restarted.
+        """Return the messages to send after the last step. They are repeated on reconnect, in case of a restart.
 
         Args:
             reason: Why the learner is leaving early. Empty if it has finished.
@@ -332,7 +332,7 @@ class Progress:
         return [self.report(), *([ms.Leaving(reason=reason)] if reason else [])]
 
     def plan(self, room: int, now: float, max_cuts: int | None = None) -> list[Operation]:
-        """Return up to ``room`` operations. A fragment's global update is applied before the fragment is read.
+        """Return up to ``room`` operations for this step. Global updates are applied before a fragment is read.
 
         ``max_cuts`` limits the number of update requests that are answered, oldest first.
         """

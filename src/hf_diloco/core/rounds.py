@@ -49,7 +49,7 @@ Action = Send | AcceptUpdate | RejectUpdate | MergeRound | DiscardRound | SaveFi
 
 
 class Rounds:
-    """Schedules merge rounds and tracks the fragment versions that each learner holds.
+    """Schedules merge rounds and tracks each learner's fragment versions.
 
     Args:
         config: Run settings. ``num_fragments`` must be the number of fragments in the model's layout.
@@ -144,7 +144,7 @@ class Rounds:
         return self._settle(now)
 
     def shard_lost(self, fragment_indices: Sequence[int], now: float) -> list[Action]:
-        """Record that the shard of these fragments failed and cancel their rounds. Learners keep their progress."""
+        """Handle a shard failure by cancelling the rounds of its fragments. Learners keep their progress."""
         for fragment_index in fragment_indices:
             self._actions += self.open_rounds.cancel(fragment_index, self._due)
         for member in self.members.values():
@@ -166,7 +166,7 @@ class Rounds:
 
     @property
     def phase(self) -> str:
-        """One of ``training``, ``draining`` (final rounds), ``saving`` and ``finished``."""
+        """The current phase of the run: ``training``, ``draining`` (final rounds), ``saving`` or ``finished``."""
         return self._ending.phase
 
     def present(self, now: float) -> list[Member]:
@@ -175,14 +175,14 @@ class Rounds:
 
     @property
     def effective_sync_every(self) -> float:
-        """Measured steps between merges of a fragment: below H early in a run, above H on a slow network."""
+        """The measured merge interval in steps. It is below H early in a run and above H on a slow network."""
         steps = self._merged_at[-1] - self._merged_at[0] if self._merged_at else 0
         if steps < self.config.sync_every:  # too few steps to measure, or merges are catching up
             return self._due.interval
         return steps * len(self.current) / (len(self._merged_at) - 1)
 
     def done(self, now: float) -> bool:
-        """Return whether the final parameters are saved and every learner has them, has left or has timed out."""
+        """Return whether the final model is saved and every learner has received it, left or timed out."""
         return self._ending.done(now)
 
     # Message handlers
@@ -225,7 +225,7 @@ class Rounds:
         self._to_publish.update(range(len(self.current)))
         self.open_rounds.forget_asks(learner_id)
         if self._supplier == learner_id:
-            self._supplier = None  # its partial upload was lost with the previous connection
+            self._supplier = None  # its partial upload was discarded when the previous connection dropped
         member.linked = True
         member.stop_sent = False
         member.released = False
@@ -392,7 +392,7 @@ class Rounds:
         self._actions.append(Send((member.learner_id,), ms.Start(outer_step=self.outer_step)))
 
     def waits_for(self, now: float) -> dict[str, float | None]:
-        """Return the learner counts that block the start or the next merge, or an empty dict if nothing is blocked."""
+        """Return the required and current learner counts if the run is waiting for learners, or an empty dict."""
         if self.started:
             quorum = self.members.quorum()
             num_training = sum(member.state(now) == "training" for member in self.members.values())

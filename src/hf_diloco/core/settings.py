@@ -213,7 +213,7 @@ class SyncerConfig:
 
     @classmethod
     def paper(cls, **settings: Any) -> SyncerConfig:
-        """Return the paper's settings with row-wise RDA. ``preset="paper"`` also uses the paper's merge rule."""
+        """Return the paper's settings, but with row-wise RDA. Use ``preset="paper"`` for its merge rule too."""
         return cls(**{**PRESETS["paper"], "merge": "rda", **settings})
 
 
@@ -246,13 +246,13 @@ def require_types(config: Any) -> None:
 
 
 def annotations_of(config: Any) -> dict[str, str]:
-    """Return the field annotations as declared, because HfArgumentParser removes ``None`` from ``Field.type``."""
+    """Return a dataclass's original annotations, because HfArgumentParser removes ``None`` from ``Field.type``."""
     written = {name: kind for base in type(config).__mro__ for name, kind in inspect.get_annotations(base).items()}
     return {item.name: written[item.name] for item in dataclasses.fields(config)}
 
 
 def require(config: Any, name: str, holds: bool, allowed: str) -> None:
-    """Raise a ``ConfigError`` that names the allowed values unless ``holds`` is true."""
+    """Raise a ``ConfigError`` that lists the allowed values if the condition ``holds`` is false."""
     if not holds:
         raise ConfigError(Setting(name, getattr(config, name)), f" is out of range; it must be {allowed}.")
 
@@ -264,7 +264,7 @@ def config_to_dict(config: SyncerConfig) -> dict[str, Any]:
 
 
 def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
-    """Invert :func:`config_to_dict`. Raises ``ConfigError`` if a setting is unknown or out of range."""
+    """Create a config from the output of :func:`config_to_dict`. Invalid settings raise ``ConfigError``."""
     known = {item.name for item in dataclasses.fields(SyncerConfig)}
     if unknown := values.keys() - known:
         raise ConfigError(f"unknown setting {sorted(unknown)[0]!r}; known are {', '.join(sorted(known))}.")

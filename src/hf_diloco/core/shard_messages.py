@@ -1,13 +1,13 @@
 """Messages between the coordinator and the syncer shards.
 
-The coordinator decides and sees only metadata. A shard holds the tensors of its fragments and follows commands in
+The coordinator makes all decisions and sees only metadata. A shard stores its fragments' tensors and runs commands in
 order. Shard 0 runs in the coordinator's process and takes the same commands as method calls.
 
-A shard in another process starts every connection from its disk::
+A shard in another process restores its state from disk on every new connection::
 
     Register -> Admit, Assign -> Loaded -> ReplayJournal -> Restored -> Serve
 
-A merge is committed by its line on the coordinator's event tape. Until then it is neither published nor checkpointed,
+A merge is committed once it is on the coordinator's event tape. Until then it is neither published nor checkpointed,
 so either side can fail at any point::
 
     UpdateArrived -> AddUpdate ... Merge -> Merged (journal synced) -> (tape synced) Commit, Publish
@@ -33,7 +33,7 @@ class FragmentInfo(Struct, frozen=True):
     merged: dict[int, str]  # each learner's last merged update
 
     def has_value_of(self, other: FragmentInfo) -> bool:
-        """Return whether both describe the same merge. A coordinator restart changes only the version's incarnation."""
+        """Return whether ``other`` describes the same merge, ignoring the incarnation, which changes on restart."""
         return (self.version.outer_step, self.digest) == (other.version.outer_step, other.digest)
 
 
@@ -61,27 +61,27 @@ class Register(_Message, frozen=True):
 
 
 class Admit(_Message, frozen=True):
-    """The shard belongs to this run and should start listening for learners."""
+    """Accepts a shard into the run and tells it to start listening for learners."""
 
     run_id: str
     link_timeout_seconds: float
 
 
 class Reject(_Message, frozen=True):
-    """The shard cannot take part in the run and exits. Either side may send this."""
+    """Reports that a shard cannot join the run and must exit. Either side may send this."""
 
     reason: str
 
 
 class Seed(Struct, frozen=True):
-    """A checkpoint of the coordinator that contains the current version of all of a shard's fragments."""
+    """Identifies a coordinator checkpoint from which a shard can load the current version of all its fragments."""
 
     outer_step: int
     tape_bytes: int
 
 
 class Assign(_Message, frozen=True):
-    """Load a checkpoint of these fragments that is no newer than their committed versions."""
+    """Assigns fragments to a shard, which must load a checkpoint no newer than their committed versions."""
 
     terms: dict[str, Any]
     committed: dict[int, FragmentInfo]
@@ -90,13 +90,13 @@ class Assign(_Message, frozen=True):
 
 
 class Loaded(_Message, frozen=True):
-    """Reports that a checkpoint is loaded. ``tape_bytes`` is the offset of the missing merges, or ``None``."""
+    """Reports that a shard has loaded a checkpoint. ``tape_bytes`` is the event tape offset to replay from, if any."""
 
     tape_bytes: int | None
 
 
 class ReplayJournal(_Message, frozen=True):
-    """Apply these merges from the journal."""
+    """Tells a shard to replay the given merges from its journal."""
 
     entries: list[JournalEntry]
 
@@ -110,21 +110,21 @@ class Restored(_Message, frozen=True):
 
 
 class Serve(_Message, frozen=True):
-    """Start serving learners, with these fragment versions."""
+    """Tells a shard to start serving the given fragment versions to learners."""
 
     versions: dict[int, Version]
     is_new_incarnation: bool  # the coordinator restarted, so learners hold the same values under older versions
 
 
 class Dismiss(_Message, frozen=True):
-    """The run has finished."""
+    """Notifies a shard that the run has finished."""
 
 
 # ------------------------------------------------------------------------------------------------------------- merging
 
 
 class Route(_Message, frozen=True):
-    """A learner's connection to the shard came up or went down."""
+    """Reports that a learner has connected to or disconnected from a shard."""
 
     learner_id: int
     session: str
@@ -132,7 +132,7 @@ class Route(_Message, frozen=True):
 
 
 class UpdateArrived(_Message, frozen=True):
-    """The shard holds an update under ``ticket`` until it receives :class:`AddUpdate` or :class:`DropUpdate`."""
+    """Reports that a shard received an update, which it keeps until :class:`AddUpdate` or :class:`DropUpdate`."""
 
     ticket: int
     learner_id: int
@@ -144,7 +144,7 @@ class UpdateArrived(_Message, frozen=True):
 
 
 class AddUpdate(_Message, frozen=True):
-    """Add the update to the sum of its round."""
+    """Tells a shard to add a received update to the sum of its round."""
 
     ticket: int
     weight: float
@@ -152,19 +152,19 @@ class AddUpdate(_Message, frozen=True):
 
 
 class DropUpdate(_Message, frozen=True):
-    """Drop an update without adding it to a round."""
+    """Tells a shard to drop a received update without merging it."""
 
     ticket: int
 
 
 class Discard(_Message, frozen=True):
-    """The round closed without a merge."""
+    """Tells a shard to discard a round that closed without a merge."""
 
     round: RoundId
 
 
 class Merge(_Message, frozen=True):
-    """Take the outer step with the round's sum and write the result to the journal."""
+    """Tells a shard to take the outer step for a round and write the result to its journal."""
 
     round: RoundId
     fragment_index: int
@@ -173,7 +173,7 @@ class Merge(_Message, frozen=True):
 
 
 class Merged(_Message, frozen=True):
-    """The result of a merge is on the shard's disk."""
+    """Reports that a shard has completed a merge and written the result to disk."""
 
     round: RoundId
     digest: str
@@ -188,20 +188,20 @@ class Merged(_Message, frozen=True):
 
 
 class Commit(_Message, frozen=True):
-    """The fragment's last merge is on the event tape, so checkpoints may contain it."""
+    """Notifies a shard that a fragment's last merge is on the event tape and may now be checkpointed."""
 
     fragment_index: int
 
 
 class Publish(_Message, frozen=True):
-    """Send the publication and its payload to each learner whose session is still current."""
+    """Tells a shard to send a global update to the given learners, skipping any whose session has changed."""
 
     publication: ms.Publication
     sessions: dict[int, str]
 
 
 class Published(_Message, frozen=True):
-    """Payload bytes that the shard sent to learners."""
+    """Reports the number of payload bytes that a shard sent to learners."""
 
     num_bytes: int
 
@@ -210,7 +210,7 @@ class Published(_Message, frozen=True):
 
 
 class Save(_Message, frozen=True):
-    """Write a checkpoint in the background."""
+    """Tells a shard to write a checkpoint in the background."""
 
     outer_step: int
     tape_bytes: int
@@ -218,26 +218,26 @@ class Save(_Message, frozen=True):
 
 
 class Saved(_Message, frozen=True):
-    """The contents of the checkpoint. Empty if it could not be written."""
+    """Reports the fragment versions in a shard's new checkpoint. It is empty if the write failed."""
 
     fragments: dict[int, FragmentInfo]
 
 
 class FetchChunk(_Message, frozen=True):
-    """Request part of a fragment's file from the peer's latest checkpoint. Either side may send this."""
+    """Requests part of a fragment's file from the peer's latest checkpoint. Either side may send this."""
 
     fragment_index: int
     offset: int
 
 
 class Chunk(_Message, frozen=True):
-    """The answer to :class:`FetchChunk`. Payload: the bytes."""
+    """Part of a checkpoint file, sent as the payload in reply to :class:`FetchChunk`."""
 
     is_last: bool
 
 
 class Warn(_Message, frozen=True):
-    """A warning for the event tape."""
+    """A warning from a shard, to be recorded on the event tape."""
 
     text: str
 

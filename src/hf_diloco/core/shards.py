@@ -1,4 +1,4 @@
-"""Fragment ownership in a sharded syncer, and the learner's routing state machine.
+"""Assign fragments to syncer shards, and route a learner's messages to them.
 
 The protocol assumes that nothing from an old connection is delivered on a new one. Sessions extend that guarantee to
 several connections: each connection to the coordinator is one session, the learner attaches its shard connections to
@@ -17,17 +17,17 @@ STOPPED_WAITING = "Stopped while waiting for syncer shards"
 
 
 def peer_role(link_id: int) -> str:
-    """Return whether the client of a link is a "learner" or a "shard"."""
+    """Return the role of the client with this link id, either "learner" or "shard"."""
     return "learner" if link_id < FIRST_SHARD_LINK_ID else "shard"
 
 
 def peer_name(link_id: int) -> str:
-    """Return the name of a link's client for messages, such as "learner 3" or "shard 1"."""
+    """Return a display name for the client with this link id, such as "learner 3" or "shard 1"."""
     return f"learner {link_id}" if link_id < FIRST_SHARD_LINK_ID else f"shard {link_id - FIRST_SHARD_LINK_ID}"
 
 
 def owner_of(fragment_index: int, num_shards: int) -> int:
-    """Return the shard that owns a fragment. Fragments are due in index order, so the shards take turns."""
+    """Return the index of the shard that owns a fragment. Round-robin assignment spreads merges over the shards."""
     return fragment_index % num_shards
 
 

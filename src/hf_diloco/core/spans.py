@@ -12,13 +12,13 @@ Spans = tuple[Span, ...]
 
 
 def size_of(spans: Iterable[Span]) -> int:
-    """Return the number of integers in disjoint spans."""
+    """Return the total length of the given disjoint spans."""
     return sum(stop - start for start, stop in spans)
 
 
 @dataclass
 class SpanSet:
-    """A set of integers whose memory depends on the number of gaps, not on the number of members."""
+    """A set of integers stored as ranges, so that memory use grows only with the number of gaps."""
 
     edges: list[int] = field(default_factory=list)  # increasing: start, stop, start, stop, ...
 
@@ -36,7 +36,7 @@ class SpanSet:
 
     @property
     def stop(self) -> int:
-        """One more than the largest member, or 0."""
+        """The exclusive upper bound of the set, or 0 if it is empty."""
         return self.edges[-1] if self.edges else 0
 
     def add(self, spans: Iterable[Span]) -> None:
@@ -91,7 +91,7 @@ class SpanQueue:
             self._spans.append((self._spans.pop()[0] if continues else start, stop))
 
     def take(self, count: int, within: Span | None = None) -> Spans:
-        """Remove up to ``count`` integers, stopping at the first one outside ``within``."""
+        """Remove and return up to ``count`` integers from the front, stopping at the first one outside ``within``."""
         taken = []
         while count > 0 and self._spans and (within is None or within[0] <= self.head < within[1]):
             start, stop = self._spans.popleft()
