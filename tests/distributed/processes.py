@@ -44,7 +44,7 @@ class Run:
         return json.loads(path.read_text()) if path.exists() else {}
 
     def accounts(self) -> dict[int, dict[str, Any]]:
-        """Return each started learner's row of the syncer's status."""
+        """Return the syncer's status row for each started learner."""
         rows = {row["learner_id"]: row for row in self.status()["learners"]}
         assert rows.keys() == self.learners.keys()
         return rows
@@ -89,7 +89,7 @@ class Run:
         wait_until(lambda: self.alive() and sum(map(where, self.rounds()[since:])) >= count, what)
 
     def alive(self) -> bool:
-        """Return True, or fail with the output of a process that has failed."""
+        """Return True if no process has failed; otherwise fail the test with that process's output."""
         for process in (self.syncer, *self.learners.values()):
             if not process.running() and process.wait() not in (0, -signal.SIGKILL):
                 raise AssertionError(f"{process.log.name} failed:\n{process.tail()}")

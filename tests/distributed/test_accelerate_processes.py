@@ -47,7 +47,7 @@ def flat(values: dict[str, torch.Tensor]) -> torch.Tensor:
 
 @pytest.mark.parametrize("kind", ["fsdp2", "zero2"])
 def test_two_rank_learner_equals_plain_loop(start_run: Any, tmp_path: Path, kind: str) -> None:
-    """test_ranks.py covers Trainer, DDP and ZeRO-3."""
+    """Covers Accelerate loops only; see test_ranks.py for Trainer, DDP and ZeRO-3."""
     if kind == "zero2":
         pytest.importorskip("deepspeed", reason="DeepSpeed is not installed: pip install -e '.[dev-long]'")
     options = {"launcher": TWO_RANKS, "max_steps": STEPS, "kind": kind}

@@ -86,7 +86,7 @@ def until_merged(run: Run, learner_id: int, count: int = 3) -> None:
     wait_until(lambda: merges(run, start, learner_id) >= count, f"merges of learner {learner_id}")
 
 
-def test_partition_and_low_bandwidth(start_run: Any, network: Network) -> None:
+def test_learner_survives_partition_and_low_bandwidth(start_run: Any, network: Network) -> None:
     network.firewall(FIREWALL)
     run = start_run(
         expected_learners=2, num_fragments=6, sync_every=24, link_timeout_seconds=4, listen=f"{network.host}:0"
@@ -118,7 +118,7 @@ def test_partition_and_low_bandwidth(start_run: Any, network: Network) -> None:
 
 
 def test_firewall_blocks_inbound_connections(network: Network) -> None:
-    """The control for the test above."""
+    """Check that the firewall used in the partition test really blocks inbound connections."""
     listener = subprocess.Popen(
         ["ip", "netns", "exec", network.namespace, sys.executable, "-c",
          "import socket; s = socket.create_server(('0.0.0.0', 4711)); print('here', flush=True); s.accept()"],

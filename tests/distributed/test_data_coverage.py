@@ -1,4 +1,4 @@
-"""Data distribution with real processes, counted from the batches that the models received."""
+"""Multi-process tests of data distribution, verified against the batches that the models received."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SETTINGS = {"script": SCRIPT, "expected_learners": 2, "num_fragments": 2, "sync_
 
 
 def finish(run, *learners):
-    """Check that both epochs are complete. Returns the real and the reported repeats."""
+    """Check that both epochs are complete, and return the actual and reported repeat counts."""
     for process in (*learners, run.syncer):
         assert process.wait() == 0, process.tail()
     reads = Counter(number for path in run.path.glob("*.read") for number in path.read_text().split())
@@ -38,7 +38,7 @@ def test_mixed_learners_share_epochs(start_run, kind):
     assert finish(run, first, second) == (0, 0)
 
 
-def test_lost_data_is_reassigned_and_replays_bitwise(start_run):
+def test_lost_data_is_reassigned_and_replay_is_exact(start_run):
     run = start_run(**SETTINGS)
     survivor = run.start_learner(0, step_seconds=0.04)
     assert run.start_learner(1, step_seconds=0.04, die_at=10).wait() == -signal.SIGKILL

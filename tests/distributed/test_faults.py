@@ -73,7 +73,7 @@ def stop_all(run: Run) -> None:
     run.syncer.wait()
 
 
-def test_suspended_then_killed_learner(start_run: Any) -> None:
+def test_learner_recovers_from_suspend_and_kill(start_run: Any) -> None:
     """A learner misses versions and resumes from its checkpoint. Every version that it holds equals the published one.
 
     This uses int4, which rounds most. tests/whole covers the other wire formats.
@@ -120,7 +120,7 @@ def has_missed_a_version(tape: Sequence[dict[str, Any]]) -> bool:
 
 
 def check_healed(tape: Sequence[dict[str, Any]], life: str) -> None:
-    """Check that this incarnation of learner 1 held all global parameters before its first merge."""
+    """Check that this incarnation of learner 1 received all global parameters before its first merge."""
     joined_at = next(number for number, line in enumerate(tape) if line.get("incarnation") == life)
     merged_at = next(
         number for number, line in enumerate(tape) if line["kind"] == "round" and life in lives(line).values()
@@ -145,7 +145,7 @@ def check_digests(tape: Sequence[dict[str, Any]]) -> None:
 
 
 @pytest.mark.long
-def test_learner_dies_while_another_joins(start_run: Any) -> None:
+def test_run_survives_kill_while_another_learner_joins(start_run: Any) -> None:
     run = start_run(expected_learners=3, link_timeout_seconds=LINK_TIMEOUT_SECONDS, **SETTINGS)
     for learner_id in (0, 1, 2):
         run.start_learner(learner_id, **PACE)

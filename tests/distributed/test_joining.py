@@ -1,4 +1,4 @@
-"""The errors of a learner that cannot join."""
+"""Tests for the errors raised when a learner cannot join."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from hf_diloco.errors import SyncerUnreachableError
 pytestmark = pytest.mark.distributed
 
 
-def test_unreachable_syncer(tmp_path: Path) -> None:
+def test_unreachable_syncer_raises(tmp_path: Path) -> None:
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))  # and does not listen
         address = f"127.0.0.1:{reserved.getsockname()[1]}"
@@ -33,7 +33,7 @@ def test_unreachable_syncer(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_wrong_token(start_run: Any, tmp_path: Path) -> None:
+def test_wrong_token_is_rejected(start_run: Any, tmp_path: Path) -> None:
     run = start_run()
     token = tmp_path / "token"
     token.touch(mode=0o600)

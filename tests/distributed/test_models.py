@@ -50,7 +50,7 @@ def train(start_run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> An
 
 
 def check_learners(run: Run, saved: SavedRun, kind: str, num_processes: dict[int, int]) -> None:
-    """Check that both learners were merged, hold the global parameters and counted their tokens correctly."""
+    """Check that both learners were merged, have the global parameters and counted their tokens correctly."""
     values = saved.tensors()
     for learner_id in (0, 1):
         merged = [line for line in run.rounds() if learner_id in (who["learner_id"] for who in line["participants"])]
@@ -77,7 +77,7 @@ def check_export(run: Run, saved: SavedRun, out: Path) -> None:
         assert line in card, (line, card)
 
 
-def test_full_model(train: Any) -> None:
+def test_full_model_trains_and_exports(train: Any) -> None:
     run, saved = train("llama")
     model, info = hf.AutoModelForCausalLM.from_pretrained(run.directory / "model", output_loading_info=True)
     assert not any(info.values()), info
@@ -86,7 +86,7 @@ def test_full_model(train: Any) -> None:
     assert {"config.json", "generation_config.json", "model.safetensors", "tokenizer.json", "README.md"} <= files
 
 
-def test_adapter(train: Any, tmp_path: Path) -> None:
+def test_adapter_trains_and_exports(train: Any, tmp_path: Path) -> None:
     """The exported adapter loads with PEFT, and nothing else was sent. The second learner has two ranks."""
     model_kinds.save_base(tmp_path / "base")
     run, saved = train("lora-sft", num_processes=2, base=tmp_path / "base")

@@ -112,7 +112,7 @@ def session_of(process: psutil.Process) -> int | None:
 
 
 @pytest.mark.long
-def test_sigterm_to_each_kind_of_process(start_run: Any) -> None:
+def test_sigterm_to_any_process_exits_cleanly(start_run: Any) -> None:
     """Signal the trainer, then `accelerate launch`, then a process group with DataLoader workers.
 
     The third learner always waits for its workers, so it needs them until the end. The others keep training.
@@ -142,7 +142,7 @@ def test_sigterm_to_each_kind_of_process(start_run: Any) -> None:
 
 
 @pytest.mark.long
-def test_killed_launcher(start_run: Any) -> None:
+def test_learner_exits_cleanly_if_launcher_is_killed(start_run: Any) -> None:
     learner = Preempted(start_run(**SETTINGS), ACCELERATE)
     learner.until_merged()
     since = time.monotonic()
@@ -151,7 +151,7 @@ def test_killed_launcher(start_run: Any) -> None:
 
 
 @pytest.mark.long
-def test_sigterm_during_evaluation(start_run: Any) -> None:
+def test_sigterm_during_evaluation_exits_cleanly(start_run: Any) -> None:
     learner = Preempted(start_run(**SETTINGS), eval_every=20, eval_seconds=0.2, num_workers=1)
     wait_until(lambda: "evaluating" in learner.process.tail(), "the evaluation")  # which takes 100 s
     since = time.monotonic()
@@ -161,7 +161,7 @@ def test_sigterm_during_evaluation(start_run: Any) -> None:
 
 
 @pytest.mark.long
-def test_sigterm_before_start(start_run: Any) -> None:
+def test_sigterm_before_start_exits_without_checkpoint(start_run: Any) -> None:
     run = start_run(expected_learners=2, **SETTINGS)
     learner = Preempted(run)
     wait_until(lambda: any(line["kind"] == "values" for line in run.tape()), "the learner's values")
@@ -175,7 +175,7 @@ def test_sigterm_before_start(start_run: Any) -> None:
 
 
 @pytest.mark.long
-def test_sigterm_while_waiting_for_final_merge(start_run: Any) -> None:
+def test_sigterm_interrupts_wait_for_final_merge(start_run: Any) -> None:
     """The learner has finished its steps, and the other one is far behind."""
     run = start_run(expected_learners=2, total_steps=200, **SETTINGS)
     learner = Preempted(run, max_steps=200, step_seconds=0.01)
@@ -218,7 +218,7 @@ def test_ctrl_c_raises_keyboard_interrupt(start_run: Any) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("whom", ["guard", "launcher", "group"])
-def test_sigterm_under_guard(start_run: Any, whom: str) -> None:
+def test_sigterm_with_guard_process_exits_cleanly(start_run: Any, whom: str) -> None:
     learner = Preempted(start_run(**SETTINGS), [*GUARD, *ACCELERATE])
     learner.until_merged()
     guard = psutil.Process(learner.process.pid)
@@ -236,7 +236,7 @@ def test_sigterm_under_guard(start_run: Any, whom: str) -> None:
 @pytest.mark.long
 @needs_namespaces
 @pytest.mark.parametrize("prefix", [PYTHON, [*GUARD, *ACCELERATE]], ids=["python", "guard"])
-def test_sigterm_as_container_init(start_run: Any, prefix: list[str]) -> None:
+def test_sigterm_to_container_init_exits_cleanly(start_run: Any, prefix: list[str]) -> None:
     learner = Preempted(start_run(**SETTINGS), [*CONTAINER, *prefix])
     learner.until_merged()
     (first,) = psutil.Process(learner.process.pid).children()

@@ -1,4 +1,4 @@
-"""Trainers with several ranks: their parameters, and the preemption or death of one rank."""
+"""Tests for multi-rank Trainers: parameter consistency, and preemption or failure of a single rank."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def check_best(run: Run) -> None:
         assert float(model(input_ids=batch, labels=batch).loss) == pytest.approx(min(losses), rel=1e-4)
 
 
-def test_mixed_layouts_in_one_run(start_run: Any) -> None:
+def test_learners_with_different_layouts_train_together(start_run: Any) -> None:
     run = start_run(
         script=SCRIPT, expected_learners=3, num_fragments=4, sync_every=8, finish_wait_seconds=120, eval_every=20
     )
@@ -85,7 +85,7 @@ def test_mixed_layouts_in_one_run(start_run: Any) -> None:
 @pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # PEFT's
 @pytest.mark.parametrize("kind", ["compile", "lora", "zero3"])
 def test_one_learner_equals_plain_training(start_run: Any, tmp_path: Path, kind: str) -> None:
-    """test_accelerate_processes.py covers FSDP2 and ZeRO-2."""
+    """Covers Trainer only; see test_accelerate_processes.py for FSDP2 and ZeRO-2."""
     skip_without_deepspeed(kind)
     options = {"kind": kind, "max_steps": 60, "hidden_size": 32, "batch_size": 2}
     launcher = LAUNCHERS.get(kind, TWO_RANKS)
@@ -125,7 +125,7 @@ CHECKPOINT = {
 
 
 @pytest.mark.parametrize(("kind", "victim"), [("ddp", 0), ("fsdp2", 0), ("zero3", 1)])
-def test_rank_death_and_preemption(start_run: Any, kind: str, victim: int) -> None:
+def test_learner_recovers_from_rank_failure_and_preemption(start_run: Any, kind: str, victim: int) -> None:
     """A dead rank stops only its learner. After a restart, all ranks resume from the checkpoint and leave together."""
     skip_without_deepspeed(kind)
     run = start_run(script=SCRIPT, expected_learners=2, num_fragments=4, sync_every=4, link_timeout_seconds=5)

@@ -53,7 +53,7 @@ def kill_and_restart(run: Run) -> None:
 
 
 def check_kills(run: Run, num_kills: int) -> None:
-    """Check that no counter decreases and no merge is voided, and that these checks can fail."""
+    """Check that no counter decreases and no merge is discarded, and that these checks can fail."""
     tape, logs = run.tape(), [log_of(run, learner_id) for learner_id in (0, 1)]
     recovered = [number for number, line in enumerate(tape) if line["kind"] == "recovered"]
     assert len(recovered) >= max(1, num_kills - 1)  # one may have been killed before it had recovered
@@ -87,7 +87,7 @@ def check_logs(tape: Tape, logs: list[Log]) -> None:
 
 
 def check_chain(tape: Tape, applied: set[tuple[int, Version]]) -> None:
-    """Check that applied merges are never voided, and that no update is merged twice."""
+    """Check that applied merges are never discarded, and that no update is merged twice."""
     chains: dict[int, dict[Version, list[str]]] = {}
     void: set[tuple[int, Version]] = set()
     for line in tape:
@@ -109,7 +109,7 @@ def check_chain(tape: Tape, applied: set[tuple[int, Version]]) -> None:
 
 
 def test_run_survives_five_syncer_kills(start_run: Any) -> None:
-    """tests/whole covers many more kills with in-process syncers."""
+    """Uses real processes; see tests/whole for many more kills with in-process syncers."""
     run = start_run(expected_learners=2, **SETTINGS)
     for learner_id in (0, 1):
         run.start_learner(learner_id, step_seconds=0.1, max_steps=100_000)

@@ -1,4 +1,4 @@
-"""A Trainer script with the whole dataset, which logs the examples that its model receives."""
+"""A Trainer script that loads the whole dataset and logs the examples that its model receives."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Model(torch.nn.Module):
 
 
 class SizedStream(torch.utils.data.IterableDataset):
-    """Trainer needs a length to count epochs."""
+    """A stream with a length, which Trainer needs to count epochs."""
 
     def __init__(self, table: datasets.Dataset) -> None:
         self.stream = table.to_iterable_dataset(num_shards=4)

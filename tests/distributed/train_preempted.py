@@ -35,7 +35,7 @@ class Slow(TrainerCallback):
 
 
 class SlowData(torch.utils.data.Dataset):
-    """A dataset slow enough that training always waits for it."""
+    """A slow dataset that makes training wait for every batch."""
 
     def __init__(self, seconds: float) -> None:
         self._rows, self._seconds = dataset(0), seconds

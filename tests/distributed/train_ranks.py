@@ -73,7 +73,7 @@ class Moments(TrainerCallback):
 
 
 def values(model: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """Return all parameters unsharded. A collective for sharded models."""
+    """Return all parameters unsharded. For sharded models, all ranks must call this."""
     if any(hasattr(parameter, "ds_id") for parameter in model.parameters()):
         from deepspeed.runtime.zero import GatheredParameters
 
@@ -170,7 +170,7 @@ def main() -> None:
 
 
 def end_of_ranks(code: int = 0) -> None:
-    """Exit on all ranks without cleanup, during which FSDP2 on gloo may abort."""
+    """Exit on all ranks without cleanup, because FSDP2 on gloo may abort during cleanup."""
     dist.barrier()
     sys.stdout.flush()
     sys.stderr.flush()
