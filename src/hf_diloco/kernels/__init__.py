@@ -1,6 +1,6 @@
-"""Fast replacements for the tensor operations of ``core.arithmetic``, and the choice between the two.
+"""Compiled kernels that speed up ``core.arithmetic``, and the logic that selects an implementation.
 
-| Module | Job |
+| Module | Purpose |
 |---|---|
 | ``fused`` | Checks operands and divides fragments into tasks |
 | ``blockwise``, ``matrices``, ``formats`` | The kernels |
@@ -48,14 +48,14 @@ def arithmetic_for(role: Role, num_values: int) -> Arithmetic:
 
 
 def check_environment() -> None:
-    """Raise ``ConfigError`` if a variable of this package is invalid, without loading the kernels."""
+    """Validate the kernel environment variables without loading the kernels. Raises ``ConfigError`` if invalid."""
     _mode()
     num_threads("syncer")
     num_threads("learner")
 
 
 def recorded_arithmetic(name: str) -> Arithmetic:
-    """Return the implementation that an event tape names. Raises ``UnsupportedError`` if it is unavailable."""
+    """Return the implementation recorded on an event tape. Raises ``UnsupportedError`` if it is unavailable."""
     if name == Arithmetic.name:
         return Arithmetic()
     if (error := _load_error()) is not None:

@@ -1,8 +1,8 @@
-"""Kernels that pass once over flat vectors, in blocks of 128 values.
+"""Single-pass kernels over flat vectors, processed in blocks of 128 values.
 
-An encoded vector is an array of bytes. The kernels that work on rows run for every update and are short, so handing out
-their tasks in Python would make threads wait for the GIL. Each thread calls them once instead, and they take tasks from
-a shared counter.
+An encoded vector is an array of bytes. The row-wise kernels run for every update and are short, so dispatching their
+tasks from Python would make threads wait for the GIL. Instead, each thread calls the kernel once, and the kernel takes
+tasks from a shared counter.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _SUM_LANES = 16  # vector width of sums of squares; enough to hide the latency o
 
 @Kernel
 def encode_difference(k: Builder, num_blocks: Value, left: Array, right: Array, out: Array, wire_format: str) -> None:
-    """Encode ``left - right``."""
+    """Encode ``left - right`` in ``wire_format`` and write the result to ``out``."""
     for block in k.range(0, num_blocks):
         encode_block(k, wire_format, out, block, _load(left, block) - _load(right, block))
 
@@ -50,7 +50,7 @@ def advance(
 
 
 class RowTasks(NamedTuple):
-    """The arguments that divide a row-wise kernel into tasks. The last row extends beyond the last block."""
+    """Describes how a row-wise kernel is split into tasks. The last row extends beyond the last block."""
 
     num_blocks: Value
     counter: Array
@@ -59,7 +59,7 @@ class RowTasks(NamedTuple):
     row_ends: Array
 
     def claim(self, k: Builder, row: Variable) -> Iterator[tuple[Value, Iterator[Value]]]:
-        """Loop over unclaimed tasks, yielding each task's index and a loop over its blocks. Sets ``row``."""
+        """Claim tasks from the shared counter, yielding each task's index and block iterator. Updates ``row``."""
         task = Variable(self.counter.increment())
         with k.repeat_while(lambda: task.value * self.task_blocks < self.num_blocks):
             row.value = self.first_rows.load(task.value)
@@ -80,7 +80,7 @@ class RowTasks(NamedTuple):
 
 @Kernel
 def sum_squares(k: Builder, data: Array, wire_format: str, out: Array, unfinished: Array, *row_tasks: Any) -> None:
-    """Write each row's sum of squares in fp64. A task's partial sum of an incomplete row goes to ``unfinished``."""
+    """Write each row's sum of squares in fp64. Partial sums of rows that span tasks are written to ``unfinished``."""
     tasks = RowTasks(*row_tasks)
     zero = k.constant(0, F64, _SUM_LANES)
     total = Variable(zero)
@@ -116,7 +116,7 @@ def sum_squares(k: Builder, data: Array, wire_format: str, out: Array, unfinishe
 def combine(
     k: Builder, data: Array, total: Array, wire_format: str, operation: str, factors: Array, *row_tasks: Any
 ) -> None:
-    """Combine values with ``total``, using one factor per row. ``operation`` is "set", "add" or "lerp"."""
+    """Accumulate ``data`` into ``total`` with one factor per row. ``operation`` is "set", "add" or "lerp"."""
     tasks = RowTasks(*row_tasks)
     row = Variable(k.constant(0))
     scratch = k.scratch(BLOCK_VALUES + _LANES)

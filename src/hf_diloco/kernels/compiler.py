@@ -98,7 +98,7 @@ class Value:
         return Value(self.builder, self.builder.shuffle_vector(self.raw, other.raw, mask))
 
     def broadcast(self, width: int) -> Value:
-        """Repeat a scalar. A vector of that width is returned unchanged."""
+        """Broadcast a scalar to a vector of ``width`` lanes. A vector of that width is returned unchanged."""
         if width == self.width:
             return self
         assert self.width == 1
@@ -112,7 +112,7 @@ class Value:
         return [value.broadcast(width).raw for value in values]
 
     def where(self, condition: Value, otherwise: Operand) -> Value:
-        """Keep the lanes for which ``condition`` holds, and take the others from ``otherwise``."""
+        """Select lanes from ``self`` where ``condition`` is true and from ``otherwise`` elsewhere."""
         chosen, other = self.broadcast(max(self.width, condition.width)).aligned(otherwise)
         return Value(self.builder, self.builder.select(condition.raw, chosen, other))
 
@@ -125,7 +125,7 @@ class Value:
         return self.where(self < bound, bound)
 
     def to(self, dtype: ir.Type) -> Value:
-        """Convert each lane. Narrowing an integer drops its high bits, and true becomes 1."""
+        """Cast each lane to ``dtype``. Narrowing an integer drops its high bits, and true becomes 1."""
         widens = _num_bits(dtype) > _num_bits(self.dtype)
         name = {
             (True, True): "fpext" if widens else "fptrunc",
@@ -145,16 +145,16 @@ class Value:
         return self._intrinsic("rint")
 
     def multiply_add(self, factor: Operand, addend: Operand) -> Value:
-        """Return ``self * factor + addend``, rounded only once if the processor can."""
+        """Return ``self * factor + addend``, using a fused multiply-add if the CPU supports it."""
         return self._intrinsic("fmuladd", factor, addend)
 
     def fold(self, combine: Callable[[Value, Value], Value], width: int = 1) -> Value:
-        """Combine the two halves of the vector until ``width`` lanes are left."""
+        """Reduce the vector to ``width`` lanes by repeatedly applying ``combine`` to its two halves."""
         half = self.width // 2
         return self if self.width <= width else combine(self[:half], self[half:]).fold(combine, width)
 
     def sum(self, width: int = 1) -> Value:
-        """Add lanes pairwise until ``width`` are left."""
+        """Reduce the vector to ``width`` lanes by pairwise summation."""
         return self.fold(Value.__add__, width)
 
     def _intrinsic(self, name: str, *others: Operand) -> Value:
@@ -181,14 +181,14 @@ def _call(builder: ir.IRBuilder, name: str, result: ir.Type, operands: Sequence[
 
 
 class Array(NamedTuple):
-    """Memory in a kernel, with any alignment. Indices count elements."""
+    """A typed pointer in a kernel. It need not be aligned, and indices are in elements rather than bytes."""
 
     builder: ir.IRBuilder
     pointer: ir.Value
     dtype: ir.Type
 
     def at(self, index: Value | int, dtype: ir.Type | None = None) -> Array:
-        """Return the array that starts at an index, optionally with another element type."""
+        """Return a view that starts at ``index``, optionally reinterpreted as ``dtype``."""
         pointer = self.builder.gep(self.pointer, [_as_value(self.builder, index, I64).raw])
         return Array(
             self.builder, self.builder.bitcast(pointer, (dtype or self.dtype).as_pointer()), dtype or self.dtype
@@ -213,7 +213,7 @@ class Array(NamedTuple):
 
 
 class Variable:
-    """A value that changes in a loop or branch."""
+    """A mutable kernel variable, for values that are reassigned in a loop or branch."""
 
     def __init__(self, initial: Value) -> None:
         self._builder = initial.builder
@@ -231,14 +231,14 @@ class Variable:
 
 
 class Builder:
-    """Emits the constants, memory and control flow of one kernel."""
+    """Emits LLVM IR for the constants, stack allocations and control flow of one kernel."""
 
     def __init__(self, builder: ir.IRBuilder) -> None:
         self._builder = builder
         self._failed = Variable(self.constant(0, BOOL))
 
     def constant(self, value: Operand, dtype: ir.Type = I64, width: int = 1) -> Value:
-        """Return a number, or a list of numbers as a vector."""
+        """Create a scalar constant from a number, or a vector constant from a list."""
         constant = _as_value(self._builder, value, dtype)
         return constant.broadcast(max(width, constant.width))
 
@@ -263,7 +263,7 @@ class Builder:
 
     @contextmanager
     def repeat_while(self, condition: Callable[[], Value]) -> Iterator[None]:
-        """Emit a loop."""
+        """Emit a ``while`` loop around the body of the ``with`` statement."""
         test, body, end = (self._builder.append_basic_block() for _ in range(3))
         self._builder.branch(test)
         self._builder.position_at_end(test)
@@ -281,16 +281,16 @@ class Builder:
             index.value += step
 
     def finish(self) -> None:
-        """Emit the return of the kernel's result."""
+        """Emit the return instruction, which reports whether all :meth:`require` checks passed."""
         self._builder.ret((self._failed.value ^ 1).to(I8).raw)
 
 
 class Kernel:
-    """Decorates a function whose first parameter is a :class:`Builder`. Callers pass the other parameters.
+    """A decorator that JIT-compiles a function. Its first parameter is a :class:`Builder`; callers pass the rest.
 
-    A NumPy array arrives as an :class:`Array`, an ``int`` as an int64 :class:`Value` and a ``float`` as an fp32 one.
-    Anything else arrives unchanged and selects a variant of the kernel. A call returns whether every
-    :meth:`Builder.require` held.
+    A NumPy array is passed as an :class:`Array`, an ``int`` as an int64 :class:`Value` and a ``float`` as an fp32
+    value. Any other argument is a compile-time constant that selects a variant of the kernel. A call returns whether
+    all :meth:`Builder.require` checks passed.
     """
 
     def __init__(self, function: Callable[..., object]) -> None:

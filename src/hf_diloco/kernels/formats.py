@@ -1,4 +1,4 @@
-"""Emits the code that decodes and encodes one block of 128 values, bitwise equal to ``core.codec``."""
+"""Kernel code for encoding and decoding one block of 128 values. Results match ``core.codec`` bitwise."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _LARGEST_BF16 = 0x7F7F0000
 
 
 def decode_block(k: Builder, wire_format: str, data: Array, block: Value) -> Value:
-    """Return the values of a block. The kernel fails if a scale is invalid."""
+    """Emit code that decodes one block and return its values. The kernel returns False if a scale is invalid."""
     data = data.at(block * encoded_size(BLOCK_VALUES, wire_format))
     if wire_format == "fp32":
         return data.at(0, F32).load(0, BLOCK_VALUES)
@@ -33,7 +33,7 @@ def decode_block(k: Builder, wire_format: str, data: Array, block: Value) -> Val
 
 
 def encode_block(k: Builder, wire_format: str, data: Array, block: Value, values: Value) -> None:
-    """Write the values of a block. The kernel fails on NaN or infinity if the format cannot carry them."""
+    """Emit code that encodes one block. With an integer format, the kernel returns False on NaN or infinity."""
     data = data.at(block * encoded_size(BLOCK_VALUES, wire_format))
     if wire_format == "fp32":
         data.at(0, F32).store(0, values)
@@ -123,7 +123,7 @@ def _write_scale(data: Array, scale: Value) -> Value:
 
 
 def _codes(data: Array, num_bits: int) -> Value:
-    """Return one int32 per value of a block, with the value's code in the highest bits."""
+    """Unpack the codes of a block into int32 lanes, with each code in the highest bits."""
     per_word = 32 // num_bits
     shifts = [32 - num_bits * (1 + lane) for lane in range(per_word)]
     parts = [data.at(0, I32).load(word) << shifts for word in range(BLOCK_VALUES // per_word)]

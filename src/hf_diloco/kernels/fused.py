@@ -50,7 +50,7 @@ class _Span(NamedTuple):
 
 
 class _Operand:
-    """The memory of a vector, checked against its length and format."""
+    """A kernel operand: a NumPy view of a tensor whose length and format have been validated."""
 
     def __init__(self, tensor: Tensor, num_values: int, wire_format: str | None = None, *, is_written: bool = False):
         if wire_format is not None:
@@ -68,7 +68,7 @@ class _Operand:
 
 
 class _Rows(NamedTuple):
-    """The rows of a fragment that a kernel visits for a span, including the row after the span's last block."""
+    """The fragment rows that a kernel processes for one span, including the row after the span's last block."""
 
     visited: slice
     num_blocks: int
@@ -99,7 +99,7 @@ def _row_ends(fragment: Fragment) -> NDArray[np.int64]:
 
 
 class FusedArithmetic(Arithmetic):
-    """Compiled, parallel passes over CPU tensors.
+    """An ``Arithmetic`` implementation that runs compiled, multi-threaded kernels on CPU tensors.
 
     Learner-side methods match the reference exactly. Syncer-side methods differ from it by rounding.
     """
@@ -161,7 +161,7 @@ class FusedArithmetic(Arithmetic):
         return _FusedAccumulator(self, fragment, merge, room)
 
     def combine(self, fragment: Fragment, total: Tensor, update: Slabs, operation: Operation, factors: PerRow) -> None:
-        """Combine an update with a sum, using one factor per row."""
+        """Accumulate ``update`` into ``total`` in place, using one factor per row."""
         size = fragment.num_parameters
         encoded = _as_encoded(update, size)
         padded = np.zeros(len(_row_ends(fragment)), dtype=np.float32)
@@ -228,7 +228,7 @@ class FusedArithmetic(Arithmetic):
     def _map(
         self, run: Callable[..., _Result], num_values: int, operands: Sequence[_Operand | None], span_values: int = 0
     ) -> Iterator[_Result]:
-        """Call ``run`` with each span and its part of each operand. An incomplete block runs on zero-padded copies."""
+        """Call ``run`` in parallel on each span of the operands. A partial last block is copied and zero-padded."""
         num_whole = num_values - num_values % BLOCK_VALUES
         step = span_values or _TASK_VALUES
         spans = [_Span(start, min(start + step, num_whole)) for start in range(0, num_whole, step)]
@@ -309,7 +309,7 @@ def _padded(array: NDArray[Any], size: int) -> NDArray[Any]:
 
 
 def _digest(vector: Tensor, finished: Iterator[_Span]) -> str:
-    """Hash each span as soon as it is finished, while it is in cache and other threads process later spans."""
+    """Compute a vector's digest incrementally, hashing each finished span while it is still in the CPU cache."""
     hashed = xxhash.xxh3_128()
     values = vector.numpy()
     for span in finished:

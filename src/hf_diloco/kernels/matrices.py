@@ -57,7 +57,7 @@ def mix(
 def _tiles(
     k: Builder, matrix: Array, stride: Value, layout: str, num_blocks: Value, num_tiles: Value
 ) -> Iterator[tuple[Value, Array, Array]]:
-    """Loop over the tiles in memory order, yielding each tile's block, its start and the next tile's start."""
+    """Iterate over tiles in memory order, yielding the block index and pointers to the current and next tile."""
     num_across = num_tiles if layout == "wide" else num_blocks
 
     def start(index: Value) -> Array:
@@ -93,7 +93,7 @@ def _copy_transposed(k: Builder, source: Array, stride: Value, tile: Array) -> N
 
 
 def _multiply(k: Builder, left: Array, row_stride: int, column_stride: int, right: Array) -> list[Value]:
-    """Return the first rows and columns of the product of two tiles. ``right`` is row-major."""
+    """Compute the top-left 4 x 16 submatrix of the product of two tiles. ``right`` is row-major."""
     sums = [Variable(k.constant(0, F32, _NUM_COLUMNS)) for _ in range(_NUM_ROWS)]
     for first in k.range(0, SIDE, _UNROLLED):
         for inner in (first + offset for offset in range(_UNROLLED)):

@@ -28,7 +28,7 @@ class Pool:
         os.register_at_fork(after_in_child=self._forget_threads)
 
     def map(self, function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:
-        """Yield the results in order, each as soon as it is ready. No task outlives the iterator."""
+        """Apply ``function`` in parallel and yield the results in order. Closing the iterator cancels pending tasks."""
         tasks: list[tuple[Future[Result], Item]] = [(Future(), item) for item in items]
         pending = deque(tasks)
 
