@@ -1,4 +1,4 @@
-"""Fault schedules are seeded and balanced."""
+"""Tests for generating fault schedules and selecting fault kinds."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_schedule_is_seeded_and_balanced():
     assert min(learners.values()) > 0.8 * max(learners.values())
 
 
-def test_arrivals_are_poisson():
+def test_fault_times_follow_a_poisson_process():
     pauses = [later.at_seconds - earlier.at_seconds for earlier, later in itertools.pairwise(long_schedule())]
     mean = sum(pauses) / len(pauses)
     assert mean == pytest.approx(20, rel=0.1)
@@ -42,7 +42,7 @@ def test_pauses_and_disconnects_last_10_to_30_seconds():
     assert 28 < max(lasting) <= 30
 
 
-def test_kinds_are_chosen_by_name():
+def test_fault_kinds_can_be_selected_by_name():
     assert choose([]) == KINDS
     assert choose(["kill:gateway", "cut"]) == (("kill", "gateway"), ("cut", "learner"))
     assert set(choose(["kill"])) == {pair for pair in KINDS if pair[0] == "kill"}
@@ -51,7 +51,7 @@ def test_kinds_are_chosen_by_name():
             choose([word, "kill"])
 
 
-def test_helper_processes_have_descriptive_aliases():
+def test_old_and_new_process_names_are_equivalent():
     aliases = choose(["kill:listener", "stop:rpc_client", "kill:rpc_server"])
     assert aliases == choose(["kill:door", "stop:courier", "kill:gateway"])
 

@@ -1,4 +1,4 @@
-"""Faults hit the right processes and are reverted."""
+"""Tests that faults are injected into the right processes and reverted afterwards."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NAMES = {None: ("syncer", "hfd-gateway", "hfd-door"), 0: ("learner", "hfd-courie
 
 @pytest.fixture
 def running() -> Iterator[dict[int | None, list[psutil.Process]]]:
-    """Start idle processes that are named like those of a run."""
+    """Start idle processes with the same names as the processes of a real run."""
     started = {
         who: [
             subprocess.Popen([sys.executable, "-c", NAMED.format(name)], stdout=subprocess.PIPE, text=True)
@@ -66,7 +66,9 @@ def killed(running: dict[int | None, list[psutil.Process]]) -> set[tuple[int | N
         ("late", "learner", {(None, 0)}),
     ],
 )
-def test_kill_targets(running, tmp_path: Path, kind: str, target: str, hit: set[tuple[int | None, int]]) -> None:
+def test_fault_kills_only_its_target_processes(
+    running, tmp_path: Path, kind: str, target: str, hit: set[tuple[int | None, int]]
+) -> None:
     logged: list[str] = []
     injector = FaultInjector([Fault(kind, target, 1, seconds=20)], lambda: running, tmp_path, logged.append)
     injector.poll()
@@ -87,7 +89,7 @@ def test_shard_is_not_mistaken_for_coordinator(tmp_path: Path) -> None:
         assert [one.pid for one in injector.inject(Fault("kill", "shard", 0)).hit] == [shard.pid]
 
 
-def test_overlapping_stops_resume_after_the_last(running, tmp_path: Path) -> None:
+def test_process_resumes_after_all_pauses_end(running, tmp_path: Path) -> None:
     injector = FaultInjector([], lambda: running, tmp_path)
     learner, _ = (injector.inject(Fault("stop", target, 0, seconds=600)) for target in ("learner", "courier"))
     wait_until(lambda: [one.status() for one in running[0]] == [psutil.STATUS_STOPPED] * 2, "both to be stopped")
@@ -99,7 +101,7 @@ def test_overlapping_stops_resume_after_the_last(running, tmp_path: Path) -> Non
     assert killed(running) == set()
 
 
-def test_latest_network_fault_applies(running, tmp_path: Path) -> None:
+def test_most_recent_network_fault_takes_effect(running, tmp_path: Path) -> None:
     injector = FaultInjector([], lambda: running, tmp_path)
     slow, cut = (injector.inject(Fault(kind, "learner", 0, seconds=600)) for kind in ("slow", "cut"))
     network = tmp_path / "learner-0"
@@ -110,7 +112,7 @@ def test_latest_network_fault_applies(running, tmp_path: Path) -> None:
     assert network.read_text() == ""
 
 
-def test_disk_faults(running, tmp_path: Path) -> None:
+def test_disk_faults_limit_writes_and_corrupt_one_checkpoint(running, tmp_path: Path) -> None:
     directory, syncer = RunDirectory(unpack("2546aff", "interrupted", tmp_path)), running[None][0]
     injector = FaultInjector([], lambda: running, tmp_path, disk=DiskFaults(directory))
     limits, original = syncer.rlimit(psutil.RLIMIT_FSIZE), contents(directory.checkpoints)
@@ -120,7 +122,7 @@ def test_disk_faults(running, tmp_path: Path) -> None:
     injector.revert(second)
     assert syncer.rlimit(psutil.RLIMIT_FSIZE) == limits
 
-    for _ in range(2):  # the second fault spares the fallback
+    for _ in range(2):  # the second fault leaves the fallback checkpoint intact
         injector.inject(Fault("broken_checkpoint", "syncer", 0))
     wait_until(lambda: killed(running) == {(None, 0)}, "the syncer to be killed")
     changed = [path for path, content in contents(directory.checkpoints).items() if content != original[path]]

@@ -1,4 +1,4 @@
-"""The effect of each network fault on a relayed connection."""
+"""Tests for the effect of each network fault on a relayed connection."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.distributed
 
 
 class Connection:
-    """A relay and both ends of one connection through it."""
+    """A relay with a learner socket and a syncer socket connected through it."""
 
     def __init__(self, path: Path) -> None:
         self._fault_file = path / "fault"
@@ -95,7 +95,7 @@ def test_partition_loses_no_data(connection: Connection, fault: str) -> None:
     assert fault == "one_way" or receive(connection.syncer, 2) == b"up"
 
 
-def test_slow_limits_bandwidth(connection: Connection) -> None:
+def test_slow_fault_limits_bandwidth(connection: Connection) -> None:
     connection.set_fault("slow")
     began_at = time.monotonic()
     connection.learner.sendall(b"x" * 20_000)
@@ -103,14 +103,14 @@ def test_slow_limits_bandwidth(connection: Connection) -> None:
     assert time.monotonic() - began_at >= 0.6
 
 
-def test_reset(connection: Connection) -> None:
+def test_reset_fault_resets_both_sockets(connection: Connection) -> None:
     connection.set_fault("reset")
     for end in (connection.learner, connection.syncer):
         with pytest.raises(ConnectionResetError):
             end.recv(1)
 
 
-def test_drop_loses_bytes_once(connection: Connection) -> None:
+def test_drop_fault_discards_data_only_once(connection: Connection) -> None:
     connection.set_fault("drop")
     connection.learner.sendall(b"x" * 3000)
     assert is_silent(connection.syncer)

@@ -1,4 +1,4 @@
-"""The chaos report, on tapes short enough to check by hand."""
+"""Tests for the chaos report, using event tapes that are short enough to check by hand."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ ACCOUNTS = [
 ]
 
 
-def test_report_values():
+def test_report_matches_hand_computed_values():
     injected = [
         InjectedFault(Fault("kill", "learner", 1), 1004.0, 1004.0, hit=[psutil.Process()]),
         InjectedFault(Fault("slow", "learner", 0), 1004.5, 1004.6),
@@ -76,7 +76,7 @@ def test_report_values():
 
 
 def report_with_restarts():
-    """Learner 1 is killed at 4 s and is back at 7.5 s. The syncer is down from 6 to 7 s, and learner 0 is cut off."""
+    """Build a report in which learner 1 is down at 4-7.5 s, the syncer is down at 6-7 s and learner 0 disconnects."""
     joins = [events.Join(seconds=1.0, learner_id=who, incarnation=name) for who, name in enumerate("ab")]
     back = [
         events.Join(seconds=7.5, learner_id=1, incarnation="c"),
@@ -90,7 +90,7 @@ def report_with_restarts():
     return build_report([*TAPE[:2], *joins, *TAPE[2:8], *back, *TAPE[8:]], injected, ACCOUNTS, [0, 1], 60.0)
 
 
-def test_downtime():
+def test_report_measures_downtime():
     report = report_with_restarts()
     phases = {"detect": pytest.approx(0.2), "start": 3.5, "fetch": 0.25, "first_merge": 0.25, "total": 4.0}
     assert report["rejoins"] == [{"learner_id": 1, **phases, "link": None, "load": None}]
@@ -106,15 +106,15 @@ def test_downtime():
     assert unmerged == [("a", 0, True), ("b", 17.5, False), ("c", 0, True)]
 
 
-def test_tokens_of_lost_merges_are_voided():
+def test_tokens_of_rolled_back_merges_are_reported():
     rolled_back = events.Recovered(
         incarnation=2, outer_step=0, fragments=[events.RecoveredFragment(adopted=Version(0, 0))] * 2
     )
     assert build_report([*TAPE[:3], rolled_back], [], ACCOUNTS, [0, 1])["tokens"]["voided"] == (20 + 5) / 2
 
 
-def test_report_has_the_keys_of_the_first_release():
-    """The keys are those that b697e99 wrote, apart from the options that the command adds."""
+def test_report_keys_are_backward_compatible():
+    """Check the keys written by release b697e99, except for the options added by the command."""
     report = report_with_restarts() | ResourceMonitor(dict).report() | {"eval_loss": None}
     report = json.loads(json.dumps(report | comparison(report, report), allow_nan=False))
     statistics = "count median p99 max"
@@ -136,7 +136,7 @@ def test_report_has_the_keys_of_the_first_release():
         assert set(keys.split()) <= found.keys()
 
 
-def test_shard_recovery_counts_its_own_fragments():
+def test_shard_recovery_time_uses_only_its_fragments():
     restored = events.ShardRestored(seconds=4.5, shard_index=1, checkpoint=[(1, (1, 0))])
     injected = [InjectedFault(Fault("kill", "shard", 0), 1004.0, 1004.0, hit=[psutil.Process()])]
     (fault,) = build_report([*TAPE[:5], restored, *TAPE[5:]], injected, ACCOUNTS, [0, 1])["faults"]

@@ -1,4 +1,4 @@
-"""The chaos test's search for leaked descriptors, shared memory and processes."""
+"""Tests for detecting leaked file descriptors, shared memory and processes."""
 
 import os
 import subprocess
