@@ -35,7 +35,7 @@ def wait_at(gate: str) -> None:
 
 
 class Pace(TrainerCallback):
-    """Slows down steps (--slow) so that a run outlasts a restart, or prints enough to fill a disk (--chatty)."""
+    """A callback that slows down steps (--slow) or prints enough output to fill a disk (--chatty)."""
 
     def on_step_begin(self, args, state, *others, **kwargs) -> None:
         wait_at(str(state.global_step))

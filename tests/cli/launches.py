@@ -1,4 +1,4 @@
-"""One `hf-diloco launch` with all its processes."""
+"""A helper for running `hf-diloco launch` and inspecting its processes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Launch(Process):
         super().__init__(command, self.output, environment, directory=path, stdin=terminal)
 
     def trainers(self) -> list[psutil.Process]:
-        """Return the training processes below `accelerate launch`, excluding standbys."""
+        """Return the training processes started by `accelerate launch`, excluding standby processes."""
         found = []
         for process in running_children():
             try:
@@ -53,7 +53,7 @@ class Launch(Process):
         return next(item for item, env in environments if (env["HF_DILOCO_LEARNER_ID"], env.get("RANK", "0")) == wanted)
 
     def joins(self, learner_id: int) -> list[str]:
-        """Return a learner's incarnation for each of its joins."""
+        """Return the incarnation recorded each time the learner joined."""
         lines = [line for line in read_tape(self.directory.tape) if line["kind"] == "join"]
         return [line["incarnation"] for line in lines if line["learner_id"] == learner_id]
 

@@ -44,19 +44,19 @@ def untouched_process():
 # Help and usage errors
 
 
-def test_help_names_the_commands(hf_diloco):
+def test_help_lists_the_commands(hf_diloco):
     code, out, _ = hf_diloco("--help")
     assert code == 0
     for command in ("launch", "syncer", "export", "chaos"):
         assert command in out
 
 
-def test_version(hf_diloco):
+def test_version_flag_prints_the_version(hf_diloco):
     assert hf_diloco("--version") == (0, "hf-diloco 0.3.0\n", "")
 
 
 @pytest.mark.parametrize("command", ["launch", "syncer", "chaos"])
-def test_every_setting_has_a_flag_with_its_own_help(hf_diloco, command):
+def test_every_setting_has_a_documented_flag(hf_diloco, command):
     code, out, _ = hf_diloco(command, "--help")
     assert code == 0
     for field in dataclasses.fields(SyncerConfig):
@@ -126,7 +126,7 @@ def test_every_setting_has_a_flag_with_its_own_help(hf_diloco, command):
         (["syncer", "--listen", "127.0.0.1:0", "--run-dir", "BEGUN", "--outer-lr", "0.5"], "--outer-lr 1.0, not 0.5"),
     ],
 )
-def test_usage_errors_exit_with_2(hf_diloco, tmp_path, monkeypatch, words, said):
+def test_usage_errors_exit_with_code_2(hf_diloco, tmp_path, monkeypatch, words, said):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text("")
     for name in ("used", "begun"):
@@ -162,7 +162,7 @@ def test_failed_first_start_leaves_no_files(hf_diloco, untouched_process, tmp_pa
     assert not any(tmp_path.iterdir())
 
 
-def test_failed_restart_keeps_the_port(hf_diloco, untouched_process, tmp_path, monkeypatch):
+def test_failed_restart_does_not_change_the_port(hf_diloco, untouched_process, tmp_path, monkeypatch):
     monkeypatch.setattr(handshake, "_BIND_SECONDS", 0.1)
     with RunDirectory(tmp_path) as directory:
         directory.tape.write_text('{"kind": "start", "incarnation": 1, "seconds": 0.0}\n')
@@ -178,7 +178,7 @@ def test_failed_restart_keeps_the_port(hf_diloco, untouched_process, tmp_path, m
     assert directory.read_address() == address
 
 
-def test_unwritable_run_directory_exits_with_1(hf_diloco):
+def test_unwritable_run_directory_exits_with_code_1(hf_diloco):
     code, _, err = hf_diloco("syncer", "--listen", "127.0.0.1:0", "--run-dir", "/proc/a")
     assert code == 1
     assert "cannot be written" in err
@@ -268,7 +268,7 @@ def test_export_overwrites_only_with_force(hf_diloco, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:the architecture")
-def test_export_only_replaces_an_exported_model(hf_diloco, tmp_path):
+def test_export_does_not_overwrite_unrelated_directories(hf_diloco, tmp_path):
     directory = RunDirectory(tmp_path / "box" / "run")
     checkpoint(directory, 9)
     (tmp_path / "box" / "notes.txt").write_text("mine")
@@ -285,7 +285,7 @@ def test_export_only_replaces_an_exported_model(hf_diloco, tmp_path):
     assert (tmp_path / "mine" / "sub").is_dir()
 
 
-def test_export_names_a_corrupt_file(hf_diloco, tmp_path):
+def test_export_reports_which_file_is_corrupt(hf_diloco, tmp_path):
     directory = RunDirectory(tmp_path / "run")
     checkpoint(directory, 9)
     (directory.checkpoints / "step-00000009" / "fragment-0000.safetensors").write_bytes(b"")
@@ -301,11 +301,11 @@ def test_export_names_a_corrupt_file(hf_diloco, tmp_path):
     ("listen", "expected"),
     [("127.0.0.1:0", ("127.0.0.1", 0)), ("[::1]:29600", ("::1", 29600)), ("host.example:1", ("host.example", 1))],
 )
-def test_listen_addresses(listen, expected):
+def test_listen_addresses_are_parsed(listen, expected):
     assert parse_listen(listen) == expected
 
 
 @pytest.mark.parametrize("listen", ["", "host", ":1", "host:", "host:-1", "host:x", "host:65536"])
-def test_invalid_listen_addresses(listen):
+def test_invalid_listen_addresses_are_rejected(listen):
     with pytest.raises(ConfigError, match="not an address"):
         parse_listen(listen)

@@ -1,4 +1,4 @@
-"""`hf-diloco status HOST:PORT` and `hf-diloco doctor HOST:PORT` from another machine."""
+"""Tests for running `hf-diloco status` and `hf-diloco doctor` against a remote syncer."""
 
 import contextlib
 import json
@@ -21,14 +21,14 @@ pytestmark = pytest.mark.fast
 
 @pytest.fixture(autouse=True)
 def check_transfer():
-    """The real transfer starts processes; tests/links/test_portability.py runs it."""
+    """Mock the transfer check, which starts processes. tests/links/test_portability.py tests the real check."""
     with mock.patch.object(loopback_check, "check_transfer") as replaced:
         yield replaced
 
 
 @pytest.fixture
 def address(tmp_path, monkeypatch):
-    """Return the address of a listener that only answers inquiries, with the token ``secret``."""
+    """Start a listener that only answers inquiries and uses the token ``secret``, and return its address."""
     status = tmp_path / "status.json"
     learners = [{"learner_id": 0, "state": "training", "global_step": 7}]
     status.write_text(json.dumps({"state": "training", "num_shards": 2, "version": "0.0.9", "outer_step": 7,
@@ -55,7 +55,7 @@ def address(tmp_path, monkeypatch):
     thread.join()
 
 
-def test_status_from_another_machine(hf_diloco, address, monkeypatch):
+def test_status_can_be_queried_remotely(hf_diloco, address, monkeypatch):
     code, out, error = hf_diloco("status", address)
     assert (code, error) == (0, "")
     assert out.startswith("training · step 7 of -")
@@ -64,7 +64,7 @@ def test_status_from_another_machine(hf_diloco, address, monkeypatch):
     assert f"hf-diloco join {address} --token-file 'their token' train.py" in out
 
 
-def test_failed_checks_suggest_a_remedy(hf_diloco, address):
+def test_failed_checks_suggest_a_fix(hf_diloco, address):
     code, out, _ = hf_diloco("doctor", address)
     assert code == 1
     assert "ok      token      accepted by the syncer" in out
@@ -91,7 +91,7 @@ def test_wrong_token_is_reported(hf_diloco, address, monkeypatch):
         ("secret\r\n".encode("utf-16"), 0o600, "ok      token"),
     ],
 )
-def test_copied_token_is_accepted_or_diagnosed(hf_diloco, address, tmp_path, monkeypatch, content, mode, expected):
+def test_doctor_validates_copied_token_file(hf_diloco, address, tmp_path, monkeypatch, content, mode, expected):
     (tmp_path / "copy").write_bytes(content)
     (tmp_path / "copy").chmod(mode)
     monkeypatch.delenv("HF_DILOCO_TOKEN")
@@ -106,7 +106,7 @@ def test_failed_transfer_is_reported(hf_diloco, check_transfer):
     assert re.search("NOT OK  transfer .*no shared memory", out)
 
 
-def test_unreachable_syncer(hf_diloco, monkeypatch):
+def test_unreachable_syncer_is_reported(hf_diloco, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_TOKEN", "secret")
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"

@@ -38,12 +38,12 @@ def test_exit_code_distinguishes_stopped_from_finished(options, own_code, stoppe
         assert process.wait(60) == code
 
 
-def test_torchrun_gives_its_ranks_the_whole_grace_period():
+def test_torchrun_ranks_get_the_full_grace_period():
     command = [*GUARD, "--grace-seconds", "99.5", "printenv", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"]
     assert subprocess.check_output(command, text=True) == "100\n"
 
 
-def test_nohup_is_respected(tmp_path):
+def test_sighup_is_ignored_under_nohup(tmp_path):
     waits = (
         "import sys, time, pathlib\nprint('ready', flush=True)\n"
         "while not pathlib.Path(sys.argv[1]).exists():\n    time.sleep(0.05)"

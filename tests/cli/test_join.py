@@ -53,7 +53,7 @@ def start_syncer(start):
 
 
 @pytest.mark.distributed
-def test_ids_are_distinct_and_survive_restarts(start, tmp_path):
+def test_learner_ids_are_unique_and_survive_restarts(start, tmp_path):
     (tmp_path / "stand_in.py").write_text(STAND_IN)
     _, join = start_syncer(start)
     command = [*join, "--no-attach", "-m", "stand_in", "--learner-id", "a b"]
@@ -78,7 +78,7 @@ def test_ids_are_distinct_and_survive_restarts(start, tmp_path):
 
 @pytest.mark.distributed
 @pytest.mark.long
-def test_printed_command_trains_an_unedited_script(start, tmp_path):
+def test_printed_join_command_trains_an_unmodified_script(start, tmp_path):
     syncer, join = start_syncer(start)
     learner = start(*join, TRAIN.with_name("unedited.py"), 8)
     assert learner.wait() == 0, learner.tail()

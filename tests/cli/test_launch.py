@@ -1,4 +1,4 @@
-"""`hf-diloco launch` with real processes: it always exits, reports the outcome and leaves no process."""
+"""Tests that `hf-diloco launch` always exits, reports the outcome and cleans up its processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hf_diloco.syncer.disk.tape import read_tape
 pytestmark = pytest.mark.distributed
 
 
-def test_successful_run(launch):
+def test_successful_run_saves_a_loadable_model(launch):
     run = launch("--steps", 20, "--help-me=1", RANK="3", WORLD_SIZE="4", MASTER_ADDR="nowhere")
     assert run.wait() == 0, run.text()
     run.assert_nothing_left()
@@ -38,7 +38,7 @@ def test_successful_run(launch):
     assert not [log.name for log in run.logs() if token in log.read_text(errors="replace")]
 
 
-def test_ctrl_c_in_a_terminal(launch):
+def test_ctrl_c_saves_and_stops_the_run(launch):
     master, slave = os.openpty()
     try:
         run = launch("--steps", 100_000, prefix=("setsid", "--ctty"), terminal=slave)
@@ -54,7 +54,7 @@ def test_ctrl_c_in_a_terminal(launch):
 
 @pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may make a pid namespace")
-def test_launch_as_pid_1_of_a_container(launch):
+def test_sigterm_saves_the_run_when_launched_as_pid_1(launch):
     run = launch("--steps", 100_000, prefix=("unshare", "--pid", "--fork", "--mount-proc", "--kill-child"))
     run.until_training()
     (first,) = psutil.Process(run.pid).children()
@@ -77,7 +77,7 @@ def test_model_is_saved_when_all_learners_are_preempted(launch):
 
 @pytest.mark.long
 def test_syncer_restarts_and_its_warnings_are_shown(launch):
-    """This needs no --restart. Finally all learners are killed before sending their buffers."""
+    """The syncer restarts even without --restart. Killing all learners afterwards triggers the warnings."""
     run = launch("--steps", 100_000, "--batch-norm")
     run.until_training()
     psutil.Process(run.directory.read_status()["pid"]).kill()
@@ -95,7 +95,7 @@ def test_syncer_restarts_and_its_warnings_are_shown(launch):
 
 
 @pytest.mark.long
-def test_ctrl_c_during_startup(launch):
+def test_ctrl_c_during_startup_leaves_no_process(launch):
     run = launch("--steps", 100_000)
     wait_until(lambda: "Run directory" in run.output.read_text(), "the start")
     run.signal(signal.SIGINT)
@@ -115,7 +115,7 @@ def test_killing_launch_leaves_no_process(launch):
 @pytest.mark.long
 @pytest.mark.parametrize("twice", [False, True])
 def test_script_that_ignores_signals_is_killed(launch, twice):
-    """It is killed after the shutdown time, or on a second Ctrl-C."""
+    """The script is killed after the shutdown timeout, or on a second Ctrl-C."""
     run = launch("--deaf", options=("--grace-seconds", 600 if twice else 5))
     wait_until(lambda: len(run.trainers()) == 2, "the scripts")
     wait_until(lambda: "deaf" in (run.directory.logs / "learner-0.log").read_text(), "a deaf script")
@@ -130,7 +130,7 @@ def test_script_that_ignores_signals_is_killed(launch, twice):
 
 
 @pytest.mark.long
-def test_killed_learner_is_reported_and_the_other_finishes(launch):
+def test_run_finishes_after_one_learner_is_killed(launch):
     run = launch("--steps", 400)
     run.until_training()
     run.trainer(1).kill()
@@ -154,7 +154,7 @@ def test_scripts_that_never_join_are_reported(launch):
 
 
 @pytest.mark.long
-def test_rejected_learner_and_waiting_reason_are_reported(launch):
+def test_learner_rejection_and_wait_reason_are_reported(launch):
     run = launch("--steps", 20, "--other-model-at", 1)
     wait_until(lambda: "Press Ctrl-C to stop" in run.output.read_text(), "what is said of it")
     output = run.output.read_text()
@@ -182,7 +182,7 @@ def test_run_ends_when_all_scripts_fail(launch):
 
 @pytest.mark.long
 def test_dead_processes_are_restarted(launch):
-    """A learner is killed, and then the syncer, while training continues."""
+    """Kill a learner and then the syncer, and check that training continues."""
     run = launch("--steps", 100_000, "--slow", options=("--restart",))
     run.until_training()
     wait_until(lambda: [who.name() for who in running_children()].count("hfd-standby") == 2, "those who stand by")
@@ -208,7 +208,7 @@ def test_dead_processes_are_restarted(launch):
 
 
 @pytest.mark.long
-def test_late_restart_is_cancelled(launch):
+def test_restarting_learner_is_cancelled_when_run_finishes(launch):
     """The restarted learner has not begun training when the run ends."""
     run = launch("--steps", 300, "--one-life", options=("--restart",))
     run.until_training()
@@ -219,7 +219,7 @@ def test_late_restart_is_cancelled(launch):
 
 
 @pytest.mark.long
-def test_repeatedly_failing_process_is_abandoned(launch):
+def test_restarts_stop_after_repeated_failures(launch):
     run = launch("--fail", options=("--max-restarts", 1))
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
@@ -236,7 +236,7 @@ def test_repeatedly_failing_process_is_abandoned(launch):
 def test_stopped_run_resumes(launch):
     run = launch("--steps", 400, "--slow")
     run.until_training()
-    for number in (signal.SIGTERM, signal.SIGINT):  # two at once are one request
+    for number in (signal.SIGTERM, signal.SIGINT):  # two simultaneous signals count as one stop request
         run.signal(number)
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
@@ -266,8 +266,8 @@ def test_syncer_startup_failure_is_reported(launch, tmp_path):
 
 
 @pytest.mark.long
-def test_single_and_multi_process_learners(launch, tmp_path):
-    """They use `accelerate config` files. A dead rank restarts its learner, and a signal reaches all ranks."""
+def test_single_and_multi_process_learners_train_together(launch, tmp_path):
+    """With `accelerate config` files, a dead rank restarts its learner, and signals reach all ranks."""
     text = "compute_environment: LOCAL_MACHINE\ndistributed_type: '{}'\nuse_cpu: true\nnum_processes: {}\n"
     options = ["--restart"]
     for kind, num_processes in (("NO", 1), ("MULTI_CPU", 2)):
@@ -299,7 +299,7 @@ def test_single_and_multi_process_learners(launch, tmp_path):
 
 @pytest.mark.long
 def test_training_continues_when_the_log_disk_is_full(launch, small_disk, tmp_path):
-    """The learners also drain and save when they are stopped because launch has died."""
+    """Also check that the learners drain and save when the launch process dies."""
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "logs").symlink_to(small_disk.path)
     run = launch("--steps", 100_000, "--slow", "--chatty")

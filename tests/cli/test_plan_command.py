@@ -23,20 +23,20 @@ def model(tmp_path):
     return tmp_path
 
 
-def test_model_is_planned_without_its_weights(hf_diloco, model):
+def test_plan_does_not_need_model_weights(hf_diloco, model):
     code, out, error = hf_diloco("plan", model, "--learners", 3)
     assert (code, error) == (0, "")
     assert "146,240 trained parameters, 3 learners" in out
     assert "hf-diloco launch --num-learners 3 train.py" in out
 
 
-def test_plan_counts_only_adapters(hf_diloco, model):
+def test_plan_counts_only_adapter_parameters(hf_diloco, model):
     code, out, _ = hf_diloco("plan", model / "config.json", "--lora-rank", 2)
     assert code == 0
     assert "4,352 trained parameters" in out
 
 
-def test_low_bandwidth_gets_settings_that_fit(hf_diloco):
+def test_plan_recommends_settings_for_low_bandwidth(hf_diloco):
     code, out, _ = hf_diloco("plan", "7B", "--learners", 4, "--line-mbit", 1000, "--spot", "--min-quorum", 2, *CORES)
     assert code == 0
     assert "7,000,000,000 trained parameters" in out
@@ -44,13 +44,13 @@ def test_low_bandwidth_gets_settings_that_fit(hf_diloco):
     assert "--wire-format int4 --min-quorum 2 train.py" in out
 
 
-def test_interval_that_exceeds_the_bandwidth_is_flagged(hf_diloco):
+def test_plan_warns_if_sync_interval_exceeds_bandwidth(hf_diloco):
     code, out, _ = hf_diloco("plan", "7B", "--line-mbit", 1, "--sync-every", 24, *CORES)
     assert code == 0
     assert "times less frequent than requested" in out
 
 
-def test_slow_cpu_is_flagged(hf_diloco):
+def test_plan_warns_about_slow_cpu(hf_diloco):
     site = "--learners", 8, "--step-seconds", 0.1, "--bandwidth-mbps", 10**6, "--syncer-cores", 1
     out = hf_diloco("plan", "7B", *site, "--syncer-shards", 1, "--sync-every", 24)[1]
     assert "busy with 1 core, estimated" in out
@@ -64,7 +64,7 @@ def test_cpu_is_measured_by_default(hf_diloco):
     assert float(re.search(r"1 needed, ([\d.]+) possible", out)[1]) > 0
 
 
-def test_short_run_shows_its_early_merges(hf_diloco):
+def test_plan_shows_early_merges_for_short_runs(hf_diloco):
     assert "first 60 steps" in hf_diloco("plan", "1M", "--total-steps", 60)[1]
     assert "first 60 steps" not in hf_diloco("plan", "1M", "--total-steps", 60, "--sync-every", 24)[1]
 
@@ -73,7 +73,7 @@ def test_short_run_shows_its_early_merges(hf_diloco):
     ("changes", "expected"),
     [({}, "every 40 steps in int2"), ({"sync_every": 77, "wire_format": "int8"}, "every 77 steps in int8")],
 )
-def test_preset_is_kept(hf_diloco, monkeypatch, changes, expected):
+def test_recommended_command_includes_the_preset(hf_diloco, monkeypatch, changes, expected):
     preset = PRESETS["low-bandwidth"] | changes
     monkeypatch.setitem(PRESETS, "low-bandwidth", preset)
     out = hf_diloco("plan", "1M", "--preset", "low-bandwidth", "--bandwidth-mbps", 50)[1]
@@ -102,7 +102,7 @@ def test_unusable_config_is_a_usage_error(hf_diloco, model, config):
         (("7B", "--wire-format", "int3"), "int4"),
     ],
 )
-def test_usage_errors(hf_diloco, monkeypatch, words, said):
+def test_invalid_arguments_are_usage_errors(hf_diloco, monkeypatch, words, said):
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     code, _, error = hf_diloco("plan", *words)
     assert code == 2
@@ -110,14 +110,14 @@ def test_usage_errors(hf_diloco, monkeypatch, words, said):
 
 
 @pytest.mark.parametrize(("column", "size"), [(2, "7B"), (3, "70B")])
-def test_documented_layouts_are_current(hf_diloco, column, size):
+def test_documented_layouts_are_up_to_date(hf_diloco, column, size):
     page = (Path(__file__).parents[2] / "docs" / "plan.md").read_text(encoding="utf-8")
     out = hf_diloco(*re.search(rf"hf-diloco (plan {size} .*)", page)[1].split())[1]
     rows = re.search(r"--:\|\n(.+?)\n\n", page, re.DOTALL)[1].splitlines()
     assert [cell for row in rows if (cell := row.split("|")[column].strip(" `")) not in out] == []
 
 
-def test_round_trip_limits_a_connection(hf_diloco):
+def test_latency_limits_connection_throughput(hf_diloco):
     words = ("plan", "1B", "--bandwidth-mbps", 10_000, "--syncer-shards", 1, "--sync-every", 24, *CORES)
     near, far = (hf_diloco(*words, "--round-trip-ms", milliseconds)[1] for milliseconds in (0, 100))
     assert "At this round trip" not in near
@@ -127,13 +127,13 @@ def test_round_trip_limits_a_connection(hf_diloco):
     assert first_merge[1] - first_merge[0] > 4 * 8 / 1.76 - 4 * 8 / 10  # the upload of 4 GB
 
 
-def test_round_trip_limits_the_merge_rate(hf_diloco, model):
+def test_latency_limits_the_merge_rate(hf_diloco, model):
     _, out, _ = hf_diloco("plan", model, "--step-seconds", 0.001, "--sync-every", 24, "--round-trip-ms", 300, *CORES)
     assert "The round trip will make merges" in out
 
 
 @pytest.mark.parametrize("value", ["-1", "nan", "inf"])
-def test_invalid_round_trip(hf_diloco, value):
+def test_invalid_round_trip_time_is_rejected(hf_diloco, value):
     code, _, error = hf_diloco("plan", "1M", "--round-trip-ms", value)
     assert code == 2
     assert "--round-trip-ms must be between 0 and 10,000" in error

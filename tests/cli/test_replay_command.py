@@ -1,4 +1,4 @@
-"""`hf-diloco replay` of a real run with a killed learner and a late one."""
+"""Tests for replaying a real run in which one learner is killed and another joins late."""
 
 import sys
 

@@ -35,7 +35,7 @@ def test_undetected_injected_faults_are_shown(hf_diloco, tmp_path):
     assert "<td>0:00:50</td><td>learner 2</td><td>injected fault: kill:gateway</td>" in page
 
 
-def test_300_learners_fit_on_a_page(hf_diloco, tmp_path):
+def test_report_supports_300_learners(hf_diloco, tmp_path):
     run = write_run(tmp_path / "run", 300, 200, many_faults(300, 200))
     assert hf_diloco("report", run, "--out", tmp_path / "page.html")[0] == 0
     assert "300 learners, 8 faults" in (tmp_path / "page.html").read_text()
@@ -63,20 +63,20 @@ def test_unusable_tape_is_reported(hf_diloco, tmp_path, tape, code, said):
     assert not (tmp_path / "report.html").exists()
 
 
-def test_unwritable_output_path(hf_diloco, tmp_path):
+def test_unwritable_output_path_is_reported(hf_diloco, tmp_path):
     code, _, error = hf_diloco("report", write_run(tmp_path / "run", 1, 10), "--out", tmp_path)
     assert code == 1
     assert "--out" in error
 
 
-def test_missing_plotly_names_the_install_command(hf_diloco, tmp_path, monkeypatch):
+def test_missing_plotly_error_suggests_install_command(hf_diloco, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "plotly", None)
     code, _, error = hf_diloco("report", tmp_path)
     assert code == 2
     assert "pip install 'hf-diloco[report]'" in error
 
 
-def test_coverage_comes_from_the_last_checkpoint(hf_diloco, tmp_path):
+def test_data_coverage_is_read_from_last_checkpoint(hf_diloco, tmp_path):
     run = write_run(tmp_path / "run", 2, 10)
     with (run / "tape.jsonl").open("a") as tape:
         for num_trained in (600, 1200):

@@ -1,4 +1,4 @@
-"""`hf-diloco simulate`."""
+"""Tests for the `hf-diloco simulate` command."""
 
 import csv
 import json
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.fast
 SMALL = ("--days", 1, "--num-chips", "64,128", "--num-learners", 2)
 
 
-def test_table_lists_the_varied_options(hf_diloco, tmp_path):
+def test_table_shows_options_that_vary(hf_diloco, tmp_path):
     code, out, _ = hf_diloco(
         "simulate", *SMALL, "--methods", "data-parallel,decoupled DiLoCo", "--plot", tmp_path / "plot.html"
     )
@@ -22,14 +22,14 @@ def test_table_lists_the_varied_options(hf_diloco, tmp_path):
     assert "data-parallel" in (tmp_path / "plot.html").read_text()
 
 
-def test_json_output(hf_diloco):
+def test_results_can_be_printed_as_json(hf_diloco):
     lines = hf_diloco("simulate", *SMALL, "--json")[1].splitlines()
     rows = list(csv.DictReader(hf_diloco("simulate", *SMALL, "--csv")[1].splitlines()))
     assert [str(json.loads(line)["goodput_percent"]) for line in lines] == [row["goodput_percent"] for row in rows]
     assert len(rows) == 10
 
 
-def test_simulated_tape_can_be_reported(hf_diloco, tmp_path):
+def test_report_accepts_a_simulated_tape(hf_diloco, tmp_path):
     cluster = ("--num-chips", 32, "--num-learners", 2, "--chip-hours-between-failures", 2)
     run = ("--total-steps", 40, "--num-fragments", 2, "--sync-every", 4, "--tape", tmp_path / "run")
     code, _, said = hf_diloco("simulate", "--days", 0.1, *cluster, *run)
@@ -55,6 +55,6 @@ def test_simulated_tape_can_be_reported(hf_diloco, tmp_path):
         (("--chip-hours-between-failures", 0.001), "means a failure every 0.00022 s"),
     ],
 )
-def test_usage_errors(hf_diloco, words, said):
+def test_invalid_arguments_are_usage_errors(hf_diloco, words, said):
     code, _, error = hf_diloco("simulate", *words)
     assert (code, said in error) == (2, True), error

@@ -44,19 +44,19 @@ def test_status_prints_the_join_command(hf_diloco, run):
     assert "6.0 MB/s (merges become 4 times less frequent" in hf_diloco("status", run.path, "--join")[1]
 
 
-def test_json_output(hf_diloco, run):
+def test_status_can_be_printed_as_json(hf_diloco, run):
     _, out, _ = hf_diloco("status", run.path, "--json")
     assert json.loads(out) == json.loads(run.status.read_text())
 
 
-def test_unresponsive_syncer(hf_diloco, run):
+def test_unresponsive_syncer_is_reported(hf_diloco, run):
     os.utime(run.status, (0, 0))
     _, out, error = hf_diloco("status", run.path)
     assert out.startswith("silent · step 7")
     assert f"--resume --run-dir {run.path}" in error
 
 
-def test_stopped_run(hf_diloco, run):
+def test_stopped_run_shows_the_resume_command(hf_diloco, run):
     run.status.write_text(json.dumps({**json.loads(run.status.read_text()), "state": "stopped"}))
     os.utime(run.status, (0, 0))
     code, out, error = hf_diloco("status", run.path, "--watch")
@@ -76,7 +76,7 @@ def test_watch_exits_when_the_run_ends(run, capsys, monkeypatch):
     assert list(seen) == [{"state": "finished"}]
 
 
-def test_missing_or_invalid_status(hf_diloco, run, tmp_path):
+def test_missing_or_invalid_status_file_is_reported(hf_diloco, run, tmp_path):
     assert hf_diloco("status", tmp_path / "no")[0] == 2
     assert "is not a run directory" in hf_diloco("status", tmp_path)[2]
     run.status.write_text("[1")
@@ -88,7 +88,7 @@ def test_missing_or_invalid_status(hf_diloco, run, tmp_path):
 
 
 def test_dead_syncer_is_detected_immediately(hf_diloco, run):
-    """This works on the syncer's machine. Other machines wait for the heartbeat to time out."""
+    """Immediate detection works only on the syncer's machine. Other machines wait for the heartbeat timeout."""
     child = subprocess.Popen(["true"])
     child.wait()
     run.status.write_text(json.dumps({"state": "training", "host": socket.gethostname(), "pid": child.pid}))

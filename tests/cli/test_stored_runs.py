@@ -1,4 +1,4 @@
-"""Runs written by earlier releases open and resume. Runs of a newer format are rejected."""
+"""Tests that runs from earlier releases can be opened and resumed, and that newer formats are rejected."""
 
 import errno
 import json
@@ -26,7 +26,7 @@ MERGE_RULES = {"b697e99": "rda-per-tensor", "2546aff": "rda", "58eaa23": "auto"}
 
 @pytest.mark.fast
 @pytest.mark.parametrize(("release", "kind"), RUNS)
-def test_status_report_and_export(hf_diloco, tmp_path, release, kind):
+def test_old_runs_support_status_report_and_export(hf_diloco, tmp_path, release, kind):
     run = unpack(release, kind, tmp_path)
     original, status = contents(run), json.loads((run / "status.json").read_text())
 
@@ -79,7 +79,7 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
 
 
 @pytest.mark.fast
-def test_failed_upgrade_changes_nothing_and_can_be_repeated(tmp_path, monkeypatch):
+def test_failed_upgrade_can_be_retried_safely(tmp_path, monkeypatch):
     run = RunDirectory(unpack("2546aff", "interrupted", tmp_path))
     original = contents(run.path)
 
@@ -97,7 +97,7 @@ def test_failed_upgrade_changes_nothing_and_can_be_repeated(tmp_path, monkeypatc
 
 
 @pytest.mark.fast
-def test_token_totals_of_a_restarted_learner_are_preserved(tmp_path):
+def test_restarted_learner_keeps_its_token_totals(tmp_path):
     index = unpack("b697e99", "interrupted", tmp_path) / "checkpoints" / "step-00000043" / "checkpoint.json"
     meta = json.loads(index.read_text())["meta"]
     meta["facts"]["accounts"][0] |= {"tokens_before": 500, "tokens": 300, "tokens_merged": 700.0}

@@ -1,4 +1,4 @@
-"""Whole runs without RPC, and with both transports at once."""
+"""End-to-end tests of runs that use the direct transport, alone or together with RPC."""
 
 import sys
 
@@ -30,7 +30,7 @@ if os.environ.get("HF_DILOCO_LEARNER_ID") == "1":
 
 
 def train_through_a_kill(launch, tmp_path, options, environment):
-    """Run two learners to the end, and kill learner 1 on the way. Return the run and who used RPC."""
+    """Train two learners, killing learner 1 midway. Return the run and whether each learner used RPC."""
     gates = [tmp_path / f"gate-{learner_id}-30" for learner_id in (0, 1)]
     for gate in gates:
         gate.touch()
@@ -45,7 +45,7 @@ def train_through_a_kill(launch, tmp_path, options, environment):
     return run, ["hfd-courier" in names for names in helpers]
 
 
-def test_launch_without_rpc_survives_a_kill(launch, tmp_path):
+def test_run_without_rpc_survives_a_killed_learner(launch, tmp_path):
     site = tmp_path / "site"
     (info := site / "without_rpc-0.dist-info").mkdir(parents=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: without_rpc\nVersion: 0\n")
@@ -58,7 +58,7 @@ def test_launch_without_rpc_survives_a_kill(launch, tmp_path):
     assert (run.directory.model / "model.safetensors").exists()
 
 
-def test_mixed_sharded_run_replays_bitwise(launch, tmp_path):
+def test_sharded_run_with_mixed_transports_replays_exactly(launch, tmp_path):
     (site := tmp_path / "site").mkdir()
     (site / "sitecustomize.py").write_text(DIRECT_FOR_LEARNER_1)
     _, uses_rpc = train_through_a_kill(launch, tmp_path, ("--syncer-shards", 2), {"PYTHONPATH": str(site)})
