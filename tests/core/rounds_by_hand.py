@@ -44,7 +44,7 @@ class Syncer:
         return self
 
     def got(self, *kinds):
-        """Return the latest actions and sent messages of these types."""
+        """Return the actions and messages of the given types that the last event produced."""
         return [action for action in self.actions if isinstance(getattr(action, "message", action), kinds)]
 
     def recipients(self, kind):
@@ -99,7 +99,7 @@ def asked(syncer):
 
 
 def at_first_round(num_learners=2, **settings):
-    """Return a syncer that has asked all learners for fragment 0 at step 4, and that round's id."""
+    """Return a syncer that has requested fragment 0 from all learners at step 4, and the id of the round."""
     syncer = Syncer(num_learners, **settings)
     syncer.step(0, 2)
     for who in range(1, num_learners):

@@ -73,7 +73,7 @@ class Learner:
     # Background thread
 
     def in_background(self, work) -> None:
-        """Queue background work. If it returns a callable, that runs after the simulated coding time."""
+        """Queue background work. If the work returns a callable, call it after the simulated coding time."""
         self._work.append(work)
         while self._work and not self._is_coding:
             if (done := self._work.popleft()()) is not None:
@@ -176,7 +176,7 @@ class Learner:
         self.world.after(self.speed.step_seconds * self.world.random.uniform(1.0, self.speed.jitter), self.step)
 
     def poll(self) -> None:
-        """Run step boundaries without training, while the learner is joining, finishing or leaving."""
+        """Process step boundaries without training, while the learner is joining, finishing or leaving."""
         if not self.alive or self.activity in ("train", "nothing") or self.world.now < self.frozen_until:
             return
         if self._has_ended():
@@ -217,7 +217,7 @@ class Learner:
         return self.activity in ("train", "nothing")
 
     def boundary(self, steps: int = 0) -> None:
-        """Plan operations, and execute those that were planned ``lag`` boundaries ago."""
+        """Plan new operations, and execute the operations planned ``lag`` step boundaries ago."""
         room = WINDOW - sum(len(operations) for _, operations in self._planned) if self.speed.lag else 1 << 30
         self._planned.append((steps, self.progress.plan(room, self.world.now)))
         if len(self._planned) > self.speed.lag:

@@ -15,7 +15,7 @@ from hf_diloco.core.settings import SyncerConfig
 
 @dataclass
 class ObservedLearner:
-    """The oracle's view of one learner, derived from messages only."""
+    """The state of a learner, as inferred from its messages."""
 
     incarnation: str
     versions: list[Version | None]
@@ -76,7 +76,7 @@ class Oracle:
         self.apply(lambda now: self.rounds.handle(who, message, now), update)
 
     def apply(self, event: Callable[[float], list[Action]], update: tuple[int, ms.Update] | None = None) -> None:
-        """Apply an event and check its actions. ``update`` is an answer that must be accepted."""
+        """Apply an event and check the resulting actions. If ``update`` is given, it must be accepted."""
         t, versions = self.rounds.outer_step, list(self.rounds.current)
         actions = event(self.now)
         assert self.rounds.wake_at is None or self.rounds.wake_at > self.now
@@ -93,7 +93,7 @@ class Oracle:
         assert {r.id for r in self.rounds.open_rounds.values() if r.collecting} == self.collecting.keys()
 
     def _observe(self, who: int, message: ms.Message) -> bool:
-        """Record a message, and return whether it is an answer that must be accepted."""
+        """Record a message, and return whether it is an update that the syncer must accept."""
         seen, num_fragments = self.learners.get(who), self.config.num_fragments
         if isinstance(message, ms.Hello):
             if seen is None or seen.left or seen.incarnation != message.incarnation:

@@ -95,7 +95,7 @@ class Syncer:
         return kept.value if publication.base is None else plus(kept.value, self.previous[index], -1)
 
     def merge(self, action: MergeRound, now: float) -> None:
-        """Merge a round, checking that each update starts where its process's previous one ended."""
+        """Merge a round, checking that consecutive updates from a process have no gaps or overlaps."""
         index, updates = action.fragment_index, self.accepted.pop(action.round)
         assert [(who.learner_id, update.update_id) for who, update, _ in updates] == list(action.participants)
         before = self.fragments[index]

@@ -82,7 +82,7 @@ class World:
             self.now = time
 
     def run(self, limit: float) -> None:
-        """Run to the end, which must come before ``limit``."""
+        """Run the simulation to completion, and fail if it does not finish before ``limit``."""
         self.run_until(limit)
         assert self.done, f"still {self.rounds.phase} at {self.now}: {self.describe()}"
 
@@ -106,7 +106,7 @@ class World:
     # Faults
 
     def join(self, learner_id: int, speed: Speed) -> None:
-        """Start a new process with an id that no live process has."""
+        """Start a new learner process. Its id must not be in use by a running process."""
         assert learner_id not in self.learners or not self.learners[learner_id].alive
         learner = Learner(self, learner_id, len(self.processes), speed)
         self.learners[learner_id] = learner
@@ -146,7 +146,7 @@ class World:
             self._connect_later(learner, seconds + RELINK_SECONDS)
 
     def leave(self, learner_id: int) -> None:
-        """Leave permanently, losing the unmerged steps."""
+        """Make a learner leave permanently, discarding its unmerged steps."""
         learner = self.learners[learner_id]
         if learner.alive and learner.linked:
             learner.alive = False
@@ -302,7 +302,7 @@ class World:
         self.after(seconds, lambda: action() if syncer.alive else None)
 
     def _save_first(self) -> None:
-        """Save the initial values, which must precede training."""
+        """Save the initial values before training starts."""
 
         def saved() -> None:
             self.syncer.save()
@@ -311,18 +311,18 @@ class World:
         self._soon(self.random.uniform(0.0, SAVE_SECONDS), saved)
 
     def _save_last(self) -> None:
-        """Save the final values, which must precede releasing the learners."""
+        """Save the final values before the learners are released."""
         self.disk.final = True
         self._do(self.rounds.saved)
 
     def _reset_gap_without_quorum(self) -> None:
-        """Restart the gap between merges while too few learners are present to merge."""
+        """Reset the timer that measures gaps between merges if too few learners are present to merge."""
         too_few = not self.rounds.present(self.now) or self.rounds.waits_for(self.now)
         if too_few or self.rounds.phase != "training":
             self._gap_since = self.now
 
     def note_step(self, learner: Learner) -> None:
-        """Record an inner step. Merges are expected while a present learner trains."""
+        """Record an inner step, so that gaps between merges are measured while a connected learner trains."""
         member = self.rounds.members.get(learner.learner_id)
         if member and member.present(self.now) and self.syncer.alive:
             self._note_gap()

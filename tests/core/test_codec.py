@@ -61,7 +61,7 @@ def test_finite_values_round_trip_within_bounds(wire_format, values):
 @pytest.mark.parametrize(
     "shape", [(), (0,), (3, 0, 2), (1,), (127,), (128,), (129,), (4, 5, 6), (131072 + 1,), (300, 1000)]
 )
-def test_shapes_and_sizes(wire_format, shape):
+def test_encoded_size_and_decoded_shape_are_correct(wire_format, shape):
     tensor = normal(math.prod(shape)).reshape(shape)
     data = encode(tensor, wire_format)
     assert data.dtype == torch.uint8
@@ -75,7 +75,7 @@ def test_shapes_and_sizes(wire_format, shape):
 @pytest.mark.parametrize(
     ("wire_format", "bits"), [("fp32", 32), ("bf16", 16), ("int8", 8.125), ("int4", 4.125), ("int2", 2.25)]
 )
-def test_bits_per_value(wire_format, bits):
+def test_formats_use_expected_bits_per_value(wire_format, bits):
     assert encoded_size(128_000, wire_format) * 8 == 128_000 * bits
     assert encoded_size(0, wire_format) == 0
 
@@ -87,19 +87,19 @@ def test_fp32_is_exact_and_bf16_rounds_to_nearest_even():
     assert roundtrip(torch.tensor([1 + 2**-8, 1 + 3 * 2**-8]), "bf16").tolist() == [1.0, 1 + 2**-6]
 
 
-def test_int8_values_are_multiples_of_the_step():
+def test_int8_values_are_multiples_of_quantization_step():
     tensor = torch.arange(-127, 128, dtype=torch.float32)[:128] * 0.25
     assert torch.equal(roundtrip(tensor, "int8"), tensor)
 
 
-def test_int4_levels_are_exact():
+def test_int4_levels_round_trip_exactly():
     levels = INT4_LEVELS.float() * 0.375
     assert torch.equal(roundtrip(levels, "int4"), levels)
 
 
 @settings(deadline=None)
 @given(st.lists(st.floats(-1, 1, width=32), max_size=127))
-def test_int4_takes_the_nearest_level(values):
+def test_int4_rounds_to_the_nearest_level(values):
     tensor = torch.tensor([1.0, *values])  # the scale is 1
     distances = (tensor.double()[:, None] - INT4_LEVELS).abs()
     error = (roundtrip(tensor, "int4").double() - tensor.double()).abs()
@@ -113,12 +113,12 @@ def test_int4_takes_the_nearest_level(values):
         (0.74, 0.5), (0.76, 1.0), (0.0, 0.0),
     ],
 )  # fmt: skip
-def test_int4_level_boundaries(value, expected):
+def test_int4_rounds_correctly_at_level_boundaries(value, expected):
     assert roundtrip(torch.tensor([1.0, value, -value]), "int4").tolist() == [1.0, expected, -expected]
 
 
 @pytest.mark.parametrize("wire_format", WIRE_FORMATS)
-def test_zeros_are_zero_bytes(wire_format):
+def test_zeros_are_encoded_as_zero_bytes(wire_format):
     assert not encode(torch.zeros(300), wire_format).any()
 
 
@@ -127,7 +127,7 @@ def test_int2_matches_the_optimal_fixed_quantizer():
     assert (roundtrip(values, "int2") - values).square().mean() < 0.1175  # Lloyd-Max with four levels
 
 
-def test_int2_does_not_move_untrained_rows():
+def test_int2_leaves_untrained_rows_unchanged():
     update = normal(40 * 48).view(40, 48)
     update[::3] = 0
     got = roundtrip(update, "int2")
@@ -135,14 +135,14 @@ def test_int2_does_not_move_untrained_rows():
     assert (got - update).norm() < 0.5 * update.norm()
 
 
-def test_int2_does_not_spread_an_outlier_over_its_block():
+def test_int2_outlier_does_not_distort_its_block():
     values = normal(128)
     values[5] = 2.0**20
     assert (roundtrip(values, "int2") - values).abs().max() < 3
 
 
 @pytest.mark.parametrize("power", [0, 1, 3, 9])
-def test_int2_error_is_shorter_than_the_block(power):
+def test_int2_error_norm_is_below_block_norm(power):
     blocks = normal(128 * 500).view(-1, 128) ** power
     assert ((roundtrip(blocks, "int2") - blocks).norm(dim=1) < 0.7 * blocks.norm(dim=1)).all()
 
@@ -168,7 +168,7 @@ def test_encoding_is_idempotent(wire_format, num_values):
 
 
 @pytest.mark.parametrize("wire_format", WIRE_FORMATS)
-def test_rounding_error_is_fed_back(wire_format):
+def test_error_feedback_compensates_for_rounding(wire_format):
     value, published = normal(1000, 0), torch.zeros(1000)
     for _ in range(25):
         published += roundtrip(value - published, wire_format)
@@ -204,7 +204,7 @@ def test_input_is_not_modified_or_aliased(wire_format, dtype):
 
 
 @pytest.mark.parametrize("wire_format", WIRE_FORMATS)
-def test_memory_layout_and_autograd_do_not_matter(wire_format):
+def test_encoding_ignores_memory_layout_and_autograd(wire_format):
     tensor = normal(600).reshape(20, 30)
     expected = encode(tensor.t().contiguous(), wire_format)
     assert torch.equal(encode(tensor.t(), wire_format), expected)
@@ -274,7 +274,7 @@ def test_encoded_bytes_are_stable():
     assert encode(torch.tensor([1.0, -0.25, 0.25, -1.0] * 32), "int2").tolist() == [128, 62, 128, 63] + [201] * 32
 
 
-def test_digest():
+def test_digest_depends_only_on_values():
     tensor = normal(131072 + 100).reshape(-1, 4)
     assert digest(torch.tensor([1.0, -2.5])) == "0ee1ae55463f11904bfb7dc1c530658a"
     assert digest(tensor) == digest(tensor.clone().reshape(-1))

@@ -1,4 +1,4 @@
-"""Cases of the data ledger that random fault schedules do not reach."""
+"""Tests for edge cases of the data ledger that the random fault tests do not cover."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from hf_diloco.core.settings import SyncerConfig
 pytestmark = pytest.mark.fast
 
 
-def test_replaced_untrained_dataset_is_forgotten():
+def test_dataset_replaced_before_training_is_not_reported():
     ledger = DataLedger(SyncerConfig())
     for dataset in ("broken", "fixed"):
         for learner_id in (0, 1):
@@ -19,7 +19,7 @@ def test_replaced_untrained_dataset_is_forgotten():
     assert [(one.dataset, one.learner_ids) for one in ledger.coverage()] == [("fixed", (0, 1))]
 
 
-def test_rejected_steps_are_no_progress():
+def test_rejected_steps_do_not_count_as_progress():
     ledger = DataLedger(SyncerConfig(num_fragments=1, sync_every=1))
     ledger.join(0, "a", DataSpec("data", "random", 100, 4))
     members = {0: Member(0, "a", [])}

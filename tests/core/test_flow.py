@@ -1,4 +1,4 @@
-"""Flow control bounds the fragments in transit without stalling a run or stretching H."""
+"""Tests that flow control limits the fragments in transit without stalling a run or delaying merges."""
 
 from contextlib import contextmanager
 from dataclasses import replace
@@ -29,7 +29,7 @@ def large_model(lag=0):
         yield
 
 
-def test_pause_does_not_put_whole_model_in_transit():
+def test_fragments_in_transit_stay_bounded_during_a_pause():
     with large_model():
         world = World(SyncerConfig(expected_learners=2), [Speed(), Speed()], total_steps=150)
     world.at(30, lambda: world.hang(1, 50))
@@ -46,7 +46,7 @@ def test_pause_does_not_put_whole_model_in_transit():
 
 
 @pytest.mark.parametrize(("num_fragments", "lag"), [(24, 0), (24, 3), (96, 0)])
-def test_sync_interval_is_kept(num_fragments, lag):
+def test_flow_control_preserves_the_sync_interval(num_fragments, lag):
     speed = Speed(lag=lag, up_seconds=0.4, down_seconds=0.4, jitter=1.1)
     config = SyncerConfig(num_fragments=num_fragments, sync_every=24, expected_learners=2)
     with large_model(lag):
@@ -58,20 +58,20 @@ def test_sync_interval_is_kept(num_fragments, lag):
 
 @settings(relaxed, max_examples=25)
 @given(worlds(), faults)
-def test_no_fault_stalls_a_run_with_the_smallest_windows(world, faults):
+def test_smallest_windows_do_not_stall_under_faults(world, faults):
     with patch.object(flow, "_MIN_WINDOW_BYTES", 0):
         world.rounds._flow.set_model(())
         check_world(world, faults)
 
 
 @pytest.mark.parametrize(("billions", "num_fragments"), [(1, 24), (7, 29), (70, 287)])
-def test_default_layout_caps_the_size_of_a_fragment(billions, num_fragments):
+def test_default_layout_limits_fragment_size(billions, num_fragments):
     layout = layout_of(SyncerConfig(), {f"layer.{index}": (10**4, 1000 * billions) for index in range(100)})
     assert layout.num_fragments == num_fragments
     assert max(4 * fragment.num_parameters for fragment in layout.fragments) <= 1 << 30
 
 
-def test_run_stored_without_the_cap_keeps_its_layout():
+def test_old_run_without_size_limit_keeps_its_layout():
     with patch.object(flow, "MAX_FRAGMENT_BYTES", 1 << 60):
         stored = RunSpec.from_first(SyncerConfig(total_steps=1), 0, replace(make_hello("a"), shapes=SHAPES)).to_dict()
     del stored["hello"]["apply_lag_steps"]

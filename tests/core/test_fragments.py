@@ -63,13 +63,13 @@ def largest_over_mean(layout):
 
 @pytest.mark.parametrize("num_fragments", [1, 4, 8, 24])
 @pytest.mark.parametrize("model", MODELS)
-def test_real_models_are_balanced(model, num_fragments):
+def test_real_models_split_into_balanced_fragments(model, num_fragments):
     layout = FragmentLayout.build(MODELS[model], num_fragments)
     assert largest_over_mean(layout) <= 1.1
     assert layout.num_parameters == sum(math.prod(shape) for shape in MODELS[model].values())
 
 
-def test_tensors_that_fit_stay_whole():
+def test_small_tensors_are_not_split():
     shapes = MODELS["gpt2"]
     layout = FragmentLayout.build(shapes, 4)
     mean = layout.num_parameters / 4
@@ -85,7 +85,7 @@ def test_large_tensor_is_split_into_mean_sized_slices():
     ]
 
 
-def test_tensor_just_above_the_mean_is_split():
+def test_tensor_slightly_above_mean_size_is_split():
     layout = FragmentLayout.build({"a": (105,), "b": (95,)}, 2)
     assert [fragment.num_parameters for fragment in layout.fragments] == [100, 100]
 
@@ -97,7 +97,7 @@ def test_adjacent_rows_form_one_slice():
 
 
 def test_long_rows_are_placed_first_if_needed():
-    # By size, the tensor of short rows is placed whole, and the third of the long ones no longer fits.
+    # If sorted by size, the tensor with short rows is placed whole, and the third long row no longer fits.
     layout = FragmentLayout.build({"fine": (2000,), "a": (1, 900), "b": (1, 900), "c": (1, 900)}, 2)
     assert largest_over_mean(layout) == 1.0
 
@@ -144,7 +144,7 @@ def test_fragments_are_balanced_if_rows_are_short(shapes, data):
 
 @settings(deadline=None)
 @given(SHAPES, st.randoms(use_true_random=False), st.data())
-def test_order_of_the_tensors_does_not_matter(shapes, rng, data):
+def test_layout_is_independent_of_tensor_order(shapes, rng, data):
     num_fragments = data.draw(st.integers(1, most_fragments(shapes)))
     shuffled = list(shapes.items())
     rng.shuffle(shuffled)
@@ -174,7 +174,7 @@ def test_fingerprint_detects_every_difference():
 
 @settings(max_examples=30)
 @given(SHAPES)
-def test_maximum_number_of_fragments(shapes):
+def test_too_many_fragments_raises(shapes):
     most = most_fragments(shapes)
     assert all(len(fragment.slices) == 1 for fragment in FragmentLayout.build(shapes, most).fragments)
     with pytest.raises(
@@ -190,13 +190,13 @@ def test_maximum_number_of_fragments(shapes):
         ({"a": (-3,)}, 1, r"tensor 'a' has shape \(-3,\); sizes must not be negative"),
     ],
 )
-def test_invalid_arguments(shapes, num_fragments, message):
+def test_invalid_arguments_raise(shapes, num_fragments, message):
     with pytest.raises(ConfigError, match=message):
         FragmentLayout.build(shapes, num_fragments)
 
 
 @pytest.mark.parametrize("shapes", [{}, {"a": (0, 5)}])
-def test_no_trainable_parameters(shapes):
+def test_model_without_trainable_parameters_raises(shapes):
     assert most_fragments(shapes) == 0
     with pytest.raises(NoTrainableParametersError, match="no parameter with requires_grad=True"):
         FragmentLayout.build(shapes, 24)
@@ -213,13 +213,13 @@ def test_no_trainable_parameters(shapes):
         ({"a": (3, 2), "b": (5,)}, "'a' has shape (2, 3) in the run and (3, 2) at the learner"),
     ],
 )
-def test_first_difference(theirs, sentence):
+def test_first_difference_describes_the_mismatch(theirs, sentence):
     assert first_difference({"b": (4,), "a": (2, 3)}, theirs) == sentence
 
 
 @settings(deadline=None)
 @given(SHAPES, SHAPES)
-def test_no_difference_only_for_equal_shapes(ours, theirs):
+def test_first_difference_is_none_only_for_equal_shapes(ours, theirs):
     assert (first_difference(ours, theirs) is None) == (ours == theirs)
     assert first_difference(ours, dict(ours)) is None
 

@@ -1,4 +1,4 @@
-"""Buffers for fragments."""
+"""Tests for allocating fragment buffers."""
 
 import mmap
 import re
@@ -33,13 +33,13 @@ def test_large_buffer_is_unmapped_when_freed(monkeypatch):
     assert not regions
 
 
-def test_scratch_is_aligned_like_other_tensors():
+def test_scratch_buffers_are_64_byte_aligned():
     blocks = [new_scratch(size, torch.device("cpu")) for size in range(1, 40)]
     assert [(len(block), block.data_ptr() % 64) for block in blocks] == [(size, 0) for size in range(1, 40)]
 
 
 @pytest.mark.parametrize("is_inherited", [True, False])
-def test_buffer_can_be_withheld_from_forks(is_inherited):
+def test_buffer_can_be_hidden_from_forked_processes(is_inherited):
     buffer = new_buffer(1 << 20, is_inherited=is_inherited)
     with open("/proc/self/smaps", encoding="utf-8") as file:
         regions = re.findall(r"^(\w+)-(\w+) .*?^VmFlags:([^\n]*)", file.read(), re.M | re.S)

@@ -44,7 +44,7 @@ def assert_near(got, expected, tolerance=2e-6):
 
 @settings(deadline=None)
 @given(SEEDS, WEIGHTS)
-def test_averages_match_their_equations(seed, weights):
+def test_averages_match_reference_formulas(seed, weights):
     tensors = updates(seed, len(weights))
     assert_near(radial_directional_average(tensors, weights), reference_rda(tensors, weights))
     plain = sum(w * t.double() for w, t in zip(weights, tensors, strict=True)) / sum(weights)
@@ -61,7 +61,7 @@ def test_orthogonal_updates_keep_their_norm():
 
 @settings(deadline=None)
 @given(SEEDS, WEIGHTS)
-def test_equal_updates_merge_to_themselves(seed, weights):
+def test_merging_identical_updates_returns_the_same_update(seed, weights):
     (update,) = updates(seed, 1)
     assert torch.equal(weighted_average([update] * len(weights), weights), update)
     assert_near(radial_directional_average([update] * len(weights), weights), update, 1e-6)
@@ -77,14 +77,14 @@ def test_single_update_is_unchanged(seed, weight):
 
 @settings(deadline=None)
 @given(SEEDS, WEIGHTS, st.floats(1e-6, 1e6))
-def test_only_the_ratio_of_weights_matters(seed, weights, factor):
+def test_merge_is_invariant_to_weight_scale(seed, weights, factor):
     tensors = updates(seed, len(weights))
     scaled = [weight * factor for weight in weights]
     assert_near(radial_directional_average(tensors, scaled), radial_directional_average(tensors, weights))
 
 
 @pytest.mark.parametrize("factor", [1e-42, 1e-30, 1e30, 1e36])
-def test_tiny_and_huge_updates(factor):
+def test_merge_handles_tiny_and_huge_updates(factor):
     tensors = [tensor * factor for tensor in updates(0, 3)]
     assert_near(
         radial_directional_average(tensors, [1.0, 2.0, 3.0]),
@@ -103,26 +103,26 @@ def test_norm_of_a_large_tensor_is_exact():
     assert merged.double().norm() == pytest.approx(update.double().norm().item() * 2.5 / 3, rel=1e-6)
 
 
-def test_cancelling_directions_give_zero():
+def test_opposing_updates_merge_to_zero():
     (update,) = updates(0, 1, (1000,))
     for factors, weights in (([1, -3], [1.0, 1.0]), ([1, 1, -2, -3], [0.1, 0.2, 0.2, 0.1])):
         merged = radial_directional_average([factor * update for factor in factors], weights)
         assert torch.equal(merged, torch.zeros(1000))
 
 
-def test_zero_update_counts_only_as_weight():
+def test_zero_update_only_scales_down_the_result():
     (update,) = updates(0, 1)
     assert_near(radial_directional_average([torch.zeros(5, 7), update], [3.0, 1.0]), update / 4)
     assert torch.equal(radial_directional_average([torch.zeros(3), torch.zeros(3)], [1.0, 2.0]), torch.zeros(3))
 
 
-def test_weight_zero_has_no_effect():
+def test_update_with_zero_weight_is_ignored():
     tensors = updates(0, 3)
     expected = radial_directional_average(tensors[1:], [1.0, 2.0])
     assert torch.equal(radial_directional_average(tensors, [0.0, 1.0, 2.0]), expected)
 
 
-def test_dtypes_and_scalars():
+def test_averages_support_other_dtypes_and_scalars():
     assert weighted_average([torch.tensor(1.0, dtype=torch.bfloat16)], [2.0]).dtype == torch.float32
     wide = radial_directional_average([torch.tensor([3.0, 4.0], dtype=torch.float64)] * 2, [1.0, 1.0])
     assert wide.dtype == torch.float64
@@ -151,12 +151,12 @@ def test_inputs_are_not_changed():
         ([torch.tensor([1.0, -math.inf])], [1.0], "NaN or infinity"),
     ],
 )
-def test_invalid_arguments(average, tensors, weights, message):
+def test_invalid_arguments_raise(average, tensors, weights, message):
     with pytest.raises(ValueError, match=message):
         average(tensors, weights)
 
 
-def test_pseudogradient():
+def test_pseudogradient_is_global_minus_local():
     assert torch.equal(pseudogradient(torch.tensor([3.0, 1.0]), torch.tensor([1.0, 2.0])), torch.tensor([2.0, -1.0]))
     low = pseudogradient(torch.tensor(1.0 + 2**-20), torch.tensor(1.0, dtype=torch.bfloat16))
     assert low == 2**-20  # computed in fp32
@@ -164,7 +164,7 @@ def test_pseudogradient():
         pseudogradient(torch.ones(2), torch.ones(1))
 
 
-def test_token_weight():
+def test_token_weight_is_squared_tokens_over_steps():
     assert token_weight(100, 4) == 2500.0
     assert token_weight(0, 4) == 0.0
     assert token_weight(7, 0) == 0.0
@@ -217,14 +217,14 @@ def test_arrival_order_affects_only_rounding(seed, weights, rng):
 
 
 @pytest.mark.parametrize("slab", [1, 7, 12, 66])
-def test_slab_boundary_inside_a_row(slab):
+def test_accumulator_handles_rows_split_across_chunks(slab):
     flat, accumulator = updates(0, 3, (FRAGMENT.num_parameters,)), MergeAccumulator(FRAGMENT, "rda")
     for update, weight in zip(flat, [1.0, 2.0, 3.0], strict=True):
         accumulator.add(partial(torch.split, update, slab), weight)
     assert_near(accumulator.result(), merged(flat, [1.0, 2.0, 3.0]))
 
 
-def test_fragments_larger_than_a_slab():
+def test_accumulator_handles_fragments_with_multiple_chunks():
     (fragment,) = FragmentLayout.build({"a": (300_001,), "b": (7,)}, 1).fragments
     flat = updates(0, 3, (300_008,))
     assert_near(
@@ -265,7 +265,7 @@ def test_rejected_update_changes_nothing(name, bad):
     assert accumulator.num_updates == 1
 
 
-def test_accumulator_errors():
+def test_accumulator_raises_on_invalid_use():
     with pytest.raises(
         ValueError, match="merge must be one of auto, orthogonal, rda, rda-per-tensor, average, got 'median'"
     ):

@@ -40,12 +40,12 @@ def test_blocks_become_scaled_polar_factors(shape, scale):
 
 
 @pytest.mark.parametrize("shape", [(8, 4, 3, 3), (8, 20, 3)])
-def test_convolution_has_one_row_per_output_channel(shape):
+def test_convolution_kernel_is_flattened_per_output_channel(shape):
     kernel = random(*shape)
     assert torch.allclose(orthogonalized(kernel).flatten(1), by_svd(kernel.flatten(1)), atol=1e-4)
 
 
-def test_stacked_experts_do_not_mix():
+def test_stacked_experts_are_orthogonalized_separately():
     experts = random(3, 16, 48) * torch.tensor([1.0, 0.0, 5.0])[:, None, None]
     assert torch.allclose(orthogonalized(experts), torch.stack([by_svd(expert) for expert in experts]), atol=1e-4)
 

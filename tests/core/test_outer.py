@@ -41,7 +41,7 @@ def test_nesterov_is_the_default():
     assert values["a"].item() == 1.0 - 0.5 * 1.5
 
 
-def test_unit_lr_adopts_the_local_value():
+def test_learning_rate_of_one_yields_local_value():
     anchor = {"a": torch.tensor([1.0, 2.0, -4.0])}
     local = torch.tensor([1.25, 1.0, -3.0])
     merged = radial_directional_average([pseudogradient(anchor["a"], local)], [123.0])
@@ -49,7 +49,7 @@ def test_unit_lr_adopts_the_local_value():
     assert torch.equal(anchor["a"], local)
 
 
-def test_default_momentum_keeps_the_step_length():
+def test_default_momentum_preserves_the_step_size():
     """The default momentum is 1/2 for four learners."""
     value = torch.zeros(2)
     north = torch.tensor([1.0, 0.0])
@@ -62,7 +62,7 @@ def test_default_momentum_keeps_the_step_length():
     torch.testing.assert_close(value, -north - 3.0 * turned / turned.norm())
 
 
-def test_default_momentum_with_one_learner_or_zero_update():
+def test_single_learner_step_uses_no_momentum_by_default():
     values = tensors(0)
     outer = OuterOptimizer(values, lr=1.0)
     outer.step(tensors(1), 4)
@@ -72,7 +72,7 @@ def test_default_momentum_with_one_learner_or_zero_update():
     assert all(torch.equal(values[name], before[name] - tensors(2)[name]) for name in values)
 
 
-def test_values_are_updated_in_place_and_inputs_kept():
+def test_step_updates_values_in_place_without_modifying_inputs():
     values, gradients = tensors(0), tensors(1)
     addresses, before = [v.data_ptr() for v in values.values()], {k: g.clone() for k, g in gradients.items()}
     outer = OuterOptimizer(values, 0.7, 0.7)
@@ -112,7 +112,7 @@ def test_empty_state_resets_momentum():
     assert values["a"].item() == -1.5
 
 
-def test_loaded_state_is_a_copy():
+def test_loading_state_copies_the_tensors():
     outer = OuterOptimizer({"a": torch.zeros(1)}, 1.0, 0.5)
     state = {"a": torch.ones(1)}
     outer.load_state_dict(state)
@@ -142,7 +142,7 @@ def test_invalid_pseudogradients_change_nothing(gradients, message):
     assert all(torch.equal(value, torch.zeros_like(value)) for value in values.values())
 
 
-def test_invalid_state_and_values():
+def test_invalid_state_and_values_are_rejected():
     with pytest.raises(ValueError, match="no momentum for 'a'"):
         OuterOptimizer({"a": torch.zeros(2), "b": torch.zeros(2)}, 0.7, 0.7).load_state_dict({"b": torch.zeros(2)})
     with pytest.raises(ValueError, match=r"the global value of 'a' must be torch.float32, got torch.bfloat16"):

@@ -49,7 +49,7 @@ def test_merge_rule_is_derived_and_stored(given, rule):
         ({"outer_boost": 2, "outer_lr": 0.4}, 4, 0.8),
     ],
 )
-def test_outer_step_length(given, num_learners, length):
+def test_outer_step_size_depends_on_settings(given, num_learners, length):
     layout, value = FragmentLayout.build({"bias": (3,)}, 1), torch.zeros(3)
     optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, SyncerConfig(**given))
     optimizer.step({"value": torch.ones(3)}, num_learners)

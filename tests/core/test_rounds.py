@@ -1,4 +1,4 @@
-"""The rules for opening, closing and merging rounds, and the handling of invalid input."""
+"""Tests for opening, closing and merging rounds, and for handling invalid input."""
 
 import pytest
 from rounds_by_hand import FIRST, Syncer, asked, at_first_round, finish_round, make_progress
@@ -11,7 +11,7 @@ from hf_diloco.core.pace import MOST_OPEN_ROUNDS, grace_seconds
 pytestmark = pytest.mark.fast
 
 
-def test_round_closes_when_all_have_answered():
+def test_round_closes_when_all_learners_answer():
     syncer, round = at_first_round(2)
     assert not syncer.answer(0, round).got(MergeRound)
     (merge,) = syncer.answer(1, round).got(MergeRound)
@@ -20,14 +20,14 @@ def test_round_closes_when_all_have_answered():
     assert not syncer.got(ms.RoundClosed)
 
 
-def test_round_closes_when_the_others_have_left():
+def test_round_closes_when_remaining_learners_leave():
     syncer, round = at_first_round(3)
     syncer.answer(0, round)
     assert not syncer.lose(1).got(MergeRound)
     assert syncer.lose(2).got(MergeRound)
 
 
-def test_grace_window_starts_at_quorum_and_covers_a_return_trip():
+def test_grace_window_starts_when_quorum_is_reached():
     syncer, round = at_first_round(3, min_quorum=2)
     syncer.rounds.members[2].return_trip_seconds.value = 1.5
     syncer.now = 2.0
@@ -62,7 +62,7 @@ def test_only_permanent_departure_lowers_the_quorum():
     assert syncer.lose(2, for_good=True).got(MergeRound)
 
 
-def test_answer_of_departed_learner_counts_for_the_quorum():
+def test_departed_learner_update_counts_towards_quorum():
     syncer, round = at_first_round(3, min_quorum=2)
     syncer.answer(0, round).lose(0).answer(1, round)
     assert syncer.rounds.open_rounds[0].quorum_at == 0.0
@@ -103,7 +103,7 @@ def test_clock_advances_without_a_quorum():
     assert syncer.rounds.effective_sync_every == 4, "it was not the network that held merges up"
 
 
-def test_expected_learner_counts_towards_the_quorum():
+def test_quorum_includes_expected_learners_that_never_joined():
     syncer = Syncer(expected_learners=2, min_quorum=2, start_timeout_seconds=60).join(0).save()
     syncer.heal(0).tick(60.0)
     assert not syncer.step(0, 9).got(ms.Ask)
@@ -120,7 +120,7 @@ def test_merges_do_not_wait_for_finished_learners():
     assert [who for who, _ in merge.participants] == [1]
 
 
-def test_answers_without_steps_do_not_count_towards_the_quorum():
+def test_empty_updates_do_not_count_towards_quorum():
     syncer, round = at_first_round(3, min_quorum=1)
     syncer.answer(0, round, steps=0)
     assert syncer.rounds.open_rounds[0].quorum_at is None
@@ -135,7 +135,7 @@ def test_round_with_too_few_updates_is_discarded():
     assert syncer.got(ms.RoundClosed) == [Send((0, 1), ms.RoundClosed(round=round, fragment_index=0))]
 
 
-def test_round_without_weight_is_discarded():
+def test_round_with_zero_total_weight_is_discarded():
     syncer, round = at_first_round(2)
     before = list(syncer.rounds.current)
     syncer.answer(0, round, steps=0).answer(1, round, steps=0)
@@ -144,7 +144,7 @@ def test_round_without_weight_is_discarded():
     assert syncer.rounds.current == before
 
 
-def test_late_answer_is_rejected_and_reported():
+def test_late_update_is_rejected_and_learner_is_notified():
     syncer, round = at_first_round(2, max_grace_seconds=0)
     assert syncer.answer(0, round).got(MergeRound)
     for _ in range(2):
@@ -155,7 +155,7 @@ def test_late_answer_is_rejected_and_reported():
         syncer.merge_all()
 
 
-def test_duplicate_answer_is_ignored():
+def test_duplicate_update_is_ignored():
     syncer, round = at_first_round(2, max_grace_seconds=5)
     kinds = (AcceptUpdate, RejectUpdate, MergeRound)
     assert not syncer.answer(0, round).answer(0, round).got(*kinds)  # while the round is open
@@ -165,7 +165,7 @@ def test_duplicate_answer_is_ignored():
     assert not syncer.answer(0, round).got(*kinds)  # and after
 
 
-def test_unrequested_answer_is_rejected():
+def test_unrequested_update_is_rejected():
     syncer, round = at_first_round(2)
     syncer.join(2)
     assert syncer.answer(2, round).got(RejectUpdate)
@@ -198,12 +198,12 @@ def test_request_is_repeated_after_an_unnoticed_disconnect():
 def test_new_incarnation_replaces_the_old_one():
     syncer, round = at_first_round(2)
     syncer.join(1, incarnation="b", g=4)
-    assert not asked(syncer)  # it holds nothing
+    assert not asked(syncer)  # the new process has no fragments yet
     assert syncer.rounds.members[1].steps == 0
     assert syncer.answer(0, round).got(MergeRound)  # the round does not wait for it
 
 
-def test_joining_learner_is_not_asked():
+def test_no_update_is_requested_from_joining_learner():
     syncer, round = at_first_round(2)
     syncer.join(2).acknowledge(2, 0)
     syncer.step(2, 500)
@@ -213,7 +213,7 @@ def test_joining_learner_is_not_asked():
     assert not syncer.got(AcceptUpdate)
 
 
-def test_learner_awaiting_a_full_fragment_is_not_asked():
+def test_no_update_is_requested_during_full_download():
     syncer = Syncer(2)
     syncer.send(1, ms.NeedFull(fragment_index=1)).step(0, 4)
     assert set(syncer.rounds.open_rounds[0].asked_at) == {0}
@@ -227,7 +227,7 @@ def test_learner_is_not_counted_before_its_first_step():
     assert asked(syncer.step(2, 5)) == [(0, (2,))]  # its first step: asked while the round is open
 
 
-def test_idle_learner_is_neither_waited_for_nor_counted():
+def test_rounds_ignore_idle_learners():
     syncer, round = at_first_round(2)
     syncer.now = 29.0
     syncer.step(0, 5).answer(0, round)
@@ -256,7 +256,7 @@ def test_slow_steps_do_not_make_a_learner_idle():
     assert not syncer.tick(200.0).rounds.present(200.0)
 
 
-def test_learner_is_not_asked_before_applying_its_last_merge():
+def test_no_update_is_requested_until_last_merge_is_applied():
     syncer, round = at_first_round(2, max_grace_seconds=0)
     syncer.answer(0, round).merge_all()  # 1 was late
     syncer.step(0, 8).step(1, 8)
@@ -285,7 +285,7 @@ def test_fragment_is_not_published_during_its_merge():
     assert set(syncer.recipients(ms.Publication)) == {0, 1}
 
 
-def test_joiner_does_not_receive_a_fragment_being_merged():
+def test_joining_learner_does_not_receive_fragment_during_merge():
     # The grace window expires without a tick, so the joining learner's event closes the round.
     syncer, round = at_first_round(3)
     syncer.lose(2).answer(0, round)
@@ -296,7 +296,7 @@ def test_joiner_does_not_receive_a_fragment_being_merged():
     assert all(publication.fragment_index != 0 for _, publication in syncer.got(ms.Publication))
 
 
-def test_one_publication_per_fragment_is_in_flight():
+def test_each_fragment_has_one_publication_in_flight():
     syncer, round = at_first_round(2, max_grace_seconds=0)
     syncer.answer(0, round).merge_all().acknowledge(0)
     for g in (8, 12):  # learner 1 acknowledges nothing
@@ -306,14 +306,14 @@ def test_one_publication_per_fragment_is_in_flight():
     assert (publication.version, publication.base) == (Version(1, 12), None)
 
 
-def test_need_full_sends_the_full_fragment():
+def test_full_fragment_is_sent_on_request():
     syncer, round = at_first_round(2)
     syncer.answer(0, round).answer(1, round).merge_all()
     ((learner_ids, publication),) = syncer.send(1, ms.NeedFull(fragment_index=0)).got(ms.Publication)
     assert (learner_ids, publication.version, publication.base) == ((1,), Version(1, 4), None)
 
 
-def test_overwrite_rejects_an_outdated_update():
+def test_overwrite_mode_rejects_outdated_updates():
     syncer, round = at_first_round(2, on_arrival="overwrite", max_grace_seconds=0)
     syncer.answer(0, round).merge_all().acknowledge(0).acknowledge(1)
     for g in (8, 12):
@@ -345,7 +345,7 @@ def test_overwrite_rejects_an_outdated_update():
         (1, 2.0, 0.0, 0.0, 1.0, 10.0, 2.0),
     ],
 )
-def test_grace_seconds_match_equation_3(overlap_steps, step, quorum, sync, fraction, most, expected):
+def test_grace_window_matches_paper_formula(overlap_steps, step, quorum, sync, fraction, most, expected):
     assert grace_seconds(
         step_seconds=step,
         quorum_seconds=quorum,
@@ -359,7 +359,7 @@ def test_grace_seconds_match_equation_3(overlap_steps, step, quorum, sync, fract
 def test_effective_interval_grows_when_rounds_fall_behind():
     syncer = Syncer(1, num_fragments=1, sync_every=4)
     assert syncer.rounds.effective_sync_every == 4
-    for g in (4, 12, 20, 28, 36):  # each second one finds the round still open
+    for g in (4, 12, 20, 28, 36):  # the second step of each pair finds the round still open
         syncer.step(0, g).step(0, g + 4)
         finish_round(syncer, 0, [0])
         if 0 in syncer.rounds.open_rounds:

@@ -1,4 +1,4 @@
-"""The rules for ending a run."""
+"""Tests for how the syncer ends a run."""
 
 import pytest
 from rounds_by_hand import FIRST, Syncer, asked, finish_round
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 
 
 def drain(syncer, *who, steps=2):
-    """Answer all final rounds for all learners."""
+    """Send an update from every learner in every final round."""
     for _ in range(10):
         for fragment, round in list(syncer.rounds.open_rounds.items()):
             for learner_id in sorted(round.asked_at.keys() - round.answered):
@@ -24,7 +24,7 @@ def drain(syncer, *who, steps=2):
             syncer.acknowledge(learner_id)
 
 
-def test_final_rounds_merge_save_and_release():
+def test_run_ends_by_merging_saving_and_releasing_learners():
     syncer = Syncer(2)
     syncer.step(0, 20, finished=True)
     assert syncer.rounds.phase == "training"
@@ -53,7 +53,7 @@ def test_learners_are_released_only_after_saving():
     assert syncer.save().got(ms.Released)
 
 
-def test_straggler_is_stopped_after_finish_wait():
+def test_straggler_is_stopped_after_finish_timeout():
     syncer = Syncer(2, finish_wait_seconds=20)
     syncer.now = 5.0
     syncer.step(0, 20, finished=True)
@@ -75,7 +75,7 @@ def test_finished_learner_is_never_idle():
     assert {member.learner_id for member in syncer.rounds.present(syncer.now)} == {0, 1}
 
 
-def test_idle_learner_is_awaited_until_finish_wait():
+def test_run_waits_for_idle_learner_until_finish_timeout():
     syncer = Syncer(2, finish_wait_seconds=60)
     syncer.now = 40.0  # 1 has been evaluating for 40 seconds
     syncer.step(0, 20, finished=True)
@@ -97,7 +97,7 @@ def at_last_rounds(num_learners, **settings):
     return syncer
 
 
-def test_final_rounds_wait_for_a_dead_learner_until_timeout():
+def test_final_rounds_time_out_on_dead_learner():
     syncer = at_last_rounds(2, link_timeout_seconds=10)
     syncer.now = 3.0
     syncer.lose(1)
@@ -123,7 +123,7 @@ def test_final_rounds_ignore_the_grace_window():
     assert syncer.answer(1, syncer.open_round(0)).got(MergeRound)
 
 
-def test_absent_learners_do_not_block_the_end():
+def test_disconnected_learner_does_not_block_finishing():
     syncer = Syncer(2, link_timeout_seconds=10)
     syncer.lose(1)
     syncer.now = 9.0
@@ -172,7 +172,7 @@ def finished_run():
     return syncer.save().lose(0, for_good=True)
 
 
-def test_late_joiner_gets_final_values_and_is_released():
+def test_learner_joining_finished_run_gets_final_values():
     syncer = finished_run()
     assert syncer.rounds.done(syncer.now)
     syncer.join(4)
@@ -185,7 +185,7 @@ def test_late_joiner_gets_final_values_and_is_released():
     assert syncer.rounds.done(syncer.now + syncer.rounds.config.link_timeout_seconds)
 
 
-def test_silent_released_learner_times_out():
+def test_syncer_stops_waiting_for_unresponsive_released_learner():
     syncer = Syncer(1, link_timeout_seconds=10)
     syncer.step(0, 20, finished=True)
     drain(syncer, 0)
@@ -196,7 +196,7 @@ def test_silent_released_learner_times_out():
 
 
 @pytest.mark.parametrize("has_trained", [True, False])
-def test_hung_learner_does_not_block_the_end(has_trained):
+def test_hung_learner_does_not_block_finishing(has_trained):
     syncer = Syncer(2, finish_wait_seconds=60)
     if not has_trained:
         syncer.join(1, incarnation="b").heal(1)
@@ -227,7 +227,7 @@ def test_recovered_learner_gets_the_final_values():
 
 
 @pytest.mark.parametrize("finished", [True, False])
-def test_responsive_learner_is_awaited_until_it_has_final_values(finished):
+def test_syncer_waits_until_responsive_learner_has_final_values(finished):
     syncer = Syncer(2, finish_wait_seconds=60)
     syncer.now = 40.0
     syncer.step(0, 20, finished=True)
@@ -239,7 +239,7 @@ def test_responsive_learner_is_awaited_until_it_has_final_values(finished):
     assert not syncer.rounds.done(700.0)
 
 
-def test_lost_release_is_resent():
+def test_lost_release_message_is_resent():
     syncer = Syncer(1)
     syncer.step(0, 20, finished=True)
     drain(syncer, 0)
@@ -256,7 +256,7 @@ def test_departed_learner_lowers_the_quorum_after_restart():
         assert Rounds(config, incarnation=2, recovered=recovered).members.quorum() == quorum
 
 
-def test_status_explains_learners_missing_after_restart():
+def test_status_reports_missing_learners_after_restart():
     recovered = Recovered(held=[Version(1, 8)], merged=[{}], known_learners={0}, gone_learners=set(), started=True)
     (missing,) = Rounds(SyncerConfig(num_fragments=1), incarnation=2, recovered=recovered).members.values()
     assert missing.state(0.0) == "absent"

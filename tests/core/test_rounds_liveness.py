@@ -1,4 +1,4 @@
-"""Joining and finishing take bounded time, whatever the other learners do."""
+"""Tests that joining and finishing take bounded time, regardless of the other learners."""
 
 import math
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.fast
 @settings(max_examples=20)
 @given(num_fragments=st.integers(1, 24), sync_every=st.integers(1, 24), latency=st.sampled_from([0.01, 0.1, 0.3]))
 @example(num_fragments=24, sync_every=8, latency=0.3)
-def test_join_time_does_not_depend_on_the_merge_rate(num_fragments, sync_every, latency):
+def test_join_time_is_independent_of_merge_rate(num_fragments, sync_every, latency):
     config = SyncerConfig(num_fragments=num_fragments, sync_every=sync_every)
     world = World(config, [Speed(step_seconds=0.03, up_seconds=0.001, down_seconds=0.001)], total_steps=10**6)
     world.run_until(1.5)
@@ -29,7 +29,7 @@ def test_join_time_does_not_depend_on_the_merge_rate(num_fragments, sync_every, 
 @settings(max_examples=20)
 @given(joins_at=st.floats(0, 4), freezes_after=st.none() | st.floats(0, 1.5))
 @example(joins_at=1.0, freezes_after=0.0)
-def test_late_or_frozen_joiner_does_not_block_the_end(joins_at, freezes_after):
+def test_late_or_frozen_learner_does_not_block_finishing(joins_at, freezes_after):
     world = World(SyncerConfig(num_fragments=12, sync_every=4), [Speed(step_seconds=0.1)], total_steps=30)
     world.at(joins_at, lambda: world.join(1, Speed(up_seconds=0.3, down_seconds=0.3)))
     if freezes_after is not None:

@@ -1,4 +1,4 @@
-"""Invariants under arbitrary event sequences and under faults in a simulated cluster."""
+"""Property-based tests of the protocol, using random event sequences and simulated faults."""
 
 import pytest
 from hypothesis import HealthCheck, event, given, settings
@@ -96,7 +96,7 @@ def make_sensible(what: int, who: int, a: int, b: int, oracle: Oracle) -> tuple[
 
 
 def training_oracle(config: SyncerConfig, recovered: Recovered | None) -> Oracle:
-    """Return an oracle with three training learners, the starting point of most interesting sequences."""
+    """Return an oracle with three learners that are already training."""
     oracle = Oracle(config, recovered)
     held = tuple(recovered.held) if recovered else ()
     for who in range(3):
@@ -125,7 +125,7 @@ recoveries = st.builds(
 
 @st.composite
 def sequences(draw):
-    """Draw a new or recovered state machine and the bytes of the events to apply."""
+    """Generate a new or recovered state machine and a byte-encoded sequence of events."""
     config, recovered = draw(raw_configs), draw(st.none() | recoveries)
     oracle = training_oracle(config, recovered) if draw(st.booleans()) else Oracle(config, recovered)
     return oracle, draw(raw_bytes), draw(st.booleans())
@@ -240,7 +240,7 @@ def check_world(world: World, faults: list[tuple[float, str, int, float]]) -> No
 
 @relaxed
 @given(worlds(), faults)
-def test_no_fault_stalls_the_run_or_loses_progress(world, faults):
+def test_faults_never_stall_the_run_or_lose_progress(world, faults):
     check_world(world, faults)
 
 
@@ -261,6 +261,6 @@ def check_conservation(world: World, hit: set[int]) -> None:
 
 @settings(relaxed, max_examples=25)
 @given(worlds())
-def test_run_without_faults_merges_everything(world):
+def test_run_without_faults_merges_every_step(world):
     world.run(400)
     check_conservation(world, hit=set())

@@ -1,4 +1,4 @@
-"""The rules for starting a run and for scheduling fragments."""
+"""Tests for starting a run and scheduling fragments."""
 
 import pytest
 from rounds_by_hand import FIRST, Syncer, finish_round
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 # Starting
 
 
-def test_first_learner_is_asked_for_the_values():
+def test_initial_values_are_requested_from_first_learner():
     syncer = Syncer().join(3)
     assert syncer.recipients(ms.SendValues) == [3]
     assert not syncer.got(ms.Publication)
@@ -22,7 +22,7 @@ def test_first_learner_is_asked_for_the_values():
     assert [publication.base for _, publication in syncer.got(ms.Publication)] == [None, None]
 
 
-def test_full_fragment_respects_the_transfer_window():
+def test_sending_full_fragment_respects_transfer_window():
     syncer = Syncer(1, num_fragments=8)
     current, fragments = syncer.rounds.current, syncer.rounds.members[0].fragments
     for index in range(6):
@@ -40,7 +40,7 @@ def test_next_learner_initializes_if_the_first_dies():
     assert syncer.save().got(ms.Publication)
 
 
-def test_reconnected_first_learner_is_asked_again():
+def test_initial_values_are_requested_again_after_reconnect():
     syncer = Syncer().join(3).join(3)
     assert syncer.recipients(ms.SendValues) == [3]
 
@@ -68,14 +68,14 @@ def test_late_joiner_starts_once_it_has_all_fragments():
     assert syncer.heal(1).recipients(ms.Start) == [1]
 
 
-def test_lost_start_is_resent():
+def test_lost_start_message_is_resent():
     syncer = Syncer().join(0).save().heal(0)
     assert syncer.got(ms.Start)
     syncer.lose(0)
     assert syncer.join(0, held=(FIRST, FIRST)).recipients(ms.Start) == [0]
 
 
-def test_joiner_has_few_full_fragments_in_flight():
+def test_joining_learner_downloads_four_fragments_at_a_time():
     syncer = Syncer(1, num_fragments=8, sync_every=8).join(1)
     assert len(syncer.got(ms.Publication)) == 4
     syncer.acknowledge(1, 0)
@@ -86,7 +86,7 @@ def test_joiner_has_few_full_fragments_in_flight():
 
 
 @pytest.mark.parametrize(("num_fragments", "sync_every"), [(24, 24), (8, 24), (5, 12), (6, 4), (1, 7)])
-def test_fragment_schedule(num_fragments, sync_every):
+def test_fragments_are_merged_on_schedule(num_fragments, sync_every):
     syncer = Syncer(1, num_fragments=num_fragments, sync_every=sync_every)
     for fragment in list(syncer.rounds.open_rounds):
         finish_round(syncer, fragment, [0])  # due at t = 1
@@ -134,7 +134,7 @@ def test_outer_step_is_monotonic_with_fewer_than_k_learners():
     assert syncer.rounds.outer_step == 9
 
 
-def test_clock_jump_makes_each_fragment_due_once():
+def test_step_jump_opens_one_round_per_fragment():
     syncer = Syncer(1)
     syncer.step(0, 23)
     assert [(round.fragment_index, round.outer_step) for round in syncer.rounds.open_rounds.values()] == [
@@ -143,7 +143,7 @@ def test_clock_jump_makes_each_fragment_due_once():
     ]
 
 
-def test_queued_fragment_keeps_its_place_when_due_again():
+def test_rescheduled_fragment_keeps_its_queue_position():
     syncer = Syncer(1, num_fragments=4, sync_every=4, overlap_steps=1)
     syncer.step(0, 4)
     first = next(iter(syncer.rounds.open_rounds))
@@ -169,7 +169,7 @@ def test_open_round_does_not_block_other_fragments():
     assert syncer.rounds.current[1].outer_step == 14
 
 
-def test_open_rounds_are_limited():
+def test_number_of_open_rounds_is_limited():
     syncer = Syncer(1, num_fragments=12, sync_every=12, overlap_steps=2)
     syncer.step(0, 12)
     assert len(syncer.rounds.open_rounds) == 2  # tau, until round times are measured
@@ -182,7 +182,7 @@ def test_open_rounds_are_limited():
 # Status
 
 
-def test_status_reports_a_silent_learner_before_it_is_idle():
+def test_status_reports_unresponsive_learner_before_idle_timeout():
     syncer = Syncer(2)
     one = syncer.rounds.members[1]
     assert (one.state(4.9), one.note(4.9)) == ("training", "")

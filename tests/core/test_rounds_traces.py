@@ -1,4 +1,4 @@
-"""Complete runs in virtual time, with the results that they must reach."""
+"""Tests that simulate complete runs in virtual time."""
 
 from statistics import mean
 
@@ -50,7 +50,7 @@ def merges_between(world, start, end):
 
 @pytest.mark.parametrize("num_fragments", [24, 8])
 @pytest.mark.parametrize("trip", [0.1, 0.5, 1.0, 2.0, 3.0, 5.0])
-def test_return_trips_longer_than_a_step(trip, num_fragments):
+def test_high_latency_does_not_reduce_participation(trip, num_fragments):
     speed = Speed(step_seconds=1.0, jitter=1.1, up_seconds=trip / 2, down_seconds=trip / 2, link_jitter=1.2)
     world = make_world([speed] * 4, total_steps=150, num_fragments=num_fragments)
     world.run(1000)
@@ -62,7 +62,7 @@ def test_return_trips_longer_than_a_step(trip, num_fragments):
     assert world.rounds.effective_sync_every == pytest.approx(effective_sync_every(world), rel=0.1)
 
 
-def test_effective_interval_shows_a_slow_network_early():
+def test_effective_interval_quickly_reflects_network_slowdown():
     world = make_world([Speed()] * 2, total_steps=200)
     world.run_until(60)
     assert world.rounds.effective_sync_every == pytest.approx(24, rel=0.1)
@@ -74,7 +74,7 @@ def test_effective_interval_shows_a_slow_network_early():
 
 
 @pytest.mark.parametrize("slow_trip", [1.0, 3.0])
-def test_one_distant_learner(slow_trip):
+def test_high_latency_learner_is_included_in_merges(slow_trip):
     near, far = Speed(jitter=1.1), Speed(jitter=1.1, up_seconds=slow_trip / 2, down_seconds=slow_trip / 2)
     world = make_world([near, near, near, far], total_steps=200)
     world.run(1000)
@@ -83,7 +83,7 @@ def test_one_distant_learner(slow_trip):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_learners_with_jittery_steps_are_merged_together(seed):
+def test_variable_step_times_do_not_reduce_participation(seed):
     speed = Speed(step_seconds=0.01, jitter=2.0, up_seconds=0.002, down_seconds=0.002, link_jitter=4.0)
     world = make_world([speed] * 2, total_steps=500, seed=seed, num_fragments=6)
     world.run(60)
@@ -92,7 +92,7 @@ def test_learners_with_jittery_steps_are_merged_together(seed):
     assert effective_sync_every(world) <= 1.3 * 24
 
 
-def test_occasionally_delayed_learners():
+def test_brief_delays_do_not_reduce_participation():
     speed = Speed(step_seconds=0.01, jitter=2.0, up_seconds=0.002, down_seconds=0.002, link_jitter=4.0)
     world = make_world([speed] * 2, total_steps=500, num_fragments=6)
     for n in range(1, 25):
@@ -105,7 +105,7 @@ def test_occasionally_delayed_learners():
 # Unequal learners
 
 
-def test_one_learner_four_times_slower():
+def test_slow_learner_does_not_delay_fast_learner():
     fast, slow = Speed(step_seconds=0.25), Speed(step_seconds=1.0)
     world = make_world([fast, slow], total_steps=400)
     world.run(300)
@@ -120,15 +120,15 @@ def test_one_learner_four_times_slower():
     assert world.learners[1].steps <= 105  # its global step follows the faster learner, so both end together
 
 
-def test_slow_multi_rank_learner_is_merged_with_the_others():
-    """It executes operations one step late, and more are published in that time than it may plan."""
+def test_slow_multi_rank_learner_is_included_in_merges():
+    """The slow learner applies merges one step late, and more merges arrive per step than it can schedule."""
     world = make_world([Speed(step_seconds=0.25), Speed(step_seconds=0.5, jitter=1.1, lag=1)], total_steps=400)
     world.run(300)
     world.check_everything_merged()
     assert mean_participants(world) >= 0.9 * 2
 
 
-def test_learner_slower_than_max_grace_loses_nothing():
+def test_learner_slower_than_grace_window_loses_no_steps():
     world = make_world([Speed(step_seconds=0.25), Speed(step_seconds=2.0)], total_steps=400, max_grace_seconds=0.5)
     world.run(300)
     world.check_everything_merged()
@@ -145,24 +145,24 @@ def test_full_quorum_waits_for_a_briefly_paused_learner():
     world.at(60.2, lambda: world.stop(1, 6.0))
     world.run(400)
     world.check_everything_merged()
-    assert not merges_between(world, 62.5, 66.0)  # K = 2: nothing without it
+    assert not merges_between(world, 62.5, 66.0)  # K = 2, so no merge happens without the paused learner
     assert len(merges_between(world, 66.0, 69.0)) >= 2
     assert mean_participants(world) == 2  # it was asked once, and its answer was in time
 
 
-def test_full_quorum_pauses_merges_while_a_learner_is_stopped():
+def test_full_quorum_blocks_merges_while_learner_is_suspended():
     world = make_world([Speed()] * 2, total_steps=150, min_quorum=2, link_timeout_seconds=10)
     world.at(60.2, lambda: world.stop(1, 30.0))
     world.run(400)
     world.check_everything_merged()
     assert not merges_between(world, 62.5, 90.0)
-    assert len(merges_between(world, 90.0, 106.0)) >= 24  # all that was due meanwhile
+    assert len(merges_between(world, 90.0, 106.0)) >= 24  # all merges that became due during the pause
     assert mean_participants(world) == 2
     assert world.learners[0].finished_at == pytest.approx(150.0, abs=0.5)  # it kept training
     assert world.rounds.effective_sync_every <= 1.3 * 24
 
 
-def test_outer_step_jumps_by_five():
+def test_outer_step_jump_skips_no_merges():
     def jump(clock):
         clock.advance_to(clock.global_step + 5)
 
@@ -176,7 +176,7 @@ def test_outer_step_jumps_by_five():
     assert {merge.action.version.outer_step for merge in world.merges} >= set(range(24, 150))
 
 
-def test_repeatedly_late_learner_loses_nothing():
+def test_repeatedly_late_learner_loses_no_steps():
     near, far = Speed(jitter=1.05), Speed(jitter=1.05, up_seconds=5.0)
     world = make_world([near] * 2, total_steps=120, num_fragments=2, sync_every=12, max_grace_seconds=2)
     world.at(34.0, lambda: setattr(world.learners[1], "speed", far))
@@ -188,7 +188,7 @@ def test_repeatedly_late_learner_loses_nothing():
     world.check_everything_merged()
 
 
-def test_learner_misses_two_versions():
+def test_learner_catches_up_after_missing_two_versions():
     world = make_world([Speed()] * 2, total_steps=150, num_fragments=4, sync_every=8, link_timeout_seconds=5)
     world.at(40.2, lambda: world.cut(1, 20.0))
     world.run_until(60.0)
@@ -227,7 +227,7 @@ def test_long_evaluation_makes_a_learner_idle():
     assert mean_participants(world) == 3
 
 
-def test_survivor_finishes_the_run_alone():
+def test_last_remaining_learner_finishes_the_run():
     world = make_world([Speed()] * 2, total_steps=150, min_quorum=2, link_timeout_seconds=10)
     world.at(60.2, lambda: world.crash(1))
     world.run(400)
@@ -249,7 +249,7 @@ def test_restarted_learner_starts_at_the_current_step():
 # End of a run
 
 
-def test_learners_finish_at_different_times_and_one_is_dead():
+def test_run_finishes_with_uneven_and_dead_learners():
     speeds = [Speed(step_seconds=0.5), Speed(step_seconds=0.7), Speed(step_seconds=0.6)]
     world = make_world(speeds, total_steps=150, finish_wait_seconds=20, link_timeout_seconds=10)
     world.at(70.0, lambda: world.crash(2))
@@ -261,7 +261,7 @@ def test_learners_finish_at_different_times_and_one_is_dead():
     assert world.now <= last + 10  # the run did not wait for the dead learner
 
 
-def test_finish_wait_bounds_a_straggler():
+def test_finish_timeout_limits_waiting_for_stragglers():
     world = make_world(
         [Speed(step_seconds=0.1), Speed(step_seconds=3.0)],
         total_steps=300,
@@ -277,7 +277,7 @@ def test_finish_wait_bounds_a_straggler():
 
 
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
-def test_only_overwrite_loses_steps_in_flight(on_arrival):
+def test_only_overwrite_mode_loses_in_flight_steps(on_arrival):
     speed = Speed(up_seconds=1.0, down_seconds=1.0, jitter=1.1)
     world = make_world([speed] * 2, total_steps=150, on_arrival=on_arrival)
     world.run(600)
@@ -290,7 +290,7 @@ def test_only_overwrite_loses_steps_in_flight(on_arrival):
 
 
 def left_at(world, learner_id):
-    """Return when a learner left, checking that all its steps were merged by then."""
+    """Run until the learner leaves, check that all its steps were merged, and return the current time."""
     learner = world.learners[learner_id]
     while learner.alive:
         assert not world.done
@@ -311,7 +311,7 @@ def test_leaving_learner_is_merged_immediately(num_learners):
 
 @pytest.mark.parametrize("before", ["evaluation", "lost link"])
 def test_idle_learner_is_merged_when_it_leaves(before):
-    """It makes no further step that would end its idle state."""
+    """A leaving learner takes no more steps, so it must be merged while still marked as idle."""
     world = make_world([Speed()] * 2, total_steps=300, sync_every=100, num_fragments=4)
     world.at(60.2, lambda: world.hang(1, 50.0) if before == "evaluation" else world.cut(1, 50.0))
     world.at(61.2, lambda: world.drain_and_leave(1))
@@ -342,8 +342,8 @@ def test_steps_trained_during_a_syncer_outage_are_merged(down_seconds):
     assert len(merges_between(world, 60.2 + down_seconds, 66.0 + down_seconds)) >= 2
 
 
-def test_late_reconnect_after_syncer_restart_loses_nothing():
-    """Only this learner was merged before the syncer died, and it reconnects after the timeout."""
+def test_late_reconnect_after_syncer_restart_loses_no_steps():
+    """The only learner merged before the syncer crashed reconnects after the timeout."""
     world = make_world([Speed()] * 2, total_steps=200, num_fragments=4, sync_every=4)
     world.at(60.2, lambda: world.cut(0, 10.0))
     world.at(70.0, lambda: world.kill_syncer(0.1, late={0: 0.5, 1: 20.0}))
@@ -351,7 +351,7 @@ def test_late_reconnect_after_syncer_restart_loses_nothing():
     world.check_everything_merged()
 
 
-def test_syncer_restart_after_final_save_ends_the_run():
+def test_syncer_restarted_after_final_save_finishes_run():
     world = make_world([Speed()] * 2, total_steps=50, num_fragments=4, sync_every=4)
     while world.rounds.phase != "finished":
         world.run_until(world.now + 0.01)
@@ -361,7 +361,7 @@ def test_syncer_restart_after_final_save_ends_the_run():
     assert world.learners[0].released
 
 
-def test_syncer_restart_after_all_learners_left_ends_the_run():
+def test_restarted_syncer_finishes_if_all_learners_left():
     world = make_world([Speed()] * 2, total_steps=50, num_fragments=4, sync_every=4)
     while not all(learner.released for learner in world.learners.values()):
         world.run_until(world.now + 0.001)

@@ -1,4 +1,4 @@
-"""The learner's routing between the coordinator and the syncer shards."""
+"""Tests for routing a learner's messages to and from the coordinator and the syncer shards."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def router():
     return router
 
 
-def test_messages_of_old_sessions_are_dropped(router):
+def test_messages_from_old_sessions_are_dropped(router):
     router.on_down(COORDINATOR)
     assert not router.accepts(1, PUBLICATION)
     assert router.on_routes(ms.ShardRoutes(session="second", endpoints=())) == {1: ms.Attach(session="second")}
@@ -33,7 +33,7 @@ def test_messages_of_old_sessions_are_dropped(router):
     assert router.accepts(1, PUBLICATION)
 
 
-def test_request_overtaken_by_its_publication_is_dropped(router):
+def test_request_arriving_after_its_publication_is_dropped(router):
     assert router.accepts(1, PUBLICATION)
     assert not router.accepts(COORDINATOR, ms.Ask(round=ms.RoundId(1, 7), fragment_index=1))
     assert router.accepts(COORDINATOR, ms.Ask(round=ms.RoundId(1, 8), fragment_index=1))
