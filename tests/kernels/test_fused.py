@@ -1,4 +1,4 @@
-"""Compares the compiled kernels with the tensor implementation, and fuzzes them between guard pages."""
+"""Tests that compare the compiled kernels with the PyTorch implementation and fuzz them for memory errors."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def assert_identical(found, expected):
 @every_format
 @settings(max_examples=60)
 @given(sizes, seeds)
-def test_encoding_is_identical(wire_format, size, seed):
+def test_encoding_matches_reference(wire_format, size, seed):
     values = awkward(size, seed)
     minus = torch.zeros(size) if seed % 2 else values / 3
     expected = REFERENCE.encode_difference(values, minus, wire_format)
@@ -95,7 +95,7 @@ def test_encoding_is_identical(wire_format, size, seed):
 
 
 def test_int2_rounds_like_the_reference(monkeypatch):
-    """Another order of summation would change only about one block in 10,000."""
+    """Use many blocks, because a different summation order changes only about one block in 10,000."""
     monkeypatch.setattr(fused, "_TASK_VALUES", 1 << 20)
     values = normal(1 << 23, 0)
     expected = codec.encode(values, "int2")
@@ -105,7 +105,7 @@ def test_int2_rounds_like_the_reference(monkeypatch):
 @every_format
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("position", [5, 1299])
-def test_encoding_non_finite_values(wire_format, bad, position):
+def test_non_finite_values_are_preserved_or_rejected(wire_format, bad, position):
     values = normal(1300, 0)
     values[position] = bad
     if wire_format.startswith("int"):
@@ -121,7 +121,7 @@ def test_encoding_non_finite_values(wire_format, bad, position):
 @every_format
 @settings(max_examples=30)
 @given(sizes, seeds, st.booleans(), st.booleans())
-def test_advance_is_identical(wire_format, size, seed, has_own, corrects):
+def test_advance_matches_reference(wire_format, size, seed, has_own, corrects):
     own = encoded(normal(size, seed), wire_format) if has_own else None
     arguments = normal(size, seed + 1), encoded(awkward(size, seed), wire_format), own
     found, expected = torch.zeros(2, 2, size)
@@ -133,7 +133,7 @@ def test_advance_is_identical(wire_format, size, seed, has_own, corrects):
 @every_format
 @settings(max_examples=30)
 @given(shape_lists, seeds)
-def test_row_norms_match(wire_format, shapes, seed):
+def test_row_norms_match_reference(wire_format, shapes, seed):
     fragment = fragment_of(shapes)
     update = encoded(awkward(fragment.num_parameters, seed), wire_format)
     found = THREADED.row_norms(fragment, update)
@@ -147,7 +147,7 @@ def test_row_norms_match(wire_format, shapes, seed):
     seeds,
     st.lists(st.tuples(st.floats(0.01, 100), st.sampled_from([0, 1e-36, 1, 1e6])), min_size=1, max_size=4),
 )
-def test_merge_matches(rule, shapes, seed, updates):
+def test_merge_matches_reference(rule, shapes, seed, updates):
     fragment = fragment_of(shapes)
     results = []
     for arithmetic in (THREADED, REFERENCE):
@@ -161,7 +161,7 @@ def test_merge_matches(rule, shapes, seed, updates):
 
 @settings(max_examples=40)
 @given(st.integers(1, 140), st.integers(1, 140), seeds, st.sampled_from([0, 1e-20, 1e-3, 1e25]))
-def test_orthogonalization_matches(height, width, seed, scale):
+def test_orthogonalization_matches_reference(height, width, seed, scale):
     fragment = fragment_of([(3,), (height, width), (5,)])
     expected = scale * normal(fragment.num_parameters, seed)
     found = guarded(expected, at_end=True)
@@ -208,7 +208,7 @@ def test_outer_steps_match_for_any_thread_count(options):
         torch.testing.assert_close(single.live_tensors(0)[name], reference.live_tensors(0)[name], rtol=0, atol=5e-6)
 
 
-def test_single_update_merges_to_itself():
+def test_merging_single_update_returns_it_unchanged():
     fragment = fragment_of(SHAPES.values())
     update = encoded(normal(fragment.num_parameters, 0), "int4")
     accumulator = THREADED.new_accumulator(fragment, "rda", None)
@@ -217,7 +217,7 @@ def test_single_update_merges_to_itself():
 
 
 def guarded(tensor, *, at_end):
-    """Copy a vector next to an inaccessible page, so that any access beyond that end crashes the test."""
+    """Copy a vector next to an inaccessible memory page, so that an out-of-bounds access crashes the test."""
     num_bytes = tensor.numel() * tensor.element_size()
     length = (num_bytes // mmap.PAGESIZE + 3) * mmap.PAGESIZE
     region = mmap.mmap(-1, length)
@@ -238,7 +238,7 @@ def outcome(function, *arguments):
 @every_format
 @settings(max_examples=80)
 @given(shape_lists, seeds, st.sampled_from([0, 0, 0, 0, -1, 1, -36, 66]), st.sampled_from([0, 3, 10**4]), st.booleans())
-def test_fuzzed_payloads(wire_format, shapes, seed, extra_bytes, num_changed, at_end):
+def test_fuzzed_payloads_decode_like_the_reference(wire_format, shapes, seed, extra_bytes, num_changed, at_end):
     fragment = fragment_of(shapes)
     size = fragment.num_parameters
     random = np.random.default_rng(seed)

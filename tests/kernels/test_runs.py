@@ -1,4 +1,4 @@
-"""Whole runs with the kernels, and the ways in which a process may use them."""
+"""Tests for using the compiled kernels in complete runs and in child processes."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from hf_diloco.syncer.disk.tape import read_tape
 
 
 @pytest.mark.fast
-def test_replay_follows_a_change_of_arithmetic(tmp_path, monkeypatch):
-    """The run starts like one of an earlier release, whose tape names no arithmetic, and resumes with the kernels."""
+def test_replay_handles_switch_to_fused_kernels(tmp_path, monkeypatch):
+    """Start without the kernels, as earlier releases did, then resume with the kernels and replay the run."""
     monkeypatch.setenv("HF_DILOCO_KERNELS", "never")
     world = RestartWorld(tmp_path, expected_learners=2, num_fragments=2, sync_every=4, wire_format="int2")
     model = make_model(width=100)
@@ -86,7 +86,7 @@ atexit.register(encode, 3 << 20)
 
 @pytest.mark.distributed
 @pytest.mark.long
-def test_kernels_load_late_and_survive_fork_and_exit(monkeypatch):
+def test_kernels_load_lazily_and_survive_fork_and_exit(monkeypatch):
     monkeypatch.setenv("HF_DILOCO_LEARNER_THREADS", "2")
     command = [sys.executable, "-c", LIFECYCLE]
     output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_SECONDS).stdout

@@ -1,4 +1,4 @@
-"""The choice of implementation, thread counts and the thread pool."""
+"""Tests for kernel selection, thread counts and the thread pool."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ pytestmark = pytest.mark.fast
         ("never", MIN_FUSED_VALUES, "tensor"),
     ],
 )
-def test_selection(monkeypatch, mode, size, name):
+def test_implementation_depends_on_mode_and_size(monkeypatch, mode, size, name):
     monkeypatch.setenv("HF_DILOCO_KERNELS", mode)
     assert arithmetic_for("syncer", size).name == name
 
 
-def test_replay_ignores_the_selection(monkeypatch):
+def test_replay_uses_the_recorded_implementation(monkeypatch):
     monkeypatch.setenv("HF_DILOCO_KERNELS", "never")
     assert [recorded_arithmetic(name).name for name in ("tensor", "fused-1")] == ["tensor", "fused-1"]
     with pytest.raises(UnsupportedError, match="unknown arithmetic 'fused-99'"):
@@ -48,7 +48,7 @@ def test_fallback_warns_once(monkeypatch, caplog):
         recorded_arithmetic("fused-1")
 
 
-def test_thread_counts_ignore_omp(monkeypatch):
+def test_thread_count_ignores_omp_num_threads(monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     monkeypatch.setattr(kernels, "num_cores", lambda: 12)
     assert (num_threads("syncer"), num_threads("learner")) == (12, 4)
@@ -57,7 +57,7 @@ def test_thread_counts_ignore_omp(monkeypatch):
 
 
 @pytest.mark.parametrize(("limit", "expected"), [("max 100000", 8), ("250000 100000", 3)])
-def test_container_limit(monkeypatch, tmp_path, limit, expected):
+def test_core_count_respects_container_cpu_limit(monkeypatch, tmp_path, limit, expected):
     (tmp_path / "cpu.max").write_text(limit)
     monkeypatch.setattr(kernels, "_CPU_QUOTA", tmp_path / "cpu.max")
     monkeypatch.setattr(kernels.os, "sched_getaffinity", lambda pid: range(8))
@@ -65,7 +65,7 @@ def test_container_limit(monkeypatch, tmp_path, limit, expected):
 
 
 @pytest.mark.parametrize(("name", "value"), [("KERNELS", "yes"), ("SYNCER_THREADS", "0"), ("SYNCER_THREADS", "many")])
-def test_invalid_variables(monkeypatch, name, value):
+def test_invalid_environment_variables_are_rejected(monkeypatch, name, value):
     monkeypatch.setenv(f"HF_DILOCO_{name}", value)
     with pytest.raises(ConfigError, match=f"HF_DILOCO_{name} must be .* not '{value}'"):
         arithmetic_for("syncer", 1)
@@ -91,7 +91,7 @@ def test_pool_waits_for_running_tasks_after_an_error():
     assert len(finished) == 1
 
 
-def test_pool_works_without_new_threads(monkeypatch):
+def test_pool_works_when_threads_cannot_start(monkeypatch):
     def refuse(thread):
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
