@@ -17,10 +17,10 @@ from hf_diloco.links.host import helper
 
 
 def _open_files() -> set[str]:
-    """Return the open descriptors, except the socket to the tests' fork server, which starts on first use."""
+    """Return the open file descriptors, excluding the socket to the lazily started fork server."""
     links, line = set(), server().fileno() if server.cache_info().currsize else -1
     for number in {*os.listdir("/proc/self/fd")} - {str(line)}:
-        with contextlib.suppress(FileNotFoundError):  # the listing's own
+        with contextlib.suppress(FileNotFoundError):  # the descriptor used to list the directory is already closed
             links.add(f"{number} {os.readlink(f'/proc/self/fd/{number}')}")
     return links
 
@@ -38,7 +38,7 @@ def no_leaked_threads_or_descriptors() -> Iterator[None]:
 
 
 class _ForkServer(Process):
-    """A preloaded process, with the part of ``subprocess.Popen`` that `Helper` uses."""
+    """Wraps a preloaded process in the subset of the ``subprocess.Popen`` interface that `Helper` uses."""
 
     def wait(self, timeout: float = float("inf")) -> int:
         try:
@@ -49,7 +49,7 @@ class _ForkServer(Process):
 
 @pytest.fixture(autouse=True)
 def preloaded_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Start fork servers with torch preloaded. Importing it would dominate these tests."""
+    """Preload torch in the fork servers, because importing it would take most of the test time."""
     execute = helper.start
 
     def start(module: str, arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes] | Process, socket.socket]:

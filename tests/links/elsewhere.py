@@ -1,4 +1,4 @@
-"""A network namespace for a test's learners, connected to this one by a veth pair."""
+"""A separate network namespace for learners, connected to the test process by a veth pair."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _NUMBERS = itertools.count()
 
 
 class Network:
-    """A namespace in which this host has the IP ``address``. Skips the test if namespaces are unavailable."""
+    """A network namespace that reaches this host at ``address``. Skips the test if namespaces are unavailable."""
 
     def __init__(self) -> None:
         if os.geteuid() or not all(map(shutil.which, ("ip", "unshare", "nsenter"))):
@@ -76,7 +76,7 @@ class Network:
             raise errors[0]
 
     def close(self) -> None:
-        """End the process that holds the namespace and its veth pair."""
+        """Stop the helper process, which removes the namespace and its veth pair."""
         self._holder.kill()
         self._holder.wait()
 

@@ -23,7 +23,7 @@ def report(**what: object) -> None:
 
 
 def isolate(fd: int) -> int:
-    """Enter a new network namespace, pass a listening socket to the test, and return its port."""
+    """Enter a new network namespace, pass a listening socket to the test, and return the socket's port."""
     flags = _CLONE_NEWNET if os.geteuid() == 0 else _CLONE_NEWNET | _CLONE_NEWUSER
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(flags) and libc.unshare(_CLONE_NEWNET | _CLONE_NEWUSER):

@@ -16,7 +16,7 @@ from links_world import TOKEN
 
 
 class FarEnd(Process):
-    """Runs far_end.py, which writes JSON lines to ``log``. ``fds`` become its descriptors from 3 on."""
+    """Runs far_end.py, which writes JSON lines to ``log``. ``fds`` are passed as descriptors 3 and up."""
 
     def __init__(self, log: Path, *arguments: object, fds: Sequence[int] = ()) -> None:
         here, self._stdin = os.pipe()  # closing it ends the trainer's fork
@@ -28,7 +28,7 @@ class FarEnd(Process):
         self._said = log.open(encoding="utf-8")
 
     def hear(self, wanted: Callable[[dict[str, Any]], bool] | str) -> dict[str, Any]:
-        """Return the next matching line."""
+        """Wait for the next matching JSON line and return it."""
 
         def heard() -> dict[str, Any] | None:
             while line := self._said.readline():
@@ -43,7 +43,7 @@ class FarEnd(Process):
         return wait_until(heard, f"{wanted} from {self.log.name}")
 
     def end(self, then: Callable[[], object] = lambda: None) -> None:
-        """Kill the process, call ``then`` while its fork is still alive, and wait for its descendants."""
+        """Kill the process, call ``then`` while its forked child is still alive, and wait for all descendants."""
         family = psutil.Process(self.pid).children(recursive=True)
         ours = [process for process in family if "hf_diloco" in _command_of(process)]
         self.kill()

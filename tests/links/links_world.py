@@ -37,7 +37,7 @@ def port_of(syncer: SyncerLinks) -> int:
 def until(
     end: LearnerLink | SyncerLinks, wanted: Callable[[LinkEvent], bool] | type, seconds: float = DEADLINE_SECONDS
 ) -> LinkEvent:
-    """Return the first matching event, and drop earlier ones."""
+    """Return the first matching event, discarding all earlier events."""
     return collect(end, wanted, seconds)[-1]
 
 
@@ -67,7 +67,7 @@ def checksum(payload: torch.Tensor) -> int:
 
 
 def signed(payload: torch.Tensor, number: int = 0) -> Message:
-    """Return a message that carries the payload's size and checksum."""
+    """Return a message that contains the size and checksum of the payload."""
     return SupplyFile(name=f"{number}:{payload.numel()}:{checksum(payload)}")
 
 
@@ -91,12 +91,12 @@ def descendants(module: str = "") -> list[psutil.Process]:
 
 
 def command_of(process: psutil.Process) -> list[str]:
-    """Return the command line without the padding that ``preloaded.show`` leaves."""
+    """Return the command line of a process, without the padding added by ``preloaded.show``."""
     return [word for word in process.cmdline() if word]
 
 
 def forks_of(role: str, root: psutil.Process | None = None) -> list[psutil.Process]:
-    """Return the RPC processes of this role below ``root``, without their fork servers."""
+    """Return the descendants of ``root`` that are RPC processes with the given role, excluding fork servers."""
     found = []
     for process in (root or psutil.Process()).children(recursive=True):
         try:

@@ -1,4 +1,4 @@
-"""Limits on what a peer may send, auth tokens, and the TLS relay. No processes are started."""
+"""Tests for resource limits, auth tokens and the TLS relay. These tests start no processes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ MESSAGE = {"kind": "Notice", "text": "x"}
 
 
 class Syncer:
-    """Stands in for the syncer behind an RPC server. It collects messages and releases payloads on request."""
+    """A fake syncer behind an RPC server that collects messages and releases payloads on request."""
 
     def __init__(self) -> None:
         ours, theirs = socket.socketpair()
@@ -82,7 +82,7 @@ def syncer() -> Iterator[Syncer]:
     syncer.close()
 
 
-def test_announced_size_allocates_no_memory(syncer: Syncer) -> None:
+def test_memory_is_allocated_only_for_received_data(syncer: Syncer) -> None:
     syncer.put(0, 4 << 30, last=False)
     (transfer,) = syncer.server._transfers.values()
     assert os.fstat(transfer.buffer.fd).st_blocks * 512 == PIECE_BYTES
@@ -101,7 +101,7 @@ def test_announced_size_allocates_no_memory(syncer: Syncer) -> None:
         (0, 0, 0, 1),
     ],
 )
-def test_invalid_piece_is_refused(syncer: Syncer, number: int, total: int, offset: int, size: int) -> None:
+def test_invalid_payload_chunk_is_rejected(syncer: Syncer, number: int, total: int, offset: int, size: int) -> None:
     with pytest.raises(MessageError):
         syncer.put(number, total, offset, size=size)
     assert not syncer.messages
@@ -135,7 +135,7 @@ def test_upload_above_the_memory_limit_completes(syncer: Syncer, monkeypatch: py
 
 
 def test_downloads_above_the_memory_limit_complete(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Queued downloads complete too, and no call has a timeout."""
+    """Also check that queued downloads complete and that no RPC call has a timeout."""
     monkeypatch.setattr(client, "MAX_HELD_BYTES", 1 << 16)
     timeouts, delivered = set(), []
 
@@ -180,7 +180,7 @@ def test_downloads_above_the_memory_limit_complete(monkeypatch: pytest.MonkeyPat
     assert timeouts == {0.0}
 
 
-def test_failed_fork_ends_only_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_failure_closes_only_one_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     def fork() -> int:
         raise BlockingIOError(11, "Resource temporarily unavailable")
 
@@ -195,7 +195,7 @@ def test_failed_fork_ends_only_its_connection(monkeypatch: pytest.MonkeyPatch) -
         assert FrameReader(ours).read()[0].message == {"op": "exited", "number": 7}
 
 
-def test_pieces_in_flight_are_limited(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_chunks_in_flight_is_limited(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "MAX_HELD_BYTES", 1)
     for number in range(DISTANT_WINDOW):
         assert not syncer.put(number, 1 << 16).done()
@@ -219,7 +219,7 @@ def test_inbox_is_bounded_per_connection(monkeypatch: pytest.MonkeyPatch) -> Non
     assert not box.put(1, received, 1)
 
 
-def test_unsealed_region_is_refused() -> None:
+def test_unsealed_shared_memory_is_rejected() -> None:
     fd = os.memfd_create("test", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
     try:
         os.ftruncate(fd, 4096)
@@ -255,7 +255,7 @@ def test_oversized_frame_is_refused() -> None:
             FrameReader(ours).read()
 
 
-def test_pool_tracks_held_bytes() -> None:
+def test_buffer_pool_tracks_bytes_in_use() -> None:
     released = []
     pool = BufferPool(lambda: released.append(pool.held_bytes))
     first, second = pool.take(1), pool.take(1 << 20)
@@ -274,7 +274,7 @@ def test_pool_tracks_held_bytes() -> None:
     assert buffers.MAX_PAYLOAD_BYTES > 1 << 28
 
 
-def test_token_round_trip() -> None:
+def test_token_survives_serialization() -> None:
     assert read_token("secret\n") == Token("secret", None)
     token = write_token("secret", make_certificate())
     assert read_token(token).secret == "secret"
@@ -282,13 +282,13 @@ def test_token_round_trip() -> None:
 
 
 @pytest.mark.parametrize("text", ["", ".", "secret.", "secret.12", "." + "0" * 64, "secret." + "0" * 63, "a.b.c"])
-def test_damaged_token_is_refused(text: str) -> None:
+def test_corrupted_token_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="Copy the file `token`"):
         read_token(text)
 
 
 @pytest.mark.parametrize("mode", [0o644, 0o640, 0o602])
-def test_exposed_token_file_is_refused(tmp_path: Path, mode: int) -> None:
+def test_token_file_with_unsafe_permissions_is_rejected(tmp_path: Path, mode: int) -> None:
     path = tmp_path / "token"
     path.write_text("secret\n")
     path.chmod(mode)
@@ -304,7 +304,7 @@ def test_exposed_token_file_is_refused(tmp_path: Path, mode: int) -> None:
     [("127.0.0.1", True), ("127.9.9.9", True), ("::1", True), ("::ffff:127.0.0.1", True), ("10.0.0.1", False),
      ("::ffff:10.0.0.1", False), ("fe80::1%eth0", False), ("0.0.0.0", False)],
 )  # fmt: skip
-def test_is_loopback(address: str, expected: bool) -> None:
+def test_loopback_addresses_are_recognized(address: str, expected: bool) -> None:
     assert tls.is_loopback(address) is expected
 
 

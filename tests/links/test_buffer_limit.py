@@ -1,4 +1,4 @@
-"""A buffer pool returns memory above its limit to the system."""
+"""Tests that the buffer pool frees memory above its limit."""
 
 from contextlib import closing
 
@@ -9,7 +9,7 @@ from hf_diloco.links.host.buffers import BufferPool
 pytestmark = pytest.mark.fast
 
 
-def test_only_regions_within_the_limit_are_reused():
+def test_pool_reuses_buffers_only_up_to_its_limit():
     with closing(BufferPool(max_free_bytes=2 << 20)) as pool:
         bursts = []
         for _ in range(2):

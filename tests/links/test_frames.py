@@ -1,4 +1,4 @@
-"""The direct transport and its stripes against a hand-written peer, over socket pairs."""
+"""Tests for the framing of the direct transport, using a fake peer over socket pairs."""
 
 import contextlib
 import json
@@ -56,7 +56,7 @@ def no_linger(monkeypatch):
 
 @contextlib.contextmanager
 def raw_peer(num_streams=1, **options):
-    """Yield a connection, and the other ends of its control socket and data streams."""
+    """Yield a connection and the peer's sockets for its control channel and data streams."""
     ours, theirs = zip(*(socket.socketpair() for _ in range(1 + num_streams)), strict=True)
     with contextlib.ExitStack() as stack:
         for sock in theirs:
@@ -99,7 +99,7 @@ def payload_parts(content, after=0):
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_invalid_control_frame_ends_the_connection(data, cause):
+def test_invalid_control_frame_closes_the_connection(data, cause):
     with raw_peer() as (end, control, _stream):
         control.sendall(data)
         control.shutdown(socket.SHUT_WR)
@@ -119,7 +119,7 @@ def test_invalid_control_frame_ends_the_connection(data, cause):
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_invalid_chunk_ends_the_connection(data, cause):
+def test_invalid_chunk_closes_the_connection(data, cause):
     with raw_peer() as (end, _control, stream):
         stream.sendall(data)
         assert cause in end.reason()
@@ -139,7 +139,7 @@ def test_silent_peer_is_disconnected():
         assert end.reason() == "no heartbeat from the peer for 0.1 s"
 
 
-def test_chunks_are_reordered_and_wait_for_earlier_messages():
+def test_out_of_order_chunks_are_delivered_in_order():
     header, text, content = payload_parts(b"abcdef", after=1)
     with raw_peer(num_streams=2) as (end, control, first, second):
         second.sendall(chunks(content[3:], first=3))
@@ -151,7 +151,7 @@ def test_chunks_are_reordered_and_wait_for_earlier_messages():
         assert end.next().payload.numpy().tobytes() == content
 
 
-def test_sender_that_ignores_back_pressure_is_disconnected(monkeypatch):
+def test_sender_ignoring_backpressure_is_disconnected(monkeypatch):
     monkeypatch.setattr(direct, "MAX_HELD_BYTES", 4)
     with raw_peer() as (end, _control, stream):
         stream.sendall(chunks(*payload_parts(b"abcd"), *payload_parts(b"e")))
@@ -159,7 +159,7 @@ def test_sender_that_ignores_back_pressure_is_disconnected(monkeypatch):
         assert end.arrivals.qsize() == 1
 
 
-def test_payloads_wait_for_room_but_messages_do_not(ends, monkeypatch):
+def test_backpressure_delays_payloads_but_not_control_messages(ends, monkeypatch):
     monkeypatch.setattr(direct, "MAX_HELD_BYTES", 1000)
     sender, receiver = ends
     for number in range(2):
@@ -197,7 +197,7 @@ VALID_STREAM = chunks(*payload_parts(b"abcdef"), *payload_parts(b"g"))
 
 @settings(max_examples=100, deadline=None)
 @given(st.tuples(st.just(0), corrupted(VALID_CONTROL)) | st.tuples(st.just(1), corrupted(VALID_STREAM)))
-def test_fuzzed_bytes_end_with_a_known_cause(case):
+def test_fuzzed_input_disconnects_without_internal_errors(case):
     target, data = case
     with raw_peer(timeout_seconds=0.5) as (end, *socks):
         with contextlib.suppress(BrokenPipeError):
@@ -208,7 +208,7 @@ def test_fuzzed_bytes_end_with_a_known_cause(case):
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(0.0, 1), (0.002, 1), (0.05, 4), (0.1, 8), (5.0, MAX_STREAMS)])
-def test_number_of_streams_follows_the_round_trip(seconds, expected):
+def test_stream_count_depends_on_latency(seconds, expected):
     assert num_streams_for(seconds) == expected
 
 
@@ -220,7 +220,7 @@ def test_slow_link_uses_one_stream_until_it_speeds_up():
         assert lane.num_active == expected
 
 
-def test_reordering_and_streams_are_bounded():
+def test_reordering_and_stream_count_are_limited():
     failures = queue.Queue()
     with contextlib.ExitStack() as stack:
         lane = stack.enter_context(contextlib.closing(Stripe(0.1, DEADLINE_SECONDS, failures.put)))

@@ -1,4 +1,4 @@
-"""The queue of link events."""
+"""Tests for the link event queue."""
 
 import signal
 import threading
@@ -11,8 +11,8 @@ from hf_diloco.links.inbox import Inbox
 pytestmark = pytest.mark.fast
 
 
-def test_signal_at_the_timeout_does_not_hang():
-    """Only the signal can wake a syncer that has no learners."""
+def test_signal_coinciding_with_timeout_does_not_hang():
+    """A signal handler that runs past the timeout must not make `get` block forever."""
     before = signal.signal(signal.SIGUSR1, lambda *_: time.sleep(0.2))
     main = threading.main_thread().ident
     sender = threading.Timer(0.1, lambda: signal.pthread_kill(main, signal.SIGUSR1))

@@ -1,4 +1,4 @@
-"""The contract that every link implementation must meet."""
+"""Tests that every link implementation must pass."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ SIZES = [0, 1, (8 << 20) - 1, 8 << 20, (8 << 20) + 1, 100 << 20]
 
 
 class World:
-    """A syncer's end and any number of learners' ends."""
+    """A syncer endpoint and any number of learner endpoints."""
 
     def __init__(
         self, syncer: SyncerLinks, make: Callable[[int, str], LearnerLink], close: Callable[[], None] = lambda: None
@@ -64,7 +64,7 @@ def _in_process(_path: Path) -> World:
 
 
 def _reordering(_path: Path) -> World:
-    """Use the reordering links that other tests rely on."""
+    """Create the in-process links that reorder messages, which other tests rely on."""
     hub = FaultyHub(seed=0)
     return World(hub, hub.connect)
 
@@ -78,7 +78,7 @@ def _loopback(syncer_transport: str, transport: str, _path: Path, round_trip_sec
 
 
 def _tls(syncer_transport: str, transport: str, path: Path, round_trip_seconds: float | None = None) -> World:
-    """Put the learners in another network namespace, so that all traffic passes the syncer's port in TLS."""
+    """Put the learners in another network namespace, so that all traffic to the syncer uses TLS."""
     network = Network()
     syncer, token = syncer_with_tls(path, transport=syncer_transport)
     options = {"transport": transport, "round_trip_seconds": round_trip_seconds}
@@ -117,7 +117,7 @@ def world(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[World]:
     world.close()
 
 
-def test_connect_and_disconnect(world: World) -> None:
+def test_connect_and_disconnect_are_reported(world: World) -> None:
     link = world.learner()
     assert until(link, LinkUp) == LinkUp(0)
     assert until(world.syncer, LinkUp) == LinkUp(0)
@@ -171,7 +171,7 @@ def _check_many(events: list, sizes: list[int]) -> None:
         event.release()
 
 
-def test_message_order(world: World) -> None:
+def test_messages_arrive_in_order(world: World) -> None:
     sizes = [0, 9 << 20, 0, 1, 3 << 20, 17 << 20, 0, 5, 100_000, 8 << 20]
     link = world.linked()
     _send_many(link.send, sizes)
@@ -181,7 +181,7 @@ def test_message_order(world: World) -> None:
     _check_many(collect(link, is_last), sizes)
 
 
-def test_broadcast(world: World) -> None:
+def test_broadcast_reaches_all_recipients(world: World) -> None:
     links, payload = [world.linked(number) for number in range(3)], payload_of(20 << 20)
     world.syncer.send([0, 1, 2, 7], signed(payload), payload)
     world.syncer.send([1], Start(outer_step=3))
@@ -209,7 +209,7 @@ def test_reconnect_discards_old_messages(world: World) -> None:
     assert until(link, Received).message == Notice(text="new")
 
 
-def test_send_before_link_up_is_dropped(world: World) -> None:
+def test_message_sent_before_connecting_is_dropped(world: World) -> None:
     link = world.learner()
     until(world.syncer, LinkUp)
     link.send(Notice(text="too early"))
@@ -218,7 +218,7 @@ def test_send_before_link_up_is_dropped(world: World) -> None:
     assert until(world.syncer, Received).message == Notice(text="first")
 
 
-def test_close_drains(world: World) -> None:
+def test_learner_close_flushes_pending_messages(world: World) -> None:
     link = world.linked()
     for number in range(5):
         payload = payload_of(5 << 20, number)
@@ -232,7 +232,7 @@ def test_close_drains(world: World) -> None:
     assert lane[-1].message == Goodbye(reason="done")
 
 
-def test_syncer_close_drains(world: World) -> None:
+def test_syncer_close_flushes_pending_messages(world: World) -> None:
     link, payload = world.linked(), payload_of(30 << 20)
     world.syncer.send([0], signed(payload), payload)
     world.syncer.send([0], Notice(text="bye"))
@@ -243,7 +243,7 @@ def test_syncer_close_drains(world: World) -> None:
     world.syncer.close()
 
 
-def test_same_incarnation_replaces_its_connection(world: World) -> None:
+def test_reconnecting_process_replaces_its_old_connection(world: World) -> None:
     world.linked()
     second = world.learner()
     until(second, LinkUp)
@@ -263,7 +263,7 @@ def test_duplicate_learner_id_is_refused(world: World) -> None:
     second.close()
 
 
-def test_large_hello(world: World) -> None:
+def test_large_hello_message_arrives_intact(world: World) -> None:
     link = world.linked()
     shapes = tuple((f"model.layers.{index}.mlp.experts.down_proj.weight", (4096, 4096)) for index in range(60_000))
     hello = Hello(
@@ -287,7 +287,7 @@ def test_release_is_thread_safe_and_idempotent(world: World) -> None:
     received.release()
 
 
-def test_close_without_open(world: World) -> None:
+def test_closing_unopened_link_does_not_raise(world: World) -> None:
     link = world._make(5, "a")
     link.close()
     link.close()

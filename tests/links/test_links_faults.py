@@ -1,4 +1,4 @@
-"""Links under real kills, signals and garbage."""
+"""Tests for links whose processes are killed, suspended or sent invalid data."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def pair(
 
 
 def check_reconnects(syncer: NetworkSyncerLinks, link: NetworkLearnerLink) -> None:
-    """Check that both ends see a disconnect and a reconnect, and that payloads then pass both ways."""
+    """Check that both sides disconnect and reconnect, and can then exchange payloads."""
     until(syncer, LinkDown)
     until(link, LinkDown)
     until(link, LinkUp)
@@ -146,7 +146,7 @@ def test_reconnects_after_a_helper_is_stopped(pair: tuple) -> None:
         )
 
 
-def test_drop_reason_survives_a_slow_listener(pair: tuple) -> None:
+def test_disconnect_reason_is_delivered_despite_slow_listener(pair: tuple) -> None:
     syncer, link = pair
     (listener,) = (process for process in descendants("hf_diloco.links.port.listener") if process.ppid() == os.getpid())
     (server,) = forks_of("gateway")
@@ -159,7 +159,7 @@ def test_drop_reason_survives_a_slow_listener(pair: tuple) -> None:
 
 @pytest.mark.long
 @on_both_transports
-def test_interrupted_transfers_corrupt_nothing(pair: tuple, transport: str) -> None:
+def test_interrupted_transfers_do_not_corrupt_payloads(pair: tuple, transport: str) -> None:
     syncer, link = pair
     payloads = [payload_of(40 << 20, seed) for seed in range(2)]
     number, arrived = 0, 0
@@ -243,7 +243,7 @@ def test_stopped_process_is_detected(who: str, far: Callable) -> None:
 
 
 @pytest.mark.long
-def test_other_learners_are_unaffected(pair: tuple, far: Callable) -> None:
+def test_failed_connection_does_not_affect_other_learners(pair: tuple, far: Callable) -> None:
     (syncer, link), payload = pair, payload_of(4 << 20)
     (own,) = forks_of("gateway")
     for learner_id in (1, 2):
@@ -272,7 +272,7 @@ GARBAGE = {
 
 
 @on_both_transports
-def test_listener_survives_garbage(pair: tuple, connect: Callable, transport: str) -> None:
+def test_listener_survives_invalid_data(pair: tuple, connect: Callable, transport: str) -> None:
     syncer, link = pair
     socks = []
     for garbage in GARBAGE.values():
@@ -297,7 +297,7 @@ def test_listener_survives_garbage(pair: tuple, connect: Callable, transport: st
     wait_until(lambda: listener.num_fds() < 30 and listener.num_threads() < 20, "the listener to free them")
 
 
-def test_garbage_at_the_rpc_server_ends_one_connection(pair: tuple) -> None:
+def test_reconnects_after_rpc_server_receives_invalid_data(pair: tuple) -> None:
     (server,) = forks_of("gateway")
     (port,) = {item.laddr.port for item in server.net_connections("tcp") if item.status == psutil.CONN_LISTEN}
     with socket.create_connection(("127.0.0.1", port)) as sock:
@@ -313,13 +313,13 @@ def test_wrong_token_is_refused(syncer: NetworkSyncerLinks, connect: Callable) -
     assert syncer.receive(0.0) is None
 
 
-def test_other_protocol_is_refused(syncer: NetworkSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incompatible_protocol_is_rejected(syncer: NetworkSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake, "LINK_PROTOCOL", 99)
     with pytest.raises(LearnerRefusedError, match=r"protocol 99.*protocol 3\b"):
         handshake.connect("127.0.0.1", port_of(syncer), Token(TOKEN, None), handshake.CONTROL, {}, 10)
 
 
-def test_syncer_must_prove_the_token() -> None:
+def test_learner_rejects_syncer_without_the_token() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def impostor() -> None:
@@ -383,7 +383,7 @@ def test_recovers_from_descriptor_exhaustion(syncer: NetworkSyncerLinks, monkeyp
         link.close()
 
 
-def test_open_file_limit_is_raised() -> None:
+def test_open_file_limit_is_increased() -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(512, before[1]), before[1]))
     syncer = NetworkSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=TIMEOUT)
@@ -396,8 +396,8 @@ def test_open_file_limit_is_raised() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_local_route_is_retried(syncer: NetworkSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a failure, the client tries the relay, which fails on the syncer's host, and then loopback again."""
+def test_loopback_is_retried_after_relay_fails(syncer: NetworkSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a failure, the client tries the relay. On the syncer's host this fails, so it retries loopback."""
     link = NetworkLearnerLink("127.0.0.1", port_of(syncer), TOKEN, 0, "a")
     run = dialer.RpcDialer.run
     attempts = []
@@ -417,7 +417,7 @@ def test_local_route_is_retried(syncer: NetworkSyncerLinks, monkeypatch: pytest.
 
 
 def test_remote_learner_uses_the_relay(syncer: NetworkSyncerLinks, far: Callable) -> None:
-    """The learner is in another namespace, from which only the syncer's port is reachable."""
+    """Run the learner in another network namespace, from which only the syncer's port is reachable."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.settimeout(DEADLINE_SECONDS)
@@ -457,7 +457,7 @@ def test_remote_learner_uses_the_relay(syncer: NetworkSyncerLinks, far: Callable
         thread.join()
 
 
-def test_fork_does_not_keep_a_direct_connection_open(far: Callable, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forked_child_does_not_keep_connection_open(far: Callable, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_DILOCO_TRANSPORT", "direct")
     monkeypatch.setenv("TEST_FORK", "1")
     with contextlib.closing(NetworkSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=3600)) as syncer:

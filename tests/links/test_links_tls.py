@@ -1,4 +1,4 @@
-"""TLS between machines: authentication, and encryption of all traffic."""
+"""Tests for TLS authentication and encryption between machines."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def secured(tmp_path: Path) -> Iterator[tuple[RpcSyncerLinks, str]]:
 
 
 def _connect_remotely(network: Network, port: int, token: str) -> tuple[Exception | None, float]:
-    """Connect from the other namespace, and return the error, if any, and the duration."""
+    """Connect from the other network namespace. Return the error (or ``None``) and the elapsed time."""
     result: list[Exception] = []
     began = time.monotonic()
 
@@ -66,7 +66,9 @@ def _connect_remotely(network: Network, port: int, token: str) -> tuple[Exceptio
     return result[0] if result else None, time.monotonic() - began
 
 
-def test_remote_authentication(secured: tuple[RpcSyncerLinks, str], network: Network) -> None:
+def test_remote_learner_needs_matching_token_and_certificate(
+    secured: tuple[RpcSyncerLinks, str], network: Network
+) -> None:
     syncer, token = secured
     other = write_token(TOKEN, make_certificate())
     port = port_of(syncer)
@@ -96,7 +98,7 @@ def test_old_tls_and_unauthenticated_clients_are_refused(secured: tuple[RpcSynce
             assert inside.recv(100) == b""
 
 
-def test_no_tls_mismatch_is_reported(tmp_path: Path, network: Network) -> None:
+def test_mismatched_tls_setting_is_reported(tmp_path: Path, network: Network) -> None:
     syncer = RpcSyncerLinks("0.0.0.0", 0, TOKEN, link_timeout_seconds=TIMEOUT)
     syncer.open()
     try:
@@ -109,7 +111,7 @@ def test_no_tls_mismatch_is_reported(tmp_path: Path, network: Network) -> None:
 
 
 class Recorder:
-    """A proxy that records each connection's first byte, and whether ``word`` passes in plain text."""
+    """A proxy that records the first byte of each connection and whether ``word`` is sent unencrypted."""
 
     def __init__(self, address: str, syncer_side: tuple[str, int], word: bytes) -> None:
         self._listener = socket.create_server((address, 0))

@@ -1,4 +1,4 @@
-"""Connections on unusual machines, and to other releases."""
+"""Tests for connections on unusual system configurations and between different releases."""
 
 import fcntl
 import os
@@ -22,7 +22,7 @@ from hf_diloco.links.syncer_end import RpcSyncerLinks
 pytestmark = pytest.mark.distributed
 
 
-def test_transfer_without_os_memfd(monkeypatch):
+def test_transfer_works_without_memfd_create(monkeypatch):
     for module in (os, fcntl):
         for name in dir(module):
             if name.startswith(("memfd_", "MFD_")) or "_SEAL" in name:
@@ -46,7 +46,7 @@ def test_doctor_works_with_large_stacks_and_ipv6_loopback():
     assert "ok      transfer" in done.stdout, done.stdout + done.stderr
 
 
-def test_standard_library_precedes_site_packages(monkeypatch, tmp_path):
+def test_standard_library_takes_precedence_over_site_packages(monkeypatch, tmp_path):
     monkeypatch.delenv("PYTHONPATH", raising=False)
     monkeypatch.setattr(hf_diloco, "__file__", f"{site.getsitepackages()[0]}/hf_diloco/__init__.py")
     assert helper._environment()["PYTHONPATH"] == ""
@@ -54,7 +54,7 @@ def test_standard_library_precedes_site_packages(monkeypatch, tmp_path):
     assert helper._environment()["PYTHONPATH"] == str(tmp_path)
 
 
-def test_old_learner_is_reported_once(capfd):
+def test_learner_from_old_release_is_reported_once(capfd):
     version = hf_diloco.__version__
     with closing(RpcSyncerLinks("127.0.0.1", 0, TOKEN)) as syncer:
         syncer.open()
@@ -70,6 +70,6 @@ def test_old_learner_is_reported_once(capfd):
 
 
 def test_all_process_groups_choose_a_reachable_interface():
-    """A group created without new_gloo_group binds to loopback on many machines, which fails only across nodes."""
+    """Without new_gloo_group, a group often binds to loopback, which would only fail in multi-node runs."""
     sources = Path(hf_diloco.__file__).parent.rglob("*.py")
     assert [path.name for path in sources if "new_group(" in path.read_text(encoding="utf-8")] == ["groups.py"]

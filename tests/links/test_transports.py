@@ -1,4 +1,4 @@
-"""Selection of the transport, and faults of single streams."""
+"""Tests for transport selection and for failures of individual streams."""
 
 import contextlib
 import socket
@@ -61,7 +61,7 @@ def fallbacks(caplog):
     return [text for text in caplog.messages if text.startswith("Using the direct transport")]
 
 
-def test_one_port_serves_both_transports_and_rpc_is_the_default(stack, caplog):
+def test_syncer_serves_both_transports_and_defaults_to_rpc(stack, caplog):
     syncer = listen(stack, None)
     links = []
     for learner_id, transport in enumerate((None, "direct")):
@@ -74,7 +74,7 @@ def test_one_port_serves_both_transports_and_rpc_is_the_default(stack, caplog):
     assert not fallbacks(caplog)
 
 
-def test_auto_without_rpc_starts_no_process(stack, monkeypatch, caplog):
+def test_auto_transport_without_rpc_starts_no_subprocess(stack, monkeypatch, caplog):
     monkeypatch.setattr(torch.distributed.rpc, "is_available", lambda: False)
     syncer = listen(stack, "auto")
     check_round_trip(syncer, connect(stack, syncer, "auto"))
@@ -84,7 +84,7 @@ def test_auto_without_rpc_starts_no_process(stack, monkeypatch, caplog):
         listen(stack, "rpc")
 
 
-def test_learner_follows_a_syncer_without_rpc(stack, caplog):
+def test_learner_falls_back_if_syncer_lacks_rpc(stack, caplog):
     syncer = listen(stack, "direct")
     check_round_trip(syncer, connect(stack, syncer, "auto"))
     assert fallbacks(caplog) == ["Using the direct transport: The syncer does not offer RPC."]
@@ -95,7 +95,7 @@ def test_learner_follows_a_syncer_without_rpc(stack, caplog):
 
 
 @pytest.mark.parametrize("side", [dialer, service], ids=["learner", "syncer"])
-def test_auto_falls_back_if_the_self_test_fails(stack, monkeypatch, caplog, side):
+def test_auto_transport_falls_back_if_self_test_fails(stack, monkeypatch, caplog, side):
     owner = dialer.RpcDialer if side is dialer else service.RpcService
     handle = owner._on_fork_server_message
     failure = {"op": "unsupported", "text": "The self-test failed."}
@@ -106,7 +106,7 @@ def test_auto_falls_back_if_the_self_test_fails(stack, monkeypatch, caplog, side
     assert descendants("hf_diloco.links") == []
 
 
-def test_transport_setting(monkeypatch):
+def test_transport_is_set_by_argument_or_environment(monkeypatch):
     assert DiLoCoPlugin().transport == "auto"
     monkeypatch.setenv("HF_DILOCO_TRANSPORT", "direct")
     assert (DiLoCoPlugin().transport, DiLoCoPlugin(transport="rpc").transport) == ("direct", "rpc")
@@ -116,7 +116,7 @@ def test_transport_setting(monkeypatch):
 
 
 @pytest.mark.parametrize("transport", ["direct", "rpc"])
-def test_stream_of_another_connection_is_refused(stack, transport):
+def test_stream_for_unknown_connection_is_rejected(stack, transport):
     syncer = listen(stack, transport)
     identity = {"learner_id": 0, "incarnation": "a", "host": "here"}
     destination = transports.Destination("127.0.0.1", port_of(syncer), Token(TOKEN, None), identity, None)
@@ -131,7 +131,7 @@ def test_stream_of_another_connection_is_refused(stack, transport):
             caller.open_stream(stripe=0, widens=True)
 
 
-def test_previous_release_is_refused_with_both_versions(stack, caplog):
+def test_version_mismatch_error_shows_both_versions(stack, caplog):
     port = port_of(listen(stack, "direct"))
     with socket.create_connection(("127.0.0.1", port), DEADLINE_SECONDS) as sock, sock.makefile("rb") as reply:
         sock.sendall(b"HFDL\x00\x02C\x00")
@@ -171,7 +171,7 @@ def test_speed_test_is_bounded(stack, monkeypatch):
 
 
 class Proxy:
-    """Forwards connections to the syncer. It can stall or reset one of them."""
+    """A proxy to the syncer that can stall or reset a single connection."""
 
     def __init__(self, address, port):
         self._listener = socket.create_server((address, 0))

@@ -1,4 +1,4 @@
-"""Untrusted bytes at each port of a run do not disturb its traffic."""
+"""Tests that invalid data sent to the ports of a run does not disrupt its traffic."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ FRAMES: dict[str, Callable[[Path], bytes]] = {
 
 
 def _send(port: int, data: bytes, seconds: float = 1.0) -> None:
-    """Send the data, and wait at most ``seconds`` to be disconnected."""
+    """Send the data, and wait up to ``seconds`` for the peer to close the connection."""
     with socket.create_connection(("127.0.0.1", port), timeout=seconds) as sock:
         try:
             sock.sendall(data)
@@ -179,7 +179,7 @@ def _send(port: int, data: bytes, seconds: float = 1.0) -> None:
 
 
 def send_junk(traffic: Traffic, where: str, mark: Path, seconds: float) -> None:
-    """Send malformed frames, then random bytes. Traffic continues, on a new connection if an RPC port was hit."""
+    """Send malformed frames and random bytes, and check that traffic continues. RPC links may reconnect."""
     memory, num_calls = Memory(), 0
     traffic.num_downs = traffic.num_killed = 0
 
@@ -199,18 +199,18 @@ def send_junk(traffic: Traffic, where: str, mark: Path, seconds: float) -> None:
         send(os.urandom(1 << 16), "random bytes")
 
 
-def test_garbage_at_the_listener(traffic: Traffic, tmp_path: Path) -> None:
+def test_traffic_survives_invalid_data_at_listener(traffic: Traffic, tmp_path: Path) -> None:
     send_junk(traffic, "listener", tmp_path / "mark", seconds=3)
     assert traffic.num_downs == 0
 
 
 @pytest.mark.long
-def test_garbage_at_the_rpc_ports(traffic: Traffic, tmp_path: Path) -> None:
+def test_traffic_survives_invalid_data_at_rpc_ports(traffic: Traffic, tmp_path: Path) -> None:
     for where in ("gateway", "courier"):
         send_junk(traffic, where, tmp_path / "mark", seconds=15)
 
 
-def test_stock_rpc_peer_cannot_run_code(traffic: Traffic, tmp_path: Path) -> None:
+def test_standard_rpc_peer_cannot_execute_code(traffic: Traffic, tmp_path: Path) -> None:
     if _seccomp(forks_of("gateway")[0]) != 2:
         pytest.skip("no seccomp here")
     for where in ("gateway", "courier"):
