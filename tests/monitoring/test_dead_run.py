@@ -1,4 +1,4 @@
-"""The status of a run whose syncer is gone."""
+"""Tests for the status of a run whose syncer is no longer running."""
 
 import json
 import os

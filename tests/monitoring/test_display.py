@@ -1,4 +1,4 @@
-"""The status display: the live table and plain lines."""
+"""Tests for the live status table and the plain-text status output."""
 
 import io
 import math
@@ -31,7 +31,7 @@ def rendered(status, width=60):
     return file.getvalue()
 
 
-def test_plain_lines():
+def test_plain_output_shows_run_and_learner_status():
     run, first, second = plain_lines(STATUS)
     assert run == (
         "training · step 1,200 of 3,000 · 0:05:12 left · 7 merges, the last from learners 0, 2 · "
@@ -81,7 +81,7 @@ def test_missing_quorum_is_shown():
     assert "· waiting for 2 learners (min_quorum), 1 ready" in plain_lines(waiting)[0]
 
 
-def test_long_table_prefers_learners_with_notes():
+def test_truncated_table_prioritizes_learners_with_notes():
     many = [{"learner_id": number, "state": "training"} for number in range(300)]
     many[250]["note"] = "no step for 41 s"
     text = rendered({**STATUS, "learners": many, "last_participants": list(range(299))})
@@ -106,7 +106,7 @@ def test_wrong_types_are_rejected(status):
         plain_lines(status)
 
 
-def test_escape_codes_markup_and_infinite_numbers_are_harmless():
+def test_display_handles_escape_codes_markup_and_infinity():
     text = "\x1b[31m[/]"
     status = {
         **STATUS,
@@ -141,7 +141,7 @@ def test_terminal_shows_table(tmp_path):
 
 
 @pytest.mark.parametrize(("merges", "participants", "warns"), [(60, 1.9, True), (72, 1.9, False), (60, 1.0, False)])
-def test_few_merges_warning(merges, participants, warns):
+def test_warns_if_run_had_few_merges(merges, participants, warns):
     file = io.StringIO()
     status = {**STATUS, "merges": merges, "num_fragments": 24, "mean_participants": participants}
     display = Display(Console(file=file))
@@ -151,7 +151,7 @@ def test_few_merges_warning(merges, participants, warns):
     assert ("Each fragment was merged only 2.5 times" in file.getvalue()) is warns
 
 
-def test_few_merges_warning_names_rejected_updates():
+def test_few_merges_warning_mentions_rejected_updates():
     file = io.StringIO()
     status = {**STATUS, "state": "finished", "merges": 9, "num_fragments": 24, "mean_participants": 1.9}
     Display(Console(file=file)).end({**status, "learners": [{"learner_id": 0, "state": "left", "updates_refused": 40}]})
@@ -159,7 +159,7 @@ def test_few_merges_warning_names_rejected_updates():
     assert "NaN or infinite loss" in file.getvalue()
 
 
-def test_exit_code_descriptions():
+def test_exit_codes_have_readable_descriptions():
     assert [meaning(code) for code in (0, 1, 137, 255)] == [
         "exit code 0", "exit code 1", "killed by SIGKILL", "exit code 255",
     ]  # fmt: skip
@@ -201,7 +201,7 @@ def test_exited_learner_is_shown_as_finished(run_state, finished, shown):
     assert plain_lines(status)[1].startswith(f"  learner 0: {shown},")
 
 
-def test_coverage_is_shown_during_and_after_the_run():
+def test_data_coverage_is_shown_during_and_after_run():
     dataset = {"dataset": "a", "learner_ids": [0, 2], "num_examples": 100, "num_trained": 70, "num_unread": 30}
     status, file = {**STATUS, "coverage": [dataset]}, io.StringIO()
     Display(Console(file=file)).end({**status, "state": "finished"})

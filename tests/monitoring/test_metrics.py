@@ -1,4 +1,4 @@
-"""Run metrics in Prometheus and in Accelerate's trackers."""
+"""Tests for exporting run metrics to Prometheus and Accelerate trackers."""
 
 import json
 import re

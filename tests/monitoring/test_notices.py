@@ -1,4 +1,4 @@
-"""The warnings and rejections that `hf-diloco launch` shows from the tape."""
+"""Tests for the warnings and rejections that `hf-diloco launch` reads from the event tape and prints."""
 
 import pytest
 from tapes import merge_of, update
@@ -32,7 +32,7 @@ def test_each_notice_is_shown_once(tmp_path):
     tape.close()
 
 
-def test_tracks_last_merged_incarnations(tmp_path):
+def test_notices_track_last_merged_process_per_learner(tmp_path):
     path = tmp_path / "tape.jsonl"
     notices = Notices(path)
     assert notices.merged == {}
@@ -57,7 +57,7 @@ def test_incomplete_line_is_read_later(tmp_path):
     assert notices.poll() == ["Warning: all"]
 
 
-def test_only_lost_shard_is_announced_as_back(tmp_path):
+def test_shard_recovery_is_announced_only_after_disconnect(tmp_path):
     path = tmp_path / "tape.jsonl"
     notices, tape = Notices(path), Tape(path)
     lost = "Syncer shard 12 disconnected, and its fragments wait until it is back: timeout"
