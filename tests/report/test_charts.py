@@ -21,11 +21,11 @@ def without_merges(tape):
     return [line for line in tape if line["kind"] != "round" or not 51 <= line["seconds"] < 70]
 
 
-def test_no_loss_while_all_learners_are_down():
+def test_loss_curve_has_gap_while_all_learners_are_down():
     at, loss = mean_loss(without_merges(lines(2, 100, [Fault(41, who, steps_away=19, kills=True) for who in (0, 1)])))
     assert np.isnan(loss[(at > 45) & (at < 56)]).all()
     assert np.isfinite(loss[(at < 38) | (at > 65)]).all()
 
 
-def test_loss_is_continuous_between_rare_merges():
+def test_loss_curve_is_continuous_between_infrequent_merges():
     assert np.isfinite(mean_loss(without_merges(lines(2, 100)))[1]).all()

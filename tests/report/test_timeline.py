@@ -10,14 +10,14 @@ pytestmark = pytest.mark.fast
 KILLED, CUT_OFF = Fault(30, 1, steps_away=20, kills=True), Fault(60, 2, steps_away=10, kills=False)
 
 
-def test_incident_durations():
+def test_incidents_record_detection_and_recovery_times():
     died, cut_off = Timeline().read(lines(3, 100, [KILLED, CUT_OFF])).incidents
     assert (died.at, died.learner_id, died.what) == (30, 1, "died")
     assert (died.noticed_seconds, died.back_seconds, died.merged_seconds) == pytest.approx((0.3, 20, 20.5))
     assert (cut_off.at, cut_off.learner_id, cut_off.what, cut_off.back_seconds) == (60, 2, "disconnected", 10)
 
 
-def test_learner_states_cover_the_run():
+def test_learner_states_span_the_entire_run():
     timeline = Timeline().read(lines(3, 100, [KILLED, CUT_OFF]))
     found = [(span.state, span.begin, span.end) for span in timeline.spans if span.learner_id == 1]
     assert found == [
