@@ -1,4 +1,4 @@
-"""The cluster simulation reproduces results that can be derived analytically."""
+"""Tests that compare the cluster simulation with analytical results."""
 
 import math
 
@@ -27,21 +27,21 @@ def test_identical_learners_without_failures_have_full_goodput(method):
     ("method", "goodput"),
     [(DECOUPLED, 100), (DATA_PARALLEL, 75), (STREAMING, 75), (SYNCHRONOUS, 75)],
 )
-def test_synchronous_methods_wait_for_the_slowest(method, goodput):
+def test_synchronous_methods_wait_for_slowest_learner(method, goodput):
     cluster = Cluster(num_learners=4, step_seconds=(1, 2), **CALM)
     assert measure(cluster, method, days=1)["goodput_percent"] == pytest.approx(goodput, abs=0.1)
 
 
 @pytest.mark.parametrize(("method", "goodput"), [(DECOUPLED, 100), (DATA_PARALLEL, 87.5)])
 def test_slowdown_affects_only_synchronous_methods(method, goodput):
-    """Each of two learners is slow half of the time. While one is, the other works for half of its time."""
+    """Each of two learners runs at half speed half of the time, which makes a synchronous peer wait."""
     slow = {"hours_between_slowdowns": 0.1, "slowdown": 2, "slowdown_seconds": 360}
     result = measure(Cluster(num_learners=2, **slow, **CALM), method, days=10)
     assert result["goodput_percent"] == pytest.approx(goodput, abs=1)
 
 
 def test_restart_time_reduces_goodput():
-    """A failure takes effect at the end of its step, and none occurs while the run is stalled."""
+    """Failures take effect at the end of a step, and do not occur while the run is stalled."""
     cluster = Cluster(
         num_chips=8, num_learners=1, chip_hours_between_failures=8, step_seconds=(10,), restart_seconds=600
     )
@@ -52,7 +52,7 @@ def test_restart_time_reduces_goodput():
     assert run.uptime == pytest.approx(run.goodput)
 
 
-def test_synchronous_methods_share_failure_costs():
+def test_decoupled_method_has_best_goodput_under_failures():
     goodputs = {method: measure(Cluster(**STORMY), method, days=3)["goodput_percent"] for method in METHODS}
     assert min(goodputs, key=goodputs.get) == DATA_PARALLEL
     assert max(goodputs.values()) == goodputs[DECOUPLED] > max(goodputs[ELASTIC], goodputs[STREAMING]) + 5
@@ -81,7 +81,7 @@ def test_simulation_cost_scales_with_failures():
     assert events(num_chips=40960) < 7
 
 
-def test_scavenged_learners_train_while_available():
+def test_temporary_learners_add_throughput_while_available():
     cluster = Cluster(num_learners=4, num_chips=32, num_scavenged_learners=2, scavenged_hours=6, grow_seconds=0, **CALM)
     result = measure(cluster, ELASTIC, days=4)
     assert result["slice_steps_per_second"] == pytest.approx(4 + 2 * 6 / 24, rel=0.001)

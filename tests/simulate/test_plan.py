@@ -1,4 +1,4 @@
-"""The estimates of `hf-diloco plan`, compared with the protocol, the syncer and the paper."""
+"""Tests that compare the estimates of `hf-diloco plan` with the protocol, a real syncer and the paper."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SHAPES = {"embedding": (1000, 64), "layer": (300, 300), "bias": (300,)}
 @pytest.mark.parametrize("num_learners", [1, 4])
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
 @pytest.mark.parametrize("wire_format", ["fp32", "bf16", "int4"])
-def test_memory_and_disk_match_a_real_syncer(tmp_path, num_learners, on_arrival, wire_format):
+def test_memory_and_disk_estimates_match_real_syncer(tmp_path, num_learners, on_arrival, wire_format):
     config = SyncerConfig(num_fragments=5, on_arrival=on_arrival, wire_format=wire_format)
     needs = Needs(SHAPES, config, num_learners)
     state = GlobalState(needs.layout, config)
@@ -59,7 +59,7 @@ def test_number_of_merges_matches_the_protocol(num_steps, settings):
     assert estimate == pytest.approx(run.participants.total(), rel=0.1)
 
 
-def test_coordinator_has_room_for_complete_checkpoints():
+def test_coordinator_disk_estimate_includes_complete_checkpoints():
     config = SyncerConfig(syncer_shards=4, keep_checkpoints=2, wire_format="int4", sync_every=1000)  # small journals
     needs = Needs({"all": (10**9,)}, config, 2)
     own = 3e9
@@ -88,20 +88,20 @@ def test_pause_needs_extra_memory_only_for_small_fragments():
     assert large.paused_learner_memory == large.learner_memory
 
 
-def test_early_merges_fill_the_journal_up_to_its_limit():
+def test_early_merges_increase_journal_size_estimate():
     needs = Needs({"all": (10**6,)}, SyncerConfig(keep_checkpoints=1, checkpoint_every_seconds=24), 2)
     early = needs.early_merges(Site(num_learners=2, step_seconds=1, learner_mbit=1000, syncer_mbit=1000))
     assert needs.shard_disk(1, early) - needs.shard_disk(1) == pytest.approx(8e6 - 2e6)
 
 
-def test_early_merges_stay_within_the_bandwidth():
+def test_early_merges_respect_bandwidth_limit():
     needs = Needs({"all": (10**7,)}, SyncerConfig(), 2)
     site = Site(num_learners=2, step_seconds=1, learner_mbit=16, syncer_mbit=1000)
     assert needs.traffic(max(needs.early_merges(site))) == pytest.approx(2e6)
 
 
 @pytest.mark.parametrize("memory_bytes", [32e9, 256e9])
-def test_fewest_shards_that_fit_in_memory_are_recommended(memory_bytes):
+def test_recommends_fewest_shards_that_fit_in_memory(memory_bytes):
     shapes = {"all": (70 * 10**9,)}
     site = Site(num_learners=2, step_seconds=1, learner_mbit=1e9, syncer_mbit=1e9, syncer_memory_bytes=memory_bytes)
     config = recommended(shapes, {}, site)
@@ -118,7 +118,7 @@ def test_shards_reduce_bandwidth_per_syncer_host():
     assert (single.syncer_shards, single.sync_every) == (1, 232)
 
 
-def test_recommendation_fits_the_cpu():
+def test_recommendation_respects_cpu_limit():
     shapes = {"all": (10**9,)}
     site = Site(num_learners=8, step_seconds=0.5, learner_mbit=1e6, syncer_mbit=1e6)
     many, few = (replace(site, syncer_cpu=SyncerCpu(num_cores)) for num_cores in (32, 1))
@@ -132,7 +132,7 @@ def test_recommendation_fits_the_cpu():
     assert Needs(shapes, single, 8).cpu_load(few) == pytest.approx(0.74, abs=0.01)
 
 
-def test_early_merges_stay_within_the_cpu():
+def test_early_merges_respect_cpu_limit():
     needs = Needs({"all": (10**9,)}, SyncerConfig(), 8)
     site = Site(num_learners=8, step_seconds=1, learner_mbit=1e6, syncer_mbit=1e6, syncer_cpu=SyncerCpu(1))
     assert max(needs.early_merges(site)) == pytest.approx(1 / needs.cpu_seconds(SyncerCpu(1)).syncer)
@@ -149,7 +149,7 @@ def test_elastic_data_parallel_goodput_matches_the_paper(chips, published):
     assert there * goodput(needs, site, ELASTIC) == pytest.approx(published, abs=0.05)
 
 
-def test_recommendation_fits_the_bandwidth():
+def test_recommendation_respects_bandwidth_limit():
     shapes, sizes = {"all": (7 * 10**9,)}, []
     for mbit in (20_000, 5000, 2000, 100):
         site = Site(num_learners=2, step_seconds=1, learner_mbit=mbit, syncer_mbit=2 * mbit)

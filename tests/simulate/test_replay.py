@@ -1,4 +1,4 @@
-"""Replay of a run with a killed learner and a late one."""
+"""Tests for replaying a run in which one learner is killed and another joins late."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Threads:
 
 @pytest.fixture(scope="module", params=["carry", "overwrite"])
 def run(request, tmp_path_factory):
-    """Record a run of three learners, of which one is restarted and one joins late."""
+    """Record a run with three learners, in which one learner restarts and another joins late."""
     path = tmp_path_factory.mktemp("run")
     world = World(path, expected_learners=2, num_fragments=3, sync_every=12, on_arrival=request.param)
     model, death = make_model(), threading.Event()  # created once, because threads share the random seed
@@ -118,7 +118,7 @@ def test_replay_is_bitwise_identical(run):
     assert torch.equal(parameters(threads.models[0]), parameters(world.models[0]))
 
 
-def test_replay_crosses_a_syncer_restart(tmp_path):
+def test_replay_reproduces_a_syncer_restart(tmp_path):
     """The syncer loses the momentum since its last checkpoint, and one learner is also disconnected."""
     world = RestartWorld(tmp_path, expected_learners=2, num_fragments=3, sync_every=6, outer_momentum=0.5)
     model = make_model()
@@ -138,7 +138,7 @@ def test_replay_crosses_a_syncer_restart(tmp_path):
 
 
 def changed(tape, kind, number=0):
-    """Return a copy of the tape and one of its lines, for the test to modify."""
+    """Copy the tape, and return the copy and one of its events for the test to modify."""
     tape = copy.deepcopy(tape)
     return tape, [line for line in tape if line["kind"] == kind][number]
 
@@ -151,7 +151,7 @@ def test_first_differing_merge_is_reported(run):
         replay(tape)
 
 
-def test_changed_digest_is_reported(run):
+def test_digest_mismatch_is_reported(run):
     tape, line = changed(run[0], "round", 7)
     line["digest"] = "0" * 32
     with pytest.raises(DiLoCoError, match=rf"\(line {tape.index(line) + 1}\): the parameters differ"):
@@ -163,7 +163,7 @@ def test_mismatched_shape_is_reported(run):
         replay(run[0], nn.Linear(4, 2))
 
 
-def test_truncated_tape_replays_up_to_its_end(run):
+def test_truncated_tape_can_be_replayed(run):
     rounds = [number for number, line in enumerate(run[0]) if line["kind"] == "round"]
     tape = run[0][: rounds[len(rounds) // 2] + 1]
     again, _ = replay(tape)
@@ -171,7 +171,7 @@ def test_truncated_tape_replays_up_to_its_end(run):
     assert [again.state.digests[index] for index in digests] == list(digests.values())
 
 
-def test_simulated_tape_trains_a_real_model(tmp_path):
+def test_replaying_simulated_tape_trains_a_real_model(tmp_path):
     failures = {"chip_hours_between_failures": 0.01, "restart_seconds": 9}
     cluster = Cluster(num_chips=3, chips_per_slice=1, num_learners=3, **failures)
     config = SyncerConfig(total_steps=STEPS, num_fragments=3, sync_every=12, expected_learners=3, num_shards=4)

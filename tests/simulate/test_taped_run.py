@@ -1,4 +1,4 @@
-"""The full protocol simulation confirms the assumptions of the fast cluster simulation."""
+"""Tests that validate the fast cluster simulation against the full protocol simulation."""
 
 from pathlib import Path
 
@@ -28,7 +28,7 @@ def record(path, elastic):
 
 
 @pytest.mark.parametrize("elastic", [True, False])
-def test_both_simulations_agree(tmp_path, elastic):
+def test_protocol_and_cluster_simulations_agree(tmp_path, elastic):
     cluster, tape = record(tmp_path, elastic)
     seconds = max(line["seconds"] for line in tape if line["kind"] == "round" and line["version"][1] <= 400)
     fast = ClusterRun(cluster, DECOUPLED)

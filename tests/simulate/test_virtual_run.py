@@ -1,4 +1,4 @@
-"""Runs in virtual time merge exactly the steps that were trained."""
+"""Tests that runs in virtual time merge every trained step exactly once."""
 
 import pytest
 import torch
@@ -72,7 +72,7 @@ def test_runs_are_deterministic():
     assert all(map(torch.equal, runs[0].state.published, runs[1].state.published))
 
 
-def test_killed_learner_rejoins_while_the_other_trains():
+def test_killed_learner_rejoins_while_training_continues():
     models, virtual = run([1.0, 1.0])
     virtual.run(until=20.0)
     virtual.crash(1, away_seconds=15.0)
@@ -85,7 +85,7 @@ def test_killed_learner_rejoins_while_the_other_trains():
 
 @pytest.mark.parametrize("settings", [{}, {"min_quorum": 2}, {"on_arrival": "overwrite"}])
 def test_learners_never_wait(settings):
-    """The cluster simulation assumes this for every latency and quorum."""
+    """Verify this assumption of the cluster simulation for different latencies and quorums."""
     speeds = [Speed(step_seconds=1.0, link_seconds=3.0), Speed(step_seconds=1.7, link_seconds=0.1)]
     models, virtual = run(speeds, **settings)
     virtual.run(until=20.0)
