@@ -1,4 +1,4 @@
-"""Token accounting across a learner's processes."""
+"""Tests for token accounting across learner restarts."""
 
 import json
 
@@ -77,8 +77,8 @@ def test_no_tokens_are_pending_after_the_run():
     assert tokens(ledger.account(1)) == (100, 80, 20)
 
 
-def test_merges_account_for_a_process_missing_from_the_checkpoint():
-    """Power failed before the first checkpoint, and the learner's next process still learns what was lost."""
+def test_token_counts_are_restored_from_recorded_merges():
+    """Lost tokens are reported correctly even if the crashed process is missing from the checkpoint."""
     facts = Facts(1, 0, started=True, known_learners=[1], accounts=[Account(1, incarnation="earlier").save()],
                   num_merges=0, num_participants=0, tape_bytes=0, bytes_sent=3)  # fmt: skip
     ledger = Ledger(2)
@@ -96,6 +96,6 @@ def test_merges_account_for_a_process_missing_from_the_checkpoint():
     assert account.loss is None, "that was another process"
 
 
-def test_rate_excludes_tokens_before_the_first_report():
+def test_token_rate_excludes_tokens_before_first_report():
     rate = Rate()
     assert [rate.of(total, now) for now, total in ((0, 80), (5, 80), (10, 300), (15, 310))] == [None, 0, None, 2]

@@ -1,4 +1,4 @@
-"""The status names the resource that delays merges."""
+"""Tests for reporting which resource delays merges."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_shards_share_the_load():
     assert one_merge_per_second(1.6, 0.4).utilization(2) == (0.8, 0.2)
 
 
-def test_utilization_needs_two_merges():
+def test_utilization_requires_at_least_two_merges():
     recent = RecentMerges()
     assert recent.utilization(1) is None
     recent.add(5.0, 0, cpu_seconds=1, disk_seconds=1)
@@ -48,7 +48,7 @@ def test_utilization_needs_two_merges():
 
 
 @pytest.mark.parametrize(("interval", "expected"), [(4, None), (9, "cpu")])
-def test_status_has_a_bottleneck_only_while_behind(tmp_path, monkeypatch, interval, expected):
+def test_bottleneck_is_reported_only_while_merges_lag(tmp_path, monkeypatch, interval, expected):
     add = RecentMerges.add
     monkeypatch.setattr(RecentMerges, "add", lambda *first, **_: add(*first, cpu_seconds=1e6, disk_seconds=0))
     monkeypatch.setattr(Rounds, "effective_sync_every", interval)

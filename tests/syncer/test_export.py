@@ -39,7 +39,7 @@ def tiny(kind: str):
 
 
 def parts(model, directory):
-    """Return what the first learner uploads: parameters, other tensors and files."""
+    """Return the parameters, other tensors and files that the first learner uploads."""
     for parameter in model.parameters():
         nn.init.normal_(parameter)  # including biases and norms, so that all tensors differ
     values = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
@@ -61,7 +61,7 @@ def assert_equal(loaded, model):
 
 
 @pytest.mark.parametrize("kind", ["llama tied", "llama untied", "gpt2", "mixtral", "bert"])
-def test_from_pretrained_loads_exactly_the_values(tmp_path, kind):
+def test_exported_model_loads_with_identical_values(tmp_path, kind):
     model, auto_class = tiny(kind)
     export_model(*parts(model, tmp_path), tmp_path / "model", {"learners": 2})
     loaded, info = auto_class.from_pretrained(tmp_path / "model", output_loading_info=True)
@@ -73,7 +73,7 @@ def test_from_pretrained_loads_exactly_the_values(tmp_path, kind):
 
 
 class Lazy(UserDict):
-    """Creates a tensor on each access, and records the largest number of elements that were alive together."""
+    """A mapping that creates tensors on access and tracks the peak number of elements in memory."""
 
     def __init__(self, tensors):
         super().__init__(tensors)
@@ -88,7 +88,7 @@ class Lazy(UserDict):
 
 @pytest.mark.parametrize("is_sharded", [False, True])
 @pytest.mark.parametrize("kind", ["llama tied", "mixtral", "bert"])
-def test_export_holds_one_batch_of_layers_at_a_time(tmp_path, monkeypatch, kind, is_sharded):
+def test_export_loads_layers_in_batches(tmp_path, monkeypatch, kind, is_sharded):
     monkeypatch.setattr(weight_files, "_BATCH_BYTES", 1)
     monkeypatch.setattr(weight_files, "_COPY_BYTES", 100)
     if is_sharded:
@@ -103,7 +103,7 @@ def test_export_holds_one_batch_of_layers_at_a_time(tmp_path, monkeypatch, kind,
     assert_equal(auto_class.from_pretrained(out), model)
 
 
-def test_card_reports_data_coverage(tmp_path):
+def test_model_card_reports_data_coverage(tmp_path):
     coverage = Coverage(dataset="a", learner_ids=(0, 1), num_examples=100, num_trained=90, num_unread=10)
     facts = run_facts(SyncerConfig(), [], outer_step=1, num_merges=0, num_participants=0, coverage=[coverage])
     export_model({"weight": torch.ones(1)}, {}, {}, tmp_path / "model", facts)
@@ -111,14 +111,14 @@ def test_card_reports_data_coverage(tmp_path):
 
 
 @pytest.mark.parametrize("path", ["../file", "a/../../file", "{tmp_path}/file"])
-def test_notes_cannot_place_files_outside_the_model(tmp_path, path):
+def test_export_rejects_paths_outside_model_directory(tmp_path, path):
     path = path.format(tmp_path=tmp_path)
     for notes in (ModelNotes(paths={"file": path}), ModelNotes(parts=(ModelPart(directory=path),))):
         with pytest.raises(DiLoCoError, match="not inside"):
             export_model({}, {}, {"file": b"", NOTES_FILE: notes.to_bytes()}, tmp_path / "model")
 
 
-def test_export_sets_base_model_in_card_and_omits_notes_file(tmp_path):
+def test_export_records_base_model_and_omits_notes_file(tmp_path):
     values, constants, files = parts(tiny("gpt2")[0], tmp_path)
     files[NOTES_FILE] = ModelNotes(base_model="some/model").to_bytes()
     export_model(values, constants, files, tmp_path / "model")
@@ -134,7 +134,7 @@ def test_mixtral_uses_hub_tensor_names(tmp_path):
         assert "model.layers.0.block_sparse_moe.experts.0.w1.weight" in file.keys()  # noqa: SIM118
 
 
-def test_bf16_run_is_written_in_fp32(tmp_path):
+def test_bf16_run_is_exported_in_fp32(tmp_path):
     model, auto_class = tiny("llama tied")
     values, constants, files = parts(model, tmp_path)
     config = json.loads(files["config.json"])
@@ -205,6 +205,6 @@ def test_weight_files_are_skipped_and_file_names_validated(tmp_path):
 
 
 @pytest.mark.parametrize("config", [b"{", b"[]", b"\xff"])
-def test_broken_config_is_an_error(tmp_path, config):
+def test_invalid_model_config_raises(tmp_path, config):
     with pytest.raises(DiLoCoError, match=r"config\.json"):
         export_model({}, {}, {"config.json": config}, tmp_path / "model")

@@ -20,7 +20,7 @@ def take(to, learner_id, name, value):
     to.take_statistic(learner_id, message, value.reshape(-1).view(torch.uint8))
 
 
-def test_statistics_are_token_weighted_and_counters_copied():
+def test_statistics_are_averaged_and_counters_are_copied():
     ours = initial_model()
     for learner_id, mean, count in ((3, 1.0, 30), (1, 5.0, 10)):
         take(
@@ -43,7 +43,7 @@ def test_missing_statistics_warn():
     assert torch.equal(ours.constants["norm.running_mean"], torch.zeros(2))
 
 
-def test_early_leavers_count_only_if_no_learner_finished():
+def test_statistics_from_finished_learners_take_precedence():
     ours = initial_model()
     for learner_id, mean in ((0, 1.0), (1, 3.0), (2, 7.0)):
         take(ours, learner_id, "norm.running_mean", torch.full((2,), mean))
@@ -62,7 +62,7 @@ def test_early_leavers_count_only_if_no_learner_finished():
     assert torch.equal(alone.constants["norm.running_mean"], torch.full((2,), 2.0))
 
 
-def test_buffer_in_another_precision_is_accepted():
+def test_buffer_with_different_dtype_is_accepted():
     ours = initial_model()
     take(ours, 0, "norm.running_mean", torch.ones(2, dtype=torch.bfloat16))
     ours.settle({0: 1})

@@ -1,4 +1,4 @@
-"""A fragment owner reports a merge only when it is durable, and checkpoints only what is committed."""
+"""Tests that a fragment owner reports only durable merges and checkpoints only committed merges."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def merge(owner, index):
     owner.handle(sm.Merge(update.round, index, SECOND, {0: update.update_id}))
 
 
-def test_next_merge_runs_while_the_journal_is_synced(owner, monkeypatch):
+def test_journal_sync_does_not_block_next_merge(owner, monkeypatch):
     disk = threading.Event()
     monkeypatch.setattr(journal, "_OVERLAP_FROM_BYTES", 0)
     monkeypatch.setattr(journal.os, "fdatasync", lambda _file: disk.wait(DEADLINE_SECONDS))
@@ -61,7 +61,7 @@ def test_next_merge_runs_while_the_journal_is_synced(owner, monkeypatch):
     assert [report.digest for report in owner.poll()] == owner.state.digests
 
 
-def test_checkpoint_delays_only_the_fragment_that_it_is_writing(owner):
+def test_checkpoint_blocks_only_the_fragment_being_written(owner):
     with owner.state.gate.reading(0):
         merge(owner, 0)
         merge(owner, 1)
@@ -70,7 +70,7 @@ def test_checkpoint_delays_only_the_fragment_that_it_is_writing(owner):
     assert [report.round.number for report in owner.poll()] == [0]
 
 
-def test_uncommitted_merge_never_reaches_a_checkpoint(owner):
+def test_checkpoint_excludes_uncommitted_merges(owner):
     merge(owner, 0)
     merge(owner, 1)
     owner.handle(sm.Commit(1))

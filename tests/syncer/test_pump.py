@@ -1,4 +1,4 @@
-"""Learner events that arrive while the coordinator waits for a shard."""
+"""Tests for queueing learner events while the coordinator waits for a shard."""
 
 from collections import deque
 from unittest.mock import Mock
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 
 
 def after_wait(events):
-    """Return what the pump delivers of events that arrived during a wait."""
+    """Queue the events while the pump is waiting, and return the events it delivers afterwards."""
     pending = deque(events)
     links = Mock(receive=lambda _timeout: pending.popleft() if pending else None)
     pump = EventPump(links, Mock(), lambda: None)
@@ -31,7 +31,7 @@ def data(steps, learner_id=0, kind=ms.DataReport, **fields):
     return Received(learner_id, kind(first_record=steps[0], steps=records, **fields))
 
 
-def test_reports_are_coalesced():
+def test_progress_reports_are_coalesced():
     events = [
         event
         for step in range(1000)
@@ -58,5 +58,5 @@ def test_reports_are_coalesced():
     ],
     ids=["gap", "returned-lease", "settled", "request", "other-message", "reconnect"],
 )
-def test_other_sequences_are_kept(events):
+def test_other_events_are_delivered_unchanged(events):
     assert after_wait(events) == events

@@ -13,7 +13,7 @@ from hf_diloco.syncer.state import GlobalState
 pytestmark = pytest.mark.fast
 
 
-def test_pruning_keeps_the_checkpoint_after_a_rollback(tmp_path):
+def test_pruning_keeps_checkpoint_saved_after_rollback(tmp_path):
     config, directory = SyncerConfig(num_fragments=2, keep_checkpoints=1), RunDirectory(tmp_path)
     state = GlobalState(layout_of(config, {"a": (4, 4), "b": (4, 4)}), config, owned=[1])
     storage = ShardStorage(directory, 1)

@@ -57,7 +57,7 @@ def test_outlier_norm_is_rejected_after_calibration(inspector):
 
 
 def test_norm_bound_adapts_during_a_run(inspector):
-    """A learning rate that rises linearly from zero, or by a fifth per update, is not an outlier."""
+    """Updates that grow linearly from zero, or by 20% each time, are not rejected as outliers."""
     for number in range(300):
         assert inspect(inspector, scale=1e-6 * (2 * number + 1)) is None
         assert inspect(inspector, scale=1e-30 * 1.2**number, fragment_index=1) is None
