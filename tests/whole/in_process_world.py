@@ -1,4 +1,4 @@
-"""An in-process run with the real syncer, real learners in threads, and connections that fail on demand."""
+"""Helpers for running a real syncer and real learners in threads, with injectable connection failures."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ class DyingSyncer(Syncer):
 
 
 class RestartWorld(World):
-    """A world whose syncer can be killed and restarted."""
+    """An in-process run whose syncer can be killed and restarted."""
 
     def __init__(self, path: Path, *, seed: int | None = None, weather: Weather | None = None, **settings: Any) -> None:
         super().__init__(path, seed=seed, weather=weather, syncer_class=DyingSyncer, **settings)

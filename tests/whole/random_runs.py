@@ -1,4 +1,4 @@
-"""In-process runs whose settings, connections, learners and failures are drawn from a seed."""
+"""In-process runs with seeded random settings, connections, learners and failures."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from hf_diloco.syncer.disk.tape import read_tape
 
 
 class KillableWorld(RestartWorld):
-    """A world whose learners can also be killed and restarted."""
+    """An in-process run whose learners can also be killed and restarted."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)

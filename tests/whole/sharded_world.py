@@ -18,7 +18,7 @@ from hf_diloco.syncer.shards.service import ShardService
 
 
 class ShardedWorld(KillableWorld):
-    """Each shard is a thread with its own directory and links. A restarted shard listens on a new port."""
+    """An in-process run with one thread, directory and port per shard. A restarted shard gets a new port."""
 
     def __init__(self, path: Path, *, seed: int | None = None, weather: Weather | None = None, **settings: Any) -> None:
         super().__init__(path, seed=seed, weather=weather, **settings)
@@ -53,7 +53,7 @@ class ShardedWorld(KillableWorld):
             self.shards[index] = service, self.start(service.run)
 
     def kill_shards(self, *indices: int) -> None:
-        """Kill the given shards, or all. A shard writes nothing when it stops, so a stop equals a crash."""
+        """Kill the given shards (all by default). Shards save nothing on stop, so stopping simulates a crash."""
         victims = [self.shards.pop(index) for index in indices or list(self.shards)]
         for service, _ in victims:
             service.stop()
@@ -72,7 +72,7 @@ class ShardedWorld(KillableWorld):
         assert self.tape("finish")[-1]["stopped"]
 
     def await_merges(self, *fragment_indices: int, times: int = 1) -> None:
-        """Wait until these fragments, or all, have been merged again."""
+        """Wait until the given fragments (all by default) have been merged again."""
         before = len(self.tape("round"))
         wanted = fragment_indices or range(self.settings["num_fragments"])
 

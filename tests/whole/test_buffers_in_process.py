@@ -1,4 +1,4 @@
-"""Running statistics and other buffers that change during training, in in-process runs."""
+"""Tests for buffers that change during training, such as running statistics."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_buffers_are_averaged_when_all_learners_leave(tmp_path: Path) -> None:
     assert not world.tape("warning")
 
 
-def test_learners_finish_with_the_buffers_of_the_exported_model(tmp_path: Path) -> None:
+def test_final_learner_buffers_match_exported_model(tmp_path: Path) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     for learner_id in (0, 1):
         world.start(train_some, world, learner_id, 20, steps=20, ends="finishes")

@@ -1,4 +1,4 @@
-"""Flags, signatures, import paths, JSON keys and metric names of earlier releases keep working."""
+"""Backward compatibility tests for flags, signatures, import paths, JSON keys and metric names."""
 
 import importlib.util
 import json
@@ -36,20 +36,20 @@ def interface(release):
 
 
 def broken(old, new):
-    """Return the released options or parameters that are gone, and those that have become required."""
+    """Return the options or parameters that were removed or became required since the release."""
     names = {word.strip("*!") for word in new}
     required = {word.strip("*!") for word in old if word.endswith("!")}
     gone = [word for word in old if word.strip("*!") not in names]
     return gone + [word for word in new if word.endswith("!") and word.strip("*!") not in required]
 
 
-def test_flags(interface):
+def test_flags_are_backward_compatible(interface):
     current = commands()
     for command, options in interface["commands"].items():
         assert not broken(options.split(), current[command]), command
 
 
-def test_signatures(interface):
+def test_signatures_are_backward_compatible(interface):
     problems = {}
     for name, released in interface["signatures"].items():
         value = pkgutil.resolve_name(name)
@@ -61,22 +61,22 @@ def test_signatures(interface):
     assert not problems
 
 
-def test_modules(interface):
+def test_released_modules_still_exist(interface):
     assert [name for name in interface.get("modules", "").split() if importlib.util.find_spec(name) is None] == []
 
 
-def test_environment_variables(interface):
+def test_environment_variables_are_backward_compatible(interface):
     source = "".join(path.read_text() for path in Path(hf_diloco.__file__).parent.rglob("*.py"))
     assert set(interface.get("variables", [])) <= variables(source)
 
 
-def test_fault_names(interface):
+def test_released_fault_names_are_still_accepted(interface):
     for name in interface["faults"].split():
         assert len(choose([name])) == 1
         assert choose([name.partition(":")[0]])
 
 
-def test_old_import_paths_warn_and_give_the_current_object():
+def test_old_import_paths_work_with_a_warning():
     with pytest.warns(DeprecationWarning, match=r"Use hf_diloco\.syncer\.disk\.tape\.read_tape"):
         from hf_diloco.syncer.tape import read_tape as old_read_tape
     assert old_read_tape is read_tape
@@ -88,7 +88,7 @@ def test_old_import_paths_warn_and_give_the_current_object():
 
 @pytest.fixture(scope="module")
 def current_run(tmp_path_factory):
-    """Return the directory and the Trainer metrics of a run of this release."""
+    """Train with the current code, and return the run directory and the Trainer metrics."""
     world = World(tmp_path_factory.mktemp("current"), num_fragments=2, sync_every=2)
     learner = world.learner(0, steps=6)
     learner.join()
@@ -114,7 +114,7 @@ def json_keys(run):
     return {found for document in documents for found in key_paths(*document)}
 
 
-def test_json_keys_and_states(release, current_run, tmp_path):
+def test_json_keys_and_states_are_backward_compatible(release, current_run, tmp_path):
     old, new = unpack(release, "finished", tmp_path), current_run[0]
     # The current run has no late learner and no distributed data, so those records are decoded and written again.
     lines = [{**events.to_line(event), "seconds": 0} for event in read_events(old / "tape.jsonl")]
@@ -128,12 +128,12 @@ def test_json_keys_and_states(release, current_run, tmp_path):
         assert (status["state"], status["learners"][0]["state"]) == ("finished", "left")
 
 
-def test_trainer_metrics(interface, current_run):
+def test_trainer_metrics_are_backward_compatible(interface, current_run):
     assert set(interface["trainer_metrics"]) <= current_run[1].keys()
 
 
-def test_prometheus_metrics(tmp_path):
-    """Release 2546aff exported every number in its status."""
+def test_prometheus_metrics_are_backward_compatible(tmp_path):
+    """Release 2546aff exported every numeric status field as a metric, so these metrics must still exist."""
     status = json.loads((unpack("2546aff", "interrupted", tmp_path) / "status.json").read_text())
     values = {**status, **{f"learner_{name}": value for name, value in status["learners"][0].items()}}
     released = {name for name, value in values.items() if isinstance(value, int | float)} - {
@@ -152,7 +152,7 @@ def test_averaged_tensors_are_merged_by_plain_average():
     assert accumulator.result().tolist() == pytest.approx([3.0, 4.0, 4.2, 5.6])
 
 
-def test_renamed_attributes_and_arguments():
+def test_renamed_attributes_and_arguments_still_work():
     with pytest.warns(DeprecationWarning, match=r"Fault\.victim is deprecated\. Use target"):
         fault = Fault(kind="kill", victim="rank", learner_id=1)
     assert (fault.target, fault.victim, fault.concerns_one) == ("rank", "rank", True)

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.fast
 
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
 @pytest.mark.parametrize("wire_format", ["fp32", "bf16", "int8", "int4", "int2"])
-def test_all_learners_end_with_the_global_model(tmp_path: Path, wire_format: str, on_arrival: str) -> None:
+def test_all_learners_finish_with_the_global_model(tmp_path: Path, wire_format: str, on_arrival: str) -> None:
     # The run is shorter than 4 H steps, so no progress is discarded even on a busy machine.
     world = World(
         tmp_path, expected_learners=2, num_fragments=3, sync_every=16, wire_format=wire_format, on_arrival=on_arrival
@@ -58,7 +58,7 @@ def test_all_learners_end_with_the_global_model(tmp_path: Path, wire_format: str
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_flapping_links_account_for_every_token(tmp_path: Path, seed: int) -> None:
+def test_all_tokens_are_counted_despite_unstable_links(tmp_path: Path, seed: int) -> None:
     """Messages are reordered, and both connections repeatedly drop with messages in flight."""
     world = World(tmp_path, seed=seed, expected_learners=2, num_fragments=3, sync_every=3)
 
@@ -95,7 +95,7 @@ def test_long_disconnect_keeps_local_progress(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_progress_in_flight_is_never_discarded(tmp_path: Path, seed: int) -> None:
+def test_in_flight_progress_is_never_discarded(tmp_path: Path, seed: int) -> None:
     """Without a grace window and with frequent merges, many updates are late and progress expires."""
     world = World(
         tmp_path, seed=seed, expected_learners=2, num_fragments=2, sync_every=2, max_grace_seconds=0, overlap_steps=1
@@ -109,7 +109,7 @@ def test_progress_in_flight_is_never_discarded(tmp_path: Path, seed: int) -> Non
     assert min(steps) > 0
 
 
-def test_single_learner_equals_plain_training(tmp_path: Path) -> None:
+def test_single_learner_matches_regular_training(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=3, sync_every=6, outer_lr=1.0, outer_momentum=0.0, wire_format="fp32")
     world.start(train, world, 0)
     world.join()
@@ -126,7 +126,7 @@ def test_single_learner_equals_plain_training(tmp_path: Path) -> None:
 
 
 def test_quorum_of_two_survives_a_long_disconnect(tmp_path: Path) -> None:
-    """One learner is disconnected for much longer than 4 H steps. Nothing is merged alone or discarded."""
+    """Disconnect one learner for far more than 4 H steps. No update may be merged alone or discarded."""
     world = World(
         tmp_path, expected_learners=2, min_quorum=2, num_fragments=2, sync_every=4, link_timeout_seconds=0.2
     )  # fmt: skip
@@ -148,7 +148,7 @@ def test_quorum_of_two_survives_a_long_disconnect(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("factor", "says"), [(float("nan"), "NaN"), (1e6, "times the usual")])
 def test_diverged_learner_resets_to_the_global_model(tmp_path: Path, factor: float, says: str) -> None:
-    """Its invalid updates never reach the others, and it is merged again after the reset."""
+    """Invalid updates never reach the other learners, and the learner is merged again after its reset."""
     world = World(tmp_path, expected_learners=2, min_quorum=2, num_fragments=2, sync_every=4)  # rounds wait for both
 
     def poison() -> None:
@@ -254,7 +254,7 @@ def test_incompatible_learner_is_rejected(tmp_path: Path, change: dict[str, Any]
 
 
 def test_step_counts_derived_from_epochs_may_differ(tmp_path: Path) -> None:
-    """Shards differ in size, so the same number of epochs gives different numbers of steps."""
+    """Data shards differ in size, so the same number of epochs gives different numbers of steps."""
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     world.start(train, world, 0, steps=60, steps_from_epochs=True)
     world.start(train, world, 1, steps=59, steps_from_epochs=True)
@@ -264,7 +264,7 @@ def test_step_counts_derived_from_epochs_may_differ(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("num_fragments", [24, 1000])
-def test_more_fragments_than_the_model_allows(tmp_path: Path, num_fragments: int) -> None:
+def test_too_many_fragments_for_model_raises(tmp_path: Path, num_fragments: int) -> None:
     world = World(tmp_path, num_fragments=num_fragments)  # 24 is the default, but given explicitly
     said = f"num_fragments={num_fragments}, but this model .* 4 pieces at most.*--num-fragments 4 or less"
     with pytest.raises(LearnerRefusedError, match=said):
@@ -282,7 +282,7 @@ def test_default_fragment_count_adapts_to_small_models(tmp_path: Path) -> None:
     assert world.syncer.status()["num_fragments"] == 4  # two rows of the weight, two values of the bias
 
 
-def test_missing_total_steps(tmp_path: Path) -> None:
+def test_learner_without_total_steps_is_rejected(tmp_path: Path) -> None:
     world = World(tmp_path)
     with pytest.raises(LearnerRefusedError, match="--total-steps"):
         world.learner(0, steps=None).join()
@@ -334,7 +334,7 @@ class WritesBack(torch.optim.SGD):
 
 
 def test_optimizer_that_overwrites_merges_is_rejected(tmp_path: Path) -> None:
-    """Otherwise the learner would silently train alone."""
+    """If it were accepted, the learner would silently train without the other learners' updates."""
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=24)  # merges are larger than steps
     options = {"steps": 1_000_000, "ends": False}
     world.start(train, world, 0, model=make_model(width=64), **options)
@@ -369,7 +369,7 @@ def test_stop_saves_the_current_model(tmp_path: Path) -> None:
     assert latest_run(world.directory).facts.outer_step >= 1  # not the initial checkpoint
 
 
-def test_wait_messages_name_the_cause(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_waiting_messages_explain_the_cause(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(joining, "_SAY_EVERY_SECONDS", 0.0)
     link = InProcessHub().connect(3)
     hello = ms.Hello(
@@ -388,7 +388,7 @@ def test_wait_messages_name_the_cause(monkeypatch: pytest.MonkeyPatch, caplog: p
     assert "waiting for a new connection to the syncer at host:1: " in said[2]
 
 
-def test_joiner_at_the_end_does_not_exceed_total_steps(tmp_path: Path) -> None:
+def test_late_learner_does_not_exceed_total_steps(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=3, total_steps=4)
     learner = world.learner(0, steps=4)
     assert learner.join()

@@ -1,4 +1,4 @@
-"""Initial values that are exact in bf16 are uploaded as bf16."""
+"""Tests that initial values are uploaded in bf16 when the conversion is lossless."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hf_diloco.core.codec import as_exact_bf16, decode
 pytestmark = pytest.mark.fast
 
 
-def test_exact_values_keep_every_bit():
+def test_bf16_encoding_is_lossless():
     values = torch.randn(600_000, 2).bfloat16().float()[:, 0]
     values[:3] = torch.tensor([-0.0, 2.0**-133, -torch.inf])
     assert torch.equal(decode(as_exact_bf16(values), "bf16", values.shape).view(torch.int32), values.view(torch.int32))
@@ -21,7 +21,7 @@ def test_exact_values_keep_every_bit():
 
 
 @pytest.mark.parametrize(("dtype", "bytes_per_value"), [(torch.bfloat16, 2), (torch.float32, 4)])
-def test_upload_size(tmp_path, monkeypatch, dtype, bytes_per_value):
+def test_upload_size_depends_on_value_precision(tmp_path, monkeypatch, dtype, bytes_per_value):
     world = World(tmp_path, num_fragments=2)
     model = make_model(frozen=0.3).to(dtype).float()
     initial = {name: tensor.clone() for name, tensor in model.state_dict().items()}

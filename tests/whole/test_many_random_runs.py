@@ -11,5 +11,5 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_random_faults_account_for_all_tokens(tmp_path: Path, seed: int) -> None:
+def test_all_tokens_are_counted_despite_random_faults(tmp_path: Path, seed: int) -> None:
     random_run(tmp_path, seed)

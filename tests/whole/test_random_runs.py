@@ -1,4 +1,4 @@
-"""A few runs with random faults. test_many_random_runs.py has two hundred."""
+"""A few runs with random faults. See test_many_random_runs.py for the full set of 200 runs."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("seed", range(1000, 1006))
-def test_random_faults_account_for_all_tokens(tmp_path: Path, seed: int) -> None:
+def test_all_tokens_are_counted_despite_random_faults(tmp_path: Path, seed: int) -> None:
     random_run(tmp_path, seed)

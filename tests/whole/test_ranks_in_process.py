@@ -1,4 +1,4 @@
-"""Multi-rank learners in in-process runs: all ranks agree, and no progress is lost."""
+"""Tests that the ranks of a multi-rank learner stay in sync and lose no progress."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ENDLESS = 10**6  # the length of a run that the test stops itself
     ("wire_format", "on_arrival"),
     [("bf16", "carry"), ("int4", "carry"), ("fp32", "overwrite"), ("bf16", "overwrite")],
 )
-def test_two_rank_and_single_rank_learners_share_a_run(tmp_path: Path, wire_format: str, on_arrival: str) -> None:
+def test_multi_rank_and_single_rank_learners_train_together(tmp_path: Path, wire_format: str, on_arrival: str) -> None:
     world = World(
         tmp_path, expected_learners=2, num_fragments=3, sync_every=6, wire_format=wire_format, on_arrival=on_arrival,
         min_quorum=2,
@@ -48,7 +48,7 @@ def test_two_rank_and_single_rank_learners_share_a_run(tmp_path: Path, wire_form
         assert row["tokens_merged"] == row["tokens_trained"]
 
 
-def test_all_ranks_evaluate_global_values_and_restore_local_ones(tmp_path: Path) -> None:
+def test_ranks_evaluate_global_model_then_restore_local_model(tmp_path: Path) -> None:
     world, seen = World(tmp_path, num_fragments=3, sync_every=6), {}
 
     def look(ranked: RankedLearner, rank: int) -> None:
@@ -65,7 +65,7 @@ def test_all_ranks_evaluate_global_values_and_restore_local_ones(tmp_path: Path)
     assert torch.equal(seen[0], seen[1])
 
 
-def test_single_multi_rank_learner_equals_plain_training(tmp_path: Path) -> None:
+def test_single_multi_rank_learner_matches_regular_training(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=3, sync_every=6, outer_lr=1.0, outer_momentum=0.0, wire_format="fp32")
     ranked = RankedLearner(world, 0, num_ranks=3).start()
     world.join()
@@ -85,7 +85,7 @@ def test_single_multi_rank_learner_equals_plain_training(tmp_path: Path) -> None
 
 
 class Withholding(FaultyHub):
-    """Drops payloads for learner 0 while ``withholds`` is set, but delivers its other messages."""
+    """Drops payloads sent to learner 0 while ``withholds`` is set, but delivers all other messages."""
 
     withholds = False
 
@@ -94,8 +94,8 @@ class Withholding(FaultyHub):
         super().send(kept, message, payload)
 
 
-def test_all_ranks_advance_the_clock_on_reconnect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The clock advances immediately, without waiting for a publication."""
+def test_all_ranks_update_global_step_on_reconnect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The global step advances immediately, without waiting for a merged fragment."""
     monkeypatch.setattr("in_process_world.FaultyHub", Withholding)
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     ranked = RankedLearner(world, 0, steps=500, pace_seconds=0.05).start()
@@ -177,7 +177,7 @@ def test_preempting_one_rank_stops_all(tmp_path: Path, told: int) -> None:
     assert [line["for_good"] for line in world.tape("leave") if line["learner_id"] == 0] == [False]
 
 
-def test_preemption_before_the_run_starts(tmp_path: Path) -> None:
+def test_preemption_before_training_stops_all_ranks(tmp_path: Path) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=2)
     ranked = RankedLearner(world, 0).start()
     while not world.directory.tape.exists() or not world.tape("join"):
@@ -204,10 +204,10 @@ def test_rejection_of_rank_0_fails_all_ranks(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("restored", [(), (0, 1), (1,)], ids=["none", "all", "one"])
-def test_late_optimizer_keeps_its_state_or_warms_up(
+def test_late_learner_warms_up_unless_optimizer_is_restored(
     tmp_path: Path, restored: tuple[int, ...], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """All ranks decide together, because a rank's part of a sharded optimizer may be empty."""
+    """The ranks decide together, because a sharded optimizer may have no state on some ranks."""
     world = World(tmp_path, num_fragments=2, sync_every=4)
     started = threading.Event()
     first = RankedLearner(world, 0, steps=200, at={(0, 10): lambda ranked: started.set()}).start()

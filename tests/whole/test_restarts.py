@@ -1,4 +1,4 @@
-"""The syncer crashes and resumes from its run directory while the learners keep training."""
+"""Tests for resuming a crashed syncer from its run directory while the learners keep training."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_killed_syncer_resumes(tmp_path: Path, on_arrival: str, seed: int) -> No
 
 @pytest.mark.parametrize("checkpoint_every_seconds", [0.05, 1000.0])
 def test_restarted_syncer_keeps_its_outlier_bounds(tmp_path: Path, checkpoint_every_seconds: float) -> None:
-    """The bounds come from the checkpoint, or from the later merges on the tape."""
+    """The bounds are restored from the checkpoint, or from later merges recorded on the tape."""
     world = RestartWorld(
         tmp_path, expected_learners=2, num_fragments=2, sync_every=4, checkpoint_every_seconds=checkpoint_every_seconds
     )
@@ -149,7 +149,7 @@ def test_unpublished_merge_survives_a_crash(tmp_path: Path) -> None:
     assert row["tokens_merged"] == row["tokens_trained"] > 0
 
 
-def test_late_reconnect_after_syncer_restart_loses_nothing(tmp_path: Path) -> None:
+def test_late_reconnect_after_syncer_restart_loses_no_steps(tmp_path: Path) -> None:
     world = RestartWorld(tmp_path, expected_learners=2, num_fragments=2, sync_every=8, checkpoint_every_seconds=1000.0)
     for learner_id in (0, 1):
         world.start(train, world, learner_id, steps=10_000, ends=False)
@@ -180,8 +180,8 @@ def test_late_reconnect_after_syncer_restart_loses_nothing(tmp_path: Path) -> No
     assert [row["tokens_overwritten"] for row in world.accounts().values()] == given_up
 
 
-def test_lost_tokens_survive_a_syncer_restart(tmp_path: Path) -> None:
-    """Nothing is merged before the end of this run."""
+def test_lost_token_count_survives_a_syncer_restart(tmp_path: Path) -> None:
+    """The count must be preserved even if no merge happens until the run ends."""
     world = RestartWorld(tmp_path, expected_learners=2, num_fragments=2, sync_every=1000, checkpoint_every_seconds=0.05)
     world.start(train, world, 0, steps=400)
     first = world.learner(1, steps=400)
@@ -275,7 +275,7 @@ def test_deleted_run_files_are_detected(tmp_path: Path, what: str) -> None:
 
 
 def test_outdated_run_directory_rejects_newer_learners(tmp_path: Path) -> None:
-    """Otherwise the run would adopt a global step that is ahead of its parameters."""
+    """Accepting these learners would advance the global step beyond the stored parameters."""
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
     path, copy = world.directory.path, tmp_path / "copy"
     refused: list[LearnerRefusedError] = []
@@ -304,7 +304,7 @@ def test_outdated_run_directory_rejects_newer_learners(tmp_path: Path) -> None:
 
 
 def test_new_run_starts_at_the_checkpoint_step(tmp_path: Path) -> None:
-    """This happens when the syncer's disk is lost and the first learner resumes from its own checkpoint."""
+    """Simulate losing the syncer's disk, after which the first learner resumes from its own checkpoint."""
     world = RestartWorld(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     world.start(train, world, 0, steps=60, resumed_at=40)
     wait_until(lambda: world.tape("values"), "the initial values")
@@ -316,8 +316,8 @@ def test_new_run_starts_at_the_checkpoint_step(tmp_path: Path) -> None:
     check_tape(world)
 
 
-def test_new_run_length_reaches_running_learners(tmp_path: Path) -> None:
-    """The learner that set the length retries with a smaller batch size."""
+def test_running_learners_adopt_changed_total_steps(tmp_path: Path) -> None:
+    """Simulate the first learner retrying with a smaller batch size, which increases the total steps."""
     world = World(tmp_path, num_fragments=2, sync_every=4)
     first = world.learner(0, steps=20, steps_from_epochs=True)
     first.join()
@@ -331,7 +331,7 @@ def test_new_run_length_reaches_running_learners(tmp_path: Path) -> None:
     assert world.accounts()[1]["steps"] > 20
 
 
-def test_rollback_sets_newer_checkpoints_aside(tmp_path: Path) -> None:
+def test_rollback_archives_newer_checkpoints(tmp_path: Path) -> None:
     directory = RunDirectory(tmp_path)
     for kind in (directory.checkpoints, directory.journal):
         for step in (20, 40, 60):

@@ -17,7 +17,7 @@ from hf_diloco.syncer.service import Syncer
 pytestmark = pytest.mark.fast
 
 
-def test_lingering_syncer_sends_the_final_model_to_a_late_learner(tmp_path):
+def test_late_learner_gets_final_model_while_syncer_lingers(tmp_path):
     exported = threading.Event()
 
     class Observed(Syncer):
@@ -40,7 +40,7 @@ def test_lingering_syncer_sends_the_final_model_to_a_late_learner(tmp_path):
     assert all(torch.equal(model, models[0]) for model in models)
 
 
-def test_local_mix_interpolates_during_training_but_not_at_the_end(tmp_path, monkeypatch):
+def test_local_mix_applies_only_during_training(tmp_path, monkeypatch):
     write, mixes = ModelParameters.write_, []
 
     def observed(self, fragment, value, local_mix=0.0):

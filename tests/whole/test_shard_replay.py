@@ -1,4 +1,4 @@
-"""The result is bitwise independent of the number of syncer shards."""
+"""Tests that results are bitwise identical for any number of syncer shards."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def start_learners(world, **options):
 
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
 def test_four_shard_tape_replays_on_one_shard(tmp_path, monkeypatch, on_arrival):
-    """The replay must reproduce the momentum that the restarted shard lost."""
+    """The replay must also reproduce the loss of momentum when a shard restarts."""
     monkeypatch.setattr(test_replay, "STEPS", 100_000)
     world, enough = ShardedWorld(tmp_path, syncer_shards=4, on_arrival=on_arrival, **SETTINGS), threading.Event()
     start_learners(world, steps=test_replay.STEPS, until=enough)

@@ -1,4 +1,4 @@
-"""Whole runs with a sharded syncer: failures, resharding and bad input."""
+"""End-to-end tests of a sharded syncer, covering failures, resharding and invalid input."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ fast = pytest.mark.fast
 
 @pytest.fixture(autouse=True)
 def large_model_paths(monkeypatch):
-    """Sync the journal in the background, read differences back from it, and copy files in several chunks."""
+    """Enable the code paths for large models: background journal syncs, journal reads and chunked copies."""
     monkeypatch.setattr(journal, "_OVERLAP_FROM_BYTES", 0)
     monkeypatch.setattr(owner, "MERGE_CACHE_BYTES", 0)
     monkeypatch.setattr(transfer, "SHARD_CHUNK_BYTES", 200)
 
 
 class Training(ShardedWorld):
-    """Two learners train until ``finish``."""
+    """Trains two learners until ``finish`` is called."""
 
     def __init__(self, path, **settings):
         defaults = {"syncer_shards": 3, "num_fragments": 6, "sync_every": 6, "checkpoint_every_seconds": 1000.0}
@@ -75,7 +75,7 @@ def test_dead_shard_delays_only_its_fragments(tmp_path):
 
 
 @fast
-def test_end_of_the_run_waits_for_a_dead_shard(tmp_path):
+def test_run_waits_for_dead_shard_before_finishing(tmp_path):
     world = Training(tmp_path)
     world.kill_shards(2)
     world.enough.set()
@@ -128,7 +128,7 @@ def test_wrong_shard_directory_is_rejected(tmp_path):
 
 
 @fast
-def test_lost_shard_directory_rolls_back_to_last_stop(tmp_path, monkeypatch):
+def test_lost_shard_directory_rolls_back_to_complete_checkpoint(tmp_path, monkeypatch):
     world = Training(tmp_path, checkpoint_every_seconds=0.1, keep_checkpoints=1)
     world.stop_syncer()
     stopped = latest_run(world.directory)
@@ -192,7 +192,7 @@ def test_lost_journal_requires_a_coordinator_restart(tmp_path):
 
 
 @fast
-def test_lost_merges_are_removed_from_the_counts(tmp_path, monkeypatch):
+def test_lost_merges_are_subtracted_from_totals(tmp_path, monkeypatch):
     world = Training(tmp_path)
     world.kill_shards(1)
     world.await_warning("shard 1 disconnected")
@@ -273,7 +273,7 @@ def test_more_shards_than_fragments_is_a_config_error():
 
 
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.long if seed else fast) for seed in range(6)])
-def test_kills_on_lossy_links_account_for_all_tokens(tmp_path, seed):
+def test_all_tokens_are_counted_despite_kills_and_message_loss(tmp_path, seed):
     rng = random.Random(seed)
     world = Training(
         tmp_path,

@@ -1,4 +1,4 @@
-"""A learner takes frozen values from the run if the run stores them, and is rejected otherwise."""
+"""Tests that a learner with different frozen values adopts the stored values, or is rejected if none exist."""
 
 import threading
 
@@ -27,7 +27,7 @@ def constants(model):
 
 @pytest.mark.parametrize(("resumed_at", "expected"), [(0, (1, 1)), (3, (1, 2))], ids=["new", "resumed"])
 def test_late_learner_adopts_stored_constants(tmp_path, caplog, resumed_at, expected):
-    """They survive a restart of the syncer. A learner that resumes keeps the buffers of its checkpoint."""
+    """Stored constants survive a syncer restart. A resumed learner keeps the buffers from its checkpoint."""
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
     done = threading.Event()
     world.start(train, world, 0, model=frozen_model(1.0), steps=10_000, until=done)
@@ -43,7 +43,7 @@ def test_late_learner_adopts_stored_constants(tmp_path, caplog, resumed_at, expe
     world.join()
 
 
-def test_all_ranks_adopt(tmp_path):
+def test_all_ranks_adopt_stored_constants(tmp_path):
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     world.start(train, world, 0, model=make_model(frozen=1.0))
     wait_until(lambda: world.tape("values"), "the initial values")
@@ -53,7 +53,7 @@ def test_all_ranks_adopt(tmp_path):
     assert [model.scale.item() for model in ranked.models] == [1, 1]
 
 
-def test_adapter_on_another_base_is_rejected(tmp_path):
+def test_adapter_with_different_base_model_is_rejected(tmp_path):
     def adapted(seed):
         torch.manual_seed(seed)
         base = nn.ModuleDict({"layers": nn.ModuleList([nn.Linear(4, 4)])})
