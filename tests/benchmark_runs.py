@@ -1,4 +1,4 @@
-"""Runs a script of benchmarks/ and reads figures from its output."""
+"""Helpers for running benchmark scripts and parsing numbers from their output."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def run_benchmark(
     environment: Mapping[str, str] | None = None,
     may_miss_target: bool = False,
 ) -> str:
-    """Return the output. `may_miss_target` allows exit code 1, for a target that applies only at full size."""
+    """Run a benchmark and return its output. `may_miss_target` also allows exit code 1 (target missed)."""
     script, *arguments = command.split()
     words = [sys.executable, *python_options.split(), BENCHMARKS / script, *arguments]
     process = Process(words, directory / "log", environment, directory=directory)
@@ -31,7 +31,7 @@ def run_benchmark(
 
 
 def figures(output: str, pattern: str) -> list[float]:
-    """Return the numbers at each `#` of a regular expression's first match. A space matches any number of spaces."""
+    """Extract numbers from the output. In the regex, `#` captures a number and a space matches one or more spaces."""
     match = re.search(pattern.replace(" ", " +").replace("#", r"([-+]?\d+(?:,\d{3})*(?:\.\d+)?)"), output, re.MULTILINE)
     assert match, f"{pattern!r} is not in:\n{output[-4000:]}"
     return [float(number.replace(",", "")) for number in match.groups()]

@@ -23,7 +23,7 @@ DEADLINE_SECONDS = 300.0  # a run of two learners takes ten seconds, but the mac
 
 
 def wait_until(condition: Callable[[], Any], what: str, seconds: float = DEADLINE_SECONDS) -> Any:
-    """Poll ``condition`` every 20 ms and return its first true value. Fail with ``what`` after the deadline."""
+    """Poll ``condition`` until it returns a truthy value, and return the value. Fail after ``seconds``."""
     deadline = time.monotonic() + seconds
     while not (value := condition()):
         if time.monotonic() > deadline:
@@ -33,7 +33,7 @@ def wait_until(condition: Callable[[], Any], what: str, seconds: float = DEADLIN
 
 
 class _Server:
-    """The fork server, which exits with this process."""
+    """The fork server that starts child processes. It exits when the test process exits."""
 
     def __init__(self) -> None:
         self._sock, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -104,7 +104,7 @@ class Process:
         self.wait()
 
     def wait(self, seconds: float = DEADLINE_SECONDS) -> int:
-        """Return the exit code. On a timeout, fail with the end of the output."""
+        """Wait for the process and return its exit code. On timeout, fail and show the last lines of output."""
         deadline = time.monotonic() + seconds
         while self.running():
             if time.monotonic() > deadline:

@@ -49,7 +49,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Exclude imported modules from garbage collection, which otherwise dominates the time of short trainings."""
+    """Exclude imported modules from garbage collection, which would otherwise slow down short training runs."""
     gc.freeze()
 
 

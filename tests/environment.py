@@ -1,4 +1,4 @@
-"""Makes the tests independent of the caller's environment variables. Importing this module applies the change."""
+"""Isolates the tests from the user's environment variables when imported."""
 
 import json
 import os
@@ -14,7 +14,7 @@ _SAVED = "TESTS_HUB_ENVIRONMENT"  # pytest-xdist workers inherit the isolated en
 
 
 def for_hub():
-    """The caller's Hub settings, for a child process that downloads a model."""
+    """Return the user's original Hub environment variables, for a child process that downloads a model."""
     return {"HF_HUB_OFFLINE": "0", **json.loads(os.environ[_SAVED])}
 
 

@@ -16,7 +16,7 @@ from hf_diloco.links.base import LinkEvent, Received
 
 @dataclass(frozen=True, kw_only=True)
 class Weather:
-    """Random faults of a connection."""
+    """Settings for random connection failures and message delays."""
 
     loss_chance: float = 0.0  # probability that a send drops the connection, losing all messages in flight
     max_down_seconds: float = 0.0  # time until it may reconnect
@@ -69,7 +69,7 @@ class FaultyHub(InProcessHub):
 
 class _FaultyLink(InProcessLearnerLink):
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
-        """Wait in short intervals, because the connection may be restored meanwhile."""
+        """Receive an event, polling in short intervals to notice when the connection is restored."""
         deadline = time.monotonic() + timeout_seconds
         while True:
             left = max(deadline - time.monotonic(), 0.0)
@@ -79,7 +79,7 @@ class _FaultyLink(InProcessLearnerLink):
 
 
 class _LateArrivals(Arrivals):
-    """Delays messages, and sometimes lets those without a payload overtake earlier payloads."""
+    """An event queue that delays messages and sometimes delivers control messages before earlier payloads."""
 
     def __init__(self, changed: threading.Condition, rng: random.Random | None, max_delay_seconds: float) -> None:
         super().__init__(changed)

@@ -21,7 +21,7 @@ _POISON = 0xA5  # overwrites released payloads, to expose any later read
 
 
 class Arrivals:
-    """The ordered events of one endpoint. Call all methods with ``changed`` held."""
+    """The event queue of one endpoint. Callers must hold the ``changed`` lock."""
 
     def __init__(self, changed: threading.Condition) -> None:
         self._changed = changed
@@ -64,11 +64,11 @@ class InProcessHub:
         self._known: set[int] = set()  # learners whose LinkUp the syncer has received
 
     def connect(self, learner_id: int, incarnation: str = "0") -> InProcessLearnerLink:
-        """Return a learner's endpoint, which is not open yet."""
+        """Create an unopened learner endpoint."""
         return InProcessLearnerLink(self, learner_id, incarnation)
 
     def open(self) -> None:
-        """Accept connections, discarding messages for an earlier syncer."""
+        """Start accepting connections, and discard messages that were sent to a previous syncer."""
         with self._changed:
             self._arrivals.clear()
             self._is_open = True
@@ -107,7 +107,7 @@ class InProcessHub:
         return Arrivals(self._changed)
 
     def _carry(self, learner_id: int, message: Message, payload: Tensor | None, *, up: bool) -> None:
-        """Deliver a message to the other endpoint, through JSON and with a copy of its payload."""
+        """Deliver a message to the other endpoint, serializing it as JSON and copying its payload."""
         received = LentReceived(learner_id, from_wire(json.loads(json.dumps(to_wire(message)))))
         if payload is not None:
             assert (payload.dtype, payload.dim()) == (torch.uint8, 1)

@@ -124,7 +124,7 @@ def processor() -> hf.LlavaProcessor:
 
 
 def save_base(path: Path) -> None:
-    """Save the base model for adapters, which is much larger than any of them."""
+    """Save the base model for the adapter tests. It is much larger than the adapters."""
     torch.manual_seed(0)
     llama(vocab_size=4096, hidden_size=64, tie_word_embeddings=False).save_pretrained(path)
     tokenizer().save_pretrained(path)
@@ -146,7 +146,7 @@ def text_row(kind: str) -> dict[str, Any]:
 
 
 def patches(ids: list[int]) -> dict[str, Any]:
-    """Return an image in the format of Qwen-VL's processor, which itself would need torchvision."""
+    """Return image patches in the format of the Qwen-VL processor, without requiring torchvision."""
     processor = hf.Qwen2VLImageProcessorPil(patch_size=4, size={"shortest_edge": 256, "longest_edge": 256})
     image = processor(torch.randint(256, (3, 16, 16), dtype=torch.uint8).numpy())
     types = [int(token == IMAGE_TOKEN) for token in ids]

@@ -81,7 +81,7 @@ def load() -> None:
 
 
 def show(command: list[str]) -> None:
-    """Set the command line in /proc, which tests read and learners use to detect their launcher."""
+    """Overwrite the command line shown in /proc. Tests read it, and learners use it to detect their launcher."""
     with open("/proc/self/stat", encoding="utf-8") as stat:
         start, end = map(int, stat.read().rpartition(")")[2].split()[45:47])
     ctypes.memmove(start, "\0".join(command).encode().ljust(end - start, b"\0"), end - start - 1)
@@ -115,7 +115,7 @@ class Fork:
 
 
 def start_fork_server(role: str) -> None:
-    """Start the RPC fork server while this process has one thread, so that it need not import torch."""
+    """Start the RPC fork server by forking this still single-threaded process, to avoid importing torch again."""
     from hf_diloco.links.host import helper
 
     ours, theirs = socket.socketpair()
@@ -137,7 +137,7 @@ def start_fork_server(role: str) -> None:
 def become(
     command: list[str], environment: dict[str, str], directory: str, session: bool, rpc_role: str | None, fds: list[int]
 ) -> None:
-    """Run the command as if it had been executed."""
+    """Set up the forked child like a newly started process, and run the command in it."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     for number, fd in enumerate(fds):
         os.dup2(fd, number)

@@ -36,7 +36,7 @@ LOW_LEVEL = (
 
 
 def commands():
-    """Return the options of each command. `=` marks one that takes a value, and `!` a required one."""
+    """Return the options of each command, marked with `=` if they take a value and `!` if they are required."""
     main = importlib.import_module("hf_diloco.cli.main")
     app = main.app if hasattr(main, "app") else importlib.import_module("hf_diloco.cli.app").make_app()
     found = {}
@@ -51,7 +51,7 @@ def commands():
 
 
 def parameters(function):
-    """Return the parameter names. `*` marks a keyword-only one, and `!` a required one."""
+    """Return the parameter names, marked with `*` if they are keyword-only and `!` if they are required."""
     return [
         "*" * (one.kind is one.KEYWORD_ONLY) + one.name + "!" * (one.default is one.empty)
         for one in inspect.signature(function).parameters.values()

@@ -1,4 +1,4 @@
-"""The benchmarks that are too slow for CI even at a small size. Run them with `make test-benchmarks`."""
+"""Smoke tests for benchmarks that are too slow for CI. Run them with `make test-benchmarks`."""
 
 import math
 
@@ -10,19 +10,19 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long]
 UNTRAINED_LOSS = math.log(256)  # of a byte-level model
 
 
-def test_simulator_vs_paper(tmp_path):
+def test_simulator_vs_paper_benchmark_runs(tmp_path):
     output = run_benchmark("simulator_vs_paper.py", tmp_path)
     assert figures(output, "60 cells: root mean square error # points")[0] < 3
     assert figures(output, "# of 60 cells within 15 %")[0] >= 50
 
 
-def test_callback_overhead(tmp_path):
+def test_callback_overhead_benchmark_runs(tmp_path):
     output = run_benchmark("callback_overhead.py --steps 3", tmp_path, may_miss_target=True)
     assert figures(output, "3 steps, # merges")[0] >= 24
     assert 0 < figures(output, "callback: mean # ms")[0] < figures(output, "step: mean # ms")[0]
 
 
-def test_data_distribution(tmp_path):
+def test_data_distribution_benchmark_runs(tmp_path):
     output = run_benchmark("data_distribution.py", tmp_path, may_miss_target=True)
     small, large = (figures(output, f"^{size:,} examples: ledger # bytes")[0] for size in (10**7, 10**8))
     assert 0 < large < 2 * small
@@ -30,7 +30,7 @@ def test_data_distribution(tmp_path):
     assert 0 < distribution < step
 
 
-def test_simulator_vs_chaos(tmp_path):
+def test_simulator_vs_chaos_benchmark_runs(tmp_path):
     output = run_benchmark("simulator_vs_chaos.py --seeds 1 --minutes 0.25", tmp_path)
     num_faults, step_seconds, *goodputs_and_merges = figures(output, "^ 1 # # # # # #$")
     assert num_faults >= 1
@@ -38,33 +38,33 @@ def test_simulator_vs_chaos(tmp_path):
     assert min(goodputs_and_merges) > 0
 
 
-def test_kills(tmp_path):
+def test_kills_benchmark_runs(tmp_path):
     output = run_benchmark("kills.py --kills 1", tmp_path)
     assert figures(output, "with kills: #")[0] > 0
 
 
-def test_power_cut(tmp_path):
+def test_power_cut_benchmark_runs(tmp_path):
     output = run_benchmark("power_cut.py --cuts 1 --seed 1 --max_steps 60", tmp_path, may_miss_target=True)
     for name in ("without a cut", "launch --resume", "by hand"):
         assert 0 < figures(output, f"{name} #")[0] < UNTRAINED_LOSS
     assert "Resum" in output
 
 
-def test_ranks_overhead(tmp_path):
+def test_ranks_overhead_benchmark_runs(tmp_path):
     torchrun = "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
     output = run_benchmark("ranks_overhead.py --steps 3", tmp_path, python_options=torchrun)
     assert "2 ranks" in output
     assert 0 < figures(output, "agreement: mean # ms")[0] < figures(output, "step: mean # ms")[0]
 
 
-def test_rejoin(tmp_path):
+def test_rejoin_benchmark_runs(tmp_path):
     output = run_benchmark("rejoin.py --seeds 0 --warm-ups 20", tmp_path)
     for name in ("never killed", "own", "warm-up 20", "none"):
         first, final = figures(output, rf"^{name} # .* # \(\S+\)$")
         assert 0 < final < first < UNTRAINED_LOSS
 
 
-def test_shard_scaling(tmp_path):
+def test_shard_scaling_benchmark_runs(tmp_path):
     command = "shard_scaling.py --shards 1 2 --millions 0.48 --seconds 12"
     # With an option, Python starts without the preloaded libraries.
     output = run_benchmark(command, tmp_path, python_options="-u", may_miss_target=True)
@@ -74,7 +74,7 @@ def test_shard_scaling(tmp_path):
         assert share == pytest.approx(1 / num_shards, rel=0.2)
 
 
-def test_sorted_labels(tmp_path, hub_environment):
+def test_sorted_labels_benchmark_runs(tmp_path, hub_environment):
     (tmp_path / "reviews.csv").write_text("1,wonderful\n-1,terrible\n" * 700)
     command = "sorted_labels.py reviews.csv --num-seeds 1 --num-train 320"
     output = run_benchmark(command, tmp_path, environment=hub_environment)
@@ -82,7 +82,7 @@ def test_sorted_labels(tmp_path, hub_environment):
         assert figures(output, f"^{case}: mean accuracy #") == [1]
 
 
-def test_chaos_goodput(tmp_path):
+def test_chaos_goodput_benchmark_runs(tmp_path):
     output = run_benchmark("chaos_goodput.py --seeds 1 --minutes 0.25", tmp_path)
     num_faults, goodput, _, loss_ratio = figures(output, "^ 1 # # # s #")
     assert num_faults >= 1
@@ -90,14 +90,14 @@ def test_chaos_goodput(tmp_path):
     assert loss_ratio == pytest.approx(1, abs=0.2)
 
 
-def test_two_learners(tmp_path):
+def test_two_learners_benchmark_runs(tmp_path):
     output = run_benchmark("two_learners.py --seeds 1 --max_steps 20", tmp_path, may_miss_target=True)
     *losses, num_merges = figures(output, "^ 1 0.001 # # # #")
     assert all(0 < loss < UNTRAINED_LOSS for loss in losses)
     assert num_merges >= 24
 
 
-def test_device_memory(tmp_path):
+def test_device_memory_benchmark_runs(tmp_path):
     emulator = str(BENCHMARKS.parent / "tests" / "cuda_emulator")
     output = run_benchmark("device_memory.py --millions 200", tmp_path, python_options=emulator, may_miss_target=True)
     host, pinned, in_workers = figures(output, "rank 0: host #, of which pinned # and in DataLoader workers #")
@@ -106,7 +106,7 @@ def test_device_memory(tmp_path):
     assert in_workers < 1
 
 
-def test_transports(tmp_path):
+def test_transports_benchmark_runs(tmp_path):
     output = run_benchmark("transports.py throughput --megabytes 2 --num-payloads 2 --round-trip-ms 30", tmp_path)
     output += run_benchmark("transports.py steps --mbps 20 --seconds 1", tmp_path)
     for transport in ("direct", "rpc"):

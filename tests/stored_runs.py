@@ -1,4 +1,4 @@
-"""Access to the runs in ``releases/``, which earlier releases wrote."""
+"""Helpers for loading the runs in ``releases/``, which were created by earlier releases."""
 
 import tarfile
 from pathlib import Path
@@ -13,7 +13,7 @@ RUNS = [
 
 
 def training_script(release: str) -> Path:
-    """Return the script that made the runs of a release."""
+    """Return the training script that created the stored runs of a release."""
     own = FIXTURES / release / "train.py"
     return own if own.exists() else FIXTURES / "train.py"
 
@@ -27,5 +27,5 @@ def unpack(release: str, kind: str, directory: Path) -> Path:
 
 
 def contents(directory: Path) -> dict[Path, bytes]:
-    """Return all files below a directory by relative path."""
+    """Return the contents of all files in a directory tree, keyed by relative path."""
     return {path.relative_to(directory): path.read_bytes() for path in directory.rglob("*") if path.is_file()}

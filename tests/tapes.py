@@ -1,4 +1,4 @@
-"""Synthetic event tapes of runs that are too large for a test."""
+"""Builds synthetic event tapes for runs that are too large to execute in a test."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NUM_FRAGMENTS = 8
 
 
 class Fault(NamedTuple):
-    """An absence of a learner for some steps. A killed learner returns as a new process."""
+    """A period during which a learner is disconnected or dead. A killed learner returns as a new process."""
 
     step: int
     learner_id: int
@@ -24,18 +24,18 @@ class Fault(NamedTuple):
 
 
 def update(learner_id: int, update_id: str, tokens: int = 1, **fields: Any) -> events.Participant:
-    """Return a merged update of one step."""
+    """Return a record of a merged single-step update."""
     return events.Participant(learner_id=learner_id, update_id=update_id, steps=1, tokens=tokens, **fields)
 
 
 def merge_of(*updates: events.Participant, version: tuple[int, int] = (1, 1), **fields: Any) -> events.Round:
-    """Return a merge event, of fragment 0 by default."""
+    """Return a merge event (for fragment 0 by default)."""
     fields = {"fragment_index": 0, "digest": "", **fields}
     return events.Round(round=RoundId(*version), version=Version(*version), participants=list(updates), **fields)
 
 
 def many_faults(num_learners: int, num_steps: int) -> list[Fault]:
-    """Return a fault for every fifth step, each at a different learner."""
+    """Return one fault for every fifth step, spread across the learners."""
     return [
         Fault(step, learner_id=37 * step % num_learners, steps_away=20 + step % 90, kills=step % 3 > 0)
         for step in range(40, num_steps - 120, 5)

@@ -1,4 +1,4 @@
-"""The cheap benchmarks, run at a tiny size. `make test-benchmarks` adds the others from slow_benchmarks.py."""
+"""Smoke tests for the fast benchmarks. `make test-benchmarks` also runs slow_benchmarks.py."""
 
 import re
 from pathlib import Path
@@ -28,14 +28,14 @@ def test_slow_benchmark_shows_its_help(script, tmp_path):
     assert f"usage: {script}" in run_benchmark(f"{script} --help", tmp_path)
 
 
-def test_relay_rate(tmp_path):
+def test_relay_rate_benchmark_runs(tmp_path):
     output = run_benchmark("relay_rate.py --megabytes 1 --repeats 1", tmp_path)
     for route in ("plain socket", "relay", "relay in TLS"):
         assert figures(output, f"{route} best # MB/s")[0] > 0
     assert figures(output, "TLS handshake, resumed: median # ms")[0] > 0
 
 
-def test_link_rate(tmp_path):
+def test_link_rate_benchmark_runs(tmp_path):
     output = run_benchmark("link_rate.py --megabytes 1 --num-repeats 1", tmp_path)
     for direction in ("upload", "download"):
         assert figures(output, f"{direction} of 1 MB: # MB/s")[0] > 0
@@ -43,38 +43,38 @@ def test_link_rate(tmp_path):
         assert sum(figures(output, f"RPC {role} killed: detected in # ms, reconnected # ms later")) > 0
 
 
-def test_merge_rate(tmp_path):
+def test_merge_rate_benchmark_runs(tmp_path):
     output = run_benchmark("merge_rate.py --millions 0.5 --width 256 --merges 3 --wire-format int4", tmp_path)
     assert figures(output, "current: merge # ms, # copies")[1] > figures(output, "lower bounds: merge # copies")[0] > 3
 
 
-def test_syncer_rate(tmp_path):
+def test_syncer_rate_benchmark_runs(tmp_path):
     output = run_benchmark("syncer_rate.py --layers 2 --width 64 --learners 2 --merges 5", tmp_path)
     assert min(figures(output, f"{name}: # merges per second")[0] for name in ("current", "plan")) > 0
 
 
-def test_large_model(tmp_path):
+def test_large_model_benchmark_runs(tmp_path):
     output = run_benchmark("large_model.py --model 1M --learners 2", tmp_path)
     new, resumed = (figures(output, f"{name}: # merges, .* # bytes per parameter") for name in ("new run", "resumed"))
     assert 24 < new[0] < resumed[0]
     assert min(new[1], resumed[1]) > 12
 
 
-def test_learner_memory(tmp_path):
+def test_learner_memory_benchmark_runs(tmp_path):
     output = run_benchmark("learner_memory.py --millions 10 --step-seconds 0.05 --limit 100", tmp_path)
     for phase in ("train", "evaluate", "finish"):
         assert figures(output, f"{phase} # bytes per parameter")[0] > 4  # the fp32 anchor
     assert figures(output, "^# merges")[0] >= 24
 
 
-def test_plan(tmp_path):
+def test_plan_benchmark_runs(tmp_path):
     output = run_benchmark("plan.py --layers 2 --steps 8 --step-seconds 0.3", tmp_path, may_miss_target=True)
     for name in ("received", "sent", "syncer memory", "learner memory", "tape"):
         planned, measured = figures(output, f"^{name} # #")
         assert planned == pytest.approx(measured, rel=0.5), output
 
 
-def test_frozen_digest(tmp_path):
+def test_frozen_digest_benchmark_runs(tmp_path):
     output = run_benchmark("frozen_digest.py --millions 4", tmp_path, may_miss_target=True)
     for dtype in ("bfloat16", "float32"):
         assert min(figures(output, f"{dtype}: # ns per parameter, # copies")) > 0

@@ -1,4 +1,4 @@
-"""Addresses and secret files as users type and copy them."""
+"""Tests for parsing addresses and reading secret files."""
 
 import pytest
 
@@ -19,14 +19,14 @@ pytestmark = pytest.mark.fast
         ("::1:8080", ("::1", 8080)),
     ],
 )
-def test_valid_addresses(text, expected):
+def test_valid_addresses_are_parsed(text, expected):
     assert DiLoCoPlugin(syncer=text, learner_id=0).address == expected
 
 
 @pytest.mark.parametrize(
     "text", ["fd00::2", "fd00::1:2", "::1", "[fd00::2]", "[fd00::2:80", "[]:80", "a..b:80", "a:80:80", "<a>:80", "a:0"]
 )
-def test_invalid_addresses(text):
+def test_invalid_addresses_are_rejected(text):
     with pytest.raises(ConfigError, match="is not an address; give host:port"):
         DiLoCoPlugin(syncer=text, learner_id=0)
 
@@ -35,7 +35,7 @@ def test_listener_accepts_port_zero():
     assert split_address("[::]:0", any_port=True) == ("::", 0)
 
 
-def test_group_permissions_are_repaired(tmp_path):
+def test_group_access_to_secret_files_is_removed(tmp_path):
     directory = RunDirectory(tmp_path)
     token = directory.read_or_make_token()
     for path in (directory.token, directory.certificate):

@@ -1,4 +1,4 @@
-"""The documentation refers only to things that exist. `make docs` also checks link anchors."""
+"""Tests that links, paths and names in the documentation exist. `make docs` also checks link anchors."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_readme_links_every_page():
     assert [page.name for page in PAGES[1:] if f"]({page.relative_to(ROOT)}" not in readme] == []
 
 
-def test_paths_exist():
+def test_documented_paths_exist():
     paths = found(r"[` ]((?:benchmarks|docs|examples|src|tests)/[\w./-]*[\w/])") + found(r"`(\w+/[\w/]+\.py)`")
     assert [path for _, path in paths if not (ROOT / path).exists() and not (SOURCE / path).exists()] == []
 
@@ -74,33 +74,33 @@ def test_make_targets_exist():
     assert [target for _, target in found(r"`make ([\w-]+)") if f"\n{target}:" not in makefile] == []
 
 
-def test_dotted_names_resolve():
+def test_documented_python_names_resolve():
     for _, name in found(r"`(hf_diloco(?:\.\w+)+)"):
         assert pkgutil.resolve_name(name) is not None
 
 
-def test_flags_exist():
+def test_documented_flags_exist():
     known = {flag for flags in options().values() for flag in flags}
     for script in ROOT.glob("benchmarks/*.py"):
         known.update(re.findall(r'"(--[\w-]+)"', script.read_text(encoding="utf-8")))
     assert [(page.name, flag) for page, flag in found(r"`(--[\w-]+)") if flag not in known] == []
 
 
-def test_commands_accept_their_flags():
+def test_commands_accept_documented_flags():
     for page, call in found(r"`hf-diloco (\w[^`]*)`") + found(r"\nhf-diloco (\w[^\n#]* --[^\n#]*)"):
         name, *words = re.split(r"\S+\.py|\btrl\b|\baccelerate launch| -- ", call)[0].split()
         flags = {word for word in words if word.startswith("--")}
         assert flags <= {"--help", *options()[name]}, f"{page.name}: {call}"
 
 
-def test_benchmarks_accept_their_flags():
+def test_benchmarks_accept_documented_flags():
     for _, call in found(r"python (benchmarks/\w+\.py[^`\n#]*)"):
         script, *words = call.partition(" -- ")[0].split()
         source = (ROOT / script).read_text(encoding="utf-8")
         assert [word for word in words if word.startswith("--") and f'"{word}"' not in source] == [], call
 
 
-def test_environment_variables_exist():
+def test_documented_environment_variables_exist():
     assert [name for _, name in found(r"HF_DILOCO_\w+") if name not in VARIABLES and name not in source_strings()] == []
 
 
@@ -110,7 +110,7 @@ def test_every_setting_is_documented():
     assert [name for name in names if f"`{name}`" not in page] == [], "Run `make docs`."
 
 
-def test_quoted_messages_exist():
+def test_quoted_messages_exist_in_source():
     messages = re.findall(r"\n\| `([^`]+)`", (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8"))
     assert messages
     patterns = {message: ".+".join(map(re.escape, message.split("..."))) for message in messages}
@@ -124,7 +124,7 @@ def retired_words(text: str) -> list[str]:
 
 
 def python_prose(path: Path) -> list[str]:
-    """Return the docstrings and comments of a file, and the names of the file and its definitions as words."""
+    """Return the docstrings and comments of a file, plus its file and definition names split into words."""
     source = path.read_text(encoding="utf-8")
     texts = [path.stem.replace("_", " ")]
     for node in ast.walk(ast.parse(source)):

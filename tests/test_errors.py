@@ -1,4 +1,4 @@
-"""Configuration errors name a setting as the caller knows it."""
+"""Tests that configuration errors show settings as Python arguments or command-line flags."""
 
 import pickle
 
@@ -9,7 +9,7 @@ from hf_diloco.errors import ConfigError, Setting
 pytestmark = pytest.mark.fast
 
 
-def test_only_settings_are_rendered_as_flags():
+def test_only_setting_names_are_replaced_with_flags():
     error = ConfigError(
         "In runs/min_quorum=2: ", Setting("min_quorum", 0), " is too low. Raise ", Setting("min_quorum")
     )

@@ -1,4 +1,4 @@
-"""Architecture checks: imports point down, the core is pure, and importing the package is fast."""
+"""Tests for package layering, the dependencies of the core package, and lightweight imports."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ MODULES = sorted(SOURCE.rglob("*.py"))
 
 
 def imported_names(path: Path) -> set[str]:
-    """Return the full names that a module imports, including inside functions and for type checking."""
+    """Return the qualified names imported by a module, including function-level and type-checking imports."""
     names: set[str] = set()
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
@@ -54,7 +54,7 @@ def part_of(path: Path) -> str:
 
 
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(SOURCE)))
-def test_imports_point_down(path):
+def test_packages_import_only_lower_layers(path):
     part = part_of(path)
     if part == "__init__":
         return  # it lists the modules of the public names
@@ -69,7 +69,7 @@ def module_name(path: Path) -> str:
 
 
 def test_no_import_cycles():
-    """Imports inside functions count too. The top-level package is exempt, because it only lists the public names."""
+    """Check all imports, including inside functions. The top-level package only re-exports names and is exempt."""
     paths = {module_name(path): path for path in MODULES if path != SOURCE / "__init__.py"}
     graph = {
         module: {name if name in paths else name.rpartition(".")[0] for name in imported_names(path)} & paths.keys()
@@ -82,13 +82,13 @@ def test_no_import_cycles():
 @pytest.mark.parametrize(
     "path", [path for path in MODULES if part_of(path) == "core"], ids=lambda path: str(path.relative_to(SOURCE))
 )
-def test_core_is_pure(path):
+def test_core_imports_no_io_time_or_random_modules(path):
     impure = {name for name in imported_names(path) for no in IMPURE if name == no or name.startswith(no + ".")}
     assert not impure
 
 
 def test_timeouts_do_not_use_the_wall_clock():
-    """The wall clock can jump, so it is used only for timestamps, the age of the status file and `doctor`."""
+    """The wall clock can jump, so only timestamps, the status file age and `doctor` may use it."""
     found = {str(path.relative_to(SOURCE)) for path in MODULES if "time.time()" in path.read_text(encoding="utf-8")}
     assert found == {
         "chaos/injector.py",
@@ -110,7 +110,7 @@ def loaded_by(code: str) -> set[str]:
 @pytest.mark.parametrize(
     "code", ["import hf_diloco", "import hf_diloco.config", "import hf_diloco.cli.app as m; m.make_app()"]
 )
-def test_light_imports_avoid_torch_and_transformers(code):
+def test_lightweight_modules_do_not_import_torch_or_transformers(code):
     assert not loaded_by(code) & {"torch", "transformers", "accelerate", "datasets", "numpy"}
 
 
@@ -118,7 +118,7 @@ def test_guard_avoids_heavy_imports():
     assert not loaded_by("import hf_diloco.processes.guard") & {"torch", "typer", "rich"}
 
 
-def test_all_lists_the_public_names():
+def test_dunder_all_matches_public_names():
     assert set(hf_diloco.__all__) == {*hf_diloco._HOMES, "__version__"}
     for name in hf_diloco.__all__:
         assert getattr(hf_diloco, name) is not None

@@ -1,4 +1,4 @@
-"""The quality benchmark is a fair comparison, and docs/quality.md shows its recorded results."""
+"""Tests that the quality benchmark is fair and that docs/quality.md matches its recorded results."""
 
 import importlib
 import math
@@ -29,30 +29,30 @@ def train(quality, **changes):
     return quality.train(replace(quality.SMALL, settings={"num_fragments": 1}, **changes), 4e-3, 0)
 
 
-def test_page_shows_the_recorded_results(quality):
+def test_docs_match_the_recorded_results(quality):
     for name, table in quality.tables(quality.Results(BENCHMARKS / "quality_results.jsonl")).items():
         assert f"<!-- table: {name} -->\n{table}\n" in quality.PAGE.read_text("utf-8")
 
 
 @pytest.mark.parametrize("data_parallel", [False, True])
-def test_both_methods_learn_from_the_same_number_of_tokens(quality, data_parallel):
+def test_both_methods_train_on_equal_token_counts(quality, data_parallel):
     result = train(quality, num_learners=2, data_parallel=data_parallel)
     assert result.num_tokens == 2 * NUM_STEPS * TOKENS_PER_STEP
     assert result.loss < 0.9 * math.log(128)
 
 
-def test_churn_keeps_one_learner_down_for_the_whole_run(quality):
+def test_churn_always_keeps_one_learner_offline(quality):
     assert train(quality, churn="lost").num_tokens == pytest.approx(3 * NUM_STEPS * TOKENS_PER_STEP, rel=0.1)
 
 
-def test_variants_take_effect_for_one_run(quality):
+def test_variants_do_not_leak_into_later_runs(quality):
     variants = ["", "after-momentum", "newton-schulz", "8-rows", "embeddings", ""]
     losses = [train(quality, num_learners=2, variant=variant).loss for variant in variants]
     assert losses[0] == losses[-1]
     assert len(set(losses)) == len(set(variants))
 
 
-def test_learning_rate_search_brackets_and_resumes(quality, monkeypatch, tmp_path):
+def test_learning_rate_search_finds_minimum_and_resumes(quality, monkeypatch, tmp_path):
     calls = []
 
     def parabola(setup, lr, seed):

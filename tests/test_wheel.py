@@ -1,4 +1,4 @@
-"""The wheel contains everything that an installation needs."""
+"""Tests that the built wheel is complete and works when installed."""
 
 import os
 import subprocess
@@ -37,5 +37,5 @@ def test_command_line_works_from_an_installed_wheel(tmp_path):
     assert "The report is in" in said
 
 
-def test_changelog_names_this_version():
+def test_changelog_mentions_the_current_version():
     assert f"\n## [{hf_diloco.__version__}]" in (ROOT / "CHANGELOG.md").read_text()
