@@ -66,7 +66,7 @@ def killed(running: dict[int | None, list[psutil.Process]]) -> set[tuple[int | N
         ("late", "learner", {(None, 0)}),
     ],
 )
-def test_fault_kills_only_its_target_processes(
+def test_only_target_is_killed(
     running, tmp_path: Path, kind: str, target: str, hit: set[tuple[int | None, int]]
 ) -> None:
     logged: list[str] = []

@@ -66,9 +66,7 @@ def _connect_remotely(network: Network, port: int, token: str) -> tuple[Exceptio
     return result[0] if result else None, time.monotonic() - began
 
 
-def test_remote_learner_needs_matching_token_and_certificate(
-    secured: tuple[RpcSyncerLinks, str], network: Network
-) -> None:
+def test_remote_learner_needs_valid_credentials(secured: tuple[RpcSyncerLinks, str], network: Network) -> None:
     syncer, token = secured
     other = write_token(TOKEN, make_certificate())
     port = port_of(syncer)
