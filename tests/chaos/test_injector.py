@@ -66,9 +66,7 @@ def killed(running: dict[int | None, list[psutil.Process]]) -> set[tuple[int | N
         ("late", "learner", {(None, 0)}),
     ],
 )
-def test_only_target_is_killed(
-    running, tmp_path: Path, kind: str, target: str, hit: set[tuple[int | None, int]]
-) -> None:
+def test_kills_only_target(running, tmp_path: Path, kind: str, target: str, hit: set[tuple[int | None, int]]) -> None:
     logged: list[str] = []
     injector = FaultInjector([Fault(kind, target, 1, seconds=20)], lambda: running, tmp_path, logged.append)
     injector.poll()
