@@ -430,7 +430,7 @@ def test_restarted_loop_has_no_empty_epoch(run, accelerator):
     for _ in range(2):
         for batch in first.loader:
             first.train_on(batch)
-    attached.loop_of(first.accelerator).leave(for_good=False)
+    attached.loop_of(first.accelerator).leave(permanently=False)
     attached.loop_of(first.accelerator).detach()
     second = Script(accelerator(run), one_cycle)
     sizes = []
@@ -518,7 +518,7 @@ def test_local_model_does_not_overwrite_global_model(run, accelerator, tmp_path,
     run = run()
     early = Script(accelerator(run, learner_id=1))
     early.train_on(next(iter(early.loader)))
-    attached.loop_of(early.accelerator).leave(for_good=False)
+    attached.loop_of(early.accelerator).leave(permanently=False)
     epochs(script := Script(accelerator(run)))
     save(script)
     attached.loop_of(script.accelerator).detach()

@@ -33,19 +33,23 @@ def test_legacy_digest_is_unchanged():
 
 
 @pytest.mark.parametrize("is_legacy", [False, True])
-def test_mismatched_base_model_is_rejected(run, monkeypatch, is_legacy):
+def test_mismatched_frozen_weights_are_detected(run, monkeypatch, is_legacy):
+    """A new run replaces them with the first learner's. A run of an earlier release rejects the learner."""
     run = run()
     run.thread.start()
+    models = {}
 
     def join(learner_id, fill):
-        run.trainer(learner_id, StopAfterJoining(), model=frozen_model(fill)).train()
+        models[learner_id] = frozen_model(fill)
+        run.trainer(learner_id, StopAfterJoining(), model=models[learner_id]).train()
 
     with monkeypatch.context() as patch:
         digest = ModelParameters.constants_digest
         patch.setattr(ModelParameters, "constants_digest", lambda self, **_: digest(self, is_legacy=is_legacy))
         with pytest.raises(Joined):
             join(0, 0.5)
-    with pytest.raises(LearnerRefusedError, match="Load the same base model"):
+    with pytest.raises(LearnerRefusedError, match="Load the same base model") if is_legacy else pytest.raises(Joined):
         join(1, 0.25)
+    assert models[1].lm_head.weight.unique().tolist() == [0.25 if is_legacy else 0.5]
     with pytest.raises(Joined):
         join(2, 0.5)
