@@ -45,7 +45,7 @@ def test_fragments_in_transit_stay_bounded_during_a_pause():
     world.check_everything_merged()
 
 
-@pytest.mark.parametrize(("num_fragments", "lag"), [(24, 0), (24, 3), (96, 0)])
+@pytest.mark.parametrize(("num_fragments", "lag"), [(24, 0), (24, 2), (24, 3), (96, 0)])
 def test_flow_control_preserves_the_sync_interval(num_fragments, lag):
     speed = Speed(lag=lag, up_seconds=0.4, down_seconds=0.4, jitter=1.1)
     config = SyncerConfig(num_fragments=num_fragments, sync_every=24, expected_learners=2)

@@ -101,6 +101,15 @@ def test_ranks_execute_operations_in_lockstep() -> None:
     assert order[6] == (Kind.CUT, 1)
 
 
+def test_payload_is_sent_before_the_next_boundary() -> None:
+    def run(ranks: SeveralRanks) -> Any:
+        ranks.agree(Plan(operations=[] if ranks.rank else [Operation(Kind.ADD, 2, 4, payload(2, 1.0))]))
+        shared = ranks.share_fragment(2, payload(2, 0.0 if ranks.rank else 2.0))  # follows the announced payload
+        return float(shared.sum()), boundaries(ranks, iter([]), ranks.lag_steps)
+
+    assert on_all_ranks(run) == [(2.0 * SIZES[2], [[], [(Kind.ADD, 2, 4, float(SIZES[2]))]])] * 3
+
+
 def test_plans_fit_the_window() -> None:
     def run(ranks: SeveralRanks) -> Any:
         rooms, done = [], []

@@ -2,8 +2,9 @@
 
 Rank 0 is connected to the syncer and plans the operations. At each boundary, all ranks start one small ``all_reduce``,
 the header, with that plan and their own status. They read it at the *next* boundary, when it has long completed. An
-announced operation's payload is then sent, and the operation runs at the first boundary whose header shows that all
-ranks hold it. The training thread starts all collectives, in the same order on all ranks, in two dedicated gloo groups.
+announced operation's payload is sent in the background as soon as the header completes, because each step that it waits
+keeps one more fragment in memory. The operation runs at the first boundary whose header shows that all ranks hold it.
+The training thread starts all collectives, in the same order on all ranks, in two dedicated gloo groups.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.progress import Kind, Operation
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.learner.groups import new_gloo_group
-from hf_diloco.learner.scatter import Scatter, Spans, Transfer
+from hf_diloco.learner.scatter import Background, Scatter, Spans, Transfer
 
 _MIN_WINDOW = 8  # operations that may be planned and not yet executed; more with many fragments
 _WINDOW = 128  # capacity of a header
@@ -127,7 +128,7 @@ class SeveralRanks:
         self.bulk: dist.ProcessGroup | None = bulk
         self._control = control
         self._payloads = bulk
-        self.lag_steps = 3
+        self.lag_steps = 2
         self.pins_payloads = False
         self._fragment_sizes: Sequence[int] = ()
         self._scatter: Scatter  # set by expect(), before any payload
@@ -135,6 +136,8 @@ class SeveralRanks:
         self._header = torch.zeros(_SIZE, dtype=torch.int64)  # the most recent one
         self._arriving: dist.Work | None = None
         self._announced: list[Operation] = []  # in the last header; known on rank 0 only
+        self._starter: Transfer | None = None  # runs _start_announced() for the last header
+        self._started: list[_Pending] = []  # its result
         self._pending: list[_Pending] = []
 
     @property
@@ -173,10 +176,13 @@ class SeveralRanks:
         self._header = header
         self._announced = plan.operations
         self._arriving = self._control.allreduce([header])
+        # Before expect(), payloads cannot be sent yet, so they start at the next boundary.
+        self._starter = Background(self._start_announced, after=None) if self._fragment_sizes else None
         return agreed
 
     def share(self, content: bytes | None) -> bytes:
-        for pending in self._pending:  # this may be the learner's last call, and no transfer may outlive it
+        self._join_starter()
+        for pending in self._pending + self._started:  # this may be the last call, and no transfer may outlive it
             if pending.arriving is not None:
                 self._wait(pending.arriving)
         return self._broadcast(content, 0)
@@ -192,6 +198,7 @@ class SeveralRanks:
         return bytes(values.numpy())
 
     def share_fragment(self, fragment_index: int, values: Tensor) -> Tensor:
+        self._join_starter()  # all ranks must start their transfers in the same order
         if self.rank:
             values = values[: self._scatter.num_values(fragment_index, self.rank)]
         self._wait(self._scatter.start(fragment_index, values))
@@ -207,7 +214,11 @@ class SeveralRanks:
 
     def close(self) -> None:
         """Destroy the groups, unless an error left transfers in flight."""
-        if self._arriving is not None and self._arriving.is_completed() and not self._pending:
+        if self._arriving is None or not self._arriving.is_completed():
+            return
+        with contextlib.suppress(DiLoCoError):  # the header failed, so nothing was started
+            self._join_starter()
+        if not self._pending and all(pending.is_held for pending in self._started):
             self._arriving = None
             for group in (self._control, self._payloads):
                 with contextlib.suppress(ValueError):  # already destroyed with the default group
@@ -217,14 +228,27 @@ class SeveralRanks:
         """Wait for the previous header and queue the operations that it announces."""
         if self._arriving is None:
             return Plan()
-        self._wait(self._arriving)
-        values = self._header.tolist()
-        if self.rank:
-            rows = [values[first : first + _FIELDS] for first in range(_HELD.stop, _SIZE, _FIELDS)]
-            self._announced = [Operation(Kind(kind), index, outer) for kind, index, outer in rows if kind]
-        self._pending += [self._begin(operation) for operation in self._announced]
-        word, steps, tokens, interrupted = values[:_SCALARS]
+        if self._starter is None:
+            self._start_announced()
+        self._join_starter()
+        self._pending += self._started
+        self._started = []
+        word, steps, tokens, interrupted = self._header[:_SCALARS].tolist()
         return Plan(Word(word), [], steps, tokens, interrupted > 0)
+
+    def _start_announced(self) -> None:
+        """Wait for the last header and start sending the payloads that it announces."""
+        assert self._arriving is not None
+        self._wait(self._arriving)
+        operations = self._announced
+        if self.rank:
+            rows = self._header[_HELD.stop :].view(-1, _FIELDS).tolist()
+            operations = [Operation(Kind(kind), index, outer) for kind, index, outer in rows if kind]
+        self._started = [self._begin(operation) for operation in operations]
+
+    def _join_starter(self) -> None:
+        if self._starter is not None:
+            self._starter.wait()
 
     def _begin(self, operation: Operation) -> _Pending:
         """Start sending the operation's payload to all ranks."""

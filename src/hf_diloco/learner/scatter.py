@@ -62,7 +62,7 @@ class Scatter:
             values: On rank 0, the whole fragment. On other ranks, a buffer of :meth:`num_values` elements.
         """
         transfer = self._receive if self._group.rank() else self._send
-        self._last = _Background(partial(transfer, fragment_index, values), after=self._last)
+        self._last = Background(partial(transfer, fragment_index, values), after=self._last)
         return self._last
 
     def _send(self, fragment_index: int, values: Tensor) -> None:
@@ -117,7 +117,7 @@ class Scatter:
         return values
 
 
-class _Background:
+class Background:
     """A transfer in its own thread. Gloo reports a message's completion only to a thread that waits for it."""
 
     def __init__(self, transfer: Callable[[], None], after: Transfer | None) -> None:

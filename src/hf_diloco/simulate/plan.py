@@ -34,7 +34,7 @@ _CPU_FRACTION = 0.75  # the rest is left for checkpoints and joining learners
 _RECONFIGURE_SECONDS = 12.0  # of elastic data-parallel training; fitted to arXiv 2604.21428, Table 1
 _NUM_SIMULATED_FAILURES = 1000
 _NUM_JOURNALS = 2  # those of the last two checkpoints
-_MULTI_RANK_LAG_STEPS = 3
+_MULTI_RANK_LAG_STEPS = 2
 # Calibrated with benchmarks/plan.py. docs/benchmarks.md says which runs were used.
 _PROCESS_BYTES = 165 * 10**6  # Python with PyTorch, without mapped files
 _CONNECTION_BYTES = 5 * 10**6  # the RPC process at one end
