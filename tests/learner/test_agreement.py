@@ -110,7 +110,7 @@ def test_payload_is_sent_before_the_next_boundary() -> None:
     assert on_all_ranks(run) == [(2.0 * SIZES[2], [[], [(Kind.ADD, 2, 4, float(SIZES[2]))]])] * 3
 
 
-def test_plans_fit_the_window() -> None:
+def test_planned_operations_are_limited_by_the_window() -> None:
     def run(ranks: SeveralRanks) -> Any:
         rooms, done = [], []
         waiting = [Operation(Kind.ADD, 0, step, payload(0, 1.0)) for step in range(1, 31)]
@@ -162,7 +162,7 @@ def test_single_rank_agrees_immediately() -> None:
 
 
 @pytest.mark.parametrize("who", [set(), {0}, {2}, {0, 1, 2}])
-def test_any(who: set[int]) -> None:
+def test_any_is_true_if_one_rank_is_true(who: set[int]) -> None:
     assert on_all_ranks(lambda ranks: ranks.any(ranks.rank in who)) == [bool(who)] * 3
     assert OneRank().any(bool(who)) == bool(who)
 

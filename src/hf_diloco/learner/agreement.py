@@ -52,29 +52,29 @@ class Ranks(Protocol):
         """Whether all planned operations have been executed."""
 
     def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
-        """Register the fragment sizes and the parts that this rank holds (default: all). Blocks."""
+        """Register the fragment sizes and the spans stored on this rank (default: all). This call blocks."""
 
     def agree(self, plan: Plan) -> Plan:
         """Submit ``plan`` and return the agreed plan for this boundary. All ranks must call this at every boundary."""
 
     def share(self, content: bytes | None) -> bytes:
-        """Broadcast rank 0's content. Blocks."""
+        """Broadcast ``content`` from rank 0 to all ranks. This call blocks."""
 
     def share_fragment(self, fragment_index: int, values: Tensor) -> Tensor:
-        """Return this rank's part of rank 0's fragment. Other ranks receive into ``values``. Blocks."""
+        """Scatter a fragment from rank 0 and return this rank's part. Other ranks use ``values`` as the buffer."""
 
     def barrier(self) -> None:
         """Wait for all ranks."""
 
     def any(self, is_true: bool) -> bool:
-        """Return whether the value is true on any rank. Blocks."""
+        """Return whether ``is_true`` is true on any rank. This call blocks."""
 
     def close(self) -> None:
         """Release the resources, after all ranks have finished. Idempotent."""
 
 
 class OneRank:
-    """A single-process learner, whose plans take effect immediately."""
+    """The ``Ranks`` implementation for a single-process learner. Plans take effect immediately."""
 
     rank = 0
     size = 1
@@ -109,7 +109,7 @@ class OneRank:
 
 @dataclass(eq=False)
 class _Pending:
-    """An announced operation that has not been executed."""
+    """An operation that rank 0 has announced but that has not run yet."""
 
     operation: Operation
     arriving: Transfer | None = None
@@ -120,7 +120,7 @@ class _Pending:
 
 
 class SeveralRanks:
-    """A learner of several processes, with one gloo group for headers (``control``) and one for payloads (``bulk``)."""
+    """The ``Ranks`` implementation for several processes. Headers use the ``control`` group, payloads ``bulk``."""
 
     def __init__(self, control: dist.ProcessGroup, bulk: dist.ProcessGroup) -> None:
         self.rank = control.rank()
@@ -161,7 +161,7 @@ class SeveralRanks:
         self._window = min(max(len(fragment_sizes) // 3, _MIN_WINDOW), _WINDOW)
 
     def agree(self, plan: Plan) -> Plan:
-        """Return the previous header's plan and submit ``plan``. Raises ``DiLoCoError`` if another rank has exited."""
+        """Submit ``plan`` and return the plan agreed at the last step. Raises ``DiLoCoError`` if a rank has exited."""
         agreed = self._read()
         agreed.operations = self._executable()
         header = torch.zeros(_SIZE, dtype=torch.int64)
@@ -261,7 +261,7 @@ class SeveralRanks:
         return _Pending(operation, self._scatter.start(operation.fragment_index, operation.payload))
 
     def _executable(self) -> list[Operation]:
-        """Dequeue the operations whose payload all ranks hold, preserving the order within each fragment."""
+        """Dequeue the operations whose payload has reached all ranks, preserving the order within each fragment."""
         num_holders = self._header[_HELD].tolist()
         now: list[Operation] = []
         later: list[_Pending] = []
@@ -296,14 +296,14 @@ class SeveralRanks:
 
 
 def ranks_of_this_learner() -> Ranks:
-    """Return the ranks of the default process group. All of them must call this together."""
+    """Create the ``Ranks`` object for the default process group. Must be called on all ranks."""
     if not dist.is_available() or not dist.is_initialized() or dist.get_world_size() == 1:
         return OneRank()
     return SeveralRanks(new_gloo_group(), new_gloo_group())
 
 
 class Word(IntEnum):
-    """Rank 0's decision on whether the current training loop or wait continues."""
+    """A control signal from rank 0 that tells all ranks whether to continue training or waiting."""
 
     GO_ON = 0
     STOP = 1  # training ends with this step
@@ -314,7 +314,7 @@ class Word(IntEnum):
 
 @dataclass
 class Plan:
-    """One rank's proposal for a step boundary, or the result that all ranks agreed on."""
+    """The operations and step counts for one step boundary, either proposed by a rank or agreed by all ranks."""
 
     word: Word = Word.GO_ON
     operations: list[Operation] = field(default_factory=list)

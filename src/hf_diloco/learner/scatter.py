@@ -1,4 +1,4 @@
-"""Send each rank of a learner the part of a fragment that it holds."""
+"""Scatter fragments from rank 0, so that each rank receives only its own shards."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Scatter:
         self._last: Transfer | None = None
 
     def num_values(self, fragment_index: int, rank: int) -> int:
-        """Return how many parameters of a fragment a rank holds."""
+        """Return the number of parameters of a fragment that are stored on ``rank``."""
         return size_of(self._spans[rank][fragment_index])
 
     def start(self, fragment_index: int, values: Tensor) -> Transfer:
@@ -93,7 +93,7 @@ class Scatter:
                 group.send([_signal()], head, _FIRST_TAG).wait()
 
     def _windows(self, fragment_index: int) -> Iterator[tuple[int, list[Spans]]]:
-        """Yield the offset of each window, and the spans within it that each rank needs. Rank 0 needs none."""
+        """Yield the offset of each window and the spans that each rank needs from it (empty for rank 0)."""
         size = len(self._buffer)
         for first in range(0, self._sizes[fragment_index], size):
             yield first, [[], *(_within(spans[fragment_index], first, size) for spans in self._spans[1:])]
@@ -102,7 +102,7 @@ class Scatter:
         return SpanSet.of(span for rank, spans in enumerate(needed) if self._heads[rank] == head for span in spans)
 
     def _signal_readers(self, needed: Sequence[Spans]) -> list[dist.Work]:
-        """Signal this node's ranks that the window is full. It may be reused once the returned works complete."""
+        """Notify this node's ranks that the buffer is ready. Wait for the returned handles before reusing it."""
         head = self._group.rank()
         readers = [rank for rank, spans in enumerate(needed) if spans and rank != head == self._heads[rank]]
         return [
@@ -118,7 +118,7 @@ class Scatter:
 
 
 class Background:
-    """A transfer in its own thread. Gloo reports a message's completion only to a thread that waits for it."""
+    """Runs a transfer in a separate thread, because gloo only reports completion to a waiting thread."""
 
     def __init__(self, transfer: Callable[[], None], after: Transfer | None) -> None:
         self._error: Exception | None = None

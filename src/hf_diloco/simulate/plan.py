@@ -1,4 +1,4 @@
-"""Estimates of a run's bandwidth, CPU, memory, disk use and goodput, and the settings that fit a site.
+"""Estimates a run's bandwidth, CPU, memory, disk use and goodput, and recommends settings for the hardware.
 
 The fragment layout, merge schedule and flow control are those of a real run. `benchmarks/plan.py` compares the
 estimates with measurements.
@@ -88,11 +88,11 @@ class Site:
 
     @property
     def mbit_for_each(self) -> float:
-        """The bandwidth per learner when all send to one syncer host."""
+        """The bandwidth per learner when all learners send to one syncer host."""
         return min(self.learner_mbit, self.syncer_mbit / self.num_learners, self.connection_mbit)
 
     def seconds(self, size_bytes: float) -> float:
-        """Return the time for all learners to transfer ``size_bytes`` each to or from one syncer host."""
+        """Return the time for every learner to transfer ``size_bytes`` concurrently with one syncer host."""
         return size_bytes * 8 / (self.mbit_for_each * 1e6)
 
 
@@ -105,12 +105,12 @@ class CpuSeconds(NamedTuple):
 
     @property
     def syncer(self) -> float:
-        """The total on the syncer shard."""
+        """The total merge and transfer time on the syncer shard."""
         return self.merging + self.transfer
 
 
 class Needs:
-    """The resources of a run, in bytes. Traffic is per learner and direction.
+    """Estimates the resource requirements of a run, in bytes. Traffic is per learner and direction.
 
     Args:
         shapes: The shapes of the trainable tensors, by name.
@@ -158,7 +158,7 @@ class Needs:
 
     @property
     def network_memory(self) -> int:
-        """The part of `memory` for the RPC processes and for the payloads of the open rounds."""
+        """The portion of `memory` used by RPC processes and by the payloads of open rounds."""
         updates = self._open_fraction * self.merges
         connections = self.num_learners * (updates + _CONNECTION_BYTES) + self.traffic(_NUM_SEND_BUFFERS)
         num_others = self.config.syncer_shards - 1
@@ -176,19 +176,19 @@ class Needs:
 
     @property
     def learner_network_memory(self) -> int:
-        """The part of `learner_memory` for the RPC processes."""
+        """The portion of `learner_memory` used by RPC processes."""
         return self.config.syncer_shards * _PROCESS_BYTES
 
     @property
     def learner_memory(self) -> int:
-        """The peak host memory added to rank 0: the anchor, the fragments in transit and the RPC processes."""
+        """The peak extra host memory on rank 0, for the anchor, fragments in transit and RPC processes."""
         # While an update passes to the other ranks, rank 0 keeps only its correction.
         released = self._num_planned * (self.join + self.merges) // self._num_fragments
         return self._learner_memory(self._num_in_transit) - released
 
     @property
     def paused_learner_memory(self) -> int:
-        """The value of `learner_memory` while training is paused and a full window of fragments is pending."""
+        """Like `learner_memory`, but while training is paused with the maximum number of fragments pending."""
         return self._learner_memory(self._window)
 
     def _learner_memory(self, num_in_transit: int) -> int:
@@ -199,11 +199,11 @@ class Needs:
 
     @property
     def per_step(self) -> float:
-        """The traffic of one step after the early merges."""
+        """The bytes transferred per step in steady state."""
         return self.merges / self.config.sync_every
 
     def mbit(self, step_seconds: float) -> float:
-        """Return `per_step` in Mbit/s."""
+        """Return the required bandwidth per learner in Mbit/s."""
         return self.per_step * 8 / 1e6 / step_seconds
 
     def available_mbit(self, site: Site) -> float:
@@ -226,7 +226,7 @@ class Needs:
         )
 
     def cpu_load(self, site: Site) -> float:
-        """Return the fraction of time that the largest shard is busy after the early merges. It may exceed 1."""
+        """Return the steady-state CPU utilization of the largest shard. It exceeds 1 if the shard is overloaded."""
         return self.merges_per_second(site) / self.max_merges_per_second(site)
 
     def merges_per_second(self, site: Site) -> float:
@@ -234,13 +234,13 @@ class Needs:
         return self._num_fragments / self.config.sync_every / site.step_seconds
 
     def max_merges_per_second(self, site: Site) -> float:
-        """Return the rate of fragment merges that the processors of all shards can sustain."""
+        """Return the maximum fragment merge rate that the shards' CPUs can sustain."""
         if site.syncer_cpu is None:
             return math.inf
         return 1 / (self.shard_fraction * self.cpu_seconds(site.syncer_cpu).syncer)
 
     def early_merges(self, site: Site) -> list[float]:
-        """Return the number of fragment merges in each of the first steps, until the interval reaches H."""
+        """Return the number of fragment merges per step early in the run, until the merge interval reaches H."""
         due = DueFragments(self._resolved)
         limit = self._max_merges_per_step(site)
         counts: list[float] = []
@@ -251,7 +251,7 @@ class Needs:
             counts.append(min(self._num_fragments / due.interval, limit))
 
     def num_merges(self, site: Site, num_steps: int) -> float:
-        """Return the number of fragment merges in a run, including the early and the final ones."""
+        """Return the total number of fragment merges in a run, including early and final merges."""
         early = self.early_merges(site)[: num_steps - 1]
         steady = min(self._num_fragments / self.config.sync_every, self._max_merges_per_step(site))
         return sum(early) + (num_steps - 1 - len(early)) * steady + self._num_fragments
@@ -263,7 +263,7 @@ class Needs:
         return min(self._protocol_merges_per_step, bytes_per_step / self.traffic(1), cpu_limit, latency_limit)
 
     def merges_per_second_in_flight(self, site: Site) -> float:
-        """Return the rate of fragment merges that flow control allows: one window per round trip."""
+        """Return the maximum fragment merge rate under flow control, which allows one window per round trip."""
         return self._window / site.round_trip_seconds if site.round_trip_seconds else math.inf
 
     def traffic(self, num_merges: float) -> float:
@@ -278,7 +278,7 @@ class Needs:
         return joins + self.num_merges(site, num_steps) * per_merge + data_reports
 
     def shard_disk(self, step_seconds: float, early_merges: Sequence[float] = (), *, finishes: bool = False) -> float:
-        """Return the peak size of the largest shard's checkpoints and journals. The arguments are those of `disk`."""
+        """Estimate the peak disk use of the largest shard's checkpoints and journals. See `disk` for arguments."""
         num_kept = self.config.keep_checkpoints * (2 if self.config.save_every else 1)
         num_journals = min(self.config.keep_checkpoints, _NUM_JOURNALS)
         num_steps = num_journals * self._steps_per_checkpoint(step_seconds)
@@ -291,7 +291,7 @@ class Needs:
         return self.shard_fraction * ((num_kept + 1) * self.checkpoint + journals + last_merges)
 
     def disk(self, step_seconds: float, early_merges: Sequence[float] = (), *, finishes: bool = False) -> float:
-        """Return the coordinator's peak disk use. At the end, it collects all fragments and exports the model.
+        """Estimate the coordinator's peak disk use, including the final full checkpoint and exported model.
 
         Args:
             step_seconds: The duration of a step.
@@ -321,7 +321,7 @@ class Needs:
         return min(self.config.checkpoint_every_seconds / step_seconds, until_journal_is_full)
 
     def seconds_to_first_merge(self, site: Site, *, is_bf16: bool = False) -> float:
-        """Return the time for the initial upload (halved if exact in bf16), one step and one fragment round trip."""
+        """Estimate the time to the first merge: upload (halved if ``is_bf16``), one step and a round trip."""
         upload = (
             self.join * (4 if is_bf16 else 8) / (min(site.learner_mbit, site.syncer_mbit, site.connection_mbit) * 1e6)
         )
@@ -331,7 +331,7 @@ class Needs:
 def recommended(
     shapes: Mapping[str, Sequence[int]], given: Mapping[str, Any], site: Site, num_ranks: int = 1
 ) -> SyncerConfig:
-    """Choose the settings that are not given.
+    """Recommend values for the settings that the user did not specify.
 
     The syncer gets enough shards to fit in memory. To fit the network and the syncer's CPU, updates are compressed
     first. Then shards are added until the learners' own bandwidth is the limit, and finally H grows.
@@ -352,7 +352,7 @@ def recommended(
         return Needs(shapes, SyncerConfig(**{**chosen, **given}), site.num_learners, num_ranks)
 
     def fit(num_shards: int) -> tuple[Needs, float, float]:
-        """Return the first format that fits, or else the closest, with the network's and the CPU's excess load."""
+        """Return the needs of the first wire format that fits (or the closest), and its network and CPU load ratios."""
         candidates = []
         for wire_format in _FORMATS:
             needs = needs_with(syncer_shards=num_shards, wire_format=wire_format)
