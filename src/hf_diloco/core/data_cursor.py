@@ -25,8 +25,8 @@ class DataCursor:
 
     Args:
         learner_id: This learner's id.
-        spec: This learner's data.
-        plan: The syncer's answer to ``spec``.
+        spec: A description of its dataset.
+        plan: The distribution plan from the syncer.
     """
 
     def __init__(self, learner_id: int, spec: DataSpec, plan: DataPlan) -> None:

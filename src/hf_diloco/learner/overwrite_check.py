@@ -52,7 +52,7 @@ class Undone:
         return Download(torch.stack([merged.norm(), left.norm()]))
 
     def judge(self, seen: Download) -> bool:
-        """Return whether the optimizer undoes merges. Waits for the device-to-host copy; can run in any thread."""
+        """Return whether the optimizer overwrites merged parameters. Waits for the download, in any thread."""
         merged, left = seen.result().tolist()
         self._num_undone = self._num_undone + 1 if left < merged / 2 else 0
         return self._num_undone >= _IN_A_ROW

@@ -90,7 +90,7 @@ class GlobalState:
         return arithmetic_for("syncer", max(fragment.num_parameters for fragment in self.layout.fragments))
 
     def set_initial(self, fragment_index: int, value: Tensor) -> None:
-        """Set the true and the published value of a fragment."""
+        """Initialize a fragment's global parameters and their published copy."""
         if fragment_index in self.remote:
             assert self._store_remote is not None
             self._store_remote(fragment_index, value)
@@ -147,7 +147,7 @@ class GlobalState:
         self.note_merge(fragment_index, FragmentInfo(version, new_digest, dict(updates)))
 
     def offload_difference(self, fragment_index: int, read: Callable[[], Tensor | None]) -> None:
-        """Drop a fragment's last difference from memory. ``read`` reloads it if a lagging learner needs it."""
+        """Evict a fragment's cached difference from memory. ``read`` reloads it for a lagging learner."""
         self._differences[fragment_index] = read
 
     def _difference(self, fragment_index: int) -> Tensor | None:

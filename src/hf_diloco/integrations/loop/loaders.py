@@ -21,7 +21,7 @@ def intercept(handler: Handler) -> Callable[[], None]:
     """Call ``handler(dataloader, own_batches)`` at the start of each loop over a prepared dataloader.
 
     The classes are patched because ``skip_first_batches`` creates dataloaders that no accelerator tracks. ``handler``
-    is a bound method that returns the loop's batches, or None to keep them. Returns a function that removes it.
+    is a bound method that returns replacement batches, or None. Returns a function that unregisters it.
     """
     _patch_classes()
     reference = weakref.WeakMethod(handler)

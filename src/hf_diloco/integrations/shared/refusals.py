@@ -72,5 +72,5 @@ def announce_earlier_stage() -> None:
 
 
 def has_earlier_stage() -> bool:
-    """Return whether a training stage ran unsynchronized because the program was expected to join later."""
+    """Return whether an earlier training stage ran without DiLoCo, because the program joins the run later."""
     return _EARLIER_STAGE in _notices

@@ -1,7 +1,7 @@
 """A connection of the direct transport, used by both the learner and the syncer.
 
 Messages without a payload, heartbeats and acknowledgements travel on the control stream, so they never wait behind a
-payload. Payloads travel on a stripe. The sender starts a payload only while the receiver holds less than
+payload. Payloads are split across parallel streams. A payload starts only while the receiver holds less than
 `MAX_HELD_BYTES`, so the receiver never has to stop reading.
 """
 
