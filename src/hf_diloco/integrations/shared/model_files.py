@@ -19,6 +19,7 @@ from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
 from hf_diloco.integrations.shared.diffusers_model import is_diffusers_model, save_diffusers_config
 from hf_diloco.integrations.shared.model_group import ModelGroup
 from hf_diloco.integrations.shared.preprocessors import find_preprocessors
+from hf_diloco.integrations.shared.saves import unguarded
 from hf_diloco.integrations.shared.sentence_model import is_sentence_model, save_without_weights
 from hf_diloco.model.adapters import adapter_file_names, adapter_name, injected_adapter
 from hf_diloco.model.parameters import ModelParameters
@@ -55,7 +56,7 @@ def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[
     parts: tuple[ModelPart, ...] = ()
     files = {}
     paths = {}
-    with tempfile.TemporaryDirectory(prefix="hf-diloco-") as directory:
+    with tempfile.TemporaryDirectory(prefix="hf-diloco-") as directory, unguarded():
         root = Path(directory)
         if is_sentence_model(model):
             parts = save_without_weights(model, root, _save_config)

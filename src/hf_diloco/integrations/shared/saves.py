@@ -6,7 +6,8 @@ import functools
 import inspect
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -22,6 +23,17 @@ _SAVERS = (PreTrainedModel, PreTrainedTokenizerBase, ImageProcessingMixin, Featu
 
 _guards: weakref.WeakKeyDictionary[SaveGuard, None] = weakref.WeakKeyDictionary()  # in order of creation
 _thread = threading.local()
+
+
+@contextmanager
+def unguarded() -> Iterator[None]:
+    """Let this thread's ``save_pretrained`` calls write directly, without staging or a results file."""
+    was_saving = getattr(_thread, "is_saving", False)
+    _thread.is_saving = True
+    try:
+        yield
+    finally:
+        _thread.is_saving = was_saving
 
 
 class SaveGuard:
@@ -62,14 +74,11 @@ class SaveGuard:
         """Call ``write`` with ``directory``, or with a staging directory if other learners may save there."""
         if getattr(_thread, "is_saving", False) or not self._is_writer or Path(directory).is_file():
             return write(directory)
-        _thread.is_saving = True  # Trainer and wrapper models make nested save_pretrained calls
-        try:
+        with unguarded():  # Trainer and wrapper models make nested save_pretrained calls
             if not self._owns(directory):
                 with staged(Path(directory), self._learner_id, self._result()) as staging:
                     return write(str(staging))
             returned = write(directory)
-        finally:
-            _thread.is_saving = False
         self._on_saved()
         return returned
 
