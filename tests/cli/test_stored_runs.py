@@ -69,12 +69,13 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     assert (recovered.outer_step, recovered.merges_lost) == (before.outer_step, 0)
     assert [fragment.digest for fragment in recovered.fragments] == digests
     after = run.load_status()
-    assert (after.state, after.outer_step) == ("finished", NUM_STEPS[release])
+    assert (after.state, after.outer_step) == ("finished", after.total_steps)
     assert after.merges > before.merges
     assert min(row.loss for row in after.learners if row.loss) < min(row.loss for row in before.learners)
-    if release == "58eaa23":
+    if release == "58eaa23":  # its length is in epochs, so the number of steps depends on the learners' speeds
         assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]
     else:
+        assert after.total_steps == NUM_STEPS[release]
         assert contents(run.path / "backup-format-1") == original
 
 
