@@ -1,4 +1,4 @@
-"""Counts each learner's trained, merged and lost tokens for the status and for checkpoints."""
+"""Counts each learner's trained, merged and lost tokens for status reports and checkpoints."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _SHOWN_EVALUATIONS = 30
 
 
 class Rate:
-    """Measures a counter's growth per second over the last two minutes. Sample it about once a second."""
+    """Measures how fast a counter grows over a two-minute sliding window. Expects about one sample per second."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, float]] = deque()
@@ -42,7 +42,7 @@ class Rate:
 
 @dataclass
 class Account:
-    """Token counts for one learner ID, tracked per process because a restart discards unmerged tokens."""
+    """Token counts of one learner. They are tracked per process, because a restart discards unmerged tokens."""
 
     learner_id: int
     host: str = ""
@@ -60,12 +60,12 @@ class Account:
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
 
     def save(self) -> dict[str, Any]:
-        """Return the values for a checkpoint. ``Account(**values)`` restores them."""
+        """Return the fields to store in a checkpoint, as keyword arguments for the constructor."""
         values = dataclasses.asdict(self)
         return {item.name: values[item.name] for item in dataclasses.fields(self) if item.init}
 
     def begin(self, hello: Hello) -> int:
-        """Record a new connection. If the learner restarted, return its previous process's lost token count."""
+        """Record that the learner connected, and return the number of tokens lost if its process was restarted."""
         lost_before = self.tokens_lost
         self.host = hello.host
         self.has_ended = False
@@ -104,7 +104,7 @@ class Account:
 
     @property
     def tokens_lost(self) -> int:
-        """Number of tokens that will never be merged, because the process exited or overwrote its progress."""
+        """Number of tokens that will never be merged, because the learner exited or its progress was overwritten."""
         pending = 0.0
         if not self.has_ended:
             last = self.incarnation
@@ -112,7 +112,7 @@ class Account:
         return max(round(self.tokens_trained - sum(self.merged.values()) - pending), 0)
 
     def reject(self, reason: str, now: float) -> None:
-        """Count a late update. The learner resends its progress in a later update."""
+        """Record that an update arrived too late to be merged. The learner's next update includes its changes."""
         self.num_late += 1
         self.late = now, reason
 
@@ -137,7 +137,7 @@ class Account:
 
 
 class Ledger:
-    """Tracks per-learner token counts and run-wide merge counts. Merged tokens are averaged over the fragments."""
+    """Tracks the token counts of each learner and the merge statistics of the run."""
 
     def __init__(self, num_fragments: int) -> None:
         self.accounts: dict[int, Account] = {}
@@ -151,7 +151,7 @@ class Ledger:
         self._rates: defaultdict[str, Rate] = defaultdict(Rate)
 
     def restore(self, facts: Facts, history: History, merges: Iterable[events.Round]) -> None:
-        """Restore the counts from a checkpoint and apply later events. ``merges`` lists the surviving merges."""
+        """Restore the counts from a checkpoint, then add the later ``merges`` that were recovered after a restart."""
         self.accounts = {values["learner_id"]: Account(**values) for values in facts.accounts}
         self.num_merges = facts.num_merges
         self.num_participants = facts.num_participants
@@ -170,7 +170,7 @@ class Ledger:
             self.account(learner_id).incarnation = incarnation
 
     def recount(self, merges: Iterable[events.Round]) -> None:
-        """Recompute merge and token counts from the surviving merges."""
+        """Recompute the merge count and the merged token counts from the given merges."""
         self.num_merges = self.num_participants = 0
         for account in self.accounts.values():
             account.merged = {}
@@ -178,7 +178,7 @@ class Ledger:
             self.add_merge(merge.participants)
 
     def account(self, learner_id: int) -> Account:
-        """Return a learner's account, creating it if needed."""
+        """Return the :class:`Account` with a learner's token counts, creating it if needed."""
         return self.accounts.setdefault(learner_id, Account(learner_id))
 
     def add_merge(self, participants: Sequence[events.Participant]) -> None:
@@ -190,20 +190,20 @@ class Ledger:
 
     @property
     def best_evaluation(self) -> Evaluation | None:
-        """The evaluation of the global model with the lowest score."""
+        """The best evaluation result of the global model so far (lower scores are better)."""
         return min(self.evaluations, key=lambda one: one.score, default=None)
 
     def end(self) -> None:
-        """Mark all unmerged tokens as lost, because the parameters are final."""
+        """Mark all unmerged tokens as lost at the end of the run."""
         for account in self.accounts.values():
             account.has_ended = True
 
     def rate(self, name: str, total: float, now: float) -> float | None:
-        """Sample the named counter and return its growth per second."""
+        """Record the current value of the counter ``name`` and return its rate of increase per second."""
         return self._rates[name].of(total, now)
 
     def status(self, members: Mapping[int, tuple[str, str]], now: float) -> Status:
-        """Return the counts for ``status.json``. ``members`` maps each learner to its state and note."""
+        """Build the run status from the counts. ``members`` maps learner IDs to their state and status message."""
         learners = []
         for learner_id, account in sorted(self.accounts.items()):
             process = account.incarnation

@@ -32,7 +32,7 @@ class RunSpec:
 
     @classmethod
     def from_first(cls, config: SyncerConfig, learner_id: int, hello: Hello) -> RunSpec:
-        """Resolve the settings from the first learner. Raise ``ConfigError`` if the run's length is not set."""
+        """Create the spec from the first learner's ``Hello``. Raise ``ConfigError`` if ``total_steps`` is not set."""
         if config.total_steps is not None:
             hello = dataclasses.replace(hello, steps_from_epochs=False)
         total_steps = config.total_steps or hello.total_steps
@@ -66,7 +66,7 @@ class RunSpec:
 
     @property
     def num_epochs(self) -> float | None:
-        """The number of epochs in an epoch-based run, where ``total_steps`` is only an estimate."""
+        """The number of epochs to train, or ``None`` if the run's length is specified in steps."""
         return self.hello.data.num_epochs if self.hello.data and self.hello.steps_from_epochs else None
 
     @property
@@ -106,10 +106,10 @@ class RunSpec:
         )
 
     def extend(self, learner_id: int, hello: Hello) -> bool:
-        """Extend the run if the learner that set its length restarts with smaller batches. Return True if extended.
+        """Increase ``total_steps`` if the first learner restarts with a smaller batch size and so needs more steps.
 
-        ``auto_find_batch_size`` restarts this way when it runs out of memory. The run is never shortened, because a
-        relaunched learner begins with the large batches again.
+        This happens when ``auto_find_batch_size`` runs out of memory. ``total_steps`` is never decreased, because a
+        relaunched learner starts with the original batch size again. Returns whether the run was extended.
         """
         assert self.config.total_steps is not None
         sets_length = learner_id == self.learner_id and self.hello.steps_from_epochs and hello.steps_from_epochs
@@ -154,7 +154,7 @@ class RunSpec:
 
 
 def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> FragmentLayout:
-    """Split a model into fragments, adapting the default number to very small and very large models.
+    """Split a model into fragments. The default fragment count is adjusted for very small or very large models.
 
     Raises ``ConfigError`` if an explicit ``num_fragments`` is too large.
     """

@@ -27,7 +27,7 @@ class Utilization(NamedTuple):
 
     @property
     def bottleneck(self) -> Literal["cpu", "disk", "network"]:
-        """The resource that delays merges. If neither CPU nor disk is saturated, it is the network."""
+        """The resource that limits the merge rate. Defaults to the network if neither CPU nor disk is saturated."""
         if max(self) < _SATURATED:
             return "network"
         return "cpu" if self.cpu >= self.disk else "disk"

@@ -27,7 +27,7 @@ _COLLECT_RETRY_SECONDS = 10.0
 
 
 class Checkpointer:
-    """Coordinates checkpoints across shards; ``facts`` supplies the metadata. Use it from the syncer's thread."""
+    """Coordinates checkpointing across all syncer shards. Must only be used from the event loop thread."""
 
     def __init__(
         self, saver: Saver, shards: RemoteShards, state: GlobalState, tape: Tape, facts: Callable[[], Facts]
@@ -44,7 +44,7 @@ class Checkpointer:
         return self._saver.is_writing or self._shards.is_saving
 
     def wake_at(self, now: float, *, may_begin: bool) -> float:
-        """Return when :meth:`poll` or :meth:`begin_if_due` should be called next."""
+        """Return the time at which :meth:`poll` or :meth:`begin_if_due` should next be called."""
         if self._is_busy:
             return now + _POLL_SECONDS
         return self._saver.due_at if may_begin else math.inf
@@ -61,16 +61,16 @@ class Checkpointer:
             self.begin()
 
     def poll(self) -> bool:
-        """Return whether a background checkpoint has completed. If it failed, raise ``DiLoCoError`` and retry soon."""
+        """Return whether a background checkpoint has completed. Raise ``DiLoCoError`` if it has failed."""
         if (path := self._saver.result()) is not None:
             self._record(path, self._coverage, durable=False)
         return path is not None
 
     def collect(self, wait: Callable[[Callable[[], bool]], None]) -> dict[int, RemoteFragment] | None:
-        """Finish the background checkpoint and download the other shards' fragments. No merge may be in flight.
+        """Wait for the background checkpoint to finish, then download the fragments of the other shards.
 
-        ``wait`` handles the shards' messages until a condition holds. The result is ``None`` if the syncer was stopped
-        and a shard could not deliver its fragments.
+        Must not be called during a merge. ``wait`` is a callback that processes shard messages until a given condition
+        is true. Returns ``None`` if the syncer is stopped before all fragments could be downloaded.
         """
         shards = self._shards
         stopping = self._tape.stopping
@@ -103,7 +103,7 @@ class Checkpointer:
         self._record(self._saver.write_now(facts, self._tape, lambda: remote), facts.coverage, durable=True)
 
     def published(self) -> PublishedTensors:
-        """Return the published parameters by name. With several shards, call :meth:`write_complete` first."""
+        """Return the global parameters by name. If the syncer is sharded, call :meth:`write_complete` first."""
 
         def read(index: int) -> Tensor:
             if index not in self._state.remote:

@@ -11,7 +11,7 @@ from hf_diloco.syncer.initialization import InitialModel
 
 
 class ConstantsService:
-    """Answers :class:`~hf_diloco.core.messages.NeedConstants` requests once the initial model is uploaded."""
+    """Serves the model's frozen parameters and buffers to the learners that request them."""
 
     def __init__(self, initial_model: InitialModel, links: SyncerLinks) -> None:
         self._initial_model = initial_model
@@ -20,7 +20,7 @@ class ConstantsService:
         self._digests: dict[str, str] = {}
 
     def request(self, learner_id: int, message: ms.NeedConstants) -> None:
-        """Answer a request, or queue it until the initial model is complete."""
+        """Respond to a learner's request, or queue it until the initial model has been fully uploaded."""
         self._requests[learner_id] = message
         self.answer_all()
 
@@ -29,7 +29,10 @@ class ConstantsService:
         self._requests.pop(learner_id, None)
 
     def answer_all(self, supplier: int | None = None) -> None:
-        """Answer pending requests if possible. No tensors are sent to ``supplier``, which just uploaded them."""
+        """Respond to all queued requests once the initial model has been uploaded.
+
+        No tensors are sent to the learner with the ID ``supplier``, because it has just uploaded them.
+        """
         while self._initial_model.complete and self._requests:
             learner_id, message = self._requests.popitem()
             for name, digest in message.digests:

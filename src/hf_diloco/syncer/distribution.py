@@ -1,4 +1,4 @@
-"""Syncer-side data distribution: connects the data ledger to learners, the event tape and checkpoints."""
+"""Assigns training examples to learners and tracks which examples have been trained on."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _ESTIMATE_EVERY_SECONDS = 0.5  # an estimate visits every learner
 class Distribution:
     """Assigns training data to learners, if the first learner enabled data distribution.
 
-    Every ledger change is recorded on the event tape, so the ledger is exactly as durable as the merges.
+    Every change to the assignments is recorded on the event tape, so they can be recovered together with the merges.
     """
 
     def __init__(self, run_spec: RunSpec, links: SyncerLinks, tape: Tape) -> None:
@@ -39,11 +39,11 @@ class Distribution:
         self._unsharded: dict[str, int] = {}  # the first learner of each dataset that is not from shard_dataset
 
     def snapshot(self) -> DataState:
-        """Return a copy of the ledger's state for a checkpoint."""
+        """Return a copy of the data assignment state to store in a checkpoint."""
         return copy.deepcopy(self._ledger.state)
 
     def restore(self, state: DataState, since: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
-        """Restore the ledger from a checkpoint and apply later events. Merges not in ``merges`` count as lost."""
+        """Restore the data assignments from a checkpoint and replay later events, skipping merges that were lost."""
         ledger = self._ledger = DataLedger(self._run_spec.config, copy.deepcopy(state))
         kept = {(merge.fragment_index, merge.version) for merge in merges}
         is_void = False
@@ -96,7 +96,7 @@ class Distribution:
         return None
 
     def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool) -> DataPlan | None:
-        """Register an admitted learner. Return ``None`` if it samples its own data."""
+        """Register a learner and return its data plan, or ``None`` if it does not use data distribution."""
         if hello.data is None or self._run_spec.hello.data is None:
             return None
         spec = self._as_stored(hello.data)._replace(
@@ -117,7 +117,7 @@ class Distribution:
         return plan
 
     def take(self, learner_id: int, message: ms.DataReport, rounds: Rounds, now: float) -> ms.DataReport:
-        """Record a data report, grant a lease if requested, and return the message to forward to ``rounds``."""
+        """Record which examples a learner has trained on and assign more on request. Return the updated message."""
         reader = self._ledger.state.readers.get(learner_id)
         if reader is None:
             raise MessageError("This learner reports training data, but joined without a dataset.")
@@ -153,19 +153,20 @@ class Distribution:
         self._ledger.rejected(learner_id)
 
     def coverage(self) -> tuple[Coverage, ...]:
-        """Return the coverage of each dataset. It is empty if the run does not distribute data."""
+        """Return how much of each dataset has been trained on, or an empty tuple if data distribution is disabled."""
         return self._ledger.coverage()
 
     def end_at(self, global_step: int) -> None:
-        """Set ``total_steps`` to the actual final step of a run that completed its epochs.
+        """Replace the estimated ``total_steps`` with the actual final step once all epochs have been completed.
 
-        The estimate follows the fastest learner, but with a quorum above 1 the global step follows a slower learner.
+        The two can differ because the estimate is based on the fastest learner, whereas with a quorum above 1 the
+        global step advances at the speed of a slower learner.
         """
         if self._run_spec.num_epochs is not None and not any(one.num_unread for one in self.coverage()):
             self._run_spec.config = replace(self._run_spec.config, total_steps=max(global_step, 1))
 
     def warn_if_unread(self) -> None:
-        """Warn at the end of the run if epochs are incomplete, or if data was left unread while other data repeated."""
+        """Warn if the run ended before completing its epochs, or if it skipped some examples but repeated others."""
         coverage = self.coverage()
         unread = [one for one in coverage if one.num_unread]
         was_repeated = any(
@@ -187,7 +188,10 @@ class Distribution:
         return spec._replace(dataset=spec.alias) if spec.alias in self._ledger.state.datasets else spec
 
     def _epochs_given_as_steps(self, spec: DataSpec) -> str | None:
-        """Return a warning if the script seems to have converted epochs to steps for one machine, as Axolotl does."""
+        """Return a warning if ``max_steps`` seems to be derived from an epoch count that assumes a single learner.
+
+        Some frameworks, such as Axolotl, do this conversion, which makes N learners train N times as many epochs.
+        """
         steps = self._run_spec.hello.total_steps
         if self._run_spec.hello.steps_from_epochs or steps != self._run_spec.config.total_steps:
             return None
@@ -205,7 +209,7 @@ class Distribution:
         )
 
     def record_merge(self, merge: events.Round) -> None:
-        """Mark the examples in a merge as trained. The merge must already be on the tape."""
+        """Mark the examples of a merge as trained. Call this after the merge is recorded on the event tape."""
         for one in merge.participants:
             self._ledger.merged(one.learner_id, one.incarnation, merge.fragment_index, one.at_step, one.steps)
 

@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 
 class EvaluationSchedule:
-    """Asks one learner at a time to evaluate the global model, starting after ``outer_step``."""
+    """Schedules periodic evaluations of the global model, each of which runs on a single learner."""
 
     def __init__(self, rounds: Rounds, links: SyncerLinks, tape: Tape, ledger: Ledger, outer_step: int) -> None:
         self.evaluator: int | None = None  # the learner that is evaluating

@@ -1,4 +1,4 @@
-"""Writes the global model in the layout that ``save_model()`` produces."""
+"""Exports the global model in the same directory layout as ``Trainer.save_model()``."""
 
 from __future__ import annotations
 
@@ -35,24 +35,24 @@ def export_model(
     out: Path,
     facts: Mapping[str, Any] | None = None,
 ) -> str | None:
-    """Write the model to ``out`` atomically, with floating-point tensors in fp32.
+    """Export the model to the directory ``out`` atomically, with floating-point tensors in fp32.
 
-    A PEFT model is written as its adapter, and a Sentence Transformers model as its modules. Transformers models get
-    the tensor names that their architecture has on the Hub. Other models keep the names of their state dict.
+    For a PEFT model, only the adapter is saved. A Sentence Transformers model is saved module by module. Transformers
+    models use the same tensor names as their checkpoints on the Hub, and other models use their state dict keys.
 
     Args:
-        values: Trained parameters by canonical name, with tied parameters once. The mapping may load tensors on access:
-            only a few layers are held at a time. If it has a ``shapes`` attribute, each tensor is read once.
+        values: The trained parameters by name, with tied parameters listed only once. The mapping may load tensors
+            lazily, since only a few layers are needed at a time. A ``shapes`` attribute avoids loading them twice.
         constants: Frozen parameters and persistent buffers.
-        files: Configuration and tokenizer files by name, and the :class:`~hf_diloco.core.model_notes.ModelNotes`.
-        out: The directory to write. An existing one is replaced.
-        facts: Lines for the model card, as :func:`run_facts` returns them.
+        files: The contents of the configuration, tokenizer and :class:`~hf_diloco.core.model_notes.ModelNotes` files.
+        out: The output directory. It is replaced if it already exists.
+        facts: The training details to list in the model card, as returned by :func:`run_facts`.
 
     Returns:
-        A warning if Transformers' Auto classes may not load the model, otherwise None.
+        A warning message if the Transformers Auto classes may be unable to load the model, otherwise ``None``.
 
     Raises:
-        DiLoCoError: ``out`` cannot be written, or one of ``files`` is invalid. ``out`` is unchanged.
+        DiLoCoError: If ``out`` cannot be written or one of ``files`` is invalid. ``out`` is left unchanged.
     """
     from safetensors import SafetensorError
 
@@ -99,7 +99,6 @@ def _write_files(files: Mapping[str, bytes], notes: ModelNotes, directory: Path)
 
 
 def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tensor], directory: Path) -> str | None:
-    """Write the weights of one submodule, or of the whole model, and return a warning or ``None``."""
     from safetensors.torch import save_file
 
     if part.adapter_names is None:
@@ -137,7 +136,7 @@ def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tenso
 
 
 def _read_config(directory: Path) -> dict[str, Any]:
-    """Return ``config.json`` with every dtype set to fp32, or an empty dict if there is none."""
+    """Load ``config.json`` and set every dtype in it to fp32. Return an empty dict if the file does not exist."""
     try:
         config = json.loads((directory / "config.json").read_bytes())
     except FileNotFoundError:
@@ -160,7 +159,7 @@ def _set_dtype(config: dict[str, Any]) -> None:
 
 
 class _UnknownArchitectureError(Exception):
-    """Raised when the run's tensors do not match a Transformers model class."""
+    """Raised when the tensors to export do not match any Transformers model class."""
 
 
 def _skeleton(config: dict[str, Any]) -> Any:

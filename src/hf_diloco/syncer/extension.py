@@ -17,7 +17,7 @@ _MIN_GROWTH = 1.05  # the same epochs take slightly different numbers of steps o
 
 
 def longer_spec(saved: SavedRun, hello: Hello, total_steps: int | None) -> RunSpec | None:
-    """Return an extended spec if the learner or ``--total-steps`` requests a longer run, otherwise ``None``."""
+    """Return a new ``RunSpec`` if the learner or ``--total-steps`` requests a longer run, otherwise ``None``."""
     run_spec = saved.run_spec
     first, length = run_spec.hello, run_spec.config.total_steps
     assert length is not None
@@ -42,13 +42,13 @@ def longer_spec(saved: SavedRun, hello: Hello, total_steps: int | None) -> RunSp
 
 
 def extend(saved: SavedRun, run_spec: RunSpec, *, incarnation: int, tape_bytes: int) -> SavedRun:
-    """Store a new spec in the final checkpoint with one atomic write, and return that checkpoint.
+    """Atomically update the final checkpoint with the settings of a longer run, and return the updated checkpoint.
 
     Args:
         saved: The final checkpoint.
         run_spec: The result of :func:`longer_spec`.
-        incarnation: The number of this syncer process.
-        tape_bytes: The durable size of the event tape. The events that ended the run lie before it.
+        incarnation: The sequence number of this syncer process, which increases with every restart.
+        tape_bytes: The current size of the event tape on disk. Events before this offset are skipped when resuming.
     """
     data = copy.deepcopy(saved.facts.data)
     for dataset in data.datasets.values():

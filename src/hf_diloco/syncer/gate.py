@@ -1,4 +1,4 @@
-"""Per-fragment locking between merges and the checkpoint thread."""
+"""Per-fragment locks that synchronize merges with the checkpoint thread."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hf_diloco.errors import DiLoCoError
 
 
 class FragmentGate:
-    """Keeps merges from modifying a fragment while it is being checkpointed, so that no copy is needed."""
+    """Prevents merges from modifying a fragment while it is being checkpointed, which avoids having to copy it."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -19,7 +19,7 @@ class FragmentGate:
         self._is_closed = False
 
     def begin_merge(self, fragment_index: int) -> bool:
-        """Mark a merge as in progress. Return ``False`` without blocking if a checkpoint needs the fragment."""
+        """Try to lock a fragment for a merge. Return ``False`` without blocking if it is being checkpointed."""
         with self._changed:
             if fragment_index in self._reading:
                 return False
@@ -27,20 +27,20 @@ class FragmentGate:
             return True
 
     def commit(self, fragment_index: int) -> None:
-        """Mark the fragment's merge as committed to the event tape."""
+        """Unlock a fragment after its merge has been committed to the event tape."""
         with self._changed:
             self._uncommitted.discard(fragment_index)
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Close the gate to signal that no more merges will be committed."""
+        """Signal that no more merges will be committed, and wake up any waiting threads."""
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
 
     @contextmanager
     def reading(self, fragment_index: int) -> Iterator[None]:
-        """Wait for the fragment's merge to commit, and block new merges. Raise if the gate closes first."""
+        """Lock a fragment for reading once its pending merge is committed. Raise if :meth:`close` is called first."""
         try:
             with self._changed:
                 self._reading.add(fragment_index)  # before waiting, or back-to-back merges could starve the reader

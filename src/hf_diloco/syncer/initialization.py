@@ -39,9 +39,10 @@ class InitialModel:
         self.complete = True
 
     def take(self, learner_id: int, message: ms.Message, payload: Tensor | None, state: GlobalState) -> bool:
-        """Store one message of the upload and return whether it was the last. A new sender restarts the upload.
+        """Store one message of the initial model upload, and return whether it completes the upload.
 
-        Raises ``MessageError`` if the payload is missing, of the wrong size or not finite, or a fragment is missing.
+        The upload starts over if the message is from a different learner. Raises ``MessageError`` if the payload is
+        missing, has the wrong size or is not finite, or if the upload ends before all fragments were sent.
         """
         if self.complete:
             if isinstance(message, ms.SupplyFile) and payload is not None:  # training has changed the configuration
@@ -72,7 +73,7 @@ class InitialModel:
         return self.complete
 
     def take_statistic(self, learner_id: int, message: ms.Statistic, payload: Tensor | None) -> None:
-        """Store a learner's final value of a buffer. Raise ``MessageError`` if it is unknown or not finite."""
+        """Store the final value of a learner's buffer. Raise ``MessageError`` if the buffer is unknown or invalid."""
         if payload is None:
             raise MessageError("Statistic needs a payload")
         value = _tensor(message, payload)
@@ -86,14 +87,15 @@ class InitialModel:
         self._statistics.setdefault(learner_id, {})[message.name] = value
 
     def on_leave(self, learner_id: int) -> None:
-        """Keep a departing learner's buffers as a fallback, in case no finished learner sends them."""
+        """Keep the buffers of a learner that leaves early, to be used if no other learner sends final values."""
         if learner_id in self._statistics:
             self._early_statistics[learner_id] = self._statistics.pop(learner_id)
 
     def settle(self, tokens: Mapping[int, int]) -> str | None:
-        """Average floating-point buffers, weighted by tokens, and take counters from the first learner.
+        """Average the learners' floating-point buffers, weighted by token count.
 
-        Returns a warning if learners trained but none sent its running statistics.
+        Integer buffers are copied from the learner with the lowest ID. Returns a warning message if training took
+        place but no learner sent its running statistics.
         """
         sent: set[str] = set()
         for learners in (self._statistics, self._early_statistics):

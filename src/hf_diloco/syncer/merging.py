@@ -1,4 +1,4 @@
-"""The merge executor shared by real runs, simulation and replay."""
+"""Executes merges. The same implementation is used for training, simulation and replay."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class CheckedUpdate(NamedTuple):
 
 
 class MergeExecutor:
-    """Sums the updates of each open round and applies the outer step to ``state``."""
+    """Accumulates the updates of each merge round and applies the outer optimizer step to ``state``."""
 
     def __init__(self, state: GlobalState) -> None:
         self._state = state
@@ -53,7 +53,7 @@ class MergeExecutor:
         return CheckedUpdate(update, encoded, norms, norm)
 
     def add(self, checked: CheckedUpdate, weight: float, *, stale_anchor: bool) -> float:
-        """Add an update to its round and return the pseudogradient's norm. The payload is then no longer needed."""
+        """Accumulate an update and return the norm of its pseudogradient. The payload can be freed afterwards."""
         update = checked.update
         if update.round not in self._sums:
             buffer = self._spare.pop() if self._spare else new_buffer(self._largest)

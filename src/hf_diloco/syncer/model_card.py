@@ -21,7 +21,7 @@ def run_facts(
     num_participants: int,
     coverage: Sequence[Coverage] = (),
 ) -> dict[str, str]:
-    """Return the model card entries, keyed by label. ``num_participants`` is summed over all merges."""
+    """Return the training details for the model card. ``num_participants`` is the total over all merges."""
     accounts = list(accounts)
     merged = sum(item.tokens_merged for item in accounts)
     trained = sum(item.tokens_trained for item in accounts)
@@ -45,7 +45,7 @@ def run_facts(
 
 
 def model_card(kind: str, notes: ModelNotes, facts: Mapping[str, Any]) -> str:
-    """Render the model card as Markdown from the architecture, model notes and :func:`run_facts` output."""
+    """Render the model card as Markdown from the model's metadata and the output of :func:`run_facts`."""
     is_adapter = notes.adapter_names is not None
     library = "peft" if is_adapter else "sentence-transformers" if notes.parts else "transformers"
     lines = ["---", f"library_name: {library}"]

@@ -1,4 +1,4 @@
-"""Exposes the published fragments as a mapping of named tensors."""
+"""Provides a view of the global model's fragments as a mapping from parameter names to tensors."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from hf_diloco.core.fragments import FragmentLayout, FragmentSlice
 
 
 class PublishedTensors(Mapping[str, Tensor]):
-    """Assembles each tensor when it is looked up, so that an export never holds a second copy of the model.
+    """A mapping that assembles each tensor from its fragments on access, to avoid copying the whole model at once.
 
-    ``read`` returns a fragment's flat fp32 vector, which may be memory-mapped.
+    ``read`` is a callback that returns a fragment as a flat fp32 tensor, which may be memory-mapped.
     """
 
     def __init__(self, layout: FragmentLayout, read: Callable[[int], Tensor]) -> None:

@@ -1,4 +1,4 @@
-"""Receives and dispatches the coordinator's events from learners and shards, which share the same links."""
+"""Receives the coordinator's network events and separates learner events from shard events."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _WAIT_POLL_SECONDS = 0.02
 
 
 class EventPump:
-    """Returns learner events and routes shard events to ``shards``. Calls ``keep_alive`` while waiting."""
+    """Receives network events, returning learner events to the caller and dispatching shard events to ``shards``."""
 
     def __init__(self, links: SyncerLinks, shards: RemoteShards, keep_alive: Callable[[], object]) -> None:
         self.shards = shards
@@ -52,9 +52,9 @@ class EventPump:
         self._deferred.append(event)
 
     def _coalesce(self, event: Received) -> Received:
-        """Combine a report with the learner's queued report of the same type, unless another event came between.
+        """Combine a report with the previous queued report of the same learner and type, if no event separates them.
 
-        This bounds the queue: learners keep training during a wait, and send a progress and a data report at each step.
+        This keeps the queue bounded, because learners continue to send reports at every step while the syncer waits.
         """
         for index in reversed(range(len(self._deferred))):
             earlier = self._deferred[index]
@@ -73,7 +73,6 @@ class EventPump:
 
 
 def _combined(earlier: ms.Message, later: ms.Message) -> ms.Message | None:
-    """Combine two reports into one, or return ``None`` if they cannot be combined."""
     if not isinstance(earlier, ms.DataReport) or not isinstance(later, ms.DataReport):
         return later  # progress is cumulative
     if (

@@ -36,7 +36,7 @@ class Recovery(NamedTuple):
 def recover(
     saved: SavedRun, history: History, journal: Path, state: GlobalState, pump: EventPump, tape: Tape, incarnation: int
 ) -> Recovery:
-    """Restore the last published parameters and relabel them with the new incarnation. Waits for all shards.
+    """Restore the latest global parameters on all shards after a restart, blocking until every shard is ready.
 
     Raises ``DiLoCoError`` if the checkpoint is unreadable or the syncer is stopped while waiting for a shard.
     """

@@ -1,4 +1,4 @@
-"""Coordinates a run by passing messages to ``Rounds`` and executing the resulting actions."""
+"""Coordinates a run by passing messages to the ``Rounds`` state machine and executing the actions it returns."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ logger = logging.getLogger(__name__)
 
 @renamed(terms="run_spec", supply="initial_model", look_after_checkpoints="poll_checkpoints")
 class Run:
-    """Connects the protocol to learners, shards and ledgers. Use it from the syncer's thread.
+    """Drives the merge protocol of one training run. Must only be used from the event loop thread.
 
-    ``incarnation`` numbers the run's syncer processes. ``saved`` is the checkpoint and later history to resume from.
+    ``incarnation`` increases with every syncer restart. To resume a run, pass its checkpoint and history as ``saved``.
     """
 
     def __init__(
@@ -122,17 +122,17 @@ class Run:
 
     @property
     def outer_step(self) -> int:
-        """The current global step. The final merges are attributed to the last step."""
+        """The current global step, capped at ``total_steps``."""
         assert self.run_spec.config.total_steps is not None
         return min(self.rounds.outer_step, self.run_spec.config.total_steps)
 
     def has_reached(self, held: Sequence[Version]) -> bool:
-        """Return whether the run has reached a learner's versions. It may be behind after a rollback or restore."""
+        """Return ``False`` if a learner's fragment versions are ahead of the run, for example after a rollback."""
         newest = max(version.outer_step for version in self.state.versions)
         return all(version.outer_step <= max(newest, self._lost_until) for version in held)
 
     def join(self, learner_id: int, hello: ms.Hello) -> None:
-        """Admit a learner that has passed the admission checks."""
+        """Add a learner to the run after it has passed the compatibility checks."""
         tokens_lost = self.ledger.account(learner_id).begin(hello)
         lost = f" Its previous process lost {tokens_lost:,} unmerged tokens." if tokens_lost else ""
         logger.info("[syncer · step %d] Learner %d connected from %s.%s", self.outer_step, learner_id, hello.host, lost)
@@ -255,7 +255,7 @@ class Run:
         self._perform(self.rounds.handle(learner_id, message, time.monotonic()))
 
     def tick(self) -> None:
-        """Perform the actions whose deadlines have passed."""
+        """Execute any protocol actions that are due, such as timeouts."""
         self._perform(self.rounds.tick(time.monotonic()))
 
     def poll(self) -> None:
@@ -270,7 +270,7 @@ class Run:
                 self._links.drop(arrived.learner_id, str(error))
 
     def _take_reports(self) -> list[sm.UpdateArrived]:
-        """Commit finished merges and queue the resulting actions. Return the updates to be accepted or rejected."""
+        """Commit finished merges, queue the resulting actions, and return the updates that other shards received."""
         self._on_committed(self._updates.poll())
         arrivals = []
         while self._shards.reports:
@@ -330,7 +330,7 @@ class Run:
         self._links.send(list(action.learner_ids), message, payload)
 
     def wake_at(self, now: float) -> float:
-        """Return when :meth:`tick`, :meth:`poll` and :meth:`poll_checkpoints` should be called next."""
+        """Return the time at which :meth:`tick`, :meth:`poll` and :meth:`poll_checkpoints` should next be called."""
         soon = self.checkpointer.wake_at(now, may_begin=self._may_checkpoint())
         if self._updates.owner.is_busy:
             soon = now + POLL_SECONDS
@@ -340,7 +340,7 @@ class Run:
         return self.rounds.has_values and self.rounds.phase in ("training", "draining")
 
     def poll_checkpoints(self, now: float) -> None:
-        """Record a finished checkpoint and start the next if due. Raise ``DiLoCoError`` if the first one fails."""
+        """Check on the background checkpoint and start a new one if due. Raise if the initial checkpoint fails."""
         try:
             has_completed = self.checkpointer.poll()
         except DiLoCoError as error:
@@ -394,7 +394,7 @@ class Run:
         self.saved = True
 
     def _wait(self, is_done: Callable[[], bool]) -> None:
-        """Wait until ``is_done``, committing in-flight merges without starting new merges."""
+        """Block until ``is_done`` returns True. Merges in progress are committed, but no new ones are started."""
 
         def check() -> bool:
             self._take_reports()

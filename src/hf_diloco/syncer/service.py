@@ -1,4 +1,4 @@
-"""The syncer's event loop: admits learners and drives one :class:`~hf_diloco.syncer.run.Run`."""
+"""The syncer's event loop, which accepts learners and drives a :class:`~hf_diloco.syncer.run.Run`."""
 
 from __future__ import annotations
 
@@ -51,18 +51,18 @@ _CLOSE_DRAIN_SECONDS = 5.0
 
 
 class Syncer:
-    """The syncer of one run. With several shards, this is the coordinator and shard 0.
+    """The syncer of a training run. If the syncer is sharded, this process is both the coordinator and shard 0.
 
     Args:
         config: The run's settings.
         links: The connections to learners and shards. :meth:`run` opens and closes them.
-        run_directory: Holds the tape, the checkpoints and the model. A run that exists there is resumed.
+        run_directory: The directory for the event tape, checkpoints and model. If it contains a run, it is resumed.
         go_back_to: The step of a checkpoint to roll back to.
-        may_extend: If the run has finished, wait for a learner, and continue if it asks for a longer run.
+        may_extend: Whether a finished run may be continued when a learner requests more steps or epochs.
 
     Raises:
-        ConfigError: That checkpoint does not exist, the number of shards cannot change, or memory is too small.
-        DiLoCoError: The existing run cannot be resumed.
+        ConfigError: If no checkpoint matches ``go_back_to``, the run cannot be resharded, or memory is insufficient.
+        DiLoCoError: If the existing run cannot be resumed.
     """
 
     def __init__(
@@ -121,11 +121,11 @@ class Syncer:
         """Serve learners until the run finishes or :meth:`stop` is called, then export the model.
 
         Args:
-            leave_model: Called after the export, before the syncer waits ``linger_seconds`` for late learners.
+            leave_model: A callback to run after the export, before waiting ``linger_seconds`` for late learners.
 
         Raises:
-            ConfigError: The first learner's model does not fit the settings or this host.
-            DiLoCoError: The address is unavailable, or the run directory cannot be written.
+            ConfigError: If the first learner's model is incompatible with the settings or too large for this host.
+            DiLoCoError: If the listening address is unavailable or the run directory cannot be written.
         """
         backup = self._directory.upgrade()
         least_bytes = self._saved.facts.tape_bytes if self._saved is not None else 0
@@ -187,7 +187,7 @@ class Syncer:
         return self._run is not None and self._run.saved
 
     def model(self) -> tuple[dict[str, Tensor], dict[str, Tensor], dict[str, bytes]]:
-        """Return the parameters, constants and files for :func:`hf_diloco.syncer.export.export_model`."""
+        """Return the trained parameters, frozen parameters and buffers, and configuration files of the model."""
         assert self._run is not None, "there is no model before the first learner has joined"
         return (
             dict(self._run.checkpointer.published()),
@@ -302,7 +302,7 @@ class Syncer:
         try:
             layout = layout_of(self.config, dict(hello.shapes))
         except ConfigError:
-            return  # the learner's fault; it is rejected next
+            return  # the caller rejects the learner for this error
         try:
             check_capacity(layout, self.config, COORDINATOR, self._directory.path)
         except ConfigError as error:

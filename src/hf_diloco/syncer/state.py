@@ -27,7 +27,7 @@ _NO_CHANGE = torch.empty(0, dtype=torch.uint8)
 
 @dataclass(frozen=True)
 class SavedFragment:
-    """One fragment of a checkpoint."""
+    """The tensors and metadata of one fragment, as stored in a checkpoint."""
 
     version: Version
     digest: str  # of the published value
@@ -36,22 +36,23 @@ class SavedFragment:
 
 
 def published_tensors(layout: FragmentLayout, published: Sequence[Tensor]) -> dict[str, Tensor]:
-    """Return the published values of all fragments by parameter name."""
+    """Assemble the flat fragments in ``published`` into a dict that maps parameter names to tensors."""
     return dict(PublishedTensors(layout, published.__getitem__))
 
 
 class GlobalState:
-    """Holds the true value, published value and outer momentum of every fragment, as flat fp32 CPU tensors.
+    """Stores the global parameters and outer momentum of every fragment as flat fp32 CPU tensors.
 
-    Learners hold the published value (Theta-hat). A merge moves the true value (Theta) by one outer step, and the
-    published value by the decoded difference, so rounding errors carry over into the next publication.
+    The parameters are stored twice. The outer optimizer updates the unquantized copy (Theta). The published copy
+    (Theta-hat) is identical to what the learners have received. After each merge, the difference between the two is
+    quantized, sent to the learners and added to the published copy, so rounding errors carry over to the next merge.
 
     Args:
-        layout: The fragments of the model.
+        layout: The partition of the model into fragments.
         config: The run's settings.
-        incarnation: The number of this syncer process in the run.
-        owned: The fragments whose tensors are kept; by default all. The others have only their metadata.
-        store_remote: Takes the initial value of a fragment that is not owned.
+        incarnation: The sequence number of this syncer process, which increases with every restart.
+        owned: The indices of the fragments on this shard (default: all). For other fragments, only metadata is stored.
+        store_remote: A callback that stores the initial parameters of a fragment that belongs to another shard.
     """
 
     def __init__(
@@ -86,11 +87,11 @@ class GlobalState:
 
     @cached_property
     def arithmetic(self) -> Arithmetic:
-        """The name of the merge implementation. Replay sets it to match each recorded merge."""
+        """The merge implementation in use. Replay overrides it to match the one recorded for each merge."""
         return arithmetic_for("syncer", max(fragment.num_parameters for fragment in self.layout.fragments))
 
     def set_initial(self, fragment_index: int, value: Tensor) -> None:
-        """Initialize a fragment's global parameters and their published copy."""
+        """Set the initial parameters of a fragment."""
         if fragment_index in self.remote:
             assert self._store_remote is not None
             self._store_remote(fragment_index, value)
@@ -121,10 +122,11 @@ class GlobalState:
         return self.arithmetic.new_accumulator(self.layout.fragments[fragment_index], self._config.merge, room)
 
     def pseudogradient(self, fragment_index: int, shipped: Slabs, *, stale_anchor: bool) -> Slabs:
-        """Return the pseudogradient for a learner's difference (anchor - value).
+        """Convert a learner's update (parameters before local training minus parameters after) to a pseudogradient.
 
-        Under `carry` it is the difference itself. Under `overwrite` it is relative to the current published value
-        (appendix D.2 of the paper), which is one version ahead of a stale anchor.
+        With ``on_arrival="carry"``, the update is returned unchanged. With ``"overwrite"``, the pseudogradient must be
+        relative to the current global parameters (appendix D.2 of the paper), so an update that was computed from the
+        previous version (``stale_anchor``) is corrected by the difference between the two versions.
         """
         published = self.published[fragment_index]
         previous = self._previous[fragment_index]
@@ -136,7 +138,7 @@ class GlobalState:
         )
 
     def merge(self, fragment_index: int, merged: Tensor, version: Version, updates: Mapping[int, str]) -> None:
-        """Apply the outer step and encode the difference to publish. ``updates`` maps learner IDs to update IDs."""
+        """Apply the outer step to a fragment and encode the resulting parameter difference for the learners."""
         published = self.published[fragment_index]
         if self._config.on_arrival == "overwrite":
             self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
@@ -147,7 +149,7 @@ class GlobalState:
         self.note_merge(fragment_index, FragmentInfo(version, new_digest, dict(updates)))
 
     def offload_difference(self, fragment_index: int, read: Callable[[], Tensor | None]) -> None:
-        """Evict a fragment's cached difference from memory. ``read`` reloads it for a lagging learner."""
+        """Evict a fragment's last parameter difference from memory. ``read`` is called to reload it when needed."""
         self._differences[fragment_index] = read
 
     def _difference(self, fragment_index: int) -> Tensor | None:
@@ -155,13 +157,13 @@ class GlobalState:
         return difference if difference is None or isinstance(difference, Tensor) else difference()
 
     def payload(self, fragment_index: int, *, full: bool) -> tuple[Tensor, str]:
-        """Return the last difference (empty if nothing changed) or the full fp32 value, with its wire format."""
+        """Return a fragment's last parameter difference (or its fp32 parameters if ``full``) and the wire format."""
         if full or (difference := self._difference(fragment_index)) is None:
             return self.published[fragment_index].view(torch.uint8), "fp32"
         return difference, self._config.wire_format
 
     def fill(self, message: Publication) -> tuple[Publication, Tensor]:
-        """Complete a publication and return it with its payload. Uses the full value if there is no difference."""
+        """Fill in a ``Publication`` message and return it with its payload: a difference or the full parameters."""
         index = message.fragment_index
         if message.base is not None and (difference := self._difference(index)) is not None:
             return replace(message, wire_format=self._config.wire_format, digest=self.digests[index]), difference
@@ -170,29 +172,29 @@ class GlobalState:
         return message, _NO_CHANGE if message.is_offer else payload
 
     def release_optimizer(self) -> None:
-        """Free all tensors except the published values. No merge or checkpoint may follow."""
+        """Free the outer optimizer state. Merging and checkpointing are no longer possible afterwards."""
         self.values = self.published
         self._outer = []
         self._previous = [None] * len(self.published)
 
     def settle(self) -> None:
-        """Reset the true values to the published values, so that the final model exactly matches the learners'."""
+        """Reset the unquantized parameters to those sent to the learners, so that the final models match exactly."""
         for value, published in zip(self.values, self.published, strict=True):
             value.copy_(published)
 
     def tensors(self) -> dict[str, Tensor]:
-        """Return the published values by parameter name."""
+        """Return the global parameters, as last sent to the learners, keyed by parameter name."""
         return published_tensors(self.layout, self.published)
 
     @property
     def size_bytes(self) -> int:
-        """The total size in bytes of all values, differences and momentum buffers."""
+        """The total size in bytes of all parameters, cached differences and momentum buffers."""
         momentum = [buffer for outer in self._outer for buffer in outer.state_dict().values()]
         held = [*self.values, *self.published, *self._previous, *self._differences, *momentum]
         return sum(tensor.nbytes for tensor in held if isinstance(tensor, Tensor))
 
     def live_tensors(self, fragment_index: int) -> dict[str, Tensor]:
-        """Return the tensors that a checkpoint stores, without copying. Other threads must hold :attr:`gate`."""
+        """Return a fragment's tensors without copying them. Other threads must first lock it with :attr:`gate`."""
         tensors = {"value": self.values[fragment_index], "published": self.published[fragment_index]}
         momentum = self._outer[fragment_index].state_dict().get("value")
         return tensors if momentum is None else {**tensors, "momentum": momentum}
@@ -217,9 +219,9 @@ class GlobalState:
     def replay(
         self, fragment_index: int, difference: Tensor, version: Version, expected: str, updates: Mapping[int, str]
     ) -> bool:
-        """Apply a difference from the journal to the published and true values. The momentum is unchanged.
+        """Apply a parameter difference from the journal to a fragment, without updating the outer momentum.
 
-        Returns ``False`` and changes nothing if the result does not have the ``expected`` digest.
+        Returns ``False`` and leaves the fragment unchanged if the digest of the result does not match ``expected``.
         """
         published = self.published[fragment_index]
         value = decode(difference, self._config.wire_format, published.shape).add_(published)
@@ -231,7 +233,7 @@ class GlobalState:
         return True
 
     def stamp(self, fragment_index: int, incarnation: int) -> None:
-        """Relabel a fragment's version with a new syncer incarnation. Learners adopt it without a download."""
+        """Update a fragment's version after a syncer restart. Up-to-date learners need not download it again."""
         self.versions[fragment_index] = Version(incarnation, self.versions[fragment_index].outer_step)
         self._differences[fragment_index] = _NO_CHANGE
         if self._config.on_arrival == "overwrite":

@@ -39,7 +39,7 @@ class _Collected:
 def participant(
     learner_id: int, update: ms.Update, *, tokens_trained: int, loss: float | None, weight: float, norm: float
 ) -> events.Participant:
-    """Build the tape entry for one merged update."""
+    """Build the event tape record of one learner's contribution to a merge."""
     return events.Participant(
         learner_id=learner_id,
         update_id=update.update_id,
@@ -78,9 +78,9 @@ def round_event(
 
 
 class Updates:
-    """Tracks the updates of all open rounds and sends merge commands to the fragments' owners.
+    """Tracks the updates of all open rounds and sends merge commands to the shard that owns each fragment.
 
-    ``send_remote`` takes the index of another shard's fragment and the command.
+    ``send_remote`` is called with a fragment index and a command if the fragment belongs to another shard.
     """
 
     def __init__(
@@ -112,9 +112,9 @@ class Updates:
         return bool(self._merging)
 
     def judge(self, arrived: sm.UpdateArrived) -> ms.Update:
-        """Validate an update and return it, with zero steps if rejected. Call :meth:`accept` or :meth:`drop` next.
+        """Validate an update and return it. If the update is rejected, its step and token counts are set to zero.
 
-        Raises ``MessageError`` if the update is malformed.
+        Must be followed by :meth:`accept` or :meth:`drop`. Raises ``MessageError`` if the update is malformed.
         """
         self._arrived = arrived
         message = arrived.update
@@ -171,7 +171,7 @@ class Updates:
             self._command(arrived.update.fragment_index, sm.DropUpdate(arrived.ticket))
 
     def merge(self, action: MergeRound) -> list[events.Round]:
-        """Start a merge and return the result of :meth:`poll`."""
+        """Start a merge and return any merges that have completed, as :meth:`poll` does."""
         self._merging[action.round] = action
         index = action.fragment_index
         self._command(index, sm.Merge(action.round, index, action.version, dict(action.participants)))
@@ -182,7 +182,7 @@ class Updates:
         return [self.commit(report) for report in self.owner.poll()]
 
     def commit(self, report: sm.Merged) -> events.Round:
-        """Write a merge to the tape. It may be published after this returns."""
+        """Commit a merge by writing it to the event tape. Only then may the result be sent to learners."""
         action = self._merging.pop(report.round)
         collected = self._collected.pop(report.round)
         for one, norm in zip(collected.participants, report.norms, strict=True):
@@ -229,9 +229,9 @@ _RESET_AFTER = 8  # consecutive rejections that reset a fragment's bound, since 
 
 
 class Inspector:
-    """Rejects updates from a diverged or corrupted learner.
+    """Detects updates with an abnormally large norm, which indicates a diverged or corrupted learner.
 
-    The bound on the norm per inner step is 100 times the median of the fragment's recently accepted updates.
+    An update is rejected if its norm per inner step exceeds 100 times the median of the fragment's recent updates.
     """
 
     def __init__(self, layout: FragmentLayout) -> None:
@@ -244,7 +244,7 @@ class Inspector:
         return [list(norms) for norms in self._norms]
 
     def restore(self, *earlier: Sequence[Sequence[float]]) -> None:
-        """Restore previously saved :attr:`norms`, given oldest first."""
+        """Restore the history of update norms from one or more saved :attr:`norms` lists, oldest first."""
         for norms in earlier:
             for own, given in zip(self._norms, norms, strict=False):
                 own.extend(given)

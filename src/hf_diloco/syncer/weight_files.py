@@ -1,4 +1,4 @@
-"""Writes a model's safetensors files in batches, so the export never holds a second copy of the model."""
+"""Writes a model's safetensors files in batches, to avoid keeping a second copy of the model in memory."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ def write_weights(
     may_shard: bool = True,
     metadata: Mapping[str, str] | None = None,
 ) -> None:
-    """Write ``target``, such as ``model.safetensors``, or shards and their index if ``may_shard`` and it exceeds 5 GB.
+    """Write the model weights to the safetensors file ``target``, sharding them above 5 GB if ``may_shard`` is set.
 
-    ``save`` writes the named tensors as safetensors files into an empty directory, and may rename, split or fuse them.
-    The tensors of one layer are always in the same call.
+    ``save`` is called with a batch of tensor names and an empty directory to write them to. It may rename, split or
+    fuse tensors, so the tensors of one layer are always passed in the same batch.
     """
     layers: dict[str, list[str]] = {}
     for name in sorted(shapes):
@@ -97,7 +97,7 @@ def _entries(path: Path) -> Iterator[_Entry]:
 
 
 def _concatenate(sources: Sequence[Path], target: Path, metadata: Mapping[str, str]) -> list[_Entry]:
-    """Move the tensors of several safetensors files into one. The safetensors library cannot append to a file."""
+    """Combine several safetensors files into one, as the safetensors library does not support appending."""
     entries = [entry for path in sources for entry in _entries(path)]
     entries.sort(key=lambda entry: (-math.gcd(entry.size_bytes, 8), entry.name))  # keeps every dtype aligned
     header: dict[str, object] = {"__metadata__": {"format": "pt", **metadata}}

@@ -1,11 +1,11 @@
-"""Atomic checkpoints: written to a temporary directory, synced, renamed, and verified when read.
+"""Saves checkpoints atomically and verifies their checksums when loading them.
 
-A checkpoint is a directory ``step-00000123``::
+Each checkpoint is a directory with a name such as ``step-00000123`` and the following contents::
 
     fragment-0000.safetensors ...  one file for each group of tensors
-    constants.safetensors
-    files/config.json ...  files that belong beside the weights
-    checkpoint.json        outer step, facts, and size and SHA-256 of every other file; written last
+    constants.safetensors          frozen parameters and buffers
+    files/config.json ...          configuration and tokenizer files
+    checkpoint.json                outer step, metadata, and the size and SHA-256 of each file (written last)
 """
 
 from __future__ import annotations
@@ -70,18 +70,18 @@ def save_checkpoint(
     *,
     unchanged: Mapping[str, Path] | None = None,
 ) -> Path:
-    """Write one checkpoint atomically and return its path. If this fails, earlier checkpoints are unchanged.
+    """Write a checkpoint atomically and return its path. If this fails, earlier checkpoints are left unchanged.
 
     Args:
         directory: The run's checkpoint directory.
-        outer_step: Names the checkpoint. An existing checkpoint of this step is replaced.
-        groups: Pairs of a name and its tensors, or a finished file to link. They are consumed one at a time.
-        meta: JSON-serializable metadata. It is read after the last group.
-        files: Contents by plain file name.
-        unchanged: Groups to link from an earlier checkpoint, with that checkpoint's path.
+        outer_step: The step that the checkpoint is named after. An existing checkpoint for this step is replaced.
+        groups: ``(name, tensors)`` pairs to save one at a time. ``tensors`` may be the path of a file to hard-link.
+        meta: JSON-serializable metadata. It is serialized last, so it may be updated while ``groups`` is consumed.
+        files: Additional files to save, as a mapping from file name to content.
+        unchanged: A mapping from group name to an earlier checkpoint from which the group's file is hard-linked.
 
     Raises:
-        DiLoCoError: The disk is full or not writable, or a name is not a plain file name.
+        DiLoCoError: If the disk is full or not writable, or if a file or group name is invalid.
     """
     for name in files:
         check_plain_name(name)
@@ -236,9 +236,10 @@ def check_plain_name(name: str) -> None:
 
 
 def replace_directory(temporary: Path, target: Path) -> None:
-    """Sync ``temporary`` to disk and replace ``target`` with it. After an ``OSError``, ``target`` is unchanged.
+    """Sync ``temporary`` to disk and rename it to ``target``. If an ``OSError`` occurs, ``target`` is unchanged.
 
-    A crash leaves the old directory, the new one or, between the two renames, both under hidden names.
+    An existing ``target`` is moved aside first. If the process crashes between the two renames, both directories
+    remain on disk under hidden names.
     """
     for path in [*temporary.rglob("*"), temporary]:
         flush(path)

@@ -1,6 +1,6 @@
-"""Typed events of the event tape. Each class is one ``kind`` of line, and its fields are the line's JSON keys.
+"""Defines the event types of the event tape. Each event is stored as one JSON line, with its fields as the keys.
 
-Readers ignore unknown kinds and keys. A field that is added later needs a default, so that older tapes stay readable.
+Readers ignore unknown event types and keys. New fields must have a default so that older tapes remain readable.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Line = Mapping[str, Any]  # an event as plain JSON values
 
 
 class Event(Struct, kw_only=True, tag_field="kind"):
-    """Base class of all events. An event of an unknown kind is read as this class."""
+    """Base class of all events. Events of an unknown type are parsed as instances of this class."""
 
     seconds: float = 0.0  # since the start of the tape; set when the event is written
 
@@ -61,7 +61,7 @@ class Join(Event, kw_only=True, tag="join"):
     learner_id: int
     incarnation: str  # identifies the learner process; unchanged by a reconnect
     host: str = ""
-    tokens_lost: int = 0  # with its previous process
+    tokens_lost: int = 0  # lost when its previous process exited
     held: list[list[int]] = field(default_factory=list)  # per fragment: version (two numbers) and inner step
 
 
@@ -137,7 +137,7 @@ class DataJoin(Event, kw_only=True, tag="data_join"):
 
 
 class Data(Event, kw_only=True, tag="data"):
-    """Records the examples that a learner trained on, or a data lease granted to it."""
+    """Records the examples that a learner trained on or that were newly assigned to it."""
 
     learner_id: int
     report: DataReport
@@ -166,7 +166,7 @@ class Evaluation(Event, kw_only=True, tag="evaluation"):
 
 
 class Late(Event, kw_only=True, tag="late"):
-    """Records an update that arrived too late to be merged. The learner resends its progress later."""
+    """Records that an update arrived too late to be merged. The learner's next update includes its changes."""
 
     learner_id: int
     reason: str = ""
@@ -183,12 +183,12 @@ class Refusal(Event, kw_only=True, tag="refusal"):
 
     @property
     def rejects_update(self) -> bool:
-        """Whether this event rejects only a single update."""
+        """Whether this event records the rejection of a single update."""
         return self.update_id is not UNSET
 
     @property
     def rejects_learner(self) -> bool:
-        """Whether this event rejects the learner itself."""
+        """Whether this event records the rejection of a learner."""
         return self.update_id is UNSET and self.fragment_index is UNSET
 
 
@@ -261,7 +261,7 @@ KINDS: dict[str, type[Event]] = {str(kind.__struct_config__.tag): kind for kind 
 
 
 def to_line(event: Event) -> dict[str, Any]:
-    """Return the kind and fields of an event as JSON values, without ``seconds``, which the writer adds."""
+    """Convert an event to a JSON-serializable dict. The timestamp is omitted because it is set on writing."""
     line: dict[str, Any] = msgspec.to_builtins(event, enc_hook=_plain_int)
     del line["seconds"]
     return line
@@ -274,7 +274,7 @@ def _plain_int(value: object) -> int:
 
 
 def from_line(line: Line, where: str = "The event tape") -> Event:
-    """Parse a tape line into an event. Raise ``DiLoCoError`` with the location ``where`` if a field is invalid."""
+    """Parse a line of the tape into an event. Raise ``DiLoCoError``, prefixed with ``where``, if it is invalid."""
     kind = KINDS.get(str(line.get("kind")))
     try:
         return msgspec.convert(line, kind) if kind else msgspec.convert({"seconds": line.get("seconds", 0.0)}, Event)

@@ -27,7 +27,7 @@ class RemoteFragment(NamedTuple):
 
 
 def group_name(fragment_index: int) -> str:
-    """Return the name of a fragment's tensor group."""
+    """Return the name under which a fragment's tensors are stored in a checkpoint."""
     return f"fragment-{fragment_index:04d}"
 
 
@@ -37,9 +37,9 @@ def fragment_path(directory: Path, fragment_index: int) -> Path:
 
 
 def owned_groups(state: GlobalState, written: dict[int, FragmentInfo]) -> Generator[tuple[str, Mapping[str, Tensor]]]:
-    """Yield the live tensors of each owned fragment, and record its metadata in ``written``.
+    """Yield the name and tensors of each fragment on this shard, and store its metadata in ``written``.
 
-    Nothing is copied, so merges of the yielded fragment wait until the generator advances or is closed.
+    The tensors are not copied, so merges of the yielded fragment are blocked until the generator advances or is closed.
     """
     for index in state.owned:
         with state.gate.reading(index):

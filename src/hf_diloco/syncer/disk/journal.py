@@ -1,10 +1,10 @@
-"""Write-ahead journal of parameter differences. Each is synced to disk before any learner receives it.
+"""A write-ahead log of parameter differences, each of which is synced to disk before it is sent to any learner.
 
-A file contains only the encoded differences. The tape records the location, length and resulting digest of each, so a
-torn write is detected. Together with the latest checkpoint they restore exactly the parameters that learners hold.
+Journal files contain only the encoded differences. Their offsets, lengths and resulting digests are stored on the event
+tape, so partial writes can be detected. Replaying the journal on the latest checkpoint restores the exact parameters.
 
-Each checkpoint starts a new file of the same name. The files of the last two checkpoints are kept, so nothing is lost
-if the latest checkpoint is damaged.
+A new journal file is started at each checkpoint and named after it. The files of the last two checkpoints are kept, so
+that the run can still be recovered if the latest checkpoint is damaged.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _OVERLAP_FROM_BYTES = 1 << 20  # smaller writes finish before the event loop's n
 
 
 class Warns(Protocol):
-    """Interface for objects that report warnings to the user, such as the event tape."""
+    """Protocol for objects that can report warnings to the user. Implemented by the event tape, for example."""
 
     def warn(self, text: str) -> None:
         """Report one warning."""
@@ -45,9 +45,9 @@ class Written(NamedTuple):
 
 
 class Journal:
-    """Appends published parameter differences to the journal. Use it from one thread.
+    """Appends the parameter difference of each merge to a write-ahead log. Not thread-safe.
 
-    With ``overlap``, :meth:`submit` writes large differences in the background, so that the next merge can start.
+    If ``overlap`` is set, :meth:`submit` writes large differences in the background so that the next merge can start.
     """
 
     def __init__(self, directory: Path, tape: Warns, *, overlap: bool = False) -> None:
@@ -71,7 +71,7 @@ class Journal:
             self.warn(error)
 
     def submit(self, difference: Tensor) -> Future[Written]:
-        """Append a difference, in the background if it is large. If the future fails, call :meth:`retry`."""
+        """Write a parameter difference, asynchronously if it is large. Call :meth:`retry` if the future fails."""
         if self._background is None or self._path is None or difference.numel() < _OVERLAP_FROM_BYTES:
             written: Future[Written] = Future()
             written.set_result(Written(self.append(difference)))
@@ -80,7 +80,7 @@ class Journal:
         return self._background.submit(self._write_timed, self._path, difference)
 
     def read(self, place: Place, num_bytes: int) -> Tensor | None:
-        """Read a difference from the journal. Return ``None`` if its file was deleted."""
+        """Read a parameter difference from the journal. Return ``None`` if its file was deleted."""
         return _read(self._directory, place, num_bytes)
 
     def close(self) -> None:
@@ -89,7 +89,7 @@ class Journal:
             self._background.shutdown()
 
     def append(self, difference: Tensor) -> Place | None:
-        """Write a difference durably and return its location, or ``None`` if the disk is full."""
+        """Write and sync a parameter difference, and return its location or ``None`` if the disk is full."""
         if self._path is None:
             return None
         self.size_bytes += difference.numel()
@@ -99,7 +99,7 @@ class Journal:
             return self.retry(difference, error)
 
     def retry(self, difference: Tensor, error: BaseException) -> Place | None:
-        """Report a failed write and try once more. After a second failure, nothing is written until :meth:`begin`."""
+        """Retry a failed write once. If it fails again, journaling is disabled until the next :meth:`begin` call."""
         if self._path is None:
             return None
         self.warn(error)  # blocks until there is space if the tape is on the same full disk
@@ -127,7 +127,7 @@ class Journal:
         return path.name, first_byte
 
     def warn(self, error: BaseException) -> None:
-        """Report a failed write."""
+        """Warn the user that the journal could not be written."""
         self._tape.warn(
             f"Cannot write the journal in {self._directory}: {error}. Merging continues, but new merges are lost if "
             "the syncer fails before its next checkpoint. Free disk space."
@@ -142,9 +142,10 @@ def journal_entry(merge: events.Round) -> JournalEntry:
 
 
 def replay_journal(directory: Path, state: GlobalState, entries: Iterable[JournalEntry]) -> None:
-    """Apply the merges that are newer than ``state``. Each fragment stops at its first missing or torn difference.
+    """Apply the journaled merges that are newer than ``state``.
 
-    For fragments of other shards, only the metadata advances.
+    Replay of a fragment stops at its first missing or corrupted entry. For fragments that belong to other shards, only
+    the metadata is updated.
     """
     torn: set[int] = set()
     for entry in entries:

@@ -31,7 +31,7 @@ def _has_all_fragments(path: Path) -> bool:
 def keep_as_fallback(directory: RunDirectory, checkpoint: Path) -> None:
     """Keep a checkpoint that contains all fragments as a fallback, in case a shard directory is lost.
 
-    The initial parameters are not kept, because a new run has them too.
+    The checkpoint at step 0 is skipped, because rolling back to it is equivalent to starting a new run.
     """
     target = directory.fallback / checkpoint.name
     if checkpoint.name != step_name(0) and not target.exists() and _has_all_fragments(checkpoint):
@@ -54,7 +54,7 @@ def fallback_step(directory: RunDirectory) -> int | None:
 
 
 def all_checkpoints(directory: RunDirectory) -> dict[int, Path]:
-    """Return the paths of all kept checkpoints by step."""
+    """Return a mapping from step to path for all checkpoints, including those kept for rollback."""
     kinds = (directory.joint, directory.checkpoints, directory.fallback)  # for the same step, the last one wins
     return {step: path for kind in kinds for step, path in checkpoints_by_step(kind).items()}
 

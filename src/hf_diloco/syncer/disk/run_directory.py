@@ -52,10 +52,10 @@ class RunDirectory:
         self.path = Path(path).absolute()
         self.tape = self.path / "tape.jsonl"
         self.checkpoints = self.path / "checkpoints"
-        self.joint = self.path / "joint"  # the checkpoints of save_every
+        self.joint = self.path / "joint"  # checkpoints kept because of save_every
         self.fallback = self.path / "fallback"  # a sharded run's last checkpoint with all fragments
         self.gone_back = self.path / "gone-back"  # checkpoints and journals that a rollback discarded
-        self.pending_rollback = self.path / "pending-rollback"  # its step, until the tape records it
+        self.pending_rollback = self.path / "pending-rollback"  # target step of a rollback in progress
         self.format = self.path / run_format.NAME
         self.journal = self.path / "journal"
         self.token = self.path / "token"
@@ -104,9 +104,10 @@ class RunDirectory:
             directory.rename(directory.with_name("new"))
 
     def upgrade(self) -> Path | None:
-        """Upgrade the directory to the current format, and return the backup of an older run, if one was made.
+        """Upgrade the directory to the current format, and return the path of the backup if one was made.
 
-        The older release can open the backup. If it cannot be written, ``DiLoCoError`` is raised and nothing changes.
+        The backup can still be opened by the older release. If the backup cannot be written, ``DiLoCoError`` is raised
+        and the directory is left unchanged.
         """
         found = run_format.check_format(self.path)
         if found == run_format.RUN_FORMAT:
@@ -132,7 +133,7 @@ class RunDirectory:
                     shutil.copy2(path, temporary)
 
     def claim(self) -> None:
-        """Lock the directory until :meth:`release` or exit. Raise ``ConfigError`` if another syncer is using it."""
+        """Acquire the directory lock. Raise ``ConfigError`` if another syncer is using the directory."""
         descriptor = os.open(self._lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             if not self._acquire(descriptor):
@@ -159,7 +160,10 @@ class RunDirectory:
         return self.load_status().host in (None, socket.gethostname()) or not self._has_heartbeat()
 
     def _has_heartbeat(self) -> bool:
-        """Return whether a syncer is updating the status. File age is unreliable, as clocks differ between hosts."""
+        """Return whether another syncer is still updating the status file.
+
+        The file is polled because its modification time is unreliable when clocks differ between hosts.
+        """
         before = self.load_status()
         if not before or before.state in (*status_file.OVER, status_file.NO_SYNCER):
             return False
@@ -186,7 +190,7 @@ class RunDirectory:
         self.release()
 
     def withdraw(self) -> None:
-        """Delete newly created files, including key and token, after a failed start. An existing run is kept."""
+        """Delete the files created by a failed start, including credentials. Does nothing if a run already exists."""
         if self.has_run:
             return
         for path in self._created:  # innermost first
@@ -214,11 +218,11 @@ class RunDirectory:
         return self.checkpoints.is_dir() and any(self.checkpoints.iterdir())
 
     def settings_of_run(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the run's stored settings, overridden by ``given``. ``None`` marks a setting that was not given.
+        """Return the run's stored settings, overridden by ``given``. Unset settings have the value ``None``.
 
         Raises:
-            ConfigError: The stored settings are unreadable, or ``given`` changes one outside ``MAY_CHANGE`` after the
-                initial parameters were received.
+            ConfigError: If the stored settings cannot be read, or if ``given`` changes a setting that is not listed in
+                ``MAY_CHANGE`` after the initial parameters have been received.
         """
         try:
             stored = msgspec.convert(json.loads(self.config.read_text(encoding="utf-8-sig")), dict[str, Any])
@@ -249,7 +253,7 @@ class RunDirectory:
         return settings
 
     def _resolved_settings(self) -> dict[str, Any] | None:
-        """Return the settings resolved from the first learner, or ``None`` before the initial upload."""
+        """Return the settings derived from the first learner, or ``None`` if no model has been uploaded yet."""
         resolved: dict[str, Any] = {}
         for event in read_events(self.tape) if self.tape.exists() else ():
             if isinstance(event, events.Layout):
@@ -263,14 +267,15 @@ class RunDirectory:
         return None
 
     def read_or_make_token(self, *, tls: bool = True) -> str:
-        """Return the auth token: a secret of 32 random bytes in hex and, with ``tls``, the certificate's fingerprint.
+        """Return the run's auth token, creating it if needed.
 
-        The secret and the certificate are created once, readable only by this user, so that learners recognize a
-        restarted syncer. The token file is rewritten if ``tls`` changes.
+        The token consists of a hex-encoded 32-byte secret and, if ``tls`` is set, the certificate's fingerprint. Both
+        are stored in owner-only files and reused, so that learners can reconnect after a syncer restart. The token file
+        is rewritten if ``tls`` changes.
 
         Raises:
-            ConfigError: A file cannot be read, or other users can read it.
-            DiLoCoError: A file cannot be written or is invalid.
+            ConfigError: If the token or certificate file is unreadable, or is readable by other users.
+            DiLoCoError: If the token or certificate file is invalid or cannot be written.
         """
         certificate = self.read_or_make_certificate() if tls else None
         present = read_secret_file(self.token, repair=True) if self.token.exists() else secrets.token_hex(32)
@@ -300,7 +305,7 @@ class RunDirectory:
         write_whole(self.address, f"{address}\n")
 
     def write_config(self, config: SyncerConfig) -> None:
-        """Store the settings for :meth:`settings_of_run`."""
+        """Save the run's settings to ``config.json``."""
         write_whole(self.config, json.dumps(config_to_dict(config), indent=2) + "\n")
 
     def read_address(self) -> str | None:
@@ -315,7 +320,7 @@ class RunDirectory:
         return status_file.as_status(self.read_status())
 
     def read_status(self) -> dict[str, Any]:
-        """Return the latest status as JSON values."""
+        """Return the latest status as a dict, which is empty if the status file cannot be read."""
         try:
             return status_file.load_status(self.status)
         except (OSError, TypeError, ValueError):

@@ -1,7 +1,7 @@
-"""The format version of a run directory, and upgrades from earlier formats.
+"""Defines the format version of a run directory and upgrades directories from earlier formats.
 
-Format 1 has no ``format.json`` and was written by hf-diloco 0.1. Reading never changes a run directory: old
-checkpoint metadata is converted in memory. Only resuming upgrades the directory, after making a backup.
+Format 1 was written by hf-diloco 0.1 and has no ``format.json``. When an old run is only read, its checkpoint metadata
+is converted in memory. The directory itself is upgraded only when the run is resumed, after a backup has been made.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def upgrade_metadata(meta: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _upgrade_account(old: Mapping[str, Any]) -> dict[str, Any]:
-    """Split a learner's legacy token totals between its latest and earlier processes, preserving the sums."""
+    """Convert a learner's token totals from the legacy format to per-process counts with the same sums."""
     last = old["incarnation"]
     trained = {last: old["tokens"]}
     merged = {last: old["tokens_merged"]}

@@ -1,4 +1,4 @@
-"""Saves and loads run checkpoints, and reads later events from the event tape."""
+"""Saves and loads the checkpoints of a run, and reads the events that were recorded after a checkpoint."""
 
 from __future__ import annotations
 
@@ -95,9 +95,10 @@ def save_run(
     earlier: Path | None = None,
     remote: Callable[[], Mapping[int, RemoteFragment]] = dict,
 ) -> Path:
-    """Write a checkpoint while the run continues, one fragment at a time.
+    """Write a checkpoint one fragment at a time, so that training can continue in the meantime.
 
-    Unchanged files are linked from the ``earlier`` checkpoint. ``remote`` waits for the other shards' checkpoints.
+    Unchanged files are hard-linked from the ``earlier`` checkpoint. ``remote`` is a callback that waits for the other
+    shards to finish their checkpoints and returns their fragments' metadata.
     """
     described: list[FragmentInfo] = []
     meta: dict[str, Any] = {
@@ -164,7 +165,7 @@ class SavedRun:
         return msgspec.convert(described, FragmentInfo, str_keys=True)
 
     def fragment(self, fragment_index: int) -> SavedFragment:
-        """Memory-map a fragment. Other shards' fragments are looked up under ``shards`` in the run directory."""
+        """Memory-map a fragment from this checkpoint, or from the matching checkpoint of the shard that owns it."""
         return read_fragment(self._path(fragment_index), self.info(fragment_index))
 
     def _path(self, fragment_index: int) -> Path:
@@ -195,7 +196,7 @@ class SavedRun:
         return self.checkpoint.load("constants")
 
     def tensors(self) -> dict[str, Tensor]:
-        """Return the published parameters by name."""
+        """Return the global parameters of this checkpoint, keyed by parameter name."""
         return dict(self.lazy_tensors())
 
     def lazy_tensors(self) -> PublishedTensors:
@@ -215,9 +216,9 @@ class SavedRun:
         return history.read(read_events(tape, facts.tape_bytes)) if tape.exists() else history
 
     def counts_lost_merges(self, tape: Path) -> bool:
-        """Return whether this checkpoint's counts include merges that a later recovery could not restore.
+        """Return whether the statistics in this checkpoint include merges that were lost in a later recovery.
 
-        A checkpoint does not wait for an unavailable shard. It relies on that shard's journal, which can be lost.
+        This can happen if a shard was unavailable when the checkpoint was taken and its journal was lost afterwards.
         """
         return any(
             fragment.adopted.outer_step < version.outer_step
@@ -229,9 +230,9 @@ class SavedRun:
     def restore(
         self, state: GlobalState, history: History, journal: Path
     ) -> tuple[list[events.Round], list[events.Round]]:
-        """Load the checkpoint into ``state`` and replay the journal. Return the restored and the lost merges.
+        """Load the checkpoint into ``state``, replay the journal, and return the restored and the lost merges.
 
-        A missing or torn difference loses that merge and all later ones of its fragment.
+        If a journal entry is missing or corrupted, that merge and all later merges of the same fragment are lost.
         """
         for index in range(state.layout.num_fragments):
             if index in state.remote:
@@ -253,7 +254,7 @@ def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerCo
 
 
 def run_at_step(directory: RunDirectory, outer_step: int) -> SavedRun:
-    """Load the checkpoint of a step. Raise ``ConfigError`` if there is none and ``DiLoCoError`` if it is damaged."""
+    """Load the checkpoint at ``outer_step``. Raise ``ConfigError`` if missing, or ``DiLoCoError`` if damaged."""
     paths = all_checkpoints(directory)
     if outer_step not in paths:
         available = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
@@ -328,7 +329,7 @@ class History:
         return self
 
     def forget(self) -> None:
-        """Roll back to the checkpoint: drop the later merges and stop waiting for known learners."""
+        """Discard the merges, evaluations and learners recorded in this history, for a rollback to the checkpoint."""
         self.merges = []
         self.evaluations = []
         self.processes = {}
@@ -339,7 +340,7 @@ class History:
 
     @property
     def ended(self) -> bool:
-        """Whether the run is over: the parameters are final, or all learners have left permanently."""
+        """Whether the run has ended, either because training completed or because all learners left permanently."""
         return self.final or (self.started and bool(self.gone_learners) and not self.known_learners)
 
 

@@ -34,7 +34,7 @@ Remote = Callable[[], Mapping[int, RemoteFragment]]  # waits for the checkpoints
 
 
 class Saver:
-    """Writes checkpoints one at a time. Use it from the syncer's thread."""
+    """Writes checkpoints in the background, one at a time. Must only be used from the event loop thread."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class Saver:
         self._thread.start()
 
     def result(self, *, wait: bool = False) -> Path | None:
-        """Return the background checkpoint's path once it is on disk. On failure, raise and schedule a retry."""
+        """Return the path of the finished background checkpoint, if any. If it failed, schedule a retry and raise."""
         if self._thread is None:
             return None
         while wait and self._thread.is_alive():
@@ -109,7 +109,7 @@ class Saver:
         return result
 
     def write_now(self, facts: Facts, tape: Tape, remote: Remote = dict) -> Path:
-        """Write a checkpoint synchronously. Retry on failure, or raise ``DiLoCoError`` if the syncer is stopping."""
+        """Write a checkpoint synchronously, retrying on failure. Raise ``DiLoCoError`` if stopped while retrying."""
         with contextlib.suppress(DiLoCoError):  # this checkpoint supersedes the one in progress
             self.result(wait=True)
         warn_at = 0.0

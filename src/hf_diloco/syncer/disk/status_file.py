@@ -1,7 +1,7 @@
 """Defines the run status and its file, ``status.json``, which the syncer rewrites once a second.
 
 Field names are the JSON keys. Numeric fields are also exported as metrics, with their description as the help text.
-Every field has a default, so the status of any release can be read.
+Every field has a default, so that status files written by other releases can still be read.
 """
 
 import json
@@ -107,7 +107,7 @@ class Status(Struct, kw_only=True):
         return self != Status()
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the status as JSON values."""
+        """Return the status as a JSON-serializable dict."""
         values: dict[str, Any] = msgspec.to_builtins(self, enc_hook=int)  # default settings are a subclass of int
         if self.state != "waiting" and self.starts_in_seconds is None:
             del values["starts_in_seconds"]
@@ -118,7 +118,7 @@ StatusLike = Status | Mapping[str, Any]
 
 
 def as_status(values: StatusLike) -> Status:
-    """Convert JSON values to a :class:`Status` if needed. Raise ``DiLoCoError`` if they are invalid."""
+    """Convert a dict to a :class:`Status` if needed. Raise ``DiLoCoError`` if it is invalid."""
     try:
         return msgspec.convert(values, Status)
     except msgspec.ValidationError as error:
@@ -133,14 +133,14 @@ def write_status(path: Path, status: Mapping[str, Any]) -> None:
 
 
 def load_status(path: Path) -> dict[str, Any]:
-    """Return the validated JSON values that the syncer last wrote.
+    """Load and validate the status file, and return it as a dict.
 
-    If the syncer has died or has not written recently, ``state`` is replaced and ``written_at`` is added. Without a
-    running syncer, no learner is reported as training and no rate as current.
+    If the syncer has died or has not updated the file recently, ``state`` is changed to say so and ``written_at`` is
+    added. If the syncer is not running, outdated throughput values and learner states are also reset.
 
     Raises:
-        OSError: The file cannot be read.
-        ValueError: The file is not a valid status.
+        OSError: If the file cannot be read.
+        ValueError: If the file does not contain a valid status.
     """
     with path.open(encoding="utf-8") as file:
         values: dict[str, Any] = json.load(file)

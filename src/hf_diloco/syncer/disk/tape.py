@@ -1,4 +1,4 @@
-"""Reads and writes the event tape: one JSON line per event of a run. :mod:`.events` defines the events."""
+"""Reads and writes the event tape, a JSON Lines log of the events that are defined in :mod:`.events`."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ _LOG_EVERY_SECONDS = 30.0
 
 
 class Tape:
-    """Appends to ``tape.jsonl``, the log that recovery, replay and reports are based on.
+    """Appends events to ``tape.jsonl``, the log that is used for recovery, replay and reports.
 
     Args:
         path: The file to create or append to. An incomplete last line is removed.
-        stopping: Set it to stop waiting for disk space.
-        least_bytes: Size of the tape according to the checkpoint that the run resumes from. A copy of a live run can
-            have a shorter tape. It is padded with empty lines, so that new events are found after that offset.
+        stopping: An event that, when set, makes writes fail instead of waiting for free disk space.
+        least_bytes: The tape size recorded in the checkpoint being resumed. A shorter tape (for example, one copied
+            during a run) is padded to this size with empty lines, because recovery reads events from that offset.
 
     Raises:
-        DiLoCoError: The file cannot be opened.
+        DiLoCoError: If the file cannot be opened.
     """
 
     def __init__(self, path: Path, stopping: threading.Event | None = None, *, least_bytes: int = 0) -> None:
@@ -48,14 +48,14 @@ class Tape:
         self._start = time.monotonic() - _age_seconds(path)
 
     def record(self, event: Event, *, durable: bool = False) -> None:
-        """Append an event. A ``durable`` event is on disk when this returns.
+        """Append an event to the tape. If ``durable`` is set, sync it to disk before returning.
 
-        A merge must be recorded before it is published, so a full disk blocks this call until the run is stopping.
+        Blocks on a full disk until space is freed or the syncer stops, because merges must be logged before being sent.
         """
         self.write(**to_line(event), durable=durable)
 
     def write(self, kind: str, *, durable: bool = False, **fields: Any) -> None:
-        """Like :meth:`record`, for an event given as JSON values."""
+        """Like :meth:`record`, but take the event's type and fields as arguments."""
         line = json.dumps({"kind": kind, "seconds": round(time.monotonic() - self._start, 4), **fields}) + "\n"
         logged_at = -_LOG_EVERY_SECONDS
         while True:
@@ -165,7 +165,7 @@ def whole_bytes(path: Path) -> int:
 
 
 def _age_seconds(path: Path) -> float:
-    """Return the tape's age in seconds. Uses wall-clock time, which stays valid across syncer restarts."""
+    """Return the seconds since the tape was created, using wall-clock time so that it is valid across restarts."""
     first = next(read_events(path), Event())
     elapsed = time.time() - first.time if isinstance(first, Start) and first.time else 0.0
     return max(0.0, first.seconds + elapsed)

@@ -21,7 +21,7 @@ _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.lim
 
 
 def checkpoint_bytes_per_parameter(config: SyncerConfig) -> int:
-    """Return the checkpoint size per parameter, covering the true value, published value and any outer momentum."""
+    """Return the checkpoint size in bytes per parameter: two fp32 copies, plus the outer momentum if it is used."""
     has_momentum = config.expected_learners > 1 if config.outer_momentum is None else config.outer_momentum > 0
     return 12 if has_momentum else 8
 
@@ -43,8 +43,8 @@ def memory_limit_bytes() -> int:
 def check_capacity(layout: FragmentLayout, config: SyncerConfig, shard_index: int, new_directory: Path | None) -> None:
     """Raise ``ConfigError`` if there are more shards than fragments, or a shard lacks memory or disk space.
 
-    The bounds are minimums; ``hf-diloco plan`` estimates the peaks. ``new_directory`` is where the shard's first
-    checkpoint will go, and ``None`` skips the disk check.
+    Only the minimum requirements are checked. Use ``hf-diloco plan`` to estimate peak usage. ``new_directory`` is the
+    directory that the shard's first checkpoint will be written to, or ``None`` to skip the disk space check.
     """
     if config.syncer_shards > layout.num_fragments:
         raise ConfigError(

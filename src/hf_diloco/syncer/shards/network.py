@@ -29,21 +29,21 @@ def rpc_shard(
     listen: Address | None = None,
     advertise: Address | None = None,
 ) -> ShardService:
-    """Create a shard that uses the network.
+    """Create a syncer shard that communicates with the coordinator and the learners over the network.
 
-    If the run uses TLS, the shard has its own certificate. Learners get its fingerprint from the coordinator, so no
-    private key leaves its host.
+    If the run uses TLS, the shard creates its own certificate and the coordinator forwards the fingerprint to the
+    learners, so private keys never have to be copied between hosts.
 
     Args:
-        shard_index: From 1 to ``syncer_shards - 1``.
+        shard_index: The index of this shard, from 1 to ``syncer_shards - 1``.
         directory: The shard's directory.
         coordinator: The coordinator's address.
         token: The run's auth token.
-        listen: Where to listen. The default is a free port on the interface that faces the coordinator.
-        advertise: The address to give to learners. Port 0 stands for the listening port.
+        listen: The address to listen on. Defaults to a free port on the interface used to reach the coordinator.
+        advertise: The address that learners should connect to. If its port is 0, the listening port is used.
 
     Raises:
-        ConfigError: The auth token is damaged, or the directory belongs to a coordinator or another shard.
+        ConfigError: If the auth token is malformed, or the directory belongs to a coordinator or another shard.
     """
     secret, run_fingerprint = read_token(token)
 

@@ -1,4 +1,4 @@
-"""Executes the coordinator's merge commands on one syncer shard, and journals the results."""
+"""Executes the coordinator's merge commands on one syncer shard and writes the results to the journal."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class _Syncing(NamedTuple):
 
 
 class FragmentOwner:
-    """Executes the coordinator's merge commands for the fragments in ``state``. Use it from one thread."""
+    """Executes the coordinator's merge commands for the fragments of one shard. Not thread-safe."""
 
     def __init__(self, state: GlobalState, journal: Journal) -> None:
         self.state = state
@@ -62,7 +62,7 @@ class FragmentOwner:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any merges are pending, so that :meth:`poll` must be called again."""
+        """Whether any merges are still pending, in which case :meth:`poll` must be called again."""
         return bool(self._waiting or self._syncing)
 
     def receive(
@@ -73,7 +73,7 @@ class FragmentOwner:
         session: str = "",
         release: Callable[[], None] = lambda: None,
     ) -> sm.UpdateArrived:
-        """Validate an update and keep it until the coordinator accepts or drops it, then call ``release``."""
+        """Validate and buffer an update. ``release`` is called once the coordinator has accepted or dropped it."""
         checked = problem = None
         started_at = time.monotonic()
         if update.steps > 0:
@@ -88,7 +88,7 @@ class FragmentOwner:
         return sm.UpdateArrived(ticket, learner_id, session, update, num_bytes, norm, problem)
 
     def handle(self, command: sm.MergeCommand) -> None:
-        """Execute a command. :meth:`poll` reports the result of a merge."""
+        """Execute a command from the coordinator. Merge results are returned later by :meth:`poll`."""
         match command:
             case sm.AddUpdate():
                 self._add(command)

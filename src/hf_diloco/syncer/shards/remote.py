@@ -77,7 +77,7 @@ class _Saving:
 
 
 class RemoteShards:
-    """Registers, restores and sends commands to the remote shards (1 to N-1)."""
+    """Manages the coordinator's connections to the other syncer shards, including their recovery and checkpoints."""
 
     def __init__(self, config: SyncerConfig, links: SyncerLinks, directory: RunDirectory, tape: Tape) -> None:
         self.reports: deque[Report] = deque()  # to be drained after each event
@@ -102,7 +102,7 @@ class RemoteShards:
 
     @property
     def unavailable(self) -> list[int]:
-        """The shards that the run is waiting for."""
+        """The indices of the shards that are disconnected or still restoring their state."""
         return [index for index, phase in self.phases.items() if phase in ("disconnected", "restoring")]
 
     @property
@@ -133,7 +133,7 @@ class RemoteShards:
             finally:
                 event.release()
         elif isinstance(event, LinkDown) and index in self._peers:
-            self._on_lost(self._peers[index], event.reason.replace("learner", "shard"))  # links know only learners
+            self._on_lost(self._peers[index], event.reason.replace("learner", "shard"))  # the text assumes a learner
 
     def warn_if_missing(self) -> None:
         """Warn about disconnected shards, at most once a minute."""
@@ -229,7 +229,10 @@ class RemoteShards:
         self._send(index, sm.Reject(text))
 
     def begin(self, run_spec: RunSpec, state: GlobalState, *, is_resuming: bool = False) -> None:
-        """Assign fragments to shards. Requires :attr:`checkpoint`. Resuming shards wait for :meth:`serve_resumed`."""
+        """Assign fragments to the shards. :attr:`checkpoint` must be set first.
+
+        If ``is_resuming`` is set, the shards do not serve learners until :meth:`serve_resumed` is called.
+        """
         self._is_resuming = is_resuming
         self._run_spec = run_spec
         self._state = state
@@ -238,7 +241,10 @@ class RemoteShards:
             self._assign(peer)
 
     def adopt_restored(self, state: GlobalState) -> tuple[dict[int, ms.Version], list[events.Round]]:
-        """Copy restored shard metadata into ``state``. Return the checkpoint versions and any unrecovered merges."""
+        """Update ``state`` with the fragment metadata that the shards reported after restoring from disk.
+
+        Returns the version of each fragment in the shards' checkpoints, and the merges that could not be recovered.
+        """
         peers = self._peers.values()
         versions: dict[int, ms.Version] = {}
         for peer in peers:
@@ -251,7 +257,7 @@ class RemoteShards:
         return versions, [merge for merge in merges if merge.version > state.versions[merge.fragment_index]]
 
     def serve_resumed(self) -> None:
-        """Tell the shards to start serving after a coordinator restart. The recovery must already be on the tape."""
+        """Tell the shards to start serving after a coordinator restart. Call this after logging the recovery."""
         for peer in self._peers.values():
             self._serve(peer)
         self._is_resuming = False
@@ -344,10 +350,10 @@ class RemoteShards:
             saving.result.set_exception(DiLoCoError("The syncer shut down during a checkpoint."))
 
     def save(self, state: GlobalState, facts: Facts, *, collect: bool = False) -> Future[dict[int, RemoteFragment]]:
-        """Start a checkpoint on every available shard, and return a future of the remote fragments' metadata.
+        """Start a checkpoint on every available shard, and return a future that resolves to their fragment metadata.
 
-        An unavailable shard is skipped, because its last checkpoint and its journal hold its committed versions. With
-        ``collect``, the files are also downloaded, so that the coordinator's checkpoint holds the whole model.
+        Unavailable shards are skipped, because they can be restored from their last checkpoint and their journal. If
+        ``collect`` is set, the files are also downloaded so that the coordinator's checkpoint contains the whole model.
         """
         assert self._saving is None
         is_initial = self._run_spec is None  # then the coordinator has written the files itself

@@ -50,19 +50,19 @@ class _Loaded:
 
 
 class ShardService:
-    """Serves one shard's fragments to learners, as the coordinator commands.
+    """Runs a syncer shard, which merges and serves a subset of the fragments under the control of the coordinator.
 
-    When the connection to the coordinator is lost, the shard cannot know which of its merges were committed. It drops
-    its memory and restores from disk on the next connection, exactly as after a crash.
+    If the connection to the coordinator is lost, the shard cannot determine which of its merges were committed. It
+    therefore discards its in-memory state and restores it from disk after reconnecting, as it would after a crash.
 
     Args:
-        shard_index: From 1 to ``syncer_shards - 1``.
-        directory: Holds the shard's checkpoints and journal.
-        coordinator: The link to the coordinator, not yet opened.
-        listen: Takes the run's link timeout, opens the links for learners, and returns them with their endpoint.
+        shard_index: The index of this shard, from 1 to ``syncer_shards - 1``.
+        directory: The directory for the shard's checkpoints and journal.
+        coordinator: The connection to the coordinator. It is opened by :meth:`run`.
+        listen: A callback that starts listening with the given timeout and returns the learner links and the endpoint.
 
     Raises:
-        ConfigError: The directory belongs to a coordinator or to another shard.
+        ConfigError: If the directory belongs to a coordinator or to another shard.
     """
 
     def __init__(
@@ -90,11 +90,11 @@ class ShardService:
         self._warn_at: float | None = time.monotonic() + _WARN_EVERY_SECONDS  # None while connected
 
     def run(self) -> None:
-        """Serve until the run finishes or :meth:`stop` is called.
+        """Serve learners until the run finishes or :meth:`stop` is called.
 
         Raises:
-            ConfigError: The directory is missing or from another run, or the host is too small.
-            DiLoCoError: The auth token is wrong, or the directory cannot be read or written.
+            ConfigError: If the directory is missing or belongs to another run, or the host lacks memory or disk space.
+            DiLoCoError: If the auth token is wrong, or the directory cannot be read or written.
         """
         try:
             self._coordinator.open()
@@ -114,7 +114,7 @@ class ShardService:
             self._close()
 
     def stop(self) -> None:
-        """Ask :meth:`run` to return. Committed merges are already on disk. Safe to call from a signal handler."""
+        """Stop the shard without losing any committed merges. Safe to call from a signal handler."""
         self._stopping.set()
 
     def warn(self, text: str) -> None:

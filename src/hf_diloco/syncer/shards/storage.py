@@ -1,4 +1,4 @@
-"""On-disk storage for the identity and checkpoints of a non-coordinator shard."""
+"""Stores the checkpoints, run ID and shard index of a non-coordinator shard on disk."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class _Identity(msgspec.Struct):
 
 
 class ShardCheckpoint(NamedTuple):
-    """One checkpoint of a shard."""
+    """The location and metadata of a shard's checkpoint."""
 
     path: Path
     outer_step: int
@@ -65,7 +65,7 @@ class ShardStorage:
         self.run_id = identity.run_id
 
     def find(self, assign: sm.Assign) -> ShardCheckpoint | None:
-        """Return the newest intact checkpoint from which the committed versions can be restored."""
+        """Return the newest intact checkpoint from which this shard's assigned fragments can be restored."""
         paths = all_checkpoints(self.directory)
         for outer_step, path in sorted(paths.items(), reverse=True):
             try:
@@ -79,7 +79,7 @@ class ShardStorage:
         return None
 
     def set_aside_after(self, outer_step: int) -> None:
-        """Archive later checkpoints, which are damaged or were rolled back, in the ``gone-back`` directory."""
+        """Archive the checkpoints after ``outer_step``, which are either damaged or obsolete after a rollback."""
         archive_newer_checkpoints(
             self.directory, outer_step, with_journal=False
         )  # the journal of a damaged checkpoint is still needed
@@ -118,7 +118,7 @@ class ShardStorage:
 
 
 def _can_restore(stored: Mapping[int, sm.FragmentInfo], assign: sm.Assign) -> bool:
-    """Return whether a checkpoint is usable. An outdated one is usable only if the coordinator has no copy."""
+    """Return whether a checkpoint is usable. An outdated one is used only if the coordinator has no newer copy."""
     return stored.keys() == assign.committed.keys() and all(
         stored[index].has_value_of(committed)
         or (assign.seed is None and stored[index].version.outer_step < committed.version.outer_step)
