@@ -19,19 +19,19 @@ class DiskFaults:
         self._corrupted: set[Path] = set()
 
     def fill(self, syncer: psutil.Process) -> None:
-        """Simulate a full disk by limiting the syncer's file size to the current size of the tape."""
+        """Simulate a full disk by lowering the syncer's file size limit to the current size of the event tape."""
         _, hard = self._limits.setdefault(syncer, syncer.rlimit(psutil.RLIMIT_FSIZE))
         syncer.rlimit(psutil.RLIMIT_FSIZE, (self._directory.tape.stat().st_size, hard))
 
     def free(self) -> None:
-        """Undo :meth:`fill`."""
+        """Restore the file size limits that :meth:`fill` lowered."""
         while self._limits:
             syncer, limits = self._limits.popitem()
             with contextlib.suppress(psutil.NoSuchProcess):
                 syncer.rlimit(psutil.RLIMIT_FSIZE, limits)
 
     def corrupt_checkpoint(self) -> bool:
-        """Flip a bit in the latest checkpoint if an older intact one exists. Return whether a bit was flipped."""
+        """Corrupt the latest checkpoint if there is an intact one to fall back to. Return True on success."""
         latest = sorted(self._directory.checkpoints.glob("step-*"))[-2:]
         if len(latest) < 2 or self._corrupted.intersection(latest):
             return False

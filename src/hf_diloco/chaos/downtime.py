@@ -35,7 +35,7 @@ def summary(values: Iterable[float | None]) -> dict[str, float | None]:
 
 
 def downtime(tape: Sequence[events.Event], faults: Sequence[tuple[Fault, Interval]], seconds: float) -> dict[str, Any]:
-    """Compute the downtime section of the report. Totals cover at most ``seconds`` after the first merge."""
+    """Compute the downtime statistics of the chaos report over the ``seconds`` that follow the first merge."""
     merges = [event.seconds for event in tape if isinstance(event, events.Round)]
     window = (merges[0], min(merges[0] + seconds, merges[-1])) if merges else (0.0, 0.0)
     starts = [event.seconds for event in tape if isinstance(event, events.Start)]

@@ -94,7 +94,11 @@ class Fault:
 
 
 def choose(names: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str], ...]:
-    """Parse fault names into (kind, target) pairs, using the defaults if empty. Raise ``ConfigError`` if invalid."""
+    """Parse fault names into ``(kind, target)`` pairs, or return the default pairs if ``names`` is empty.
+
+    Raises:
+        ConfigError: A name is unknown, or a network fault is requested for a sharded syncer.
+    """
     defaults = KINDS
     if syncer_shards > 1:  # a learner's faulty network relays only the coordinator's port
         defaults = (*(pair for pair in KINDS if pair[0] not in NETWORK_KINDS), *SHARD_KINDS)
@@ -122,9 +126,10 @@ def choose(names: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str
 def fault_schedule(
     seed: int, *, seconds: float, every_seconds: float, num_learners: int, kinds: Sequence[tuple[str, str]] = KINDS
 ) -> list[Fault]:
-    """Draw a seeded Poisson schedule of faults that start within ``seconds``, one per ``every_seconds`` on average.
+    """Sample a reproducible schedule of faults from a Poisson process with a mean interval of ``every_seconds``.
 
-    The (kind, target) pairs come in shuffled rounds, so all are equally frequent. Learners are drawn uniformly.
+    All faults start within ``seconds``. The entries of ``kinds`` are sampled without replacement until all have been
+    used, so that they occur equally often. The affected learner is chosen uniformly at random.
     """
     generator = random.Random(seed)
     bag = _shuffled_rounds(generator, kinds)

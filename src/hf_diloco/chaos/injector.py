@@ -25,7 +25,7 @@ _HELPER_PREFIX = "hfd-"  # name prefix of the transport's helper processes
 
 @dataclass
 class InjectedFault:
-    """An injected fault. Times are wall-clock times, as on the tape."""
+    """A record of an injected fault. Its timestamps use wall-clock time to match the event tape."""
 
     fault: Fault
     began_at: float
@@ -49,14 +49,15 @@ class InjectedFault:
 
 @renamed(happened="injected", look="poll", do="inject", undo="revert", weather="networks", say="log")
 class FaultInjector:
-    """Injects a schedule of faults, which may overlap.
+    """Injects faults into a running job according to a schedule. Several faults may be active at the same time.
 
     Args:
-        faults: The schedule, ordered by time.
-        processes: Returns the running processes by learner id, oldest first. The key None holds the syncer's.
-        networks: A directory whose file ``learner-N`` names that learner's current network fault.
-        log: Receives a line for each fault.
-        disk: Required for ``disk_full`` and ``broken_checkpoint``.
+        faults: The faults to inject, sorted by start time.
+        processes: A function that returns the running processes of each learner (oldest first), keyed by learner id.
+            The syncer's processes are listed under the key `None`.
+        networks: The directory in which the current network fault of learner N is written to the file ``learner-N``.
+        log: A function that is called with a log message for each fault.
+        disk: The disk fault injector, which is required for the ``disk_full`` and ``broken_checkpoint`` faults.
     """
 
     def __init__(
@@ -76,7 +77,7 @@ class FaultInjector:
         self._log = log
 
     def poll(self) -> None:
-        """Inject the faults that are due and revert those that have expired. The first call starts the clock."""
+        """Inject due faults and revert expired ones. Scheduled times are relative to the first call."""
         now = time.time()
         self._began_at = self._began_at or now
         for one in self._active():
@@ -126,7 +127,7 @@ class FaultInjector:
                 process.kill()
 
     def revert(self, one: InjectedFault) -> None:
-        """Revert a fault."""
+        """Undo an injected fault by resuming suspended processes and restoring the network and the disk."""
         one.ended_at = time.time()
         self._update_network(one.fault.learner_id)
         if self._disk is not None and all(other.fault.kind != "disk_full" for other in self._active()):
@@ -138,7 +139,7 @@ class FaultInjector:
                     process.resume()
 
     def _update_network(self, learner_id: int) -> None:
-        """Apply the most recent active network fault for a learner."""
+        """Write the learner's most recent active network fault to the file that its network relay reads."""
         kinds = [one.fault.kind for one in self._active() if one.fault.learner_id == learner_id]
         active = ["", *(kind.replace("late", "cut") for kind in kinds if kind in NETWORK_KINDS)]
         (self._networks / f"learner-{learner_id}").write_text(active[-1])

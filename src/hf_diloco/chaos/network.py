@@ -1,15 +1,15 @@
-"""``python -m hf_diloco.chaos.network FAULT_FILE ARGS...`` runs Python with ARGS behind a network that can fail.
+"""Runs Python on a network with injectable faults: ``python -m hf_diloco.chaos.network FAULT_FILE ARGS...``.
 
-Python gets its own network namespace, where only the syncer is reachable, through a relay process that exits with it.
-FAULT_FILE names the current fault. If it is missing or empty, the network works.
+Python runs with ARGS in its own network namespace. It can only reach the syncer, through a relay process that exits
+with it. FAULT_FILE contains the name of the current fault. If the file is missing or empty, no fault is applied.
 
-cut      nothing is forwarded in either direction, and nothing is closed
-one_way  the same, but only for data from the syncer
-slow     each connection carries 50 kB/s with 0.3 s of latency
-reset    all connections are reset
-drop     each connection loses 3,000 bytes in each direction
+cut      No data is forwarded in either direction, but the connections stay open.
+one_way  No data from the syncer is forwarded, but the connections stay open.
+slow     Each connection is limited to 50 kB/s and has 0.3 s of latency.
+reset    All connections are reset.
+drop     Each connection loses 3,000 bytes in each direction.
 
-This needs root or unprivileged user namespaces. Import only the standard library here.
+Creating the namespace requires root or unprivileged user namespaces. This module must only import the standard library.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _TICK_SECONDS = 0.05
 
 
 class Relay:
-    """Forwards a learner's connections to the syncer at ``host:port``, subject to the fault in ``fault_file``."""
+    """A TCP proxy between a learner and the syncer that applies the network fault named in ``fault_file``."""
 
     def __init__(self, fault_file: Path, host: str, port: int) -> None:
         self._file = fault_file
@@ -99,7 +99,6 @@ class Relay:
 
 
 def _abort(writer: asyncio.StreamWriter) -> None:
-    """Reset a connection with RST."""
     with contextlib.suppress(OSError):
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     writer.transport.abort()
@@ -121,7 +120,7 @@ def isolate() -> None:
 
 
 def main() -> None:
-    """Fork the relay, isolate this process, pass the relay the listening socket and execute the command."""
+    """Start the relay in a child process, then execute the command in a new network namespace."""
     fault_file, *arguments = sys.argv[1:]
     host, _, port = os.environ["HF_DILOCO_SYNCER"].rpartition(":")
     ours, theirs = socket.socketpair()

@@ -30,9 +30,10 @@ def build_report(
     survivors: Collection[int],
     seconds: float = math.inf,
 ) -> dict[str, Any]:
-    """Build the report from the tape, the injected faults and the final accounts.
+    """Build the chaos test report from the event tape, the injected faults and the learners' final token counts.
 
-    ``survivors`` are the learners whose last process reached the end of the run. Faults were injected for ``seconds``.
+    ``survivors`` contains the ids of the learners that finished the run. ``seconds`` is the duration of the fault
+    injection period.
     """
     recorded = list(events.as_events(tape))
     injected = list(injected)
@@ -66,7 +67,7 @@ def build_report(
 
 
 def comparison(report: Mapping[str, Any], calm: Mapping[str, Any]) -> dict[str, Any]:
-    """Compute the report entries that compare a run with the fault-free baseline ``calm``."""
+    """Compare the report of a run with ``calm``, the report of a baseline run without faults."""
     goodput = report["merged_in_window"] / calm["merged_in_window"] if calm["merged_in_window"] else None
     available = report["share_left_by_faults"]
     baseline = {name: calm[name] for name in ("seconds", "merged_in_window", "gaps", "eval_loss", "cpu_share")}
@@ -81,9 +82,9 @@ def comparison(report: Mapping[str, Any], calm: Mapping[str, Any]) -> dict[str, 
 def _process_accounts(
     tape: Sequence[events.Event], accounts: Iterable[Account], survivors: Collection[int]
 ) -> list[dict[str, Any]]:
-    """Break down each learner process's tokens by outcome. ``voided`` counts tokens in merges undone by a restart."""
+    """Count the trained, merged, overwritten and unmerged tokens of each learner process."""
     kept = set(map(id, History(set(), set(), incarnation=0).read(tape).merges))
-    voided: Counter[str] = Counter()
+    voided: Counter[str] = Counter()  # tokens in merges that a syncer restart rolled back
     for event in tape:
         if isinstance(event, events.Round) and id(event) not in kept:
             voided.update({update.incarnation: update.tokens for update in event.participants})
@@ -107,7 +108,7 @@ def _num_fragments(tape: Iterable[events.Event]) -> int:
 
 
 def merged_tokens(tape: Sequence[events.Event | events.Line], seconds: float) -> float:
-    """Return the tokens merged within ``seconds`` of the first merge, averaged over the fragments."""
+    """Return the number of tokens merged within ``seconds`` of the first merge, averaged over the fragments."""
     recorded = list(events.as_events(tape))
     rounds = [event for event in recorded if isinstance(event, events.Round)]
     within = [event for event in rounds if event.seconds <= rounds[0].seconds + seconds]
@@ -117,10 +118,10 @@ def merged_tokens(tape: Sequence[events.Event | events.Line], seconds: float) ->
 def accounting_errors(
     tape: Iterable[events.Event | events.Line], accounts: Iterable[Account], survivors: Collection[int]
 ) -> list[str]:
-    """Return every discrepancy in the token counts.
+    """Check the token counts against the event tape, and return a message for each mismatch.
 
-    For each fragment, the merged updates of a process that finished must add up to its own token count, less the tokens
-    that it overwrote. For every process, including killed ones, the syncer's count must equal the tape's.
+    If a learner process finished the run, the tokens merged for each fragment must equal the tokens that it trained on,
+    minus those whose updates were overwritten. For every process, the syncer's count must match the event tape.
     """
     problems = []
     num_fragments = 1
@@ -163,7 +164,7 @@ def accounting_errors(
 
 
 def _describe_fault(tape: Sequence[events.Event], one: InjectedFault, began_at: float) -> dict[str, Any]:
-    """Build the report entry for a fault, including the time to detect it and to resume merging."""
+    """Build the report entry for a fault, including how long it took to detect it and to resume merging."""
     fault = one.fault
     at = one.began_at - began_at
     until = (one.ended_at or one.began_at) - began_at + _DETECTION_SECONDS

@@ -16,7 +16,7 @@ _EXIT_SECONDS = 2.0  # helper processes exit shortly after their parent
 
 
 class ResourceMonitor:
-    """Samples the resource use of ``processes``, keyed by learner ID (``None`` for the syncer)."""
+    """Monitors the CPU time, file descriptors and shared memory used by the learner and syncer processes."""
 
     def __init__(self, processes: Callable[[], Mapping[int | None, list[psutil.Process]]]) -> None:
         self._processes = processes
@@ -28,7 +28,7 @@ class ResourceMonitor:
         self._last: dict[str, tuple[int, int]] = {}
 
     def sample(self) -> None:
-        """Count each process's descriptors and shared memory regions, at most once a second."""
+        """Count the open file descriptors and shared-memory regions of each process, at most once per second."""
         if time.monotonic() < self._sample_at:
             return
         self._sample_at = time.monotonic() + _SAMPLE_EVERY_SECONDS

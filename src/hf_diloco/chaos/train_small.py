@@ -26,7 +26,7 @@ _HELD_OUT_EXAMPLES = 512
 
 
 class Pace(TrainerCallback):
-    """Enforces a minimum step time."""
+    """A callback that enforces a minimum duration for each training step."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
@@ -39,7 +39,7 @@ class Pace(TrainerCallback):
 
 
 def examples() -> list[dict[str, list[int]]]:
-    """Split the standard library's source into examples, in the same order on every learner."""
+    """Build training examples from the source code of Python's standard library, in a deterministic order."""
     paths = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     data = b"".join(path.read_bytes() for path in paths)[: 4 << 20]
     pieces = [list(data[start : start + _TOKENS]) for start in range(0, len(data) - _TOKENS, _TOKENS)]

@@ -1,11 +1,12 @@
-"""The interface between the protocol and the network.
+"""The interface through which learners and the syncer exchange messages.
 
 A link connects one learner to the syncer. Both ends send :mod:`~hf_diloco.core.messages` with an optional payload (one
-uint8 CPU tensor), and ``send`` never waits for the network. A link may go down at any time. Messages in transit are
-then lost, which the layers above must handle, and the link reconnects by itself.
+uint8 CPU tensor), and ``send`` never blocks on the network. A link may disconnect at any time and then reconnects
+automatically. Messages that were in transit are lost, so callers must be able to recover from that.
 
-Messages with a payload, even an empty one, arrive in order. Messages without may overtake them. Nothing is delivered
-twice, or on a later connection. The network links and ``tests/in_process.py`` pass the same contract tests.
+Messages with a payload (even an empty one) arrive in order, but messages without a payload may overtake them. A message
+is delivered at most once, and only on the connection it was sent on. The network links and the in-process links in
+``tests/in_process.py`` pass the same contract tests.
 """
 
 from __future__ import annotations

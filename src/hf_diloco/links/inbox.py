@@ -18,7 +18,7 @@ _MAX_BYTES = 64 << 20  # of JSON per connection; the transports limit payloads
 
 
 class Inbox:
-    """An event queue that limits the number and JSON size of pending messages per connection."""
+    """A queue of link events that limits the number and total size of the pending messages of each connection."""
 
     def __init__(self) -> None:
         # In CPython 3.11, SimpleQueue.get(timeout) never returns if a signal is handled just as the timeout expires. A
@@ -62,7 +62,7 @@ class Inbox:
 
 
 def decode(learner_id: int, arrival: Arrival) -> Received:
-    """Validate a message. If it is invalid, release its payload and raise `MessageError`."""
+    """Decode and validate a raw message. If it is invalid, release its payload and raise `MessageError`."""
     try:
         return LentReceived(learner_id, from_wire(arrival.document), arrival.payload, [arrival.release])
     except MessageError:
@@ -72,7 +72,7 @@ def decode(learner_id: int, arrival: Arrival) -> Received:
 
 @dataclass(frozen=True)
 class LentReceived(Received):
-    """A received message whose ``release`` method frees the payload through a one-time callback."""
+    """A received message that frees its payload the first time ``release`` is called."""
 
     _once: list[Callable[[], object]] = field(default_factory=list, compare=False, repr=False)
 

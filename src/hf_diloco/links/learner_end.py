@@ -35,20 +35,20 @@ _JOIN_SECONDS = 10.0  # a name lookup cannot be interrupted
 
 
 class NetworkLearnerLink:
-    """A :class:`~hf_diloco.links.base.LearnerLink` over the network.
+    """The network implementation of :class:`~hf_diloco.links.base.LearnerLink`.
 
     Args:
-        host: The syncer's host.
-        port: The syncer's port.
-        token: The run's auth token.
-        learner_id: The learner's id.
-        incarnation: Unique to the learner process. A new connection of the same incarnation replaces the old one.
-        transport: "auto", "rpc" or "direct". The default is `HF_DILOCO_TRANSPORT`, or else "auto".
-        round_trip_seconds: Replaces the measured round trip, which determines the number of streams.
+        host: The host name or IP address of the syncer.
+        port: The port of the syncer.
+        token: The auth token of the run.
+        learner_id: The id of this learner.
+        incarnation: A unique id of the learner process, which lets the syncer recognize it when it reconnects.
+        transport: "auto", "rpc" or "direct". Defaults to `HF_DILOCO_TRANSPORT` if it is set, and to "auto" otherwise.
+        round_trip_seconds: Overrides the measured round-trip time, which determines the number of data streams.
 
     Raises:
-        ConfigError: The token is damaged, or the transport is unknown.
-        UnsupportedError: This is not Linux.
+        ConfigError: The token is malformed, or the transport is unknown.
+        UnsupportedError: The platform is not Linux.
     """
 
     def __init__(
@@ -159,10 +159,10 @@ class NetworkLearnerLink:
         return self._stay_connected(RpcDialer)
 
     def _stay_connected(self, transport: type[RpcDialer | DirectDialer]) -> str:
-        """Reconnect with backoff until the link is closed or the transport is unusable, and return the reason.
+        """Keep reconnecting with backoff until the link is closed or the transport is unusable. Return the reason.
 
         Raises:
-            AuthenticationError, LearnerRefusedError: The syncer will never admit this learner.
+            AuthenticationError, LearnerRefusedError: The syncer rejected this learner permanently.
         """
         with self._lock:
             if self._closed.is_set():

@@ -49,10 +49,10 @@ def wait_for(end: NetworkSyncerLinks | NetworkLearnerLink, kind: type[Event]) ->
 
 
 def check_transfer(num_bytes: int, transport: str | None = None) -> str:
-    """Send random bytes to a loopback syncer link and back, and return the name of the transport used.
+    """Send random bytes from a learner to a local syncer and back, and return the name of the transport used.
 
     Raises:
-        DiLoCoError, OSError: The transfer failed or changed the bytes.
+        DiLoCoError, OSError: The transfer failed, or the data was corrupted.
     """
     payload = torch.frombuffer(bytearray(secrets.token_bytes(num_bytes)), dtype=torch.uint8)
     with connected_pair(transport) as (syncer, learner):

@@ -40,9 +40,10 @@ class Peer:
 
 
 class Peers:
-    """Admits at most one connection per learner id, and reports connection activity as link events.
+    """Tracks the syncer's connections (at most one per learner id) and queues their link events.
 
-    The `changed` condition is notified when a connection ends. The transports also use it to guard their own state.
+    The `changed` condition variable is notified whenever a connection closes. The transports also use it as the lock
+    for their own state.
     """
 
     def __init__(self) -> None:
@@ -54,7 +55,10 @@ class Peers:
         self._last_refusal = ("", 0.0)  # text and time
 
     def admit(self, request: dict[str, Any], address: str, stop: Callable[[Peer, str], None]) -> Peer | Ending:
-        """Accept a connection, replacing any earlier connection from the same process, or return why it is refused."""
+        """Register a new connection and return its `Peer`, or return an `Ending` if the connection is refused.
+
+        An earlier connection from the same learner process is closed.
+        """
         with self.changed:
             if refusal := self._check(request):
                 return self.refuse(request, address, refusal)

@@ -81,11 +81,12 @@ class _ShardConnection(threading.Thread):
 class ShardedLink:
     """A :class:`~hf_diloco.links.base.LearnerLink` that sends each update to the shard that owns its fragment.
 
-    The link is up while the coordinator is connected. With one shard it starts no thread and no further connection.
+    The link is considered up while the coordinator is connected. With a single shard, it only wraps the coordinator's
+    link and does not start any threads or additional connections.
 
     Args:
         coordinator: The link to the coordinator, not yet opened.
-        connect: Creates a link to a shard.
+        connect: A function that creates a link to a shard.
     """
 
     def __init__(self, coordinator: LearnerLink, connect: Callable[[ms.ShardEndpoint], LearnerLink]) -> None:
@@ -141,7 +142,7 @@ class ShardedLink:
             return None, None
 
     def _route(self, source: _ShardConnection | None, event: LinkEvent) -> bool:
-        """Update the routing state and return whether the learner should see the event."""
+        """Update the routing state for an event, and return whether the event should be passed to the learner."""
         shard_index = COORDINATOR if source is None else source.endpoint.shard_index
         if source is not None and source.retired.is_set():
             return False

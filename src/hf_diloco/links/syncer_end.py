@@ -1,4 +1,4 @@
-"""Syncer-side connections; both transports share one port."""
+"""The syncer's side of the connections to the learners. The RPC and direct transports share a single port."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ _CLOSED = "the syncer closed the connection"
 
 
 class NetworkSyncerLinks:
-    """:class:`~hf_diloco.links.base.SyncerLinks` over the network.
+    """The network implementation of :class:`~hf_diloco.links.base.SyncerLinks`.
 
     Args:
         listen_host: The address to listen on, such as ``0.0.0.0``.
-        listen_port: The port. With 0, the system chooses one, which ``address`` reports.
-        token: The run's auth token.
-        certificate: The file with the TLS key and the certificate that the token names. None disables TLS.
-        status: The run's status file, which authenticated clients may query.
-        link_timeout_seconds: How long a peer may be silent before it is disconnected.
-        transport: "rpc" requires RPC, "auto" offers it if it works, and "direct" starts no process. Learners can
-            always use the direct transport. The default is `HF_DILOCO_TRANSPORT`, or else "auto".
+        listen_port: The port to listen on. If 0, a free port is chosen and reported in ``address``.
+        token: The auth token of the run.
+        certificate: The file that contains the TLS key and the certificate matching the token. If None, TLS is off.
+        status: The status file of the run, which authenticated clients may query.
+        link_timeout_seconds: The time without a heartbeat after which a peer is disconnected.
+        transport: "rpc" to require RPC, "auto" to enable it if it works, or "direct" to disable it. Learners can always
+            use the direct transport. Defaults to `HF_DILOCO_TRANSPORT` if it is set, and to "auto" otherwise.
 
     Raises:
-        ConfigError: The token is damaged, or the transport is unknown.
-        UnsupportedError: This is not Linux.
+        ConfigError: The token is malformed, or the transport is unknown.
+        UnsupportedError: The platform is not Linux.
     """
 
     def __init__(
@@ -70,8 +70,8 @@ class NetworkSyncerLinks:
         """Start listening, and block until learners can connect.
 
         Raises:
-            ConfigError: The address is in use or not one of this machine.
-            UnsupportedError: RPC was requested but does not work here.
+            ConfigError: The address is already in use or does not belong to this machine.
+            UnsupportedError: RPC was requested but does not work on this machine.
         """
         if self._rpc or self._acceptor or self._peers.is_closed:
             return

@@ -32,8 +32,8 @@ class Arrival(NamedTuple):
 class Ending(NamedTuple):
     """The reason why a connection closed or a connection attempt failed.
 
-    `kind` determines the learner's response: it gives up after "authentication" or "refused", retries for a limited
-    time after "in_use", needs the direct transport after "no_rpc", and otherwise keeps retrying.
+    `kind` determines how the learner reacts. It gives up on "authentication" and "refused", retries for a limited time
+    on "in_use", and falls back to the direct transport (if allowed) on "no_rpc". Otherwise, it retries indefinitely.
     """
 
     reason: str
@@ -57,7 +57,7 @@ class Observer(Protocol):
         """Record the run's heartbeat timeout."""
 
     def on_up(self, send: Send) -> None:
-        """Handle a newly established connection. Once it closes, the `send` callback drops messages."""
+        """Handle a newly established connection. `send` queues messages on it, and drops them once it has closed."""
 
     def on_message(self, arrival: Arrival) -> None:
         """Queue a received message. Raise `MessageError` to close the connection."""

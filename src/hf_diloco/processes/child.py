@@ -23,7 +23,7 @@ NODE_LOST = -1  # replaces the exit code of a remote process that can no longer 
 
 
 class Leash:
-    """A socket pair used as the standard input of a guard process, which stops its command on EOF."""
+    """A socket pair connected to the standard input of a guard process. Closing it stops the guarded command."""
 
     def __init__(self) -> None:
         self.holder_end, self.guard_end = socket.socketpair()
@@ -37,22 +37,23 @@ class Leash:
 
 
 class Child:
-    """Starts a command under a guard process (`hf_diloco.processes.guard`).
+    """Runs a command under a supervisor process (see `hf_diloco.processes.guard`).
 
-    The guard stops the command when its standard input, the leash, is closed. The command therefore never outlives this
-    process, even after SIGKILL.
+    The guard stops the command when its standard input is closed. This ensures that the command never outlives the
+    current process, even if that is killed with SIGKILL.
 
     Args:
-        name: Name used in messages.
-        command: Program and arguments.
-        log: File for standard output and standard error. The command keeps running if the disk is full.
-        environment: Environment of the command.
-        grace_seconds: Time from `stop` to SIGKILL.
-        leash: The leash to use, if an earlier child had to hold it.
-        keeps_alive: Leashes of children that must outlast this one if this process dies.
-        standby: A variant of the command that imports its libraries and then waits for the end of its standard input.
-        working_directory: Working directory of the command. Defaults to that of this process.
-        first_arguments: Appended to the command, except when it is restarted.
+        name: The name of the command, used in messages.
+        command: The program and its arguments.
+        log: The file for standard output and standard error. The command keeps running if the disk is full.
+        environment: The environment variables of the command.
+        grace_seconds: The time between a call to `stop` and SIGKILL.
+        leash: The socket pair for the guard's standard input. Pass one if another child lists it in `keeps_alive`.
+        keeps_alive: The socket pairs of other children. They are kept open until this child exits, so that those
+            children are stopped after this one if the current process dies.
+        standby: A variant of the command for fast restarts, which imports its libraries and waits for EOF on stdin.
+        working_directory: The working directory of the command. Defaults to the current directory.
+        first_arguments: Additional arguments for the first start, which are omitted on restarts.
 
     Raises:
         DiLoCoError: The log cannot be opened, or the process cannot be started.
@@ -111,7 +112,7 @@ class Child:
             raise DiLoCoError(f"{self.name} could not be started with the log {self.log}: {error}") from error
 
     def poll(self) -> int | None:
-        """Return the exit code (128 + n after signal n) once all processes have exited, and None before."""
+        """Return the exit code (128 + n if killed by signal n), or None if any process is still running."""
         code = self._guard.poll()
         return 128 - code if code is not None and code < 0 else code
 
@@ -131,7 +132,7 @@ class Child:
         return lifecycle.has_external_cause(lifecycle.read(self._events))
 
     def prepare_restart(self) -> None:
-        """Start the standby process, if the command has one and it is not running yet."""
+        """Pre-start a standby process to speed up the next restart, if one is configured and not yet running."""
         if self._standby_command and not self._standby:
             self._standby = self._start(self._standby_command)
 
@@ -172,7 +173,7 @@ class Child:
         return True
 
     def kill(self) -> None:
-        """Kill the process group of a guard that is unresponsive or was itself killed."""
+        """Kill the guard's process group. This is a last resort for when the guard hangs or has been killed."""
         for guard in self._guards:
             _kill(guard)
 

@@ -1,9 +1,9 @@
-"""``python -m hf_diloco.processes.guard GRACE_SECONDS COMMAND...``: run a command and clean up all its processes.
+"""Runs a command and cleans up all its processes: ``python -m hf_diloco.processes.guard GRACE_SECONDS COMMAND...``.
 
-``accelerate launch`` does not forward SIGTERM, and the launcher itself may be killed. A guard therefore adopts orphans
-(PR_SET_CHILD_SUBREAPER) and stops the command when its standard input closes or it receives a signal: SIGTERM goes to
-the training processes, and SIGKILL follows after the grace period or a second signal. The guard copies the command's
-output to the log, so that ``print`` cannot fail on a full disk. It loads only the standard library and uses 10 MB.
+This is needed because ``accelerate launch`` does not forward SIGTERM and may itself be killed. The guard adopts
+orphaned processes (PR_SET_CHILD_SUBREAPER). When its standard input closes or it receives a signal, it sends SIGTERM to
+the training processes, and then SIGKILL after the grace period or a second signal. It also copies the command's output
+to the log, so that ``print`` cannot fail on a full disk. It only imports the standard library and uses 10 MB of memory.
 """
 
 from __future__ import annotations
@@ -46,11 +46,12 @@ class Guard:
     """Supervises the process tree of one command.
 
     Args:
-        command: Program and arguments.
-        grace_seconds: Time from SIGTERM, or from a signal that killed the command, to SIGKILL.
-        on_leash: Stop when standard input closes, and copy the command's output. ``hf-diloco guard`` turns this off;
-            the command then gets its own process group, so that Ctrl-C reaches only the guard.
-        stopped_exit_code: If not 0, the exit code after a requested stop.
+        command: The program and its arguments.
+        grace_seconds: How long to wait before sending SIGKILL after a stop request, or after a signal kills the
+            command.
+        on_leash: Whether to stop when standard input closes and to copy the command's output. If False (as in
+            ``hf-diloco guard``), the command runs in its own process group, so that Ctrl-C only reaches the guard.
+        stopped_exit_code: If nonzero, the exit code to return after a requested stop.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class Guard:
         self._nested: set[int] = set()  # trainers that were signalled before their ancestors
 
     def run(self) -> int:
-        """Run the command until all its processes have exited. Return its exit code, or 128 + n after signal n."""
+        """Run the command, wait for all its processes and return its exit code (128 + n if killed by signal n)."""
         for number in stop_signals():
             signal.signal(number, self._on_signal)
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -134,13 +135,14 @@ class Guard:
         self._stop_requested_at = self._stop_requested_at or now
 
     def _terminate(self, main: int) -> None:
-        """Send SIGTERM to the ranks of a launcher, or to a learner that runs without one.
+        """Send SIGTERM to the training processes of the command.
 
-        The launcher is skipped: it exits with its ranks' code, and SIGTERM would kill it or reach the ranks twice.
-        Ranks stop their own children. If no rank is alive, the children are killed immediately to speed up a restart.
+        A launcher such as ``torchrun`` is not signaled, because it would either die or send the ranks a second SIGTERM.
+        It exits by itself with the exit code of its ranks, and the ranks stop their own child processes. If no rank is
+        alive, the remaining processes are killed immediately to speed up the restart.
 
-        If a rank trains in a subprocess, as `swift sft` does, only that trainer is signalled, because its ancestors
-        would close its pipes or die without forwarding the signal.
+        If a rank runs the trainer in a subprocess (as `swift sft` does), only the trainer is signaled, because its
+        parent processes would close its pipes or die without forwarding the signal.
         """
         parents = _parents()
         targets = set()
@@ -156,7 +158,7 @@ class Guard:
         self._signal_once(targets or _descendants())
 
     def _terminate_rest(self) -> None:
-        """Send SIGTERM to trainers that started late and, once all trainers have exited, to all other processes."""
+        """Send SIGTERM to any newly started trainers, or to all remaining processes if no trainer is left."""
         if trainers := self._trainers():
             self._signal_once(trainers)
         elif self._nested or self._exit_code is not None:
@@ -188,7 +190,7 @@ class Guard:
                 self._orphans[pid] = code
 
     def _result(self) -> int:
-        """Return the exit code to report. If SIGTERM killed a parent of the ranks, derive it from the ranks."""
+        """Return the command's exit code, using the ranks' exit status if SIGTERM killed their parent process."""
         code = self._exit_code or 0
         if self._nested:  # the trainers' ancestors were terminated, so their exit codes are meaningless
             last = {event.pid: event.kind for event in lifecycle.read(self._events)}
@@ -208,7 +210,7 @@ class Guard:
 
 
 def _open_lifecycle_file() -> str:
-    """Open the launcher's lifecycle file, or create one. Return a path that stays valid if the launcher dies."""
+    """Open or create the lifecycle event file, and return a path to it that stays valid if the launcher dies."""
     try:
         descriptor = os.open(os.environ.get(lifecycle.VARIABLE, ""), os.O_RDWR)
     except OSError:
@@ -217,7 +219,7 @@ def _open_lifecycle_file() -> str:
 
 
 def _copy(read_end: int) -> None:
-    """Copy a pipe to standard output, dropping output while the disk is full."""
+    """Copy data from a pipe to standard output, discarding it while the disk is full."""
     num_lost = 0
     while chunk := os.read(read_end, _CHUNK_BYTES):
         try:

@@ -1,4 +1,4 @@
-"""Events that a learner's Python processes report to their guard and launcher.
+"""Lifecycle events, such as start and exit, that a learner's Python processes report to their supervisor.
 
 A trainer may run under shells and launchers that do not forward signals or exit codes. Each process therefore appends
 JSON lines to the file named by ``HF_DILOCO_LIFECYCLE_FILE``. If the variable is unset, nothing is reported.

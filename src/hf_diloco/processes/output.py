@@ -23,9 +23,9 @@ class LogTail:
     """The last lines of a log, for use in error messages.
 
     Attributes:
-        log: Path of the full log.
-        lines: The script's last traceback, or its last lines if there is none. Progress bars are left out.
-        error: The line that names the error, or None if the log is unreadable.
+        log: The path of the full log.
+        lines: The last traceback of the script, or the last lines of output if there is none, without progress bars.
+        error: The line that contains the error message, or None if the log cannot be read.
     """
 
     log: Path

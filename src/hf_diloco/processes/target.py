@@ -33,10 +33,10 @@ class Target:
     """A training program and its arguments.
 
     Attributes:
-        kind: How the program runs. All kinds except ``executable`` run in the current interpreter.
-        name: Path of the script or executable, or name of the module or console entry point.
-        arguments: The program's command-line arguments.
-        attaches: Whether to add the callback to the program's Trainer.
+        kind: The type of the program. All types except ``executable`` run in the current interpreter.
+        name: The path of the script or executable, or the name of the module or console entry point.
+        arguments: The command-line arguments of the program.
+        attaches: Whether to automatically add `DiLoCoCallback` to the program's Trainer.
     """
 
     kind: Literal["script", "module", "entry_point", "executable"]
@@ -46,7 +46,7 @@ class Target:
 
     @classmethod
     def parse(cls, words: Sequence[str]) -> Target:
-        """Find the program in ``[--no-attach] (SCRIPT | -m MODULE | COMMAND) [ARGUMENT ...]`` without importing it.
+        """Parse ``[--no-attach] (SCRIPT | -m MODULE | COMMAND) [ARGUMENT ...]`` without importing the program.
 
         Raises:
             ConfigError: The program does not exist.
@@ -83,7 +83,7 @@ class Target:
             sys.path[0] = os.getcwd() if self.kind == "module" else os.path.dirname(sys.executable)
 
     def run(self) -> None:
-        """Run the program as the main program of this process."""
+        """Run the program in the current process, as if it had been started from the command line."""
         self.set_import_path()
         sys.argv = [self.name, *self.arguments]
         if self.kind == "executable":
@@ -103,7 +103,7 @@ class Target:
 
 
 def _check_module(name: str) -> None:
-    """Check that the module's top-level package exists. Looking up a submodule would import its parents."""
+    """Check that the module's top-level package exists. Submodules are skipped to avoid importing the package."""
     package = name.partition(".")[0]
     if not package or not (
         importlib.machinery.PathFinder.find_spec(package, [os.getcwd()])

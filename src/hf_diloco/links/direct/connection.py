@@ -1,8 +1,8 @@
 """A connection of the direct transport, used by both the learner and the syncer.
 
-Messages without a payload, heartbeats and acknowledgements travel on the control stream, so they never wait behind a
-payload. Payloads are split across parallel streams. A payload starts only while the receiver holds less than
-`MAX_HELD_BYTES`, so the receiver never has to stop reading.
+Heartbeats, acknowledgements and messages without a payload are sent on the control stream, so that large payloads do
+not delay them. Payloads are split across parallel data streams. For flow control, the sender only starts a new payload
+while the receiver has less than `MAX_HELD_BYTES` of unreleased payloads, so the receiver never has to stop reading.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _LINGER_SECONDS = 1.0  # for the peer to read why the connection ends
 
 
 class Outgoing(NamedTuple):
-    """An encoded message and a private copy of its payload. It can be shared by several connections."""
+    """An encoded message with a copy of its payload. The same instance can be sent on several connections."""
 
     text: bytes
     payload: memoryview | None
@@ -75,14 +75,14 @@ class Outgoing(NamedTuple):
 
 
 class Connection:
-    """Sends and receives messages until the first failure.
+    """A connection of the direct transport, which sends and receives messages until it is closed or fails.
 
     Args:
-        control: The authenticated control socket. Data streams are added to `stripe`.
-        peer: What to call the other end in messages to the user.
-        round_trip_seconds: The round trip of the path.
-        timeout_seconds: How long the other end may be silent.
-        deliver: Receives each message, in a thread of the connection. A `MessageError` ends the connection.
+        control: The authenticated control socket. Data sockets are added later with `stripe.add`.
+        peer: The name of the remote side, used in error messages.
+        round_trip_seconds: The round-trip time to the peer.
+        timeout_seconds: The time without a heartbeat after which the connection is closed.
+        deliver: Called from a background thread for each message. It can raise `MessageError` to close the connection.
     """
 
     def __init__(
@@ -115,7 +115,7 @@ class Connection:
         self._num_bytes_received = self._num_bytes_released = 0
 
     def run(self, on_end: Callable[[str], None] = lambda _reason: None) -> str:
-        """Run until the connection closes and return the reason, which is also passed to `on_end` before cleanup."""
+        """Block until the connection closes, and return the reason. `on_end` is called with it before cleanup."""
         threads = []
         try:
             for work in (self._write_control, self._read_control, self._write_payloads, self._read_payloads):
@@ -155,7 +155,7 @@ class Connection:
                 self._has_payload.notify()
 
     def announce_ready(self, on_ready: Callable[[], None]) -> None:
-        """Tell the peer that the data streams are open. `on_ready` runs before any later frame is sent."""
+        """Notify the peer that the data streams are open, and call `on_ready` before sending any other frame."""
         with self._lock:
             if self._reason is None:
                 self._queue_frame(Kind.READY, b"")
@@ -315,7 +315,7 @@ class Connection:
             self._request_status()
 
     def _gather(self, size: int) -> Tensor:
-        """Receive `size` bytes from the stripe. Memory for large buffers is committed only as data arrives."""
+        """Receive `size` bytes from the data streams. Large buffers are allocated lazily as the data arrives."""
         buffer = new_buffer(size, torch.uint8)
         missing = buffer.numpy()
         while len(missing):

@@ -28,7 +28,7 @@ class DirectService:
         self._threads: list[threading.Thread] = []
 
     def serve(self, sock: socket.socket, kind: bytes, request: dict[str, Any], address: str) -> None:
-        """Serve a control or data socket until the peer disconnects or is dropped. The caller closes the socket."""
+        """Handle a control or data socket until the connection ends. The caller must close the socket."""
         if kind != handshake.CONTROL:
             return self._add_stream(sock, request)
         round_trip_seconds = handshake.round_trip_of(request)
@@ -83,7 +83,7 @@ class DirectService:
         self._connections[peer].end(reason)
 
     def send(self, peers: list[Peer], document: Document, payload: Tensor | None) -> None:
-        """Queue a message for each listed peer that uses this transport."""
+        """Queue a message for the given peers, skipping any that do not use the direct transport."""
         with self._peers.changed:
             connections = [self._connections[peer] for peer in peers if peer in self._connections]
         if connections:
@@ -92,7 +92,7 @@ class DirectService:
                 connection.send(outgoing)
 
     def drain(self, deadline: float) -> None:
-        """Wait for all queued messages to be delivered, at most until the `time.monotonic` deadline."""
+        """Wait until all queued messages are delivered or `deadline` (a `time.monotonic` value) is reached."""
         with self._peers.changed:
             connections = list(self._connections.values())
         for connection in connections:
@@ -106,6 +106,6 @@ class DirectService:
             self._peers.changed.wait_for(lambda: not self._connections)
 
     def join(self) -> None:
-        """Wait for the threads of `serve_in_background`. Call this after the listener has stopped."""
+        """Join the threads started by `serve_in_background`. Call this after the listener has stopped."""
         for thread in self._threads:
             thread.join()

@@ -1,6 +1,7 @@
 """Reusable shared-memory (memfd) regions for passing payloads between processes.
 
-The sender owns a region and the receiver maps it. Regions have no name, so they cannot leak or fill /dev/shm.
+The sending process creates a region and the receiving process maps it. Since the regions are anonymous, they cannot
+outlive these processes or fill up /dev/shm.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ _F_SEAL_GROW = 4
 
 
 class Borrower(Protocol):
-    """A channel to a process that maps this process's shared-memory regions."""
+    """Interface of a channel that can send shared-memory buffers to another process."""
 
     def post(self, message: dict[str, Any], *, buffer: Buffer | None = None) -> bool: ...
 
@@ -57,11 +58,11 @@ def _create_memory_file() -> int:
 
 
 def map_region(fd: int, size: int) -> Tensor:
-    """Map a region as a uint8 tensor, which keeps the mapping alive. The descriptor may be closed afterwards.
+    """Map a shared-memory region as a uint8 tensor. The mapping stays valid even if ``fd`` is closed afterwards.
 
     Raises:
         MessageError: The region is not sealed, so its owner could crash this process by shrinking it.
-        OSError, ValueError: The descriptor is not a region of this size.
+        OSError, ValueError: ``fd`` does not refer to a shared-memory region of the given size.
     """
     if not fcntl.fcntl(fd, _F_GET_SEALS) & _F_SEAL_SHRINK:
         raise MessageError("the shared memory region is not sealed")
@@ -74,12 +75,12 @@ def exact_piece(payload: Tensor, offset: int, size: int) -> Tensor:
 
 
 class Buffer:
-    """A shared-memory region owned by this process. ``holds`` is its reference count."""
+    """A reference-counted shared-memory region owned by this process."""
 
     def __init__(self, number: int, size: int) -> None:
         self.number = number
         self.size = size
-        self.holds = 1
+        self.holds = 1  # reference count
         self.fd = _create_memory_file()
         try:
             os.ftruncate(self.fd, size)
@@ -107,7 +108,7 @@ class Buffer:
         self.tensor[offset : offset + size].copy_(piece)
 
     def destroy(self) -> None:
-        """Release the region in this process. The memory stays valid in other processes that have mapped it."""
+        """Release the shared memory in this process. It stays valid in other processes that have mapped it."""
         os.close(self.fd)
         del self.tensor
 
@@ -130,7 +131,7 @@ class BufferPool:
         self._closed = False
 
     def take(self, size: int) -> Buffer:
-        """Return the smallest free region that fits, or a new one. Pages are allocated only by `Buffer.reserve`."""
+        """Return the smallest free buffer that fits, or a new one. Call `Buffer.reserve` to allocate its memory."""
         with self._lock:
             fitting = [buffer for buffer in self._free if size <= buffer.size <= 4 * size + (16 << 20)]
             if fitting:
@@ -146,7 +147,7 @@ class BufferPool:
         return buffer
 
     def lend(self, payload: Tensor, channels: Sequence[Borrower], document: dict[str, Any]) -> None:
-        """Copy the payload to shared memory once, and send it with ``document`` on each channel."""
+        """Copy the payload to shared memory once, and send it to every channel with the message ``document``."""
         assert (payload.dtype, payload.dim()) == (torch.uint8, 1)
         document = {**document, "size": payload.numel()}
         if not payload.numel():
@@ -167,7 +168,7 @@ class BufferPool:
             buffer.holds += 1
 
     def release(self, buffer: Buffer) -> None:
-        """Decrement the reference count. At zero, return the region to the pool and evict old regions if needed."""
+        """Decrement the buffer's reference count, and return the buffer to the pool when the count reaches zero."""
         with self._lock:
             buffer.holds -= 1
             if buffer.holds:
@@ -183,7 +184,7 @@ class BufferPool:
             self._on_release()
 
     def close(self) -> None:
-        """Destroy unused regions now, and regions in use once they are released."""
+        """Close the pool. Free buffers are destroyed immediately, and buffers in use when they are released."""
         with self._lock:
             self._closed, excess, self._free = True, self._free, []
         self._destroy(excess)

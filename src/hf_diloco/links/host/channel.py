@@ -1,7 +1,8 @@
 """Sends messages, payloads and file descriptors between two local processes over a Unix socket pair.
 
-A frame is a length, JSON and optional descriptors (SCM_RIGHTS). Payloads are not copied: their region is passed once
-(see :mod:`~hf_diloco.links.host.buffers`), later messages refer to it, and the receiver reports when it is done.
+Each frame consists of a length prefix, a JSON message and optional file descriptors (SCM_RIGHTS). Payloads are passed
+in shared memory (see :mod:`~hf_diloco.links.host.buffers`). The descriptor of a buffer is sent only once, and later
+messages refer to the buffer by number. The receiver notifies the sender when it no longer needs a payload.
 """
 
 from __future__ import annotations
@@ -98,7 +99,7 @@ class FrameReader:
 
 
 def encode_frame(message: dict[str, Any], num_fds: int = 0) -> bytes:
-    """Encode a frame. Raises `FrameError` if it is too long."""
+    """Encode a message as length-prefixed JSON. Raises `FrameError` if the message is too large."""
     text = json.dumps({**message, "fds": num_fds} if num_fds else message).encode()
     if len(text) > MAX_FRAME_BYTES:
         raise FrameError(f"the message has {len(text)} bytes; at most {MAX_FRAME_BYTES} are allowed")
@@ -108,9 +109,9 @@ def encode_frame(message: dict[str, Any], num_fds: int = 0) -> bytes:
 class Channel:
     """A message channel over a Unix socket pair, driven by a :class:`~hf_diloco.links.host.loop.Loop`.
 
-    ``post`` never blocks and may be called from any thread. ``on_message(message, payload, release)`` and
-    ``on_closed(reason)`` run in the loop's thread. ``on_closed`` runs once, after the peer's last message. Payloads
-    that the peer has not released are freed only then, because it may be reading them until it exits.
+    ``post`` never blocks and may be called from any thread. The callbacks ``on_message(message, payload, release)`` and
+    ``on_closed(reason)`` run in the event loop thread, and ``on_closed`` is called once, after the last message.
+    Payloads that the peer has not released are kept until the channel closes, because the peer may still read them.
     """
 
     def __init__(
@@ -138,9 +139,10 @@ class Channel:
         loop.call_soon(self._watch)
 
     def post(self, message: dict[str, Any], *, fds: Sequence[int] = (), buffer: Buffer | None = None) -> bool:
-        """Send a message, or return False if the channel is closed.
+        """Send a message without blocking. Return False if the channel is closed.
 
-        ``buffer`` is held until the peer releases it. Descriptors are duplicated, so the caller may close its own.
+        The channel keeps a reference to ``buffer`` until the peer releases it. The file descriptors in ``fds`` are
+        duplicated, so the caller can close them afterwards.
         """
         with self._lock:
             if self.closed:
@@ -177,7 +179,10 @@ class Channel:
                 self._write()
 
     def finish(self) -> None:
-        """Close the channel after the peer exits, even if a fork keeps its socket open. Loop thread only."""
+        """Close the channel and call ``on_closed``. Must be called from the event loop thread.
+
+        This is needed after the peer exits, because a process that it forked may keep the socket open.
+        """
         self._broken("")
 
     def close(self) -> None:

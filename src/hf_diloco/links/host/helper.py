@@ -1,6 +1,6 @@
-"""Starts and sets up helper processes, which ignore signals and exit with their parent.
+"""Starts and sets up helper processes, which ignore termination signals and exit with their parent.
 
-They run as ``python -m hf_diloco.links.<module> FD PPID``, where FD is one end of a socket pair.
+A helper is started as ``python -m hf_diloco.links.<module> FD PPID``, where FD is a socket connected to the parent.
 """
 
 from __future__ import annotations
@@ -66,14 +66,17 @@ def set_name(name: str) -> None:
 
 
 def end_with(parent: int) -> None:
-    """Have the kernel kill this process when the *thread* that forked it exits. Changing the user id undoes this."""
+    """Make the kernel kill this process when its parent *thread* exits. Changing the user id clears this setting."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:
         os._exit(1)
 
 
 def watch_parent(parent: int) -> None:
-    """Exit when the parent process exits. Waiting for EOF is unreliable, since forks may keep the socket open."""
+    """Start a thread that exits this process when the parent process exits.
+
+    The thread polls the parent pid instead of waiting for EOF, because forked processes may keep the socket open.
+    """
 
     def watch() -> None:
         while os.getppid() == parent:
@@ -87,7 +90,7 @@ _END_SECONDS = 3.0
 
 
 def require_linux() -> None:
-    """Raise `UnsupportedError` unless this is Linux. Links use memfd, SCM_RIGHTS, TCP options and /proc."""
+    """Raise `UnsupportedError` unless running on Linux, which is needed for memfd, /proc and socket options."""
     if not sys.platform.startswith("linux"):
         raise UnsupportedError(
             f"hf-diloco runs on Linux only; this is {sys.platform}. Run the learners and the syncer on Linux, for "
@@ -146,12 +149,12 @@ class Helper:
         return time.monotonic() - self.channel.heard
 
     def look(self) -> None:
-        """Close the channel if the process has exited, even if a fork keeps its socket open. Loop thread only."""
-        if self._process.poll() is not None:
+        """Close the channel if the process has exited. Must be called from the event loop thread."""
+        if self._process.poll() is not None:  # there may be no EOF, since a fork can keep the socket open
             self.channel.finish()
 
     def kill(self) -> None:
-        """Kill the process. Its children exit with it."""
+        """Kill the helper process, which also terminates its child processes."""
         self._process.kill()
 
     def end(self) -> int:

@@ -28,12 +28,12 @@ LOCAL_TICK_SECONDS = 0.5  # heartbeat interval between the trainer and its RPC c
 
 
 def tick_seconds(link_timeout_seconds: float) -> float:
-    """Return the heartbeat interval for a timeout."""
+    """Return the interval in seconds at which to send heartbeats for the given link timeout."""
     return min(2.0, link_timeout_seconds / 5)
 
 
 class Loop:
-    """Runs callbacks one at a time in the thread that calls :meth:`run`. Exceptions are logged and ignored."""
+    """A single-threaded event loop for sockets and timers. Exceptions in callbacks are logged and ignored."""
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()

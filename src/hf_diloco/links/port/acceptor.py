@@ -33,15 +33,15 @@ Route = Callable[[socket.socket, bytes, dict[str, Any], str], None]
 
 
 class Acceptor:
-    """Accepts connections, each in its own thread. Answers queries directly and passes other connections to `route`.
+    """Accepts and authenticates incoming connections, using one thread per connection.
 
     Args:
         listener: The listening socket.
         secret: The secret part of the auth token.
-        certificate: The file with the TLS key and certificate. None disables TLS.
-        status: The run's status file, for inquiries.
-        timeout_seconds: The run's heartbeat timeout.
-        route: Serves an authenticated control or data connection until it ends.
+        certificate: The file that contains the TLS key and certificate. If None, TLS is disabled.
+        status: The status file of the run, which is used to answer status queries.
+        timeout_seconds: The heartbeat timeout of the run.
+        route: Called to handle each control or data connection. Queries are answered by the acceptor itself.
     """
 
     def __init__(

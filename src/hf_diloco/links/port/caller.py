@@ -18,11 +18,11 @@ _MAX_TIMEOUT_SECONDS = 86_400.0
 
 
 class Caller:
-    """Performs the learner-side handshakes. Methods raise the same exceptions as `handshake.connect`.
+    """Opens authenticated sockets from a learner to the syncer. See `handshake.connect` for possible exceptions.
 
     Args:
-        destination: The syncer and the learner's identity.
-        transport: "rpc" or "direct".
+        destination: The address of the syncer and the identity of the learner.
+        transport: The transport to request, either "rpc" or "direct".
         on_socket: Called with each new socket before it connects.
     """
 
@@ -70,7 +70,10 @@ class Caller:
         return sock
 
     def open_stream(self, **request: Any) -> socket.socket:
-        """Open a data socket and wait for the syncer to accept it, since a late refusal would break the stripe."""
+        """Open a data socket and wait until the syncer accepts it.
+
+        Waiting is necessary because a socket that is rejected after it was added to a `Stripe` would fail all streams.
+        """
         sock = self.open_data(**request)
         try:
             if refusal := handshake.receive_document(sock).get("refused"):

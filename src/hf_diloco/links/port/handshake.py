@@ -1,7 +1,7 @@
 """Connection handshake with the syncer: version check, mutual authentication and the initial request.
 
-Both sides prove that they know the run's secret with an HMAC-SHA256 over both nonces and the kind of connection.
-Between machines, TLS starts first, so the certificate is already verified. This module does not import torch.
+Both sides prove that they know the run's secret by sending an HMAC-SHA256 of both nonces and the connection type.
+Remote connections set up TLS and verify the certificate before this handshake. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -76,15 +76,15 @@ def keep_alive(sock: socket.socket, timeout_seconds: float) -> None:
 
 
 def connect(host: str, port: int, token: Token, kind: bytes, request: dict[str, Any], timeout: float) -> socket.socket:
-    """Open an authenticated connection and send ``request``. The socket keeps ``timeout``.
+    """Open an authenticated connection, send ``request`` and return the socket with its timeout set to ``timeout``.
 
-    Unless the token disables TLS, it is used if the address is not loopback or if the syncer requires it. A loopback
-    address may lead to a tunnel or to a container's published port.
+    If the token enables TLS, it is used for all remote addresses. It is also used for a loopback address if the syncer
+    requires it, which can happen when the address points to a tunnel or to a published container port.
 
     Raises:
-        OSError: The syncer is unreachable, or the connection broke.
-        AuthenticationError: One side could not prove its identity.
-        LearnerRefusedError: The syncer uses another protocol version.
+        OSError: The syncer is unreachable, or the connection was lost.
+        AuthenticationError: The client or the server failed to authenticate.
+        LearnerRefusedError: The syncer uses a different protocol version.
         MessageError: The server is not a syncer.
     """
     sock, _ = authenticate(host, port, token, kind, timeout)
@@ -154,7 +154,7 @@ def _open_tcp(
 
 
 def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> float:
-    """Authenticate both sides, and return the duration of the last exchange."""
+    """Run the mutual HMAC authentication, and return the duration of its last round trip in seconds."""
     sock.sendall(_GREETING.pack(_MAGIC, LINK_PROTOCOL, kind))
     magic, protocol, library = _ANSWER.unpack(_receive(sock, _ANSWER.size))
     if magic == _MAGIC_TLS and token.fingerprint:
@@ -192,10 +192,10 @@ def welcome(sock: socket.socket, secret: str, *, may_speak: bool) -> tuple[bytes
     """Perform the syncer side of the handshake, and return the connection type and the client's request.
 
     Raises:
-        OSError: The connection broke or timed out.
-        AuthenticationError: The secret is wrong.
-        IncompatiblePeerError: The learner uses another version of the protocol.
-        MessageError: The client is not a learner, or ``may_speak`` is False, in which case it is told to use TLS.
+        OSError: The connection was lost or timed out.
+        AuthenticationError: The client has the wrong secret.
+        IncompatiblePeerError: The client uses a different protocol version.
+        MessageError: The client is not a learner, or it must reconnect with TLS because ``may_speak`` is False.
     """
     magic, protocol, kind = _GREETING.unpack(_receive(sock, _GREETING.size))
     if magic != _MAGIC or kind not in (CONTROL, DATA, INQUIRY):
@@ -226,7 +226,7 @@ def round_trip_of(request: dict[str, Any]) -> float:
 
 
 def is_stream_of(request: dict[str, Any], connection_token: str) -> bool:
-    """Return whether a data connection request contains the given control connection token."""
+    """Return whether a data connection request belongs to the control connection with the given token."""
     presented = str(request.get("token")).encode(errors="replace")
     return bool(connection_token) and hmac.compare_digest(presented, connection_token.encode())
 
@@ -274,7 +274,7 @@ def join_address(host: str, port: int) -> str:
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Return a listening socket, waiting briefly for a port that is in use. Raises `ConfigError` on failure."""
+    """Create a listening socket, retrying briefly if the port is in use. Raises `ConfigError` on failure."""
     deadline = time.monotonic() + _BIND_SECONDS
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     while True:

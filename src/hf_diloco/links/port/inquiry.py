@@ -1,6 +1,6 @@
 """Authenticated queries to the syncer for the run status, a learner id or a speed test.
 
-The status comes from the file that the syncer writes every second, so a query never delays a merge.
+The status is read from a file that the syncer updates every second, so that queries never delay a merge.
 """
 
 from __future__ import annotations

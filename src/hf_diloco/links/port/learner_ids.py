@@ -17,7 +17,7 @@ _lock = threading.Lock()  # the listener is one process that serves each request
 
 
 class LearnerIds:
-    """Records the owner of each learner id in the run directory `run_dir`."""
+    """Assigns ids to learners and stores the assignments in the run directory `run_dir`."""
 
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir / "learner_ids.json"
@@ -33,8 +33,8 @@ class LearnerIds:
 
         Args:
             owner: A name that is unique to the learner and stable across its restarts.
-            seen: Ids that have connected to the syncer, including manually numbered learners.
-            wanted: An id that the user chose. It is taken over from its previous owner.
+            seen: The ids of all learners that have connected to the syncer so far, which are not assigned again.
+            wanted: An id requested by the user. It is assigned to `owner` even if it already has another owner.
 
         Raises:
             DiLoCoError: The assignments cannot be read or written.

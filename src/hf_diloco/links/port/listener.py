@@ -1,8 +1,8 @@
-"""The process that serves the syncer's port while RPC is enabled: ``python -m hf_diloco.links.port.listener FD PPID``.
+"""The helper process that listens on the syncer's port when the RPC transport is enabled.
 
-It does not import torch, and only authenticated bytes get past it. An RPC control connection stays open, so that either
-side notices at once when the other dies. RPC data connections are relayed to the learner's RPC server on loopback.
-Connections of the direct transport are handed to the syncer's process.
+It runs as ``python -m hf_diloco.links.port.listener FD PPID``, does not import torch, and only forwards authenticated
+connections. RPC data connections are relayed to the learner's RPC server on loopback, and direct transport connections
+are passed to the syncer process. RPC control connections stay open, so that each side notices if the other one dies.
 """
 
 from __future__ import annotations
@@ -45,8 +45,6 @@ class _UnknownConnection(Exception):
 
 @dataclass
 class _Control:
-    """State of the control connection of a learner that uses RPC."""
-
     sock: socket.socket
     decision: queue.SimpleQueue[dict[str, Any]] = field(default_factory=queue.SimpleQueue)
     sending: threading.Lock = field(default_factory=threading.Lock)
@@ -179,7 +177,7 @@ class _Listener:
 
     @contextlib.contextmanager
     def _admit_data(self, request: dict[str, Any]) -> Iterator[tuple[int, _Control]]:
-        """Yield the control connection that a data connection belongs to, enforcing the data socket limit."""
+        """Look up and yield the control connection for a new data socket, enforcing the per-learner socket limit."""
         with self._lock:
             owners = [item for item in self._controls.items() if handshake.is_stream_of(request, item[1].token)]
             if not owners:
@@ -201,7 +199,7 @@ class _Listener:
 
 
 def main() -> None:
-    """Run the listener process."""
+    """Entry point of the listener process."""
     sock, parent = helper.begin("door")  # the name by which `hf-diloco chaos` finds it
     threading.stack_size(256 << 10)  # each relayed connection takes several threads
     helper.watch_parent(parent)

@@ -37,7 +37,7 @@ def relay(first: socket.socket, second: socket.socket) -> None:
 
 
 def listen_for(port: int, dial: Callable[[], socket.socket]) -> socket.socket:
-    """Listen on 127.0.0.1:``port``, and relay each connection to a socket from ``dial``."""
+    """Listen on 127.0.0.1:``port``, and relay each connection to a new socket created by calling ``dial``."""
     return serve_loopback(port, lambda sock: relay(sock, dial()))
 
 
@@ -134,9 +134,9 @@ def _wait(*wanted: tuple[socket.socket, int]) -> None:
 
 
 class _Flow:
-    """One direction of a relay. It fills a block from ``source`` without waiting, then writes the block to ``sink``.
+    """Forwards data in one direction, from ``source`` to ``sink``, using a buffer and non-blocking I/O.
 
-    ``source_wants`` and ``sink_wants`` are the poll events to wait for before the next `move`.
+    ``source_wants`` and ``sink_wants`` are the poll events to wait for on each socket before calling `move` again.
     """
 
     def __init__(self, source: socket.socket, sink: socket.socket) -> None:

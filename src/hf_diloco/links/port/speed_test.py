@@ -33,9 +33,10 @@ class PathSpeed(NamedTuple):
 
 
 def measure(host: str, port: int, token: Token, timeout: float) -> PathSpeed:
-    """Measure round-trip time and throughput, limiting each direction by `MAX_SECONDS` and `MAX_BYTES_PER_STREAM`.
+    """Measure the round-trip time to the syncer and the upload and download throughput.
 
-    Raises `MessageError` if too little data arrives. See `handshake.connect` for other exceptions.
+    Each transfer is limited by `MAX_SECONDS` and `MAX_BYTES_PER_STREAM`. Raises `MessageError` if too little data
+    arrives. See `handshake.connect` for other exceptions.
     """
     probe, round_trip_seconds = handshake.authenticate(host, port, token, handshake.INQUIRY, timeout)
     probe.close()

@@ -27,14 +27,14 @@ class StreamError(MessageError):
 
 
 class Stream:
-    """Blocking reads and writes on a socket.
+    """A socket wrapper with blocking reads and writes that can be used from different threads.
 
-    OpenSSL must not be called for one socket by two threads at once. The socket is therefore non-blocking, every call
-    holds a lock, and waiting happens outside the lock.
+    OpenSSL does not allow concurrent calls on the same socket. The underlying socket is therefore non-blocking and
+    protected by a lock, which is released while waiting for the socket to become ready.
 
     Args:
-        sock: An authenticated socket, which the stream takes over.
-        timeout_seconds: How long a read may wait for the next byte.
+        sock: An authenticated socket. The stream takes ownership of it.
+        timeout_seconds: The maximum time that a read waits for more data.
     """
 
     def __init__(self, sock: socket.socket, timeout_seconds: float) -> None:
@@ -49,11 +49,11 @@ class Stream:
         return self._read(size, may_end=True)
 
     def read(self, size: int) -> bytearray:
-        """Read exactly `size` bytes. The caller must have bounded `size`.
+        """Read exactly `size` bytes. The caller must validate `size`, since the buffer is allocated up front.
 
         Raises:
-            TimeoutError: No byte arrived within the timeout.
-            StreamError: The stream ended.
+            TimeoutError: No data arrived within the timeout.
+            StreamError: The stream ended before `size` bytes were read.
             OSError: The socket failed.
         """
         return self._read(size, may_end=False)
@@ -92,9 +92,9 @@ class Stream:
                 self._wait(select.POLLIN, None)
 
     def _wait_for_batch(self, num_bytes: int) -> bool:
-        """Wait briefly for `num_bytes` bytes to become readable, and return whether they did.
+        """Wait briefly until `num_bytes` bytes can be read, and return False on timeout.
 
-        Waking up for every packet would take the GIL from the trainer several times as often.
+        Reading in batches instead of packet by packet reduces GIL contention with the training thread.
         """
         if num_bytes <= 0:
             return False
@@ -122,7 +122,7 @@ class Stream:
             return 0
 
     def shut_down(self) -> None:
-        """Interrupt the threads that use the stream."""
+        """Shut down the socket to interrupt any blocked reads and writes."""
         shut_down(self._sock)
 
     def close(self) -> None:
@@ -137,7 +137,7 @@ def shut_down(sock: socket.socket) -> None:
 
 
 def _close_inherited_sockets() -> None:
-    """Close sockets inherited by a fork, so DataLoader workers cannot keep a dead trainer's connection open."""
+    """Close inherited sockets after a fork, so that DataLoader workers do not keep them open if the trainer dies."""
     for sock in list(_open_sockets):
         sock.close()
 

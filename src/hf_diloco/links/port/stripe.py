@@ -1,8 +1,8 @@
 """Splits an ordered byte stream across several TCP connections.
 
-A TCP stream carries at most one send buffer per round trip, and containers cannot raise the buffer limit. A stripe cuts
-the bytes into numbered chunks, gives each to the first stream that is free, and restores their order at the other end.
-An idle stream carries empty chunks, so that a stall is noticed even if it affects only one stream.
+The throughput of one TCP connection is limited to one send buffer per round trip, and the buffer limit cannot be raised
+inside a container. `Stripe` therefore splits the data into numbered chunks, sends each chunk on the first available
+connection and reorders them at the receiver. Idle connections send empty chunks, so that any stalled one is detected.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def num_streams_for(round_trip_seconds: float) -> int:
 
 
 def limit_unsent_bytes(sock: socket.socket) -> None:
-    """Keep the kernel from queuing chunks on a slow stream while other streams are free."""
+    """Limit the unsent data in the socket's kernel buffer, so that chunks do not pile up on a slow connection."""
     with contextlib.suppress(OSError, AttributeError):  # some kernels lack the option
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, CHUNK_BYTES)
 
@@ -48,11 +48,11 @@ def limit_unsent_bytes(sock: socket.socket) -> None:
 class Stripe:
     """A bidirectional byte stream over several sockets. One thread may call `send` while another calls `receive`.
 
-    The failure of any stream fails the whole stripe. Its owner must then call `close`.
+    If any of the sockets fails, all of them are shut down, and the caller must then call `close`.
 
     Args:
-        round_trip_seconds: The round trip of the path.
-        timeout_seconds: The run's heartbeat timeout. A stream may be silent for twice as long.
+        round_trip_seconds: The round-trip time to the peer.
+        timeout_seconds: The heartbeat timeout. A socket fails if it receives no data for twice this time.
         on_failure: Called once, from any thread, with the first error. It must not block.
     """
 
@@ -84,7 +84,7 @@ class Stripe:
         return len(self._streams)
 
     def add(self, sock: socket.socket) -> None:
-        """Add an authenticated socket as a stream. Raises `StreamError` if the stripe is closed or full."""
+        """Add an authenticated socket. Raises `StreamError` after a shutdown or if `MAX_STREAMS` is reached."""
         with self._lock:
             if self._over.is_set() or len(self._streams) == MAX_STREAMS:
                 sock.close()
@@ -99,7 +99,7 @@ class Stripe:
                 self._threads.append(thread)
 
     def widen(self, dial: Callable[[], socket.socket]) -> None:
-        """Add streams according to the round-trip time. Streams that cannot be opened are skipped."""
+        """Open as many additional streams as the round-trip time requires, skipping any that fail to connect."""
 
         def add_stream(_index: int) -> None:
             for _ in range(_NUM_DIAL_ATTEMPTS):
@@ -114,9 +114,9 @@ class Stripe:
             list(pool.map(add_stream, range(self.num_streams, num_streams_for(self._round_trip_seconds))))
 
     def send(self, data: bytes | memoryview) -> None:
-        """Send `data`, blocking until all of it is assigned to streams. The caller must not modify it afterwards.
+        """Send `data`, blocking until every chunk is assigned to a socket. The caller must not modify it afterwards.
 
-        Raises `EOFError` if the stripe has failed or was closed.
+        Raises `EOFError` if the connection has failed or was closed.
         """
         with self._lock:
             self._unsent = memoryview(data)
@@ -126,7 +126,7 @@ class Stripe:
                 raise EOFError
 
     def receive(self) -> bytearray:
-        """Return the next chunk, which never spans two `send` calls. Raises `EOFError` after a failure or close."""
+        """Return the next chunk, which contains data from a single `send` call. Raises `EOFError` once closed."""
         with self._lock:
             self._has_next.wait_for(lambda: self._over.is_set() or self._num_received in self._arrived)
             if self._num_received not in self._arrived:
@@ -136,7 +136,7 @@ class Stripe:
             return self._arrived.pop(self._num_received - 1)
 
     def shut_down(self) -> bool:
-        """Interrupt all streams and waiting calls. Return whether the stripe was still open."""
+        """Shut down all sockets and interrupt blocked calls. Return False if they were already shut down."""
         with self._lock:
             if self._over.is_set():
                 return False
@@ -148,7 +148,7 @@ class Stripe:
             return True
 
     def close(self) -> None:
-        """Shut down the stripe, join its threads and close its sockets."""
+        """Shut down and close all sockets, and join the background threads."""
         self.shut_down()
         for thread in self._threads:
             thread.join()
@@ -195,7 +195,7 @@ class Stripe:
         return chunk
 
     def _watch_rate(self, _stream: Stream, _index: int) -> None:
-        """Measure throughput while data is queued. Timing the writes would be misleading due to kernel buffering."""
+        """Sample the throughput from acknowledged bytes, since kernel buffering makes write times unreliable."""
         sampled_at = time.monotonic()
         num_delivered = 0
         while not self._over.wait(max(self._round_trip_seconds, _MIN_SAMPLE_SECONDS)):

@@ -42,12 +42,12 @@ def speaks_tls(sock: socket.socket) -> bool:
 
 
 def secure(sock: socket.socket, pinned: str, where: str) -> ssl.SSLSocket:
-    """Wrap a new socket in TLS and verify the certificate fingerprint. Use the returned socket from then on.
+    """Wrap a new socket in TLS, verify the certificate fingerprint and return the wrapped socket.
 
     Raises:
-        AuthenticationError: The peer has another certificate.
-        MessageError: The peer does not use TLS, or the connection broke.
-        TimeoutError: The peer does not answer.
+        AuthenticationError: The peer's certificate does not match the fingerprint ``pinned``.
+        MessageError: The peer does not use TLS, or the connection was lost.
+        TimeoutError: The peer does not respond.
     """
     secured = _client_context().wrap_socket(sock, do_handshake_on_connect=False)
     try:
@@ -76,7 +76,7 @@ def secure(sock: socket.socket, pinned: str, where: str) -> ssl.SSLSocket:
 
 @functools.cache
 def _client_context() -> ssl.SSLContext:
-    """Create a context without certificate authorities, because :func:`secure` compares the fingerprint."""
+    """Create a client TLS context that skips CA validation, since :func:`secure` checks the fingerprint instead."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

@@ -1,4 +1,4 @@
-"""The run's auth token: ``<secret>.<SHA-256 of the syncer's certificate in hex>``, or only the secret without TLS."""
+"""Creates and parses auth tokens of the form ``<secret>.<certificate SHA-256>`` (or ``<secret>`` without TLS)."""
 
 from __future__ import annotations
 
@@ -48,7 +48,10 @@ def fingerprint(certificate: bytes) -> str:
 
 
 def make_certificate() -> str:
-    """Create a PEM key and a self-signed certificate. Learners pin it, so it names no host and never expires."""
+    """Generate a private key and a self-signed certificate in PEM format.
+
+    The certificate has no host name and never expires, because learners only verify its fingerprint.
+    """
     from cryptography import x509  # takes 0.1 s, and is needed once per run
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec

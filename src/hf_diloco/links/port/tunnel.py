@@ -1,4 +1,4 @@
-"""Relays a local TCP connection over a stripe. RPC uses it in place of `relay` on long-distance paths."""
+"""Tunnels a local TCP connection over several parallel connections, to speed up RPC on high-latency networks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hf_diloco.links.port.stripe import CHUNK_BYTES, Stripe
 
 
 class Tunnel:
-    """Copies bytes both ways between a local socket and a stripe."""
+    """Copies data in both directions between a local socket and a multi-socket `Stripe`."""
 
     def __init__(self, local: socket.socket, stripe: Stripe) -> None:
         local.settimeout(None)
@@ -21,7 +21,7 @@ class Tunnel:
         self.num_bytes_sent = 0
 
     def run(self) -> None:
-        """Relay data until the socket or the stripe closes, then close both."""
+        """Relay data until either the local socket or the remote connection closes, then close both."""
         sender = threading.Thread(target=self._send, daemon=True)
         with self._local, contextlib.closing(self.stripe):
             sender.start()

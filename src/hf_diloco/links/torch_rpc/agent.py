@@ -1,6 +1,6 @@
 """A torch.distributed.rpc agent that connects to a known peer address without a rendezvous.
 
-This module and ``wire`` hold all uses of private RPC interfaces. :func:`self_test` detects a release that changes them.
+Private RPC APIs are only used here and in ``wire``. :func:`self_test` detects PyTorch releases that break them.
 """
 
 # torch does not annotate these:
@@ -46,7 +46,7 @@ class Agent:
         self._num_peers = 0
 
     def add_peer(self, port: int) -> str:
-        """Register the agent at a loopback port under a new name and return it. Each name has separate connections."""
+        """Register the peer at a loopback port and return its worker name. Each name uses separate connections."""
         self._num_peers += 1
         name = f"peer{self._num_peers}"
         self._store.set(f"addrs/{name}", f"{_URL_PREFIX}{port}")
@@ -55,7 +55,6 @@ class Agent:
 
 
 def _shared_payload() -> torch.Tensor:
-    """Return a test payload in shared memory."""
     size = len(_TEST_PAYLOAD)
     try:
         buffer = Buffer(0, size)

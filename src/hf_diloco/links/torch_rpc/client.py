@@ -1,6 +1,6 @@
 """The RPC client process, which forwards messages between the trainer and the RPC server.
 
-Only the client makes calls, so it works behind NAT. On any failure, it reports the reason and exits.
+All calls are initiated by the client, so that it works behind NAT. On failure, the process reports the error and exits.
 """
 
 from __future__ import annotations
@@ -175,7 +175,10 @@ class RpcClient:
             del self._tunnels[stripe_id]
 
     def _widen_payload_tunnels(self) -> None:
-        """Add streams to the two tensor-carrying connections, detected by sending a padded request."""
+        """Open additional TCP streams for the upload and download connections.
+
+        RPC does not expose which connection is which, so they are identified by sending a padded request on each.
+        """
         warm_up = partial(wire.call, timeout_seconds=self._timeout)
         padding = torch.zeros(_PADDING_BYTES, dtype=torch.uint8)
         calls = [warm_up(peer, "warm_up", self._token, padding) for peer in (self._up, self._down)]
@@ -337,7 +340,7 @@ class RpcClient:
 
 
 def _pieces(upload: _Upload) -> Iterator[tuple[list[Any], bool]]:
-    """Split an upload into chunks, and yield ``(put_arguments, is_last)`` for each chunk."""
+    """Split an upload into chunks, and yield the arguments of each `put` call and whether it is the last."""
     total = upload.payload.numel()
     last = [upload.message, upload.after]
     if not total:
@@ -358,5 +361,5 @@ def describe_disconnect(error: Exception) -> str | None:
 
 
 def main(sock: socket.socket, args: dict[str, Any]) -> None:
-    """Run the client process."""
+    """Entry point of the RPC client process."""
     RpcClient(sock, args).run()

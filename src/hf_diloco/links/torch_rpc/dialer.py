@@ -31,8 +31,6 @@ _EXIT_GRACE_SECONDS = 0.2  # for the last messages of a process that has exited
 
 @dataclass
 class _Client:
-    """State of an RPC client process."""
-
     number: int
     observer: Observer
     channel: Channel = field(init=False)
@@ -41,7 +39,7 @@ class _Client:
 
 
 class RpcDialer:
-    """Connects a learner to the syncer over RPC. Implements `transports.Dialer`; callbacks run in the loop thread."""
+    """Implements `transports.Dialer` for the RPC transport. Its callbacks run in the event loop thread."""
 
     def __init__(self, destination: Destination) -> None:
         self._destination = destination

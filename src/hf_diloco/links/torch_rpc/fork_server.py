@@ -1,7 +1,7 @@
-"""Imports torch once, then forks an RPC client or server for each connection within milliseconds.
+"""A fork server that imports torch once, so that it can start an RPC client or server within milliseconds.
 
-Run as ``python -m hf_diloco.links.torch_rpc.fork_server FD PPID ROLE``. It is a fresh, single-threaded process, so
-forking is safe whatever the trainer does with CUDA or threads.
+It runs as ``python -m hf_diloco.links.torch_rpc.fork_server FD PPID ROLE``. Since it is a separate, single-threaded
+process, forking is safe even if the trainer uses CUDA or threads.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ def _self_test(*, sandboxed: bool) -> str | None:
 
 
 def _prepare(fork_server: _ForkServer, name: str) -> tuple[str | None, str | None]:
-    """Import and test RPC. Return ``(rpc_error, sandbox_error)``, where None means success."""
+    """Import and test RPC, and return the tuple ``(rpc_error, sandbox_error)``. Each is None if its test passed."""
     try:
         import torch
         import torch.distributed.rpc.rref_proxy  # C++ imports it at the first call otherwise
@@ -153,7 +153,7 @@ def _prepare(fork_server: _ForkServer, name: str) -> tuple[str | None, str | Non
 
 
 def main() -> None:
-    """Run the fork server."""
+    """Entry point of the fork server process."""
     name = sys.argv[3]
     sock, parent = helper.begin(f"{name}-0")
     fork_server = _ForkServer(sock, parent, name)

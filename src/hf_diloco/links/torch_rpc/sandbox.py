@@ -1,10 +1,11 @@
-"""A seccomp sandbox that limits the damage if a peer takes over an RPC process.
+"""A seccomp sandbox that limits the damage if an RPC process is compromised.
 
-PyTorch's C++ code parses what it receives and runs ATen operators for any caller, whatever the codec in ``wire`` does.
-The kernel therefore refuses, with EPERM, to open or change files, run programs, fork, signal others and, in a server,
-connect. The agent needs more while it starts, so there are two stages: :func:`before_agent`, then :func:`lock`.
+PyTorch's C++ RPC code parses incoming data and runs ATen operators for any caller, regardless of the codec in ``wire``.
+The sandbox therefore makes system calls fail with EPERM if they open or modify files, run programs, fork, signal other
+processes or (in a server) open connections. The RPC agent needs some of these calls during startup, so the sandbox is
+applied in two stages: :func:`before_agent` and then :func:`lock`.
 
-It supports x86_64 and aarch64. If ``agent.self_test`` finds it ineffective, RPC runs without it and logs that.
+Only x86_64 and aarch64 are supported. If the sandbox fails ``agent.self_test``, this is logged and RPC runs without it.
 """
 
 from __future__ import annotations
@@ -76,12 +77,12 @@ _ALL_THREADS = 1
 
 
 def before_agent() -> None:
-    """Block io_uring before RPC starts, since an open ring would bypass `lock`. Raises `NoSandboxError`."""
+    """Block io_uring before RPC starts, since it could bypass the sandbox. Raises `NoSandboxError` on failure."""
     _install(_program([*_IO_URING.values()], _ENOSYS, []))
 
 
 def lock(*, may_connect: bool) -> None:
-    """Sandbox all threads permanently. Call this after startup is complete. Raises `NoSandboxError`."""
+    """Permanently sandbox all threads once the RPC agent has started. Raises `NoSandboxError` on failure."""
     column = _machine()[0]
     forbidden = [*_FORBIDDEN.values(), *({} if may_connect else _CONNECTING).values()]
     special = [
@@ -100,7 +101,7 @@ def lock(*, may_connect: bool) -> None:
 
 
 def limit_memory() -> None:
-    """Limit private memory to current use plus DATA_BYTES, so that an oversized message kills only this process."""
+    """Cap private memory at its current size plus `DATA_BYTES`, so that a huge message cannot exhaust the host."""
     with open("/proc/self/status", encoding="ascii") as file:
         used = next(int(line.split()[1]) << 10 for line in file if line.startswith("VmData:"))
     inherited = [limit for limit in resource.getrlimit(resource.RLIMIT_DATA) if limit != resource.RLIM_INFINITY]
@@ -142,12 +143,12 @@ def _machine() -> tuple[int, int]:
 
 
 def _argument(index: int) -> int:
-    """Return the offset of the low half of a system call's argument (little-endian)."""
+    """Return the offset in `seccomp_data` of the lower 32 bits of a system call argument (little-endian)."""
     return 16 + 8 * index
 
 
 def _only_if(number: int, test: list[_Instruction]) -> list[_Instruction]:
-    """Build BPF instructions that allow a system call only if ``test`` jumps over the next instruction."""
+    """Build BPF instructions that allow a system call only if ``test`` passes by skipping the EPERM return."""
     body = [*test, (_RETURN, 0, 0, _EPERM), (_RETURN, 0, 0, _ALLOW)]
     return [(_EQUAL, 0, len(body), number), *body]
 

@@ -1,4 +1,4 @@
-"""The sandboxed, non-blocking RPC server process. Each connection has its own process and buffers."""
+"""The sandboxed RPC server process. The syncer starts a separate one for each connection."""
 
 from __future__ import annotations
 
@@ -40,8 +40,6 @@ _MAX_ITEMS = 10_000  # messages that the learner has not fetched
 
 @dataclass
 class _Transfer:
-    """State of a payload that is being received."""
-
     total: int
     buffer: Buffer | None
     offsets: set[int] = field(default_factory=set)
@@ -138,7 +136,7 @@ class RpcServer:
         self._last_call = time.monotonic()
 
     def warm_up(self, token: str, _padding: Tensor | None = None) -> None:
-        """Check the token and do nothing else. Clients call this to open connections before the first heartbeat."""
+        """Only validate the token. Clients call this endpoint to open their connections before the first heartbeat."""
         self._check(token)
 
     def beat(self, token: str) -> None:
@@ -150,7 +148,7 @@ class RpcServer:
                 self._channel.post({"op": "up"})
 
     def poll(self, token: str, seen: int) -> wire.Future:
-        """Return a future for the queued messages numbered above ``seen``, completed once any are available."""
+        """Return a future that resolves to the messages after sequence number ``seen`` as soon as there are any."""
         self._check(token)
         future: wire.Future = torch.futures.Future()
         with self._lock:
@@ -194,7 +192,7 @@ class RpcServer:
             self._check_drained()
 
     def tell(self, token: str, first: int, messages: list[dict[str, Any]]) -> None:
-        """Forward control messages to the syncer, numbered from ``first``. Calls must not overlap."""
+        """Forward a batch of control messages, starting at sequence number ``first``. Calls must be sequential."""
         self._check(token)
         with self._lock:
             for number, message in enumerate(messages, first):
@@ -212,10 +210,11 @@ class RpcServer:
         last: list[Any] | None = None,
         piece: Tensor | None = None,
     ) -> wire.Future:
-        """Store a chunk of payload ``number``, ignoring duplicates. The last chunk includes ``[message, after]``.
+        """Store a chunk of an uploaded payload, ignoring duplicates, and return a future that acknowledges it.
 
-        The last piece is answered once the syncer has the payload. Pieces of all but the oldest payload also wait for
-        free memory. With a limited window of unanswered pieces, the client therefore cannot outrun the syncer.
+        The final chunk sets ``last`` to the message and the number of control messages sent before it, and is only
+        acknowledged once the payload has been forwarded to the syncer. While memory is full, only the earlier chunks of
+        the oldest payload are acknowledged. This provides backpressure, as the client limits its unacknowledged chunks.
         """
         self._check(token)
         future: wire.Future = torch.futures.Future()
@@ -251,7 +250,7 @@ class RpcServer:
         transfer.buffer.write(offset, min(PIECE_BYTES, transfer.total - offset), piece)
 
     def _deliver(self) -> None:
-        """Forward complete payloads in order, each after the control messages that were sent before it."""
+        """Forward completed payloads in order, without overtaking the control messages that were sent earlier."""
         while transfer := self._transfers.get(self._next_transfer):
             if transfer.message is None or transfer.missing or transfer.after > self._next_message:
                 break
@@ -278,5 +277,5 @@ class RpcServer:
 
 
 def main(sock: socket.socket, args: dict[str, Any]) -> None:
-    """Run the server process."""
+    """Entry point of the RPC server process."""
     RpcServer(sock, args["token"], args["timeout"]).run(sandboxed=args["sandboxed"])

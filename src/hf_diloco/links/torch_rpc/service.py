@@ -32,8 +32,6 @@ _RESTART_SECONDS = 0.2
 
 @dataclass
 class _Server:
-    """State of an RPC server process."""
-
     peer: Peer
     control: int  # the listener's number for the control connection
     is_local: bool  # whether the learner shares this machine's loopback
@@ -46,10 +44,10 @@ class RpcService:
     """Starts and supervises the listener and RPC server processes. Callbacks run in the event loop thread.
 
     Args:
-        peers: The syncer's table of connections.
+        peers: The registry of the syncer's connections.
         listener: The listening socket.
         settings: The secret, certificate, status file and timeout for the listener process.
-        adopt: Takes over a socket of the direct transport, without blocking.
+        adopt: Called with each socket that uses the direct transport. It takes ownership and must not block.
     """
 
     def __init__(self, peers: Peers, listener: socket.socket, settings: dict[str, Any], adopt: Route) -> None:
@@ -79,7 +77,7 @@ class RpcService:
             raise UnsupportedError(self._problem)
 
     def send(self, peers: list[Peer], document: Document, payload: Tensor | None) -> None:
-        """Queue a message for each listed peer that uses this transport."""
+        """Queue a message for the given peers, skipping any that do not use the RPC transport."""
         with self._changed:
             channels = [self._servers[peer].channel for peer in peers if peer in self._servers]
         message = {"op": "message", "message": document}
@@ -90,7 +88,7 @@ class RpcService:
             self._pool.lend(payload, channels, message)
 
     def drain(self, deadline: float) -> None:
-        """Wait for all queued messages to be delivered, at most until the `time.monotonic` deadline."""
+        """Wait until all queued messages are delivered or `deadline` (a `time.monotonic` value) is reached."""
         with self._changed:
             servers = [server for server in self._servers.values() if server.peer.is_up]
             for server in servers:

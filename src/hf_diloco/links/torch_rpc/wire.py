@@ -1,7 +1,8 @@
 """A pickle-free RPC codec that sends JSON and tensors, and only calls allowlisted functions.
 
-Stock RPC unpickles and runs whatever a peer names. :func:`install` replaces its codec before the agent starts and
-caches it. C++ still runs ATen operators for a peer, so the listener admits only authenticated ones.
+By default, PyTorch RPC unpickles requests and runs any function that a peer asks for. :func:`install` replaces the
+codec, and must be called before the agent starts because the agent caches it. The C++ layer still runs ATen operators
+on request, so the listener process only forwards connections from authenticated peers.
 """
 
 # torch does not annotate these:
@@ -38,7 +39,7 @@ def offer(name: str, function: Callable[..., Any], *, is_async: bool = False) ->
 
 
 def call(to: str, name: str, *args: Any, timeout_seconds: float, is_async: bool = False) -> Future:
-    """Call a remote endpoint. ``is_async`` must match the value passed to `offer`. A timeout of 0 means no limit."""
+    """Call a remote endpoint. ``is_async`` must match how it was registered. A timeout of 0 means no limit."""
     return rpc.rpc_async(to, _ASYNC_STUBS[name] if is_async else _Stub(name), args=args, timeout=timeout_seconds)
 
 
