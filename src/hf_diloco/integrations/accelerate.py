@@ -33,21 +33,21 @@ logger = logging.getLogger(__name__)
 
 
 class DiLoCo:
-    """Makes an Accelerate training loop one learner of a Decoupled DiLoCo run.
+    """Context manager that runs an Accelerate training loop as one learner of a Decoupled DiLoCo run.
 
-    Most loops need no such block, because ``hf-diloco launch`` or ``DiLoCoPlugin.attach`` attaches to them. Use it for
-    explicit control: to stop one learner, to evaluate the global model, or to train without a prepared dataloader.
+    Most loops do not need this class, because ``hf-diloco launch`` or ``DiLoCoPlugin.attach`` sets them up. Use it to
+    stop a single learner, to evaluate the global model, or to train without a prepared dataloader.
 
-    Put the whole epoch loop inside the ``with`` block. Entering it waits for the run to start. The data, the learning
-    rate and the end of training then follow the run. The block can end in four ways:
+    Put the whole epoch loop inside the ``with`` block, which waits for the run to start. The run then controls the data
+    order, the learning rate schedule and when training stops. The block can exit in four ways:
 
-    - The loop ends. The learner waits for the end of the run, and the model holds the global parameters.
+    - If the loop completes, the learner waits for the run to end and loads the global parameters into the model.
     - After :meth:`leave`, the other learners continue and the model keeps its local parameters.
-    - An exception closes the connection. Entering the block again rejoins the run.
+    - If an exception is raised, the connection is closed. Entering the block again rejoins the run.
     - On SIGTERM, :meth:`step` sends the unmerged steps, calls ``save_checkpoint`` and raises ``SystemExit(0)``.
 
-    To resume from a checkpoint, create this object, call ``accelerator.load_state``, then enter the block. Distributed
-    data resumes in place without skipping batches. Without a syncer address, the object does nothing.
+    To resume from a checkpoint, create this object, call ``accelerator.load_state``, then enter the block. There is no
+    need to skip batches if the syncer distributes the data. If no syncer address is set, this class does nothing.
 
     Example:
         ```python
@@ -67,20 +67,20 @@ class DiLoCo:
         accelerator: This learner's accelerator.
         model: The prepared model.
         optimizer: The prepared optimizer.
-        scheduler: A per-step learning-rate scheduler, built as for training alone. Omit a per-epoch scheduler.
+        scheduler: A per-step learning rate scheduler, created as without DiLoCo. Do not pass a per-epoch scheduler.
         plugin: The syncer's address and this learner's id. Defaults to the ``HF_DILOCO_*`` environment variables.
         total_steps: The length of the run in optimizer steps. Defaults to the syncer's setting.
-        num_epochs: The length of the run in passes over ``dataloader`` by all learners together. Use it instead of
-            ``total_steps``.
+        num_epochs: The length of the run in passes over ``dataloader`` by all learners together. Cannot be combined
+            with ``total_steps``.
         dataloader: The prepared dataloader of the whole training set. Inside the block, it yields this learner's
-            batches, and none once the run has ended.
+            batches until the run ends.
         distribute_data: Whether the syncer distributes the training data. If False, each learner reads all of its own
             dataset and counts its own epochs. Defaults to ``HF_DILOCO_DISTRIBUTE_DATA``, or True. With
             ``shard_dataset`` and no ``num_epochs``, it defaults to False.
         processing_class: The tokenizer or processor to save with the global model.
-        save_checkpoint: Called on preemption. Saves a checkpoint and returns its directory.
-        evaluate: Returns the evaluation loss of ``model``. With ``--eval-every``, one learner calls it while its model
-            holds the global parameters.
+        save_checkpoint: A function that saves a checkpoint and returns its directory. Called on preemption.
+        evaluate: A function that returns the evaluation loss of ``model``. With ``--eval-every``, one learner calls it
+            with the global parameters temporarily loaded into the model.
         link: A factory for the connection to the syncer, for tests.
 
     Raises:
@@ -207,7 +207,7 @@ class DiLoCo:
 
     @property
     def holds_global(self) -> bool:
-        """Whether the model holds the final global parameters."""
+        """Whether the final global parameters have been loaded into the model."""
         return self._session is not None and self._session.member.holds_global
 
     @property

@@ -1,4 +1,4 @@
-"""``python -m hf_diloco.integrations.runner TARGET...``: run an unedited training program as one rank of a learner."""
+"""Runs an unmodified script as one rank of a learner: ``python -m hf_diloco.integrations.runner TARGET...``."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def run(target: Target) -> None:
 
 
 def _launch_in_process(module: Any) -> None:
-    """Run ``accelerate launch`` in-process (``trl sft`` calls it), because this process is already a rank."""
+    """Patch ``accelerate launch`` (called by ``trl sft``) to run the script in this process instead of a new one."""
 
     def launch_command(args: Namespace) -> None:
         defaults = vars(module.launch_command_parser().parse_args(["script"]))

@@ -1,7 +1,7 @@
-"""``python -m hf_diloco.integrations.standby TARGET...``: a preloaded replacement for a learner process.
+"""A standby process that speeds up learner restarts: ``python -m hf_diloco.integrations.standby TARGET...``.
 
-Importing torch and Transformers takes most of a restart. The launcher therefore keeps a process that has imported them
-and started its RPC fork server. When its standard input closes, that process runs the training program.
+Most of the restart time is spent importing torch and Transformers. The launcher therefore keeps a spare process that
+has imported them and started its RPC fork server. The process runs the training script when its stdin is closed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from hf_diloco.processes.target import RUNNER
 
 
 def main() -> None:
-    """Preload the libraries, wait, and run the program."""
+    """Import the libraries, wait until stdin is closed, and then run the training script."""
     words = sys.argv[1:]
     target = find_target(words)
     target.set_import_path()

@@ -23,22 +23,23 @@ logger = logging.getLogger(__name__)
 
 
 class DiLoCoCallback(TrainerCallback):
-    """Makes a Trainer one learner of a Decoupled DiLoCo run.
+    """A ``TrainerCallback`` that runs a Trainer as one learner of a Decoupled DiLoCo run.
 
-    Give every learner the whole dataset. The syncer distributes it, so ``num_train_epochs`` counts passes of the whole
-    run. The learning rate and the end of training follow the run, while ``state.global_step`` counts this learner's own
-    steps. When ``train()`` returns, the model holds the final global parameters. Evaluation during training uses the
-    local ones. With ``load_best_model_at_end``, it uses the global ones, and the model ends with the best of them.
-    Training logs gain ``diloco/*`` metrics, and evaluation logs gain ``eval_of_global_model``.
+    Pass the whole dataset to every learner. The syncer splits it among them, so ``num_train_epochs`` is the number of
+    passes by all learners together. The run controls the learning rate schedule and when training stops, while
+    ``state.global_step`` counts only the steps of this learner. When ``train()`` returns, the model has the final
+    global parameters. Evaluation during training uses the local parameters, unless ``load_best_model_at_end`` is set.
+    In that case, the global model is evaluated and its best version is loaded at the end. The callback adds
+    ``diloco/*`` metrics to the training logs and ``eval_of_global_model`` to the evaluation logs.
 
-    ``args.output_dir`` becomes ``{output_dir}/learner-{id}`` and ``args.run_name`` gains the suffix ``-learner-{id}``.
-    The original name is the default group in Weights & Biases. What the script saves after training is also copied to
-    the original ``output_dir``. With ``push_to_hub``, one learner uploads the final model, but no checkpoints.
+    ``args.output_dir`` is changed to ``{output_dir}/learner-{id}``, and ``-learner-{id}`` is appended to
+    ``args.run_name``. The original run name is used as the default Weights & Biases group. Files saved after training
+    are also copied to the original ``output_dir``. With ``push_to_hub``, one learner uploads only the final model.
 
     On SIGTERM, or when its ``accelerate launch`` exits, the learner sends its unmerged steps, saves a checkpoint and
-    raises ``SystemExit(0)``. A second SIGTERM at least 3 s later ends the process immediately.
+    raises ``SystemExit(0)``. A second SIGTERM at least 3 seconds later terminates the process immediately.
 
-    Without a syncer address, the callback does nothing.
+    If no syncer address is set, the callback does nothing.
 
     Example:
         ```python

@@ -1,1 +1,1 @@
-"""Runs an unmodified training script as a learner, without importing torch or Transformers before the script."""
+"""Runs an unmodified training script as a learner. Libraries are only patched once the script imports them."""

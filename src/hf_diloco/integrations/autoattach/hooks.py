@@ -1,4 +1,4 @@
-"""Hooks that attach to a Trainer or an Accelerate loop, and reject scripts that train without joining the run."""
+"""Hooks that add DiLoCo to a Trainer or an Accelerate loop, and stop scripts that train without joining the run."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class _Hooks:
             print(f"{ATTACHED} to {type(trainer).__name__}.", file=sys.stderr, flush=True)
 
     def patch_accelerator(self, module: Any) -> None:
-        """Patch Accelerator to attach to each new instance. An instance joins the run only once it trains."""
+        """Patch ``Accelerator.__init__`` so that each new accelerator joins the run when it starts training."""
         original_init = module.Accelerator.__init__
 
         @functools.wraps(original_init)
@@ -149,7 +149,7 @@ def install() -> None:
 
 @contextmanager
 def program() -> Iterator[None]:
-    """Wrap the user script; on success, permanently disconnect loops that stopped early."""
+    """Context manager that leaves the run permanently if the wrapped script exits successfully before the run ends."""
     try:
         yield
     except SystemExit as error:

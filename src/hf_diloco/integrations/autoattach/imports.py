@@ -1,7 +1,7 @@
 """Post-import hooks.
 
-Libraries read environment variables when they are imported, and scripts set such variables first. A library is
-therefore patched when the script imports it, and never imported on the script's behalf.
+Libraries read environment variables at import time, and scripts often set those variables just before the import.
+Importing a library early would ignore these settings, so each library is patched only when the script imports it.
 """
 
 from __future__ import annotations

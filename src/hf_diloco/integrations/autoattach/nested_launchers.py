@@ -15,7 +15,7 @@ _RANK_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "ACCELERATE_USE_CPU", "OMP_NUM_
 
 
 def limit_nested_launchers() -> None:
-    """Limit launchers called from this process to one rank, if the user has set the number of ranks."""
+    """Prevent nested launchers from starting extra processes, if the number of ranks per learner is already set."""
     if NUM_RANKS in os.environ:
         when_imported("torch.distributed.launcher.api", _patch_torchrun)
     if int(os.environ.get(NUM_RANKS, 1)) > 1:
@@ -23,7 +23,7 @@ def limit_nested_launchers() -> None:
 
 
 def _patch_torchrun(module: Any) -> None:
-    """Patch ``launch_agent``, which torchrun and Accelerate's multi-GPU, FSDP and DeepSpeed launchers all call."""
+    # torchrun and Accelerate's multi-GPU, FSDP and DeepSpeed launchers all call launch_agent.
     original = module.launch_agent
 
     @functools.wraps(original)

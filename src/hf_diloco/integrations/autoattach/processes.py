@@ -12,7 +12,7 @@ from hf_diloco.processes.target import NUM_RANKS, Target
 
 
 def begin_rank(target: Target) -> None:
-    """Initialize this process as a rank of a learner: report its start and install the process hooks."""
+    """Report to the launcher that this rank has started, and install the per-process hooks."""
     if int(os.environ.get("WORLD_SIZE") or 1) > 1:
         os.environ[NUM_RANKS] = os.environ["WORLD_SIZE"]
     if target.kind != "executable":  # an executable would never report its exit

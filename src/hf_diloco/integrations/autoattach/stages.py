@@ -1,4 +1,4 @@
-"""Detects a script that trains several Trainers in sequence, so that it can be rejected before the first stage."""
+"""Detects scripts that train several Trainers in sequence, so that they fail before any training is done."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _EXITS = {"exit", "_exit", "quit"}
 
 
 def next_stage() -> str | None:
-    """Return ``file:line`` if the script will certainly call ``train()`` on a second Trainer, otherwise None."""
+    """Return the ``file:line`` where the script later trains a second Trainer, or None if that is not certain."""
     for frame, line in traceback.walk_stack(sys._getframe()):
         if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
             source = "".join(linecache.getlines(frame.f_code.co_filename))

@@ -1,6 +1,7 @@
 """Serializes ``main_process_first()`` blocks across the learners on one host.
 
-These blocks let one process fill a cache that the others then read, but every learner has its own main process.
+These blocks let one process fill a cache that the other processes then read. Every learner has its own main process,
+so without a lock several learners would write to the cache at the same time.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def _patch(owner: type, name: str) -> None:
 
 @contextlib.contextmanager
 def turn() -> Iterator[None]:
-    """Acquire a host-wide lock for this run. It is released when the block exits or this process joins the run."""
+    """Hold a lock shared by the run's learners on this host, until the block exits or this process joins the run."""
     with contextlib.ExitStack() as stack:
         if (syncer := os.environ.get("HF_DILOCO_SYNCER")) and _HOLDER not in os.environ:
             name = f"hf-diloco-{os.getuid()}-{hashlib.sha256(syncer.encode()).hexdigest()[:16]}.lock"

@@ -15,10 +15,10 @@ from hf_diloco.integrations.shared.refusals import say_once
 
 
 class AfterRun:
-    """Supplies batches for the script's remaining dataloader passes, and discards their updates.
+    """Supplies batches for the epochs that a script has left after the run ends, and discards their gradients.
 
-    A script counts its own steps and epochs, so after a restart it has passes left when the run ends. Empty passes
-    would break the usual bookkeeping (``total_loss / num_batches``) and make ``while step < max_steps`` spin forever.
+    A script counts its own steps and epochs, so a restarted script may still be looping when the run ends. An empty
+    dataloader would cause a division by zero in ``total_loss / num_batches``, or an endless ``while step < max_steps``.
     """
 
     def __init__(self, setup: LoopSetup) -> None:
@@ -30,7 +30,7 @@ class AfterRun:
         self._hook = register(self._drop_gradients) if register and not self._is_deepspeed else None
 
     def batches(self, own_batches: OwnBatches, num_extra_passes: int) -> Iterator[Any]:
-        """Yield the batches for one step, doubling their number on extra passes so that the loop ends quickly."""
+        """Yield the batches for one optimizer step, or exponentially more if the script keeps starting new epochs."""
         num_batches = self._setup.accelerator.gradient_accumulation_steps << min(max(num_extra_passes - 2, 0), 30)
         yield from islice(own_batches(), num_batches)
         self._setup.dataloader.end()

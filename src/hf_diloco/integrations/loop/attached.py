@@ -41,7 +41,7 @@ def attach(
     link: Callable[[], LearnerLink] | None = None,
     **options: Any,
 ) -> AttachedLoop:
-    """Attach to an accelerator, or reconfigure its existing attachment. See ``DiLoCoPlugin.attach`` for options."""
+    """Install the DiLoCo hooks on an accelerator, or update their settings. See ``DiLoCoPlugin.attach``."""
     if not isinstance(accelerator, Accelerator):
         raise TypeError(f"attach() takes an accelerate.Accelerator, not a {type(accelerator).__name__}.")
     if link is None and not is_automatic:
@@ -67,7 +67,8 @@ def detach(accelerator: Accelerator) -> None:
 class AttachedLoop:
     """Hooks into an accelerator and joins the run when the script starts its first training loop.
 
-    A loop fetches its first batch before its body runs, so the detection is a prediction that may be corrected later.
+    A loop fetches its first batch before any backward pass, so this class has to guess whether it is a training loop.
+    If the guess turns out to be wrong, the source of the batches is switched during the loop.
     """
 
     def __init__(self, accelerator: Accelerator, plugin: DiLoCoPlugin) -> None:
@@ -127,7 +128,7 @@ class AttachedLoop:
         return self._batches(original, num_skipped, own_batches)
 
     def _batches(self, loader: Any, num_skipped: int, own_batches: OwnBatches) -> Generator[Any, None, None]:
-        """Yield batches from the run during training, and the dataloader's original batches otherwise."""
+        """Yield the batches assigned to this learner when training, and the dataloader's own batches otherwise."""
         self._end_batch(loader, is_fed=False)
         is_fed = self._expects_training(loader) and self._join(loader)
         number = 0
@@ -183,12 +184,12 @@ class AttachedLoop:
         return loader is expected and torch.is_grad_enabled() and bool(accelerator._optimizers) and not evaluates
 
     def _only_reads(self) -> bool:
-        """Return whether the loop has fetched too many batches without training to be a training loop."""
+        """Return whether the loop only reads data, i.e. it has fetched several batches without a backward pass."""
         limit = self._max_lookahead
         return limit is not None and self.training is not None and self.training.num_untrained > limit
 
     def _starts_training(self, loader: Any) -> bool:
-        """Return whether a loop has unexpectedly started training and must switch to the run's batches."""
+        """Return whether a loop that was assumed not to be a training loop has started training."""
         training = self.training
         if training is None:
             return self._num_local_steps > 0 and self._join(loader)
@@ -206,7 +207,7 @@ class AttachedLoop:
         return True
 
     def _join(self, loader: Any) -> bool:
-        """Join the run if not yet joined. Returns False if this training stage is not part of the run."""
+        """Join the run if needed. Returns False if the current training loop should run locally instead."""
         if self.training is not None:
             return True
         if not self.is_attached or (self._is_automatic and is_earlier_stage()):
@@ -291,7 +292,7 @@ class AttachedLoop:
         )
 
     def _free_memory(self, free_memory: Callable[..., Any], *objects: Any) -> Any:
-        """Reset the attachment so that the script can prepare new objects, e.g. after an out-of-memory error."""
+        """Reset the DiLoCo state so that the script can prepare new objects, e.g. after an out-of-memory error."""
         if self.training is not None and self.training.is_open:
             self._reset()
         elif self.training is not None:
@@ -309,7 +310,7 @@ class AttachedLoop:
         end_training()
 
     def leave(self, *, permanently: bool) -> None:
-        """Send the unmerged steps and disconnect, if the script stops training before the run has ended."""
+        """Send the unmerged steps to the syncer and disconnect. Does nothing if the run has already ended."""
         if self.training is not None and (self.training.num_ranks == 1 or dist.is_initialized()):
             self.training.leave(permanently=permanently)
 

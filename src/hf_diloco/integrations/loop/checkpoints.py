@@ -1,4 +1,4 @@
-"""Per-learner handling of ``accelerator.save_state`` and ``accelerator.load_state`` in attached loops."""
+"""Makes ``accelerator.save_state`` and ``accelerator.load_state`` use a separate subdirectory for each learner."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ _NUMBERED = re.compile(r"(.*?)(\d+)")
 class LoopCheckpoints:
     """Saves and loads the state of one learner within a checkpoint directory shared by all learners.
 
-    The learner's position is stored in a separate file, not in a registered object, so that Accelerate can load the
-    state without hf-diloco and an attached loop can load a checkpoint from data-parallel training.
+    The step count and data position are stored in a separate file instead of using ``register_for_checkpointing``. This
+    keeps checkpoints compatible in both directions with plain Accelerate training.
     """
 
     def __init__(self, learner_id: int | None) -> None:
@@ -33,7 +33,7 @@ class LoopCheckpoints:
     def save(
         self, accelerator: Accelerator, save_state: Callable[[str], Any], output_dir: Any, state: dict[str, int]
     ) -> Path:
-        """Save with Accelerate's ``save_state`` and return the checkpoint's path. Rank 0 may call this alone."""
+        """Save a checkpoint with ``save_state`` and return its path. Can be called on all ranks or only on rank 0."""
         automatic = _automatic_directory(accelerator)
         checkpoint = self._next_automatic(accelerator, automatic) if automatic else Path(output_dir)
         own = states.create_state(checkpoint, self._learner_id)
@@ -72,7 +72,10 @@ class LoopCheckpoints:
         return state
 
     def path_for(self, accelerator: Accelerator, num_updates: int) -> Path | None:
-        """Predict the checkpoint path at ``num_updates``. Returns None if unknown or if the script adds files to it."""
+        """Return the path that the script would use for a checkpoint at step ``num_updates``.
+
+        Returns None if the path cannot be inferred, or if the script writes additional files to its checkpoints.
+        """
         if (automatic := _automatic_directory(accelerator)) or self._latest is None:
             return automatic
         checkpoint, saved_at = self._latest

@@ -1,4 +1,4 @@
-"""Supplies an Accelerate loop with distributed data."""
+"""Supplies an Accelerate loop with the batches that the syncer assigns to this learner."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ logger = logging.getLogger(__name__)
 
 
 class LoopData:
-    """Divides the learner's data feed into passes, one for each ``for batch in dataloader``.
+    """Splits the batches assigned to this learner into dataloader passes, one per ``for batch in dataloader`` loop.
 
-    If the run's length is in epochs, a pass is this learner's part of one epoch. If it is in steps, a pass has the
-    dataloader's normal length, so that the script reaches its planned step count.
+    If the run length is set in epochs, a pass covers this learner's share of one epoch. If it is set in steps, a pass
+    has ``len(dataloader)`` batches, so that the script reaches its planned number of steps.
 
-    Batches at the start of a pass that the loop does not train on are served again. A script may therefore inspect a
-    batch, or skip batches on resume, although the feed already resumes at the right position.
+    Batches that are fetched at the start of a pass but not trained on are yielded again later. As a result, no data is
+    lost if a script inspects a batch before training, or skips batches when it resumes from a checkpoint.
 
     Args:
         accelerator: The learner's accelerator.
         dataloader: The prepared training dataloader.
-        member: The learner's membership in a run that distributes data.
-        first_epoch: The epoch at which a resumed script may start. Its first pass includes earlier epochs' lost steps.
+        member: The learner's ``Membership``. The run must use data distribution.
+        first_epoch: The epoch to resume at. The first pass also repeats any steps that were lost in earlier epochs.
 
     Attributes:
-        may_skip: Whether the script may skip batches. It then receives the batches of its first step repeatedly.
-        counts_passes: Whether the script is known to start at the run's first epoch. If so, a pass that gets no data
-            takes one step from the next epoch, which keeps the script's epoch count correct.
+        may_skip: Whether the script may skip batches. If True, the first step's batches repeat until it trains on them.
+        counts_passes: Whether the script is known to start at the first epoch of the run. If True, a pass that would be
+            empty uses one step of data from the next epoch, so that the script's epoch counter stays correct.
     """
 
     def __init__(self, accelerator: Any, dataloader: Any, member: Membership, first_epoch: int = 0) -> None:
@@ -60,12 +60,12 @@ class LoopData:
 
     @property
     def is_at_break(self) -> bool:
-        """Whether the last batch was the end of an epoch or of the data leased to this learner."""
+        """Whether the previous batch was the last one in its epoch or in the data assigned to this learner."""
         return self._feed.is_at_break and not self._returned
 
     @property
     def resume_epoch(self) -> int:
-        """The highest epoch number that the script could resume at if it saved a checkpoint now."""
+        """The latest epoch at which the script could resume from a checkpoint saved now."""
         return max(self._epoch + (self.counts_passes and not self._is_in_pass), self._feed.next_epoch)
 
     def mark_trained(self) -> None:
@@ -74,7 +74,7 @@ class LoopData:
         self._is_probing = self._is_reading_ahead = False
 
     def after_batch(self, *, has_stepped: bool) -> None:
-        """Record that a training batch has finished. Warn if the first batch bypassed the dataloader."""
+        """Record that a batch has been trained on, and warn if the loop is not using the expected dataloader."""
         self.mark_trained()
         self._has_stepped |= has_stepped
         self.may_skip = False
@@ -87,7 +87,7 @@ class LoopData:
         self._has_checked_reads = True
 
     def batches(self, num_skipped: int = 0) -> Generator[Any, None, None]:
-        """Yield the batches of one dataloader pass. ``num_skipped`` shortens the pass if the run length is in steps."""
+        """Yield one dataloader pass. If the run length is set in steps, the pass is ``num_skipped`` batches shorter."""
         if not self.counts_passes:
             self._epoch = max(self._epoch, self._feed.next_epoch)
         elif not self._is_probing:

@@ -19,12 +19,12 @@ from hf_diloco.errors import ConfigError
 
 @dataclass(frozen=True)
 class Length:
-    """The length of a run. If neither steps nor epochs are set, the syncer must supply it.
+    """The length of a run, in steps or epochs. If both are None, the length must be configured on the syncer.
 
     Attributes:
-        total_steps: Optimizer steps. With ``num_epochs``, the steps that a single learner would take.
-        num_epochs: Passes over the training set by all learners together.
-        is_inferred: Whether the length comes from the scheduler, in which case the syncer's setting takes precedence.
+        total_steps: The number of optimizer steps. If ``num_epochs`` is set, this is computed for a single learner.
+        num_epochs: The number of passes over the training set by all learners together.
+        is_inferred: Whether the length was inferred from the scheduler. If True, the syncer's setting takes precedence.
     """
 
     total_steps: int | None = None
@@ -58,13 +58,13 @@ def given_length(accelerator: Accelerator, dataloader: Any, num_epochs: float | 
 
 
 def inferred_length(accelerator: Accelerator, dataloader: Any, schedulers: Sequence[Any]) -> Length:
-    """Infer the run length from the schedulers, in whole epochs if possible. It is unset if they disagree."""
+    """Infer the run length from the schedulers, preferring whole epochs. Returns ``Length()`` if they disagree."""
     lengths = {_length_of(accelerator, dataloader, scheduler) for scheduler in schedulers} - {Length()}
     return lengths.pop() if len(lengths) == 1 else Length()
 
 
 def steps_per_update(accelerator: Accelerator, scheduler: Any) -> int:
-    """Return the number of scheduler steps per optimizer step. A prepared scheduler steps once per rank."""
+    """Return the number of scheduler steps per optimizer step, which Accelerate may scale by ``num_processes``."""
     if not isinstance(scheduler, AcceleratedScheduler) or isinstance(scheduler, DeepSpeedSchedulerWrapper):
         return 1
     return accelerator.num_processes if scheduler.step_with_optimizer and not scheduler.split_batches else 1
@@ -95,7 +95,7 @@ def _declared_steps(scheduler: Any) -> int | None:
 
 
 def _decay_steps(scheduler: Any) -> int | None:
-    """Return the length of a PyTorch decay schedule, which may be in steps or epochs, or None."""
+    """Return ``T_max`` or ``total_iters`` of a PyTorch decay scheduler, or None. The unit may be steps or epochs."""
     if isinstance(scheduler, CosineAnnealingLR):
         return scheduler.T_max
     if isinstance(scheduler, PolynomialLR) or (isinstance(scheduler, LinearLR) and scheduler.end_factor == 0):

@@ -18,10 +18,10 @@ _handlers: list[weakref.WeakMethod[Handler]] = []
 
 
 def intercept(handler: Handler) -> Callable[[], None]:
-    """Call ``handler(dataloader, own_batches)`` at the start of each loop over a prepared dataloader.
+    """Register ``handler(dataloader, own_batches)`` to be called by ``__iter__`` of every prepared dataloader.
 
-    The classes are patched because ``skip_first_batches`` creates dataloaders that no accelerator tracks. ``handler``
-    is a bound method that returns replacement batches, or None. Returns a function that unregisters it.
+    ``handler`` must be a bound method that returns an iterator of replacement batches, or None to keep the original
+    batches. This function returns a callable that unregisters the handler.
     """
     _patch_classes()
     reference = weakref.WeakMethod(handler)
@@ -36,6 +36,7 @@ def _remove(reference: weakref.WeakMethod[Handler]) -> None:
 
 @functools.cache
 def _patch_classes() -> None:
+    # Patch the classes, because skip_first_batches creates dataloaders that the accelerator does not track.
     for kind in (DataLoaderShard, DataLoaderDispatcher):
         kind.__iter__ = _intercepted(kind.__iter__)
 
@@ -53,7 +54,7 @@ def _intercepted(original: Callable[[Any], Iterator[Any]]) -> Callable[[Any], It
 
 
 def find_original(accelerator: Accelerator, loader: Any) -> tuple[Any, int]:
-    """Return the dataloader that was passed to ``skip_first_batches`` and the number of skipped batches."""
+    """Return the original dataloader behind a ``skip_first_batches`` result, and the number of skipped batches."""
     prepared = accelerator._dataloaders
     if not any(loader is known for known in prepared):
         skipping = [one for one in (loader.batch_sampler, loader.sampler) if isinstance(one, SkipBatchSampler)]
@@ -68,7 +69,7 @@ def find_original(accelerator: Accelerator, loader: Any) -> tuple[Any, int]:
 
 
 def likely_training_loader(loaders: Sequence[Any]) -> Any:
-    """Guess the training dataloader: prefer shuffled loaders, then streams, and break ties by dataset size."""
+    """Guess which dataloader is used for training, preferring shuffled, then iterable, then larger datasets."""
 
     def rank(loader: Any) -> tuple[int, int]:
         if isinstance(loader.dataset, IterableDataset):

@@ -1,4 +1,4 @@
-"""Finds the model that an attached loop trains."""
+"""Finds the model that is being trained among the models prepared by an accelerator."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hf_diloco.integrations.shared.model_group import ModelGroup
 def trained_model(accelerator: Accelerator, optimizer: Any) -> nn.Module | None:
     """Return the prepared model that the optimizer trains, or None if there is none. Frozen models are ignored.
 
-    Several models, or a model and parameters outside it, are returned as one ``ModelGroup``.
+    If the optimizer trains several models or has additional parameters, they are wrapped in a ``ModelGroup``.
     """
     models = [accelerator.unwrap_model(model, keep_torch_compile=False) for model in accelerator._models]
     models = [model for model in dict.fromkeys(models) if any(one.requires_grad for one in model.parameters())]

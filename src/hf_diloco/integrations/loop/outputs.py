@@ -1,4 +1,4 @@
-"""Prevents conflicts when the attached loops of several learners save to the same path."""
+"""Prevents conflicts when the Accelerate scripts of several learners save a model to the same path."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ from hf_diloco.integrations.shared.saves import SaveGuard
 
 
 class LoopOutputs:
-    """Makes ``save_pretrained``, ``save_model``, ``accelerator.save`` and ``torch.save`` safe across learners.
+    """Patches ``save_pretrained``, ``save_model``, ``accelerator.save`` and ``torch.save`` to avoid save conflicts.
 
-    Files are replaced atomically, and never by a lower-priority model. ``result`` describes the current model.
+    Files are replaced atomically. The priority returned by ``result()`` decides whether a file may be overwritten, so
+    that the local model of one learner never replaces the global model saved by another.
     """
 
     def __init__(self, accelerator: Accelerator, learner_id: int | None, result: Callable[[], Result]) -> None:
@@ -36,7 +37,7 @@ class LoopOutputs:
 
     @contextlib.contextmanager
     def unguarded(self) -> Iterator[None]:
-        """Temporarily disable the save guard, for writing to a directory that no other learner uses."""
+        """Let ``torch.save`` and ``accelerator.save`` write directly, for directories that only this learner uses."""
         saver = self._saver
         self._saver = None
         try:

@@ -1,4 +1,4 @@
-"""Synchronizes the learning rate schedulers of an attached loop with the progress of the run."""
+"""Synchronizes the learning rate schedulers of an Accelerate loop with the progress of the run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hf_diloco.integrations.shared.schedules import ScheduleFollower, num_steps
 
 
 def find_schedulers(accelerator: Accelerator, optimizer: Any) -> list[Any]:
-    """Return the prepared schedulers or, if there are none, the optimizer's unprepared ones."""
+    """Return the schedulers prepared by the accelerator or, if there are none, all schedulers of ``optimizer``."""
     if accelerator._schedulers:
         return list(accelerator._schedulers)
     inner = inner_optimizer(optimizer)
@@ -26,15 +26,15 @@ def find_schedulers(accelerator: Accelerator, optimizer: Any) -> list[Any]:
 class LoopSchedule:
     """Detects which schedulers step with the optimizer, and keeps them synchronized with the global step.
 
-    The other schedulers are left to the script, which steps them once per epoch or by a metric.
+    Schedulers that are stepped once per epoch or based on a metric are not modified.
 
     Args:
         schedulers: The optimizer's schedulers.
-        member: The learner's membership.
+        member: The learner's ``Membership``, which provides the current step of the run.
         batches_per_step: The accelerator's number of gradient accumulation steps.
 
     Attributes:
-        accumulation: The factor by which the script accumulates gradients without telling the accelerator.
+        accumulation: The number of gradient accumulation steps that the script performs manually, outside Accelerate.
     """
 
     def __init__(self, schedulers: list[Any], member: Membership, batches_per_step: int) -> None:
@@ -48,7 +48,7 @@ class LoopSchedule:
         self._is_trusted = False
 
     def trust(self) -> None:
-        """Synchronize all schedulers immediately. Use this if their length implies one step per optimizer step."""
+        """Skip the detection of per-step schedulers, and synchronize all schedulers with the global step now."""
         self._is_trusted = True
         self.per_step = list(map(ScheduleFollower, self._schedulers))
         self.follow()

@@ -1,4 +1,4 @@
-"""The connection of an Accelerate loop to a run, used by both ``DiLoCo`` and attached loops."""
+"""Connects an Accelerate loop to a run. Used by both the ``DiLoCo`` context manager and ``AttachedLoop``."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ class LoopSession:
     """Connects an Accelerate loop to a run. The constructor blocks until the run starts.
 
     Args:
-        setup: The loop's objects and settings.
+        setup: The training objects and run settings.
         state: The :meth:`state_dict` of the checkpoint that the model was loaded from, or an empty dict.
 
     Attributes:
-        num_pending: Optimizer updates since the last :meth:`step`.
+        num_pending: The number of optimizer steps since the last call to :meth:`step`.
     """
 
     def __init__(self, setup: LoopSetup, state: dict[str, int]) -> None:
@@ -137,7 +137,7 @@ class LoopSession:
             self._exit()
 
     def close(self) -> None:
-        """Disconnect. Idempotent."""
+        """Disconnect from the syncer. Safe to call more than once."""
         self.is_open = False
         self._stop_counting()
         self.member.end()

@@ -1,7 +1,8 @@
 """Separates the ``save_state`` checkpoints of learners that save to the same path.
 
-Each learner saves to ``PATH/learner-N-state``. Scripts list and delete checkpoints with the standard library, so it is
-patched: listings hide checkpoints without this learner's state, and ``shutil.rmtree`` keeps other learners' states.
+Each learner saves its state to ``PATH/learner-N-state``. Because scripts find and delete checkpoints themselves,
+``os.listdir`` and ``os.scandir`` are patched to hide checkpoints that this learner has not saved, and ``shutil.rmtree``
+is patched to keep the subdirectories of other learners.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ _learner_id: int | None = None
 
 
 def own_state(checkpoint: Path, learner_id: int | None) -> Path:
-    """Return the directory of a learner's state in a checkpoint."""
+    """Return the path of a learner's subdirectory in a checkpoint."""
     return checkpoint / f"learner-{learner_id}-state"
 
 
 def create_state(checkpoint: Path, learner_id: int | None) -> Path:
-    """Create and return the directory of a learner's state."""
+    """Create a learner's subdirectory in a checkpoint, and return its path."""
     checkpoint.parent.mkdir(parents=True, exist_ok=True)
     if any(map(str.isdigit, checkpoint.name)):
         (checkpoint.parent / _MARKER).touch()
@@ -40,9 +41,9 @@ def create_state(checkpoint: Path, learner_id: int | None) -> Path:
 
 
 def find_state(checkpoint: Path, learner_id: int | None) -> Path | None:
-    """Return the state to load: this learner's, another learner's, or ``checkpoint`` itself if no learner wrote it.
+    """Return the subdirectory of ``checkpoint`` to load, preferring the one that this learner saved.
 
-    Returns None if every state in the checkpoint is incomplete.
+    Returns ``checkpoint`` itself if it has no learner subdirectories, and None if all of them are incomplete.
     """
     states = [checkpoint / name for name in sorted(_state_names(checkpoint))]
     complete = [state for state in (own_state(checkpoint, learner_id), *states) if (state / STATE_FILE).is_file()]
@@ -55,7 +56,7 @@ def holds_only_states(checkpoint: Path) -> bool:
 
 
 def remove_state(checkpoint: Path, learner_id: int | None) -> None:
-    """Delete a learner's state, and the whole checkpoint if no other state remains."""
+    """Delete a learner's subdirectory from a checkpoint, and the checkpoint itself if no other learner uses it."""
     own = own_state(checkpoint, learner_id)
     (own / STATE_FILE).unlink(missing_ok=True)
     for path in own.iterdir() if own.exists() else ():
@@ -161,7 +162,7 @@ def _own_rmtree(path: Any, *args: Any, **kwargs: Any) -> None:
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
-    """Lock the marker file, if supported. The directory is not used, since ``publish`` locks it while listing it."""
+    # Lock the marker file rather than the directory, because publish() lists the directory while holding its lock.
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
             descriptor = os.open(directory / _MARKER, os.O_RDWR)

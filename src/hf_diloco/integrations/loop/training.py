@@ -1,4 +1,4 @@
-"""Manages an attached Accelerate loop from the moment it joins the run until the script ends."""
+"""Manages an unmodified Accelerate loop from the moment it joins the run until the script ends."""
 
 from __future__ import annotations
 
@@ -34,22 +34,22 @@ _SET_LENGTH = "Pass --epochs or --total-steps to `hf-diloco launch`, or num_epoc
 
 
 class AttachedTraining:
-    """Joins the run, and synchronizes with it after each optimizer step of the script.
+    """Joins the run and synchronizes with the syncer after each optimizer step of an unmodified Accelerate loop.
 
-    Synchronization is deferred until the loop fetches its next batch, when the script has finished with the update. An
-    update that may be the last one is handled at once, because the script may evaluate, save or ``break`` after it.
+    Synchronization is deferred until the loop fetches its next batch, so that the script has completed the step. If a
+    step may be the last one, it is synchronized immediately, because the script may then evaluate, save or ``break``.
 
     Args:
         accelerator: The script's accelerator.
         plugin: The learner's settings.
         dataloader: The prepared training dataloader.
         loaded: The state of the checkpoint that the script has loaded, if any.
-        num_updates: The updates that the script has made before joining.
-        distribute_data: As for ``DiLoCo``.
-        options: Further fields of ``LoopSetup``.
+        num_updates: The number of optimizer steps that the script took before joining.
+        distribute_data: Whether the syncer distributes the training data. See ``DiLoCo``.
+        options: Additional keyword arguments passed to ``LoopSetup``.
 
     Attributes:
-        num_updates: The optimizer steps that the script has counted, including those of its checkpoint.
+        num_updates: The number of optimizer steps that the script has taken, including those before it resumed.
     """
 
     def __init__(
@@ -133,7 +133,7 @@ class AttachedTraining:
 
     @property
     def can_restart(self) -> bool:
-        """Whether rejoining would lose no work: the run is past step 0 and this learner has not trained yet."""
+        """Whether it is safe to rejoin the run, i.e. the run is past step 0 and this learner has not trained yet."""
         return not self._has_stepped and self._session.member.learner.global_step > 0
 
     @property
@@ -160,7 +160,7 @@ class AttachedTraining:
         return state
 
     def batches(self, own_batches: OwnBatches, num_skipped: int, number: int) -> Iterator[Any]:
-        """Yield the batches of one pass over the training dataloader, starting after the first ``number``."""
+        """Yield the batches of one pass over the training dataloader, skipping the first ``number`` batches."""
         data = self._session.data
         self._num_passes += not number
         if self.is_open:
@@ -189,7 +189,7 @@ class AttachedTraining:
             return backward()
 
     def end_batch(self, *, is_fed: bool = False) -> None:
-        """Process the previous batch before any dataloader yields the next. Set ``is_fed`` if the run supplied it."""
+        """Synchronize after the previous batch. ``is_fed`` indicates whether that batch was assigned by the syncer."""
         self._raise_deferred()
         if not self.is_open:
             return
@@ -204,7 +204,7 @@ class AttachedTraining:
             self._session.exit_if_preempted()
 
     def after_break(self) -> None:
-        """Finish training if the script broke out of its loop at its planned last step, before the run ended."""
+        """Wait for the run to end if the script exited its loop with ``break`` after its last planned step."""
         if self.is_open and self.num_updates >= self._planned_updates and self._has_stepped:
             try:
                 self._finish()
@@ -227,7 +227,7 @@ class AttachedTraining:
         )
 
     def close(self) -> None:
-        """Disconnect. Idempotent."""
+        """Disconnect from the syncer. Safe to call more than once."""
         self._session.close()
 
     def remove(self) -> None:

@@ -120,7 +120,7 @@ def check_optimizer(optimizer: Any, trainable: Mapping[str, Tensor]) -> None:
 
 
 def refuse_pruning(model: nn.Module) -> Override | None:
-    """Make AdaLoRA's ``update_and_allocate`` raise an error, because learners would prune different ranks."""
+    """Make AdaLoRA's ``update_and_allocate`` raise an error, because each learner would prune different LoRA ranks."""
 
     def refuse(*_: Any, **__: Any) -> NoReturn:
         raise UnsupportedError(

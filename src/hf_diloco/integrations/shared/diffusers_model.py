@@ -21,13 +21,13 @@ def is_diffusers_model(model: nn.Module) -> bool:
 
 
 def save_diffusers_config(model: Any, kind: type, root: Path, part: ModelPart) -> ModelPart:
-    """Write the model's ``config.json`` (unless it has a LoRA adapter), and describe its weights file.
+    """Save the ``config.json`` of a diffusers model, and return ``part`` with the name of its weights file set.
 
     Args:
-        model: The diffusers model.
-        kind: Its class before FSDP replaced it.
-        root: The directory of the export.
-        part: The model's location in the export.
+        model: The diffusers model. No ``config.json`` is written if it has a LoRA adapter.
+        kind: The original class of the model, before it was wrapped by FSDP.
+        root: The export directory.
+        part: The location of the model within the export directory.
     """
     part = replace(part, is_pretrained=False)
     if adapter := injected_adapter(model):

@@ -42,7 +42,7 @@ def wants_distribution(distribute_data: bool | None) -> bool:
 def agree_on_source(
     describe: Callable[[], Source], plugin: DiLoCoPlugin, group: dist.ProcessGroup | None
 ) -> Source | None:
-    """Return the data source shared by all ranks. If it cannot be distributed, log the reason and return None."""
+    """Return the data source if it matches on all ranks and can be distributed. Otherwise, log why and return None."""
     source = None
     reason = "the ranks of this learner have different datasets"
     try:
@@ -76,7 +76,7 @@ class _RankData(NamedTuple):
 
 
 def _agree(source: Source | None, group: dist.ProcessGroup | None) -> Source | None:
-    """Return the source, with any custom order added to its fingerprint, or None if the ranks have different data."""
+    """Return ``source`` with its sampling order included in the fingerprint, or None if the ranks' data differs."""
     own = source and _RankData(
         source.spec.dataset, source.batch_size, source.rank, source.spec.seed, source.first_items
     )

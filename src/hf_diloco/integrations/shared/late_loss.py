@@ -1,4 +1,4 @@
-"""Reads a training loss without waiting for the device."""
+"""Reads the training loss without forcing a device synchronization."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from hf_diloco.core.device_copies import Download
 
 
 class LateLoss:
-    """Copies the loss to the host asynchronously. On an accelerator, the value lags by a step or two."""
+    """Copies the loss to the CPU asynchronously, so the value may lag by a step or two when training on a GPU."""
 
     def __init__(self) -> None:
         self._value: float | None = None
         self._downloads: list[Download] = []
 
     def put(self, loss: object) -> None:
-        """Record a loss given as a number or a tensor, whose mean is used. Other types are ignored."""
+        """Record a loss. Tensors are averaged, and values that are neither tensors nor numbers are ignored."""
         if isinstance(loss, Tensor):
             local = loss.to_local().detach() if isinstance(loss, DTensor) else loss.detach()
             self.get()

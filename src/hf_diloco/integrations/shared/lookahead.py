@@ -1,8 +1,8 @@
-"""Inspects the running program's bytecode for a later stage that joins the run.
+"""Inspects the bytecode of the running script to predict whether it will join the run later.
 
-A script may train a teacher or calibrate a quantizer before it creates its ``DiLoCoCallback``. Such a stage must be
-neither attached nor rejected. Only code reachable from the current call stack is inspected, and names are resolved to
-objects, so uncalled functions, branches already skipped and unrelated classes of the same name are ignored.
+For example, a script may train a teacher model or calibrate a quantizer before it creates its ``DiLoCoCallback``. That
+training should run locally without an error. Only code reachable from the current call stack is inspected, and names
+are resolved to objects, so unused functions, skipped branches and unrelated classes with the same name are ignored.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def _is_program(names: Mapping[str, Any]) -> bool:
 
 
 def _objects_ahead() -> Iterator[object]:
-    """Yield the objects referenced by code that may still run in the calling frames, including their callees."""
+    """Yield the objects referenced by the remaining code of each calling frame, and by the functions it may call."""
     pending: list[tuple[CodeType, int, Mapping[str, Any]]] = [
         (frame.f_code, frame.f_lasti, frame.f_globals)
         for frame, _ in traceback.walk_stack(sys._getframe())

@@ -60,24 +60,24 @@ def check_token(plugin: DiLoCoPlugin) -> None:
 class Membership:
     """Manages the participation of a learner in a run, from joining to leaving.
 
-    All ranks call :meth:`join`, :meth:`step` after each update, and :meth:`end`. Only rank 0 is connected. If training
-    raises and :meth:`end` is never called, the connection closes when this object is collected.
+    Every rank must call :meth:`join`, then :meth:`step` after each optimizer step, and finally :meth:`end`. Only rank 0
+    connects to the syncer. If an exception prevents :meth:`end`, the connection is closed on garbage collection.
 
     Args:
         model: The module whose ``forward`` receives the batches.
         plugin: The syncer's address and this learner's id.
-        total_steps: The script's length, or None to use the run's.
-        steps_from_epochs: Whether ``total_steps`` was computed from epochs of this learner's data.
-        resumed_at: The step of the model's checkpoint, or 0.
+        total_steps: The number of training steps set by the script, or None to use the syncer's setting.
+        steps_from_epochs: Whether ``total_steps`` was computed from a number of epochs over this learner's data.
+        resumed_at: The step of the checkpoint that the model was loaded from, or 0.
         processing_class: The tokenizer or processor to export.
         optimizer: The inner optimizer.
-        scheduler: Its learning-rate scheduler, which is made to follow the run.
-        link: The connection to the syncer. Defaults to the network.
-        is_training: Returns whether a frame runs inside the training loop, which will act on a preemption.
-        source: Describes the training data, if it is to be distributed.
+        scheduler: The learning rate scheduler, which is kept synchronized with the global step.
+        link: The connection to the syncer. Defaults to a network connection.
+        is_training: A function that returns whether a stack frame is inside the training loop. Used on preemption.
+        source: A function that returns the training data ``Source``, or None if the data is not distributed.
 
     Raises:
-        ConfigError: This process is already training as that learner.
+        ConfigError: This process is already training with the same learner id.
     """
 
     def __init__(
@@ -147,7 +147,7 @@ class Membership:
         self._close = weakref.finalize(self, self.learner.close)
 
     def join(self) -> None:
-        """Join the run and block until it starts. Raises ``JoinError``, or ``SystemExit`` on preemption."""
+        """Join the run and block until it starts. Raises ``JoinError`` on failure and ``SystemExit`` if preempted."""
         try:
             _memberships[self._plugin.syncer, self._plugin.learner_id] = self
             self.preemption.watch()
@@ -182,11 +182,11 @@ class Membership:
 
     @property
     def is_by_epochs(self) -> bool:
-        """Whether the run ends when its distributed data is exhausted, rather than at a fixed step."""
+        """Whether the length of the run is set in epochs of distributed data, rather than in steps."""
         return self.feed is not None and self.feed.spec.num_epochs is not None
 
     def next_batch(self) -> Batch | None:
-        """Return the next batch of the feed, or None if training has ended."""
+        """Return the next batch assigned to this learner, or None if training has ended."""
         assert self.feed is not None
         batch = None if self.has_ended else self.feed.next_batch()
         if batch is None and not self.has_ended:
@@ -201,11 +201,11 @@ class Membership:
         return self.progress.schedule_step if self.progress and self.is_by_epochs else self.learner.global_step
 
     def result(self) -> Result:
-        """Return a ``Result`` for the current parameters, which determines their priority when saved."""
+        """Return a ``Result`` for the current parameters, used to decide whether a save may overwrite other files."""
         return Result(is_global=self.holds_global, joined_at=self._joined_at, step=self.learner.global_step)
 
     def has_peers(self) -> bool:
-        """Return whether the run has had other learners. Call this on all ranks."""
+        """Return whether any other learner has ever joined the run. Must be called on all ranks."""
         return self._ranks.any(isinstance(self.learner, Leader) and self.learner.has_peers)
 
     def has_new_merges(self) -> bool:
@@ -219,14 +219,14 @@ class Membership:
 
         Args:
             loss: The latest training loss.
-            is_last: Whether the loop ends with this update.
-            was_skipped: Whether the optimizer skipped it because the fp16 gradients overflowed.
+            is_last: Whether this is the last step of the training loop.
+            was_skipped: Whether the optimizer skipped this step because the fp16 gradients overflowed.
 
         Returns:
-            False if training ends here. See :attr:`holds_global` for the state of the model.
+            False if training should stop. :attr:`holds_global` then indicates whether the global model was loaded.
 
         Raises:
-            UnsupportedError: Updates would be lost, because they have no tokens or change frozen parameters.
+            UnsupportedError: The updates cannot be merged, because no tokens were counted or frozen parameters changed.
         """
         feed = self.feed
         count = Count(1, self._counter.skip_step()) if was_skipped else self._counter.end_step(wait=is_last)
@@ -257,7 +257,7 @@ class Membership:
         return continues
 
     def evaluate(self, evaluate: Callable[[], tuple[float, float] | None] | None) -> None:
-        """Evaluate the global model if the syncer requested it. ``evaluate`` returns (loss, score); lower is better."""
+        """Evaluate the global model if the syncer requests it. ``evaluate`` returns a loss and a score to minimize."""
         if not self.learner.evaluates() or self.has_ended or self.stop_requested:
             return
         found = None
@@ -268,7 +268,7 @@ class Membership:
             self.learner.report_evaluation(*(found or (None, None)))
 
     def _update_files(self) -> None:
-        """Send the syncer all configuration files after the first step, and only changed files afterwards."""
+        """Send the model's configuration files to the syncer if they are new or have changed."""
         if not self._has_stepped or not isinstance(self.learner, Leader):
             return
         if changed := changed_files(self._parameters, self._files):
@@ -276,7 +276,7 @@ class Membership:
             self.learner.update_files(changed)
 
     def _check_tokens(self, count: Count, is_last: bool) -> None:
-        """Raise if several consecutive steps counted no tokens, because such steps would never be merged."""
+        """Raise an error if no tokens were counted for several steps, because such steps would never be merged."""
         self._num_tokens += count.tokens
         self._num_tokenless = 0 if count.tokens else self._num_tokenless + count.steps
         if self._num_tokenless >= _STEPS_WITHOUT_TOKENS or (is_last and not self._num_tokens):
@@ -288,7 +288,7 @@ class Membership:
 
     @property
     def stop_requested(self) -> bool:
-        """Whether this learner is being preempted. With several ranks, it is synchronized at each step boundary."""
+        """Whether this learner is being preempted. In multi-GPU training, all ranks update this flag once per step."""
         return self.preemption.requested() if self._ranks.size == 1 else self.learner.interrupted
 
     def end_loop(self) -> None:
@@ -322,7 +322,7 @@ class Membership:
             has_ended(self._plugin.syncer)
 
     def keep_global(self, best: str | None = None) -> None:
-        """Restore the final global parameters and warn if they changed, unless a ``best`` checkpoint was loaded."""
+        """Restore the final global parameters and warn if they were modified. Does nothing if ``best`` is set."""
         if self.holds_global and not best and (changed := self.learner.put_back()):
             warnings.warn(
                 f"{len(changed)} tensors of the model changed after the run ended (the first: {changed[0]!r}), "
@@ -333,14 +333,14 @@ class Membership:
             )
 
     def leave(self, reason: str, *, for_good: bool = True) -> None:
-        """Flush unmerged steps and disconnect. The model keeps its local parameters."""
+        """Send the unmerged steps to the syncer and disconnect. The model keeps its local parameters."""
         self.has_ended = True
         logger.info("%s leaves the run (%s); its model keeps the local parameters", self, reason)
         self._update_files()
         self.learner.leave(reason, drain_seconds=self._plugin.drain_seconds, for_good=for_good)
 
     def drain(self) -> None:
-        """Flush unmerged steps and disconnect on preemption. Idempotent."""
+        """Handle preemption by sending the unmerged steps and disconnecting. Safe to call more than once."""
         if self.has_ended:
             return
         reason = self.preemption.reason or "by another rank of this learner"
@@ -356,7 +356,7 @@ class Membership:
             logger.error("%s could not send its unmerged steps: %s", self, error)
 
     def end(self) -> None:
-        """Remove the hooks and close the link. Idempotent."""
+        """Remove the hooks and close the connection to the syncer. Safe to call more than once."""
         self.has_ended = True
         self._counter.detach()
         if self._pruning is not None:
@@ -379,7 +379,7 @@ _memberships: weakref.WeakValueDictionary[tuple[str | None, int | None], Members
 
 
 def _check_alone(plugin: DiLoCoPlugin) -> None:
-    """Raise if this process is already training as this learner, and clean up after an earlier failed attempt."""
+    """Raise an error if this learner is already training in this process, and clean up after a failed attempt."""
     other = _memberships.get((plugin.syncer, plugin.learner_id))
     if other is None or other.has_ended:
         return
@@ -403,7 +403,7 @@ def inner_optimizer(optimizer: Any) -> Any:
 
 
 def _forget_broken_state(optimizer: Any) -> None:
-    """Drop non-finite optimizer state, which would corrupt the model again."""
+    """Delete optimizer state that contains NaN or inf, so that it does not corrupt the restored model."""
     state = getattr(optimizer, "state", {})
     for parameter in list(state):
         if any(torch.is_tensor(value) and not bool(torch.isfinite(value).all()) for value in state[parameter].values()):

@@ -30,9 +30,9 @@ _HUB_NAME = re.compile(r"[\w.-]+(/[\w.-]+)?")
 
 
 def model_files(parameters: ModelParameters, processing_class: Any = None) -> dict[str, bytes]:
-    """Return the model's configuration, code, tokenizer or processor files and :class:`ModelNotes`, by file name.
+    """Return the non-weight files of a model (configuration, code, tokenizer, metadata) as a dict of name to content.
 
-    ``processing_class`` defaults to the tokenizer or processor that the calling script uses.
+    If ``processing_class`` is None, the tokenizer or processor is looked up in the variables of the calling script.
     """
     # Sentence Transformers saves its own tokenizers; diffusers keeps a pipeline's tokenizer in a separate directory.
     if is_sentence_model(parameters.model) or is_diffusers_model(parameters.model):
@@ -42,7 +42,7 @@ def model_files(parameters: ModelParameters, processing_class: Any = None) -> di
 
 
 def changed_files(parameters: ModelParameters, known: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return the files that differ from ``known``, e.g. after the first forward pass sets ``problem_type``."""
+    """Return the configuration files that differ from ``known``, e.g. because the model has set ``problem_type``."""
     try:
         files = _collect(parameters, [])
     except (OSError, TypeError, ValueError) as error:
@@ -81,7 +81,7 @@ def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[
 
 
 def _save_part(model: nn.Module, root: Path, directory: str, prefix: str) -> ModelPart:
-    """Save a model's configuration to ``root / directory``, and return a ``ModelPart`` that locates its weights."""
+    """Save a model's configuration to ``root / directory``, and return where its weights should be exported."""
     (root / directory).mkdir(exist_ok=True)
     if is_diffusers_model(model):
         return save_diffusers_config(model, _class(model), root, ModelPart(directory=directory, prefix=prefix))
@@ -107,7 +107,6 @@ def _save_config(model: Any, directory: Path) -> None:
 
 
 def _save_adapter_config(model: Any, directory: str) -> None:
-    """Write ``adapter_config.json`` as ``PeftModel.save_pretrained`` does."""
     config = copy.deepcopy(model.peft_config[adapter_name(model)])
     base = model.get_base_model()
     config.base_model_name_or_path = config.base_model_name_or_path or getattr(base, "name_or_path", None) or None

@@ -15,7 +15,7 @@ class ModelGroup(nn.ModuleDict):
         """Do nothing. This method exists so that forward hooks on the group receive the inputs of its models."""
 
     def relay_inputs(self) -> list[Any]:
-        """Register and return hooks that pass each model's inputs to the group, so that tokens are counted."""
+        """Register hooks that pass the inputs of each model to the group for token counting, and return the handles."""
         hook = torch.compiler.disable(self._relay)  # type: ignore[no-untyped-call]
         return [model.register_forward_pre_hook(hook, with_kwargs=True) for model in self.values()]
 

@@ -11,15 +11,15 @@ from typing import Any
 
 
 class Override:
-    """Makes ``target.<name>(...)`` call ``wrapper(original, ...)`` until it is removed.
+    """Patches a method so that ``target.<name>(...)`` calls ``wrapper(original, ...)`` until the patch is removed.
 
-    The target and the object of a bound wrapper are held weakly, so that a learner disconnects when its Trainer is
-    collected. Once that object is gone, calls pass through.
+    Only weak references to ``target`` and ``wrapper.__self__`` are kept, so that a Trainer can be garbage collected,
+    which disconnects its learner. If ``wrapper.__self__`` has been collected, the original method is called directly.
 
     Args:
         target: An instance, or a class to override the method for all its instances.
         name: The name of the method.
-        wrapper: Receives the bound original method and the arguments of the call.
+        wrapper: A function that is called with the bound original method, followed by the arguments of the call.
     """
 
     def __init__(self, target: Any, name: str, wrapper: Callable[..., Any]) -> None:
@@ -47,7 +47,7 @@ class Override:
         setattr(target, name, method)
 
     def remove(self) -> None:
-        """Restore the original method, or just disable the wrapper if it was overridden again. Idempotent."""
+        """Restore the original method. If it has been patched again since, only disable this wrapper."""
         self._wrapper = lambda: None
         target, method = self._target(), self._method()
         if target is not None and method is not None and vars(target).get(self._name) is method:

@@ -20,10 +20,10 @@ _KINDS = (PreTrainedTokenizerBase, ImageProcessingMixin, FeatureExtractionMixin,
 
 
 def find_preprocessors(model: nn.Module) -> list[Any]:
-    """Return at most one tokenizer, image processor, feature extractor and processor from the callers' variables.
+    """Search the variables on the call stack for a tokenizer, image processor, feature extractor and processor.
 
-    A data collator's tokenizer takes precedence, as in ``Trainer.save_model``. Among several candidates, the one that
-    was loaded from the same place as the model is used. If that does not decide, none is.
+    At most one object of each type is returned. As in ``Trainer.save_model``, the data collator's tokenizer is
+    preferred, followed by an object with the same ``name_or_path`` as the model. Ambiguous types are skipped.
     """
     variables = [value for frame, _ in traceback.walk_stack(sys._getframe(1)) for value in _variables(frame)]
     collators = [trainer.data_collator for trainer in _instances(variables, Trainer)[:1]]
@@ -55,5 +55,5 @@ def _variables(frame: FrameType) -> list[Any]:
 
 
 def _instances(values: list[Any], kind: type) -> list[Any]:
-    """Return the distinct instances of ``kind`` in ``values``. Avoids ``isinstance``, which evaluates lazy proxies."""
+    # isinstance() is avoided because it would evaluate lazy proxy objects.
     return list({id(value): value for value in values if kind in type(value).__mro__}.values())

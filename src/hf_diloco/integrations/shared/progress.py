@@ -6,13 +6,14 @@ from hf_diloco.learner.feed import DataFeed
 
 
 class RunProgress:
-    """Monotonic progress that drives the epoch count and the learning rate.
+    """Tracks the progress of the run through the training data, for the epoch count and the learning rate schedule.
 
-    The syncer's count drops when a failed learner's work must be repeated. This count pauses until it catches up.
+    The progress reported by the syncer decreases when the work of a failed learner has to be repeated. The values here
+    never decrease, and stay constant until the syncer has caught up.
 
     Args:
-        feed: The learner's feed, after its first refill.
-        is_at_start: Whether the run had made no step beyond this learner's checkpoint when it joined.
+        feed: The learner's ``DataFeed``. Its ``refill`` method must have been called at least once.
+        is_at_start: Whether the run had not advanced past this learner's checkpoint when the learner joined.
     """
 
     def __init__(self, feed: DataFeed, *, is_at_start: bool) -> None:
@@ -27,7 +28,7 @@ class RunProgress:
         self.first_epoch = min(start, self.epoch)
 
     def update(self, *, was_skipped: bool = False) -> None:
-        """Update the progress from the data feed. As in DDP, a skipped step does not advance the schedule."""
+        """Update the progress from the ``DataFeed``. As in DDP, skipped optimizer steps do not advance the schedule."""
         feed = self._feed
         self._num_skipped += was_skipped
         self.position = max(self.position, min(feed.progress, feed.spec.limit))

@@ -29,19 +29,19 @@ _notices: set[str] = set()
 
 
 def say(text: str) -> None:
-    """Print a line that the launcher shows to the user."""
+    """Print a message to stderr with the ``hf-diloco:`` prefix, so that the launcher shows it to the user."""
     print(f"hf-diloco: {text}", file=sys.stderr, flush=True)
 
 
 def say_once(text: str) -> None:
-    """Print a line, unless this process has printed it before."""
+    """Print a message to stderr at most once per process."""
     if text not in _notices:
         _notices.add(text)
         say(text)
 
 
 def reject(reason: str) -> NoReturn:
-    """Print the reason for rejecting the program, and exit with a code that tells the launcher not to restart it."""
+    """Print an error message and exit with a status code that prevents the launcher from restarting the script."""
     say(reason)
     raise SystemExit(NOT_ATTACHABLE)
 
@@ -53,13 +53,13 @@ def reject_loop(problem: str) -> NoReturn:
 
 
 def is_training_step(optimizer: Any) -> bool:
-    """Return whether any gradient is nonzero. Libraries step without gradients to initialize optimizer state."""
+    """Return whether any gradient is nonzero, to exclude dummy steps that only initialize the optimizer state."""
     gradients = (one.grad for group in optimizer.param_groups for one in group["params"] if one.grad is not None)
     return any(one.is_sparse or bool(getattr(one, "_local_tensor", one).any()) for one in gradients)
 
 
 def is_earlier_stage() -> bool:
-    """Return whether the program may join the run after the current training stage, and notify the user if so."""
+    """Return whether the script may join the run later. If so, report that the current training is local only."""
     is_earlier = lookahead.joins_later() or lookahead.trains_later()
     if is_earlier:
         announce_earlier_stage()
@@ -67,10 +67,10 @@ def is_earlier_stage() -> bool:
 
 
 def announce_earlier_stage() -> None:
-    """Notify the user that the current training stage is not synchronized."""
+    """Notify the user that the current training loop runs locally and is not synchronized with other learners."""
     say_once(_EARLIER_STAGE)
 
 
 def has_earlier_stage() -> bool:
-    """Return whether an earlier training stage ran without DiLoCo, because the program joins the run later."""
+    """Return whether the script has trained without DiLoCo because it was expected to join the run later."""
     return _EARLIER_STAGE in _notices

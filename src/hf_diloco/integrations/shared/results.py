@@ -1,7 +1,7 @@
 """Resolves conflicts when several learners save to the same directory.
 
-Each directory records its files' priorities. A file is replaced atomically, and never by a lower-priority result from
-the same run.
+Every saved file has a priority (for example, global models rank above local ones), which is recorded in a JSON file in
+its directory. Files are replaced atomically, and are never overwritten by a lower-priority save from the same run.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Priority = tuple[int, float]
 
 
 class Result(NamedTuple):
-    """Describes a learner's parameters at the time of a save."""
+    """Metadata about a saved model, used to decide which learner's files to keep in a shared directory."""
 
     is_global: bool
     joined_at: float  # time.monotonic(); files that were published earlier belong to an earlier training
@@ -39,7 +39,7 @@ class Result(NamedTuple):
 
     @property
     def priority(self) -> Priority:
-        """The save priority. The best evaluated global model ranks first, then the final one, then local models."""
+        """The overwrite priority. The best evaluated global model ranks highest, and local models rank lowest."""
         if not self.is_global:
             return 1, self.step
         return (2, 0) if self.score is None else (3, -self.score)
@@ -51,7 +51,7 @@ class _Entry(msgspec.Struct):
 
 
 def priority(path: Path) -> Priority:
-    """Return the priority recorded for a published file, or the lowest priority if it was written directly."""
+    """Return the overwrite priority recorded for a file, or the lowest priority if :func:`publish` did not write it."""
     entry = _read_record(path.parent).get(_key(path.name))
     return entry.priority if entry and path.stat().st_mtime_ns <= entry.published_ns else (0, 0)
 
@@ -64,17 +64,17 @@ def publish(
     *,
     copy: Callable[[Path, Path], object] = shutil.copy,
 ) -> list[Path]:
-    """Copy files to a directory that other learners may write to.
+    """Copy files to a directory that is shared with other learners, without overwriting higher-priority files.
 
     Args:
         source: The learner's directory.
         target: The shared directory.
-        names: Paths relative to both. If they include weights, they must include all files of that model.
-        result: Describes the saved parameters.
-        copy: The function that copies a file.
+        names: The relative paths of the files to copy. All weight files of a model must be passed together.
+        result: Metadata about the saved model, which determines the priority of the files.
+        copy: The function used to copy each file.
 
     Returns:
-        The names that were skipped, because ``target`` has them from a result of higher priority.
+        The paths that were skipped because ``target`` already has a higher-priority version of them.
     """
     by_directory: dict[Path, list[str]] = {}
     for name in names:
@@ -88,9 +88,9 @@ def publish(
 
 @contextlib.contextmanager
 def staged(directory: Path, learner_id: int | str | None, result: Result) -> Iterator[Path]:
-    """Provide an empty directory to save to, and publish its files to ``directory`` afterwards.
+    """Yield a temporary directory to save to, and copy its files to the shared ``directory`` on exit.
 
-    If another learner's result has priority, the save is kept in ``directory/learner-N`` instead.
+    If another learner has saved a higher-priority model there, the files are moved to ``directory/learner-N`` instead.
     """
     staging = directory / f".learner-{learner_id}"
     shutil.rmtree(staging, ignore_errors=True)  # left by a process that was killed
@@ -171,7 +171,7 @@ def _replacing(path: Path) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
-    """Lock a directory against other learners, if the file system supports locks."""
+    """Hold an exclusive lock on a directory, if the file system supports locking."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
             descriptor = os.open(directory, os.O_RDONLY)

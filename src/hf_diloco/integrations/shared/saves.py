@@ -1,4 +1,4 @@
-"""Intercepts ``save_pretrained`` so that a learner never overwrites a higher-priority model of another learner."""
+"""Patches ``save_pretrained`` so that a learner cannot overwrite the global model with its local one."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _thread = threading.local()
 
 @contextmanager
 def unguarded() -> Iterator[None]:
-    """Let this thread's ``save_pretrained`` calls write directly, without staging or a results file."""
+    """Temporarily disable ``SaveGuard`` in this thread, so that ``save_pretrained`` writes directly to its target."""
     was_saving = getattr(_thread, "is_saving", False)
     _thread.is_saving = True
     try:
@@ -37,17 +37,17 @@ def unguarded() -> Iterator[None]:
 
 
 class SaveGuard:
-    """Prevents conflicts between learners that save to the same directory. Active until closed or collected.
+    """Prevents conflicts between learners that save to the same directory. Call :meth:`close` to deactivate it.
 
-    ``save_pretrained`` is overridden on classes, because an attribute of the model would be copied and pickled with it.
+    ``save_pretrained`` is patched on the class, because an instance attribute would be copied or pickled with a model.
 
     Args:
-        model: The model. Its submodules are guarded too, because ``merge_and_unload()`` returns one.
+        model: The model to guard. Its submodules are also guarded, because ``merge_and_unload()`` returns a submodule.
         learner_id: This learner's id.
-        result: Returns a description of the current parameters.
+        result: A function that returns the ``Result`` for the current parameters.
         is_writer: Whether this rank writes the model's files.
-        own: A directory that only this learner writes to. Saves to it need no guard.
-        on_saved: Called after anything was saved to ``own``.
+        own: A directory that only this learner writes to. Files are written to it directly.
+        on_saved: A function that is called after each save to ``own``.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class SaveGuard:
         return returned
 
     def close(self) -> None:
-        """Deactivate the guard. Idempotent."""
+        """Deactivate the guard. This also happens when the guard is garbage collected. Safe to call more than once."""
         _guards.pop(self, None)
 
     def _owns(self, directory: Any) -> bool:

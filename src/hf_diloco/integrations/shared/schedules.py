@@ -22,10 +22,10 @@ _SCHEDULED = ("lr", "momentum", "betas")  # in parameter groups
 
 
 class ScheduleFollower:
-    """Keeps a scheduler at the global step, even though the training loop also calls ``scheduler.step()``.
+    """Keeps a scheduler synchronized with the global step, even though the loop also calls ``scheduler.step()``.
 
-    Most torch schedulers compute each rate from the previous one and cannot step back. When the run has not advanced,
-    the loop's step is undone from a snapshot.
+    Most PyTorch schedulers compute each learning rate from the previous one, so they cannot be rewound. If the global
+    step has not advanced, the extra ``scheduler.step()`` call is undone by restoring a snapshot of the scheduler state.
     """
 
     def __init__(self, scheduler: Any) -> None:
@@ -34,7 +34,7 @@ class ScheduleFollower:
         self._groups: list[dict[str, Any]] = []
 
     def follow(self, step: int) -> None:
-        """Move the scheduler to ``step``. A scheduler that starts ahead is paused until the run catches up."""
+        """Set the scheduler to ``step``. If it was already past ``step``, it is paused until the run catches up."""
         scheduler, steps_per_update = _unwrap(self._scheduler)
         if self._states and (num_steps(scheduler) or 0) > step * steps_per_update:
             for part, state in self._states:
@@ -52,7 +52,7 @@ class ScheduleFollower:
 
 
 def follow(scheduler: Any, global_step: int) -> None:
-    """Move the scheduler to ``global_step``. Only closed-form schedulers can move backwards."""
+    """Set the scheduler to ``global_step``. Only closed-form schedulers such as ``LambdaLR`` can be rewound."""
     current = num_steps(scheduler)
     scheduler, steps_per_update = _unwrap(scheduler)
     if current is None:
@@ -74,7 +74,7 @@ def follow(scheduler: Any, global_step: int) -> None:
 
 
 def warn_if_stuck(scheduler: Any, *, stacklevel: int) -> bool:
-    """Warn and return True if a scheduler has no step count to synchronize, such as ``ReduceLROnPlateau``."""
+    """Warn and return True if the scheduler cannot be synchronized because it is not step-based."""
     if scheduler is None or num_steps(scheduler) is not None:
         return False
     warnings.warn(
@@ -88,7 +88,7 @@ def warn_if_stuck(scheduler: Any, *, stacklevel: int) -> bool:
 
 
 def warn_of_length(own_steps: int, run_steps: int, *, stacklevel: int) -> None:
-    """Warn if the schedule's length differs from the run's."""
+    """Warn if the length of the learning rate schedule differs from the length of the run."""
     if abs(own_steps - run_steps) <= LENGTH_TOLERANCE * run_steps:
         return
     warnings.warn(

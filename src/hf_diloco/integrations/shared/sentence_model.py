@@ -1,4 +1,4 @@
-"""Saves a Sentence Transformers model without its weights, and records where the weights belong."""
+"""Saves a Sentence Transformers model without its weights, and records the paths of the omitted weight files."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ def is_sentence_model(model: nn.Module) -> bool:
 
 
 def save_without_weights(model: Any, root: Path, save_config: Callable[[Any, Path], None]) -> tuple[ModelPart, ...]:
-    """Run the model's own ``save_pretrained`` with the methods that write weights intercepted.
+    """Call ``save_pretrained`` on a Sentence Transformers model, but skip writing the weights.
 
-    The library decides the layout (pooling, dense layers, routers, prompts). Weights are skipped because they can be
-    large or sharded over ranks.
+    This lets the library create its own directory layout for modules such as pooling and dense layers. The weights are
+    skipped because they can be large or sharded across ranks.
 
     Args:
         model: The Sentence Transformers model.
-        root: An empty directory.
-        save_config: Saves the configuration of a Transformers or PEFT model in a directory.
+        root: The empty directory to save to.
+        save_config: A function that saves the configuration of a Transformers or PEFT model to a directory.
 
     Returns:
-        The submodules that have weights.
+        A ``ModelPart`` for each submodule that has weights.
     """
     parts: list[ModelPart] = []
 

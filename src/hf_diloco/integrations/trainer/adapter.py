@@ -1,4 +1,4 @@
-"""Connects a Trainer to a run."""
+"""Connects a ``Trainer`` to a DiLoCo run."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ _DATA = "hf-diloco data"  # in trainer_state.json
 
 
 class TrainerAdapter:
-    """Handles the ``DiLoCoCallback`` events of one Trainer, and overrides Trainer methods that have no event.
+    """Implements the ``DiLoCoCallback`` events for one Trainer, and patches the Trainer where no event exists.
 
-    It holds the Trainer and the callback weakly, so that a discarded Trainer releases its connection.
+    Only weak references to the Trainer and the callback are kept, so that deleting the Trainer closes its connection.
 
     Args:
         trainer: The Trainer.
@@ -85,7 +85,7 @@ class TrainerAdapter:
         dataloader: Any,
         make_link: Callable[[], LearnerLink] | None,
     ) -> None:
-        """Join the run, and block until it starts. An out-of-memory retry or a second ``train()`` joins again."""
+        """Join the run and block until it starts. Called again on each ``train()`` call or out-of-memory retry."""
         self.close()
         trainer, callback = self.trainer, self._callback
         args, state = trainer.args, trainer.state
@@ -178,7 +178,7 @@ class TrainerAdapter:
             state.log_history[-1].update(added)  # Trainer has already copied the logs
 
     def end(self) -> None:
-        """Leave the run and publish the result, or exit if the learner is being preempted."""
+        """Leave the run and enable copying to the shared ``output_dir``. Exits if the learner is being preempted."""
         member = self.member
         if member is None:
             return
@@ -279,7 +279,7 @@ class TrainerAdapter:
             reseed(dataloader, data_seed(seed, self._plugin.learner_id, _first_step(state)))
 
     def _exit_preempted(self, member: Membership, *, after: TrainerCallback | None) -> NoReturn:
-        """Send the unmerged steps, save a checkpoint, call ``on_train_end`` on callbacks after ``after``, and exit."""
+        """Send the unmerged steps, save a checkpoint, call ``on_train_end`` on the remaining callbacks, and exit."""
         trainer = self.trainer
         member.drain()
         if self._saved_at != trainer.state.global_step:
@@ -291,7 +291,7 @@ class TrainerAdapter:
 
 
 def put_first(trainer: Trainer, callback: TrainerCallback) -> None:
-    """Place a callback after ``DefaultFlowCallback`` and before the reporting callbacks, so they see its metrics."""
+    """Insert a callback directly after ``DefaultFlowCallback``, so that logging callbacks receive its metrics."""
     handler = trainer.callback_handler
     others = [one for one in handler.callbacks if one is not callback]
     place = 1 if others and isinstance(others[0], DefaultFlowCallback) else 0
@@ -306,7 +306,7 @@ def save(trainer: Trainer) -> None:
 
 
 def end_training(trainer: Trainer, *, after: TrainerCallback | None) -> None:
-    """Call ``on_train_end`` on the callbacks listed after the callback ``after``, or on all if it is None."""
+    """Call ``on_train_end`` on all callbacks or, if ``after`` is given, only on the callbacks that follow it."""
     handler = trainer.callback_handler
     callbacks = handler.callbacks
     handler.callbacks = callbacks[callbacks.index(after) + 1 :] if after is not None else callbacks

@@ -35,11 +35,11 @@ if os.environ.get("HF_DILOCO_SYNCER"):
 def last_checkpoint(output_dir: str) -> str | None:
     """Find the checkpoint that this learner should resume from.
 
-    Incomplete checkpoints are skipped. So are checkpoints older than the state that ``trainer.save_state()`` writes
-    after training, so repeating the command of a finished training starts a new one.
+    Incomplete checkpoints are skipped. Checkpoints older than the file written by ``trainer.save_state()`` at the end
+    of training are also skipped, so that rerunning a finished script starts training from scratch.
 
     Args:
-        output_dir: The script's output directory, or the learner's own (``trainer.args.output_dir``).
+        output_dir: The script's output directory, or the learner's subdirectory (``trainer.args.output_dir``).
 
     Returns:
         The path of the newest usable checkpoint, or None if there is none.
@@ -74,19 +74,19 @@ def keep_best(trainer: Trainer) -> None:
 
 
 def is_split_at_load(model: Any) -> bool:
-    """Return whether the model was sharded by ``from_pretrained(distributed_config=...)``. Trainer cannot reload it."""
+    """Return whether the model was sharded at load time by ``from_pretrained(distributed_config=...)``."""
     return isinstance(model, PreTrainedModel) and getattr(model, "is_distributed_loading_by_transformers", False)
 
 
 def load_all(trainer: Trainer, checkpoint: str) -> None:
-    """Load the tensors of a checkpoint that Trainer skipped.
+    """Load the checkpoint tensors that Trainer does not restore by itself.
 
-    Trainer skips tensors whose names differ between files and memory, such as experts and vision towers. Such a model
-    is loaded again with ``from_pretrained`` and copied from host memory. A model that was sharded at load time is
-    loaded in the same layout, so that each rank reads only its shards.
+    Trainer skips tensors whose checkpoint keys differ from their ``state_dict`` keys, such as MoE experts and vision
+    towers. In that case, the checkpoint is loaded with ``from_pretrained`` and copied into the model. Trainer also
+    cannot restore a model that was sharded at load time, so each rank loads its own shards in the same way.
 
     Raises:
-        DiLoCoError: The checkpoint does not hold the whole model.
+        DiLoCoError: Some of the model's tensors are missing from the checkpoint.
     """
     model = trainer.model
     names = _names_in(Path(checkpoint))
@@ -117,7 +117,7 @@ def _local(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _names_in(checkpoint: Path) -> set[str]:
-    """Return the tensor names in a checkpoint's model files. A PEFT checkpoint has none."""
+    """Return the tensor names in a checkpoint's model files, or an empty set for a PEFT checkpoint."""
     if (index := checkpoint / SAFE_WEIGHTS_INDEX_NAME).is_file():
         return set(json.loads(index.read_text())["weight_map"])
     if not (path := checkpoint / SAFE_WEIGHTS_NAME).is_file():

@@ -1,4 +1,4 @@
-"""Feeds a Trainer with distributed data, counting epochs across all learners."""
+"""Supplies a Trainer with the batches that the syncer assigns to this learner."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
     """Build a ``Source`` for the training data of a Trainer at the start of ``train()``.
 
     Raises:
-        NotDistributableError: The Trainer must keep its own sampling.
-        ConfigError: The training set has no batch.
+        NotDistributableError: The Trainer's data loading cannot be distributed across learners.
+        ConfigError: The training dataloader is empty.
     """
     args = trainer.args
     state = trainer.state
@@ -53,7 +53,7 @@ def _position_of(state: TrainerState, source: Source) -> int:
 
 
 class _UnboundedEpochs(int):
-    """A very large epoch count that is formatted as the requested number of epochs in Trainer's log."""
+    """An ``int`` that acts as an unlimited number of epochs, but is printed as the requested number in logs."""
 
     requested: int
 
@@ -62,10 +62,10 @@ class _UnboundedEpochs(int):
 
 
 class OpenEpochs:
-    """Removes the epoch limit from Trainer's loop, which Trainer computes before ``on_train_begin``.
+    """Removes the limit on the number of epochs from Trainer's training loop.
 
-    A learner reads only a part of each epoch, and may have to repeat work that was lost. Training still ends at
-    ``state.max_steps``, or when the callback ends it.
+    A learner reads only part of each epoch and may have to repeat lost work, so it may need more iterations of the
+    epoch loop than requested. Training still stops at ``state.max_steps``, or when ``DiLoCoCallback`` stops it.
     """
 
     def __init__(self, trainer: Trainer) -> None:
@@ -80,16 +80,16 @@ class OpenEpochs:
 
 
 class _NoBatch(dict[str, Any]):
-    """An empty batch that pads a short step, because Trainer expects a fixed number of batches per step."""
+    """An empty batch used as padding, because Trainer expects a fixed number of batches per optimizer step."""
 
 
 class TrainerData:
-    """Replaces the batches of one ``train()`` call with batches from the learner's data feed.
+    """Replaces the batches of one ``train()`` call with the batches that the syncer assigns to this learner.
 
     Args:
-        trainer: The Trainer, in ``on_train_begin``.
-        member: Its membership in a run that distributes data.
-        ends_epochs: Whether to restart Trainer's epoch loop when the feed starts an epoch; see :class:`OpenEpochs`.
+        trainer: The Trainer. Create this object during its ``on_train_begin`` event.
+        member: The learner's ``Membership``. The run must use data distribution.
+        ends_epochs: Whether to end the Trainer's current epoch when the assigned data reaches a new epoch.
     """
 
     def __init__(self, trainer: Trainer, member: Membership, *, ends_epochs: bool) -> None:
@@ -111,10 +111,10 @@ class TrainerData:
             state.compute_steps(trainer.args, state.max_steps)  # intervals given as fractions
 
     def after_step(self, state: TrainerState, control: TrainerControl) -> None:
-        """Update Trainer's epoch loop and ``max_steps`` from the progress of the data feed.
+        """Update the Trainer's epoch loop and ``max_steps`` based on how much data the run has consumed.
 
         Raises:
-            UnsupportedError: The Trainer bypassed the feed, so that the run's epochs would never end.
+            UnsupportedError: The Trainer does not call ``get_batch_samples``, so its data cannot be distributed.
         """
         if self._member.is_by_epochs and not self._num_batches:
             raise UnsupportedError(

@@ -27,13 +27,13 @@ def learner_directory(output_dir: str | os.PathLike[str], learner_id: int | str 
 
 
 def current_learner_directory(output_dir: str | os.PathLike[str]) -> Path | None:
-    """Return the output directory of the learner set in the environment variables, or None outside a run."""
+    """Return the output directory of the learner given by ``HF_DILOCO_LEARNER_ID``, or None outside a run."""
     learner_id = os.environ.get("HF_DILOCO_LEARNER_ID")
     return learner_directory(output_dir, learner_id) if learner_id and os.environ.get("HF_DILOCO_SYNCER") else None
 
 
 def use_learner_directory(args: TrainingArguments, learner_id: int | None) -> None:
-    """Give the learner its own output directory and run name. Idempotent."""
+    """Change ``args.output_dir`` and ``args.run_name`` to learner-specific values. Safe to call more than once."""
     shared = Path(args.output_dir or "tmp_trainer")
     own = learner_directory(shared, learner_id)
     if own == shared:

@@ -1,4 +1,4 @@
-"""Reports the epochs of the whole run to a Trainer's callbacks."""
+"""Reports epochs to Trainer callbacks based on the combined progress of all learners."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from hf_diloco.integrations.shared.overrides import Override
 
 
 class RunEpochs:
-    """Sets ``state.epoch`` and sends the epoch events from the run's progress, in place of Trainer's epoch loop.
+    """Sets ``state.epoch`` and fires ``on_epoch_begin`` and ``on_epoch_end`` based on the progress of all learners.
 
-    Trainer's loop counts only this learner's batches, and several epochs of the run can end within one local step.
-    Create this object in ``on_train_begin``, and only in a run that distributes data.
+    This is needed because Trainer only counts local batches, while the run may complete several epochs during a single
+    local step. Create this object in ``on_train_begin``, and only if the run uses data distribution.
     """
 
     def __init__(self, trainer: Trainer, member: Membership) -> None:

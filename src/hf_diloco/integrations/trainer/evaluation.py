@@ -45,7 +45,7 @@ class Evaluations:
         return _score(self._trainer.args, metric) if metric is not None and self._is_best_global else None
 
     def log_save_evaluate(self, member: Membership, original: Callable[[], Any]) -> None:
-        """Call ``_maybe_log_save_evaluate``, using the global parameters if it may select a best checkpoint."""
+        """Call ``_maybe_log_save_evaluate``, with the global parameters loaded if the best checkpoint is tracked."""
         trainer = self._trainer
         if not (trainer.control.should_evaluate and _keeps_best(trainer.args)):
             original()
@@ -63,10 +63,10 @@ class Evaluations:
             self._is_best_global = is_global
 
     def evaluate_for_syncer(self, member: Membership) -> tuple[float, float] | None:
-        """Evaluate the global model for ``--eval-every`` and save it if it is the best. Preserves ``trainer.control``.
+        """Evaluate the global model for ``--eval-every``, and save it if it is the best so far.
 
         Returns:
-            The mean loss over the evaluation sets and the score, or None if there is no loss.
+            The mean loss over the evaluation datasets and the score (lower is better), or None if no loss is available.
         """
         trainer = self._trainer
         if trainer.eval_dataset is None:

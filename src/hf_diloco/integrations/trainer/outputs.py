@@ -1,4 +1,4 @@
-"""Publishes a script's saved files to its ``output_dir`` and to the Hub."""
+"""Copies the files saved by a learner to the shared ``output_dir``, and uploads them to the Hub."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ _CLOCK_SLACK_SECONDS = 2.0  # start times of processes and modification times of
 
 
 class Outputs:
-    """Keeps ``output_dir`` and ``output_dir/learner-N`` consistent, and lets one learner upload the model.
+    """Copies files between ``output_dir`` and ``output_dir/learner-N``, and ensures that only one learner uploads.
 
-    After training, the learner's files are published whenever a save returns, and at exit for files that the script
-    writes in other ways. Every learner publishes, so each machine has the model regardless of which learners survive.
-    The Trainer's ``args.output_dir`` must already be the learner's directory.
+    After training, the learner's files are copied to ``output_dir`` after each save, and again at exit to include files
+    that the script wrote directly. Every learner does this, so the model is available even if other learners fail.
+    ``trainer.args.output_dir`` must already point to the learner's directory.
     """
 
     def __init__(self, trainer: Trainer) -> None:
@@ -73,12 +73,12 @@ class Outputs:
         return self
 
     def end(self, *, is_global: bool, uploads: bool, step: int = 0, best_score: float | None = None) -> None:
-        """Enable copies and uploads after training.
+        """Enable copying to ``output_dir`` and uploading to the Hub once training has ended.
 
         Args:
             is_global: Whether this learner received the final global parameters.
             uploads: Whether the syncer chose this learner to upload the model.
-            step: The step of the run at which it stopped.
+            step: The global step at which this learner stopped.
             best_score: The score of the model, if it is the best global model that this learner evaluated.
         """
         self._has_result = True
@@ -89,7 +89,7 @@ class Outputs:
         atexit.register(self.copy_results)
 
     def copy_results(self) -> None:
-        """Publish the learner's new and changed files to ``output_dir``.
+        """Copy the learner's new and changed files to the shared ``output_dir``.
 
         Raises:
             DiLoCoError: A file cannot be written.

@@ -1,4 +1,4 @@
-"""Finds a Trainer on the call stack, because callback events do not include it."""
+"""Finds the current Trainer on the call stack, because it is not passed to callback methods."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def trainer_above(frame: FrameType | None = None) -> Trainer | None:
 
 
 def resumed_from() -> str | None:
-    """Return the checkpoint that the innermost Trainer has resumed from, if any."""
+    """Return the ``resume_from_checkpoint`` argument of the innermost Trainer on the call stack, if any."""
     frame = _trainer_frame(sys._getframe(1))
     while frame is not None and "resume_from_checkpoint" not in frame.f_locals:
         frame = _trainer_frame(frame.f_back)

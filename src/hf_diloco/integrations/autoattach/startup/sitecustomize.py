@@ -1,4 +1,4 @@
-"""Installs the hooks in Python processes that the training program starts. Python finds it through PYTHONPATH."""
+"""Installs the hf-diloco hooks in subprocesses of the training script. Imported at startup via ``PYTHONPATH``."""
 
 import importlib.machinery
 import importlib.util
