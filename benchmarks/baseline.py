@@ -14,7 +14,10 @@ ROOT = Path(__file__).resolve().parents[1]
 
 @contextmanager
 def environments(against: str | None) -> Iterator[dict[str, dict[str, str]]]:
-    """Yield the environment that imports each tree, by name: the commit ``against``, if given, and "current"."""
+    """Yield the environment variables needed to run each version of the source code.
+
+    The result has the key ``"current"`` for the working tree and, if ``against`` is given, a key for that commit.
+    """
     with tempfile.TemporaryDirectory() as directory:
         trees = {"current": ROOT}
         if against:

@@ -1,10 +1,11 @@
-"""Measure the callback's cost in the training thread, as a fraction of the step, in a real run.
+"""Measure the overhead of `DiLoCoCallback` in the training thread, as a fraction of the step time.
 
     python benchmarks/callback_overhead.py [--steps 60] [--wire_format bf16]
 
-One learner trains a Llama (27 M parameters on one CPU thread, or 0.4 B on a GPU) with a syncer in another process.
-P = H, so one fragment is sent and one received at every step. The callback's step boundary and token-counting hook are
-timed, and so is each whole step. On a GPU, which also has asynchronous costs, the steps first run without the callback.
+One learner trains a Llama (27 M parameters on one CPU thread, or 0.4 B on a GPU) with a syncer in another process. The
+number of fragments equals the sync interval, so one fragment is sent and one received at every step. The script times
+each step, the callback's work between steps and the token-counting hook. On a GPU, it first runs a baseline without the
+callback, because some of the overhead is asynchronous.
 
 Exits with 1 if the mean or the 95th percentile exceeds 2 % of the mean step. The maximum is printed but not checked,
 because it depends on other load. tests/integrations/test_stalled_link.py checks that no step waits for the network.
@@ -48,7 +49,7 @@ class Timed(DiLoCoCallback):
 
 
 class StepClock(TrainerCallback):
-    """Times each step, callback included."""
+    """A callback that measures the duration of each step, including the time spent in `DiLoCoCallback`."""
 
     def __init__(self) -> None:
         self.times: list[float] = []
@@ -64,7 +65,7 @@ class StepClock(TrainerCallback):
 
 
 def time_hook(callback: Timed) -> None:
-    """Also time the forward hook."""
+    """Patch the token-counting forward hook so that its run time is added to ``callback.hook_seconds``."""
     inner = tokens.TokenCounter._before_forward
 
     def before_forward(self: tokens.TokenCounter, *args: Any) -> None:

@@ -28,7 +28,7 @@ T_95 = {1: 12.71, 2: 4.30, 3: 3.18, 4: 2.78, 5: 2.57, 6: 2.45, 7: 2.36, 8: 2.31,
 
 
 def report_of(seed: int, minutes: float, out: Path) -> dict[str, Any]:
-    """Return a seed's report, running the test unless an earlier call has."""
+    """Return the report for a seed, running the chaos test first if the report does not exist yet."""
     path = out / f"seed-{seed}"
     if not (path / "report.json").exists():
         shutil.rmtree(path, ignore_errors=True)  # left by an interrupted run

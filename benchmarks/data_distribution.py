@@ -1,10 +1,10 @@
-"""Cost of data distribution: CPU time per step, and the ledger's size and resume time for large datasets.
+"""Measure the overhead of data distribution: CPU time per step, and state size and resume time for large datasets.
 
     python benchmarks/data_distribution.py
 
-The step is that of a Llama with 3.5 M parameters on one CPU thread, in a real run of two learners. The measured cost
-covers leases, reports and loading the batches. Exits with 1 if it exceeds 1 % of a step, or if ten times as many
-examples double the ledger's size or resume time.
+Two learners train a Llama with 3.5 M parameters on one CPU thread. The overhead includes requesting examples from the
+syncer, reporting which ones were used, and loading the batches. Exits with 1 if the overhead exceeds 1 % of the step
+time, or if a ten times larger dataset doubles the size or the resume time of the syncer's data state.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ REQUEST = DataRequest(first_record=0, number=0, num_wanted=STEP_SIZE)
 
 
 def train(directory: Path) -> None:
-    """Train as one learner, and write the CPU seconds of distribution and of the steps."""
+    """Train one learner, and save the CPU time spent on data distribution and on training steps."""
     import torch
     from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
@@ -79,7 +79,7 @@ def train(directory: Path) -> None:
 
 
 def half_an_epoch(spec: DataSpec) -> bytes:
-    """Lease, read and merge half of the examples, with regular kills. Returns the stored ledger."""
+    """Simulate half an epoch with periodic learner restarts, and return the serialized `DataLedger` state."""
     ledger = DataLedger(CONFIG)
     for who in MEMBERS:
         ledger.join(who, "first", spec)
@@ -96,7 +96,7 @@ def half_an_epoch(spec: DataSpec) -> bytes:
 
 
 def resume(stored: bytes, spec: DataSpec) -> list[int]:
-    """Load the ledger, lease a step to a new process, and return the indices of its examples."""
+    """Restore the `DataLedger` and return the example indices that it assigns to a new learner's first step."""
     ledger = DataLedger(CONFIG, msgspec.json.decode(stored, type=DataState))
     order = epoch_order(ledger.join(0, "resumed", spec).spec, 0, spec.epoch_size)
     return [order(position) for span in ledger.lease(0, REQUEST, MEMBERS, 0.0).spans for position in range(*span)]

@@ -5,9 +5,10 @@
 Without GPUs, put `tests/cuda_emulator` before the script's name. The memory of the emulated devices is then subtracted.
 
 Each rank holds the whole model, as with DDP, and forks DataLoader workers after joining. The learner starts a new run,
-trains, pauses for an evaluation and finishes. The other end is that of learner_memory.py. Host memory is the growth of
-a rank's resident memory, sampled every 5 ms, plus what only its workers hold. It includes the pinned memory, which is
-the size of PyTorch's cache. The exit code is 1 if rank 0 exceeds a limit or differs from `plan` by more than 10 %.
+trains, pauses for an evaluation and finishes. It connects to the stub syncer from learner_memory.py. Host memory is the
+growth of a rank's resident memory, sampled every 5 ms, plus the private memory of its workers. It includes the pinned
+memory, which is measured as the size of PyTorch's pinned memory cache. The exit code is 1 if rank 0 exceeds a limit or
+differs from `plan` by more than 10 %.
 """
 
 from __future__ import annotations
@@ -61,14 +62,14 @@ class HostPeak(threading.Thread):
 
 
 def held_only_by(pids: list[int]) -> int:
-    """Return the anonymous memory that these forks hold and this process does not."""
+    """Return the bytes of anonymous memory that the given child processes do not share with this process."""
     rollups = [Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in (*pids, "self")]
     proportional = sum(int(re.findall(r"Pss_Anon:\s+(\d+)", text)[0]) for text in rollups)
     return 1024 * (proportional - int(re.findall(r"Anonymous:\s+(\d+)", rollups[-1])[0]))
 
 
 class ProcessIds(torch.utils.data.IterableDataset):
-    """Yields the id of the worker that reads it."""
+    """A dataset that yields the process id of the DataLoader worker that reads it."""
 
     def __iter__(self):
         return iter(os.getpid, None)

@@ -1,8 +1,9 @@
-"""Measure how long a LoRA learner takes to hash its frozen weights, in memory copies of those weights.
+"""Measure how long a LoRA learner takes to hash its frozen weights, relative to copying them in memory.
 
     python benchmarks/frozen_digest.py [--millions 100]
 
-Times are the best CPU time of five runs on one thread. The exit code is 1 if hashing costs more than three copies.
+Times are the best CPU time of five runs on one thread. The exit code is 1 if hashing takes more than three times as
+long as copying.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ MAX_COPIES = 3
 
 
 def measure(dtype: torch.dtype, num_parameters: int) -> float:
-    """Print the cost of hashing and return it in copies."""
+    """Print the hashing time, and return it as a multiple of the time needed to copy the same tensors."""
     frozen = [torch.rand(num_parameters // NUM_TENSORS).to(dtype) for _ in range(NUM_TENSORS)]
     targets = [tensor.clone() for tensor in frozen]  # no page faults during the copy
     model = torch.nn.ParameterList([torch.ones(1), *(torch.nn.Parameter(one, requires_grad=False) for one in frozen)])

@@ -2,13 +2,14 @@
 
     python benchmarks/kills.py [--kills 4] [--peer-python VENV/bin/python]
 
-With ``--peer-python`` (a Python with torchft, torch and Transformers), two torchft replicas get the same treatment.
-Both systems restart immediately, from a standby process that has already imported its libraries. The run has 8
-fragments and H = 24, and steps sleep for as long as an accelerator would work. Each system takes about 3 minutes.
+With ``--peer-python`` (a Python with torchft, torch and Transformers), the same test is also run on two torchft
+replicas. Both systems restart immediately, from a standby process that has already imported its libraries. The run uses
+8 fragments and a sync interval of 24 steps, and each step sleeps to simulate the compute time of an accelerator. Each
+system takes about 3 minutes.
 
-A step counts when a merge (hf-diloco) or a committed sync (torchft) includes it, even if it was trained before the
-measurement. Bytes are the learners' updates on the tape, or all loopback traffic for torchft.
-torchft-nightly 2026.10.26 requires opentelemetry-sdk==1.39.1.
+A step is counted when a merge (hf-diloco) or a committed sync (torchft) includes it, even if it was trained before the
+measurement. Traffic is measured as the size of the updates on the event tape for hf-diloco, and as all loopback traffic
+for torchft. torchft-nightly 2026.10.26 requires opentelemetry-sdk==1.39.1.
 """
 
 from __future__ import annotations

@@ -2,11 +2,11 @@
 
     python benchmarks/learner_memory.py [--millions 500] [--wire-format bf16]
 
-The learner, its RPC processes and the connection are real. The other end runs the syncer's state machine but stores no
-model and publishes zeros, so nearly all memory goes to the learner. The first learner uploads its parameters, trains
+The learner, its RPC processes and the connection are real. A stub syncer runs the real state machine but stores no
+model and publishes zeros, so nearly all memory is used by the learner. The first learner uploads its parameters, trains
 and leaves. The second downloads them, trains, pauses for an evaluation and finishes the run.
 
-A peak is the kernel's high-water mark of the learner's resident memory, including the buffers shared with its RPC
+Peak memory is the kernel's high-water mark of the learner's resident memory, including the buffers shared with its RPC
 processes, minus its size before joining. The private memory of the RPC processes does not grow with the model and is
 printed separately. The exit code is 1 if a peak exceeds --limit.
 """
@@ -100,7 +100,7 @@ def digest_of_zeros(size: int) -> str:
 
 
 class ZeroSyncer:
-    """Follows the protocol for a model whose global parameters are always zero."""
+    """A stub syncer that implements the protocol for a model whose global parameters are always zero."""
 
     def __init__(self, config: SyncerConfig, links: SyncerLinks) -> None:
         self._config = config

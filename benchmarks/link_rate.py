@@ -2,7 +2,8 @@
 
     python benchmarks/link_rate.py
 
-Transfer times are also given as a multiple of one memory copy of the payload, which varies less between machines.
+Transfer times are also given relative to the time needed to copy the payload in memory, because this ratio varies less
+between machines.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def median_seconds(action: Callable[[], object], num_repeats: int) -> float:
 
 
 def kill_child(name: str) -> None:
-    """Kill the newest process of this name that the benchmark started."""
+    """Kill the most recently started child process with the given name."""
     children = psutil.Process().children(recursive=True)
     max((child for child in children if child.name() == name), key=psutil.Process.create_time).kill()
 

@@ -5,11 +5,12 @@
 The model has one matrix of 1 M parameters per layer. Gradients are random, and steps are padded with sleep to a fixed
 duration, as on an accelerator.
 
-Memory is the sampled peak of a process and its RPC processes. Shared pages count once, and mapped files, which the
-kernel can drop, do not count. A learner's peak also uses the kernel's high-water mark, and its size before joining is
-subtracted. The largest learner and the largest shard are shown. The write rate is the coordinator's, between its first
-and last periodic checkpoints after the early merges. Disk use reaches its peak only in a run that replaces a periodic
-checkpoint, so allow for --keep-checkpoints plus two intervals.
+Memory is the sampled peak of a process and its RPC processes. Shared pages are counted once. Memory-mapped files are
+excluded because the kernel can evict them. A learner's peak also uses the kernel's high-water mark, and its size before
+joining is subtracted. The largest learner and the largest shard are shown. The write rate is measured on the
+coordinator between its first and last periodic checkpoints, after the more frequent merges at the start of the run.
+Disk use reaches its peak only in a run that replaces a periodic checkpoint, so the run should last at least two more
+checkpoint intervals than --keep-checkpoints.
 
 The exit code is 1 if an estimate is off by more than 10 %.
 """
@@ -40,7 +41,7 @@ MEMORY_SAMPLE_SECONDS = 0.5  # reading it walks the page tables
 
 
 class Model(torch.nn.Sequential):
-    """Skips its layers. The forward pass is needed only to count tokens."""
+    """A model whose forward pass skips all layers, because it is only needed for counting tokens."""
 
     def forward(self, batch: torch.Tensor) -> torch.Tensor:
         return batch.mean()
@@ -79,7 +80,10 @@ def memory_bytes(pid: int) -> int:
 
 
 def released_bytes(pid: int) -> int:
-    """Return how far a process is below its peak, which may be too short to sample."""
+    """Return the difference between the peak and the current resident memory of a process.
+
+    This is needed because the peak may be too brief to be caught by sampling.
+    """
     peak, current = map(int, re.findall(r"Vm(?:HWM|RSS):\s+(\d+)", Path(f"/proc/{pid}/status").read_text()) or (0, 0))
     return 1024 * (peak - current)
 

@@ -3,8 +3,8 @@
     python benchmarks/power_cut.py [--cuts 3] [--seed 0] [--max_steps 300] [--out runs/power-cut]
 
 Two learners run `examples/pretrain_clm.py` with default settings, first without interruption. The run is then killed at
-random steps, and resumed twice from each: with `hf-diloco launch --resume`, and by starting the syncer and the learners
-separately.
+random steps, and each killed run is resumed in two ways: with `hf-diloco launch --resume`, and by starting the syncer
+and the learners separately.
 
 Prints each evaluation loss, its difference from the uninterrupted run, and the reported loss of progress. Exits with 1
 if a loss is more than 2 % higher.

@@ -4,10 +4,10 @@
     python benchmarks/quality.py --seeds 0 1 2 --docs      # run what is missing, then update docs/quality.md
     python benchmarks/quality.py --only "^lora" --lr 4e-3 --results new.jsonl    # measure some cells again
 
-Transformers models train through the real protocol, merge and wire formats in virtual time, on one thread. Each result
-is appended to a file, so an interrupted command resumes. Without --lr, the learning rate of each setup is halved and
-doubled on seed 0 until both neighbors of the best rate are worse. The Llama runs need a C++ compiler (torch.compile),
-and --docs needs matplotlib.
+Transformers models are trained on one thread with a simulated clock, using the real protocol, merge and wire formats.
+Each result is appended to a file, so that an interrupted command can be resumed. Without --lr, the learning rate of
+each setup is halved and doubled on seed 0 until both neighbors of the best rate are worse. The Llama runs need a C++
+compiler (torch.compile), and --docs needs matplotlib.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ TRAFFIC = [
 
 
 class Results:
-    """The recorded runs: a file with one JSON object per line."""
+    """Stores the results of training runs in a JSON Lines file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -111,7 +111,7 @@ class Results:
         return sorted((run for run in runs if tried and run.lr == min(tried)[1]), key=lambda run: run.seed)
 
     def untried_rates(self, setup: Setup) -> list[float]:
-        """Return the learning rates that are missing to bracket the best one."""
+        """Return the learning rates that still need to be tried to confirm that the best one is a local optimum."""
         best = self.best(setup)
         wanted = [best[0].lr * 2, best[0].lr / 2] if best else [TASKS[setup.task].first_lr]
         tried = {run.lr for run in self._all if (run.setup, run.seed) == (setup.name, 0)}
@@ -119,7 +119,7 @@ class Results:
 
 
 def columns(table: str, setup: Setup) -> dict[str, Setup]:
-    """Return the setups of a table row by heading. The first is the baseline."""
+    """Return a mapping from column heading to setup for one table row. The first entry is the baseline."""
     if table == "batch":
         return {"Data-parallel": replace(setup, data_parallel=True), "Default": setup}
     baseline = {"Data-parallel": replace(setup, data_parallel=True)} if table == "tasks" else {}
@@ -129,7 +129,10 @@ def columns(table: str, setup: Setup) -> dict[str, Setup]:
 
 
 def loss_cell(results: Results, setup: Setup) -> str:
-    """Format the mean loss, its standard error, the learning rate (* if not bracketed) and the number of seeds."""
+    """Format the mean loss, its standard error, the learning rate and the number of seeds.
+
+    The learning rate is marked with `*` if the search has not yet tried both a higher and a lower rate.
+    """
     if not (runs := results.best(setup)):
         return "-"
     losses = [run.loss for run in runs]
@@ -143,7 +146,10 @@ def loss_cell(results: Results, setup: Setup) -> str:
 
 
 def change_cell(results: Results, setup: Setup, baseline: Setup) -> str:
-    """Format the relative change in loss over the seeds that both have. Give the baseline if its cell has others."""
+    """Format the change in loss relative to the baseline, averaged over the seeds that both setups were run with.
+
+    If the baseline was run with additional seeds, its mean loss over the shared seeds is appended.
+    """
     ours, theirs = ({run.seed: run.loss for run in results.best(one)} for one in (setup, baseline))
     seeds = sorted(ours.keys() & theirs.keys())
     if not seeds or setup == baseline:
@@ -170,7 +176,7 @@ def markdown(rows: list[dict[str, str]]) -> str:
 
 
 def tables(results: Results) -> dict[str, str]:
-    """Return each table as Markdown, without the rows that have no result."""
+    """Return each table as Markdown, omitting rows without results."""
     rows: dict[str, list[dict[str, str]]] = {name: [] for name in (*TABLES, *ABLATIONS, "traffic")}
     for table, setups in TABLES.items():
         for label, setup in setups.items():
@@ -203,7 +209,7 @@ def tables(results: Results) -> dict[str, str]:
 
 
 def plot(results: Results, path: Path) -> None:
-    """Draw held-out loss against traffic. The untuned paper preset is left out, because it would dwarf the rest."""
+    """Plot held-out loss against traffic. The paper's untuned preset is omitted because it would distort the scale."""
     import matplotlib.pyplot as plt
 
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "quality"})
@@ -219,7 +225,10 @@ def plot(results: Results, path: Path) -> None:
 
 
 def run_missing(results: Results, pattern: str, rates: list[float] | None, seeds: list[int]) -> None:
-    """Measure the matching setups breadth first, so that an interrupted command leaves comparable results."""
+    """Run the missing experiments that match ``pattern``.
+
+    Setups are run in round-robin order, so that their results are comparable even if the command is interrupted.
+    """
     setups = [one for table, rows in TABLES.items() for row in rows.values() for one in columns(table, row).values()]
     setups += [setup for rows in ABLATIONS.values() for setup in rows.values()]
     setups += [

@@ -1,4 +1,4 @@
-"""One training run of the quality benchmark (see quality.py): data-parallel, or DiLoCo in virtual time."""
+"""Runs a single data-parallel or simulated DiLoCo training run for the quality benchmark (see quality.py)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from hf_diloco.simulate.virtual_run import Speed, VirtualLearner, VirtualRun
 
 @dataclass(frozen=True)
 class Setup:
-    """Everything that defines a run except its learning rate and seed."""
+    """The configuration of a run, excluding its learning rate and seed."""
 
     task: str
     num_learners: int = 4
@@ -33,7 +33,7 @@ class Setup:
 
     @property
     def name(self) -> str:
-        """The key of its results."""
+        """The name under which the results of this setup are stored."""
         words = [self.task, f"M={self.num_learners}", "data-parallel" if self.data_parallel else "diloco"]
         words += [f"{name}={value}" for name, value in sorted(self.settings.items())]
         words += [self.variant] if self.variant else []
@@ -58,7 +58,7 @@ class Result:
 
 
 class MeteredRun(VirtualRun):
-    """Counts the bytes of all learners in both directions, including the initial parameters."""
+    """A `VirtualRun` that counts the bytes sent and received by all learners, including the initial parameters."""
 
     payload_bytes = 0
     message_bytes = 0  # the JSON of protocol messages, which does not grow with the model

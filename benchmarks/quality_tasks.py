@@ -104,7 +104,7 @@ def _shuffled(length: int, seed: int) -> Tensor:
 
 
 def _sequences(pattern: str, pretrained: str | None, num_chunks: int) -> tuple[Tensor, Tensor]:
-    """Return training and held-out sequences of tokens (characters without a pretrained tokenizer) of some files."""
+    """Return training and held-out token sequences. Without a pretrained tokenizer, each character is a token."""
     paths = sorted(Path(sysconfig.get_path("stdlib")).glob(pattern))
     text = " ".join(word for path in paths for word in path.read_text("ascii", errors="ignore").split())
     chunks = [text[start : start + _CHUNK] for start in (_CHUNK * _shuffled(len(text) // _CHUNK, 0)[:num_chunks])]

@@ -1,7 +1,7 @@
-"""Alternative designs of the orthogonalized outer step, which the quality benchmark compares with the default.
+"""Alternative implementations of the orthogonalized outer step, which are compared in the quality benchmark.
 
-They are not settings of the library. Each replaces a part of it for the duration of one run. They patch the tensor
-implementation, which the benchmark's small fragments use.
+These variants are not library options. Each one temporarily patches the PyTorch implementation of the outer step, which
+is the one used for the benchmark's small fragments.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from hf_diloco.core.outer import OuterOptimizer
 
 
 def _newton_schulz_(blocks: Tensor, wire_format: str) -> None:
-    """Apply Muon's five iterations, which have no noise floor, and keep each block's norm."""
+    """Orthogonalize each block in place with Muon's five Newton-Schulz iterations, preserving its norm.
+
+    Unlike the default implementation, this applies no noise floor.
+    """
     norms = blocks.norm(dim=(1, 2), keepdim=True).clamp(min=1e-20)
     result = blocks / norms
     for _ in range(5):

@@ -1,10 +1,10 @@
-"""Measure the cost of rank agreement at an idle step boundary, as a fraction of a DDP step.
+"""Measure the overhead of keeping a learner's ranks in sync when no fragment is due, as a fraction of a DDP step.
 
     torchrun --standalone --nproc_per_node 2 benchmarks/ranks_overhead.py [--steps 100]
 
-Each rank trains a Llama with about 5 M parameters (gloo, CPU, one thread) and runs the agreement after each step. Rank
-0 times the whole step and the agreement: waiting for the previous header, reading it and sending the next. Prints the
-mean and 95th percentile of both, and their ratio.
+Each rank trains a Llama with about 5 M parameters (gloo, CPU, one thread), and the ranks exchange a small header after
+each step. Rank 0 times the whole step and this exchange, which consists of waiting for the previous header, reading it
+and sending the next one. Prints the mean and 95th percentile of both times, and their ratio.
 """
 
 from __future__ import annotations

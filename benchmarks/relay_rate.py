@@ -2,9 +2,10 @@
 
     python benchmarks/relay_rate.py [--megabytes 512] [--repeats 7]
 
-This process sends and receives. As in an RPC connection, the data passes through two relays: the client's and the
-listener's. The three variants take turns. Prints MB/s (best and median), the ratio to the plain socket, and the cost of
-a full and of a resumed TLS handshake. Connections always use the full one.
+This process is both the sender and the receiver. As in an RPC connection, the data passes through two relays: the
+client's and the listener's. Measurements of the three variants are interleaved. Prints MB/s (best and median), the
+ratio to the plain socket, and the cost of a full and of a resumed TLS handshake. Real connections always perform a full
+handshake.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _BLOCK_BYTES = 8 << 20
 
 
 def run_client(port: int, certificate: str) -> None:
-    """Print a new port and relay it to the listener's ``port``."""
+    """Listen on a free port, print its number, and forward connections to the listener's ``port``."""
 
     def dial() -> socket.socket:
         sock = socket.create_connection(("127.0.0.1", port))
@@ -42,7 +43,7 @@ def run_client(port: int, certificate: str) -> None:
 
 
 def run_listener(port: int, certificate: str) -> None:
-    """Print a new port and relay it to ``port``."""
+    """Listen on a free port, print its number, and forward connections to ``port``."""
     context = tls.server_context(Path(certificate)) if certificate else None
     with socket.create_server(("127.0.0.1", 0)) as listener:
         print(listener.getsockname()[1], flush=True)

@@ -1,4 +1,4 @@
-"""Learners that answer a real syncer at once with random updates, without a model or a network."""
+"""Fake learners that immediately send random updates to a real syncer, without using a model or the network."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _EMPTY = torch.empty(0, dtype=torch.uint8)
 
 
 class ScriptedLearners:
-    """Takes the place of the syncer's links, and calls ``stop`` after ``num_merges``."""
+    """Replaces the syncer's connections with fake learners, and calls ``stop`` after ``num_merges`` merges."""
 
     address = "scripted:1"
 

@@ -6,13 +6,14 @@ Each shard is a real process with its own directory and network namespace, limit
 use the real protocol over TLS, but perturb their parameters instead of training, and step faster than the syncer can
 merge. The default bandwidth is low so that the network, not the CPU, is the limit on a small, idle machine.
 
-Merge traffic is the payload of merged updates and their publications, from the event tape. Merges come in bursts, so
-the measurement must span several cycles through all fragments. As checks, the script prints the rate in each third of
-the measurement and the traffic that the network interfaces counted, which includes headers and control messages.
+Merge traffic is the size of the merged updates plus the fragments sent back to the learners, as recorded on the event
+tape. Merges come in bursts, so the measurement must span several cycles through all fragments. As checks, the script
+prints the rate in each third of the measurement and the traffic that the network interfaces counted, which includes
+headers and control messages.
 
-Requires `ip`, `tc`, `unshare`, `nsenter` and permission to create namespaces. The namespaces have no outside route.
-Exits with code 1 if N shards carry less than 0.8 N times the traffic of one, or a shard holds more than 1.2 / N of the
-state.
+Requires `ip`, `tc`, `unshare`, `nsenter` and permission to create namespaces. The namespaces have no external network
+access. Exits with code 1 if N shards carry less than 0.8 N times the traffic of one, or a shard holds more than 1.2 / N
+of the state.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ NUM_PERIODS = 3
 
 
 class Measurement(NamedTuple):
-    """Rates are summed over all syncer hosts and both directions."""
+    """The result of one measurement. Rates are summed over all syncer hosts and both directions."""
 
     period_mbps: list[float]  # merge traffic
     interface_mbps: float
@@ -69,7 +70,7 @@ def host(index: int) -> Iterator[list[str]]:
 
 
 def cap(index: int, pid: int, bandwidth_mbps: float) -> None:
-    """Limit both directions of the host that a process runs on."""
+    """Limit the upload and download bandwidth of the simulated host that a process runs on."""
     limit = f"root tbf rate {bandwidth_mbps}mbit burst 16kb latency 20ms"
     execute(f"tc qdisc add dev host{index} {limit}")
     execute(f"nsenter --target {pid} --net tc qdisc add dev eth0 {limit}")

@@ -6,7 +6,7 @@
 recovery time of each fault, and the duration of a healthy step. Both report the number of merges and the goodput:
 merged tokens as a fraction of those that the learners would have trained without faults.
 
-A seed takes several minutes. Its run is kept in `seed-N` and reused.
+Each seed takes several minutes, so its run is cached in `seed-N`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ TAIL_SECONDS = 60
 
 
 def run_chaos_test(seed: int, minutes: float, path: Path) -> None:
-    """Run the chaos test, unless an earlier call has."""
+    """Run the chaos test, unless its results already exist."""
     if (path / "report.json").exists():
         return
     steps = math.ceil((60 * minutes + TAIL_SECONDS) / STEP_SECONDS)
@@ -67,7 +67,10 @@ def healthy_step_seconds(tape: list[Line], seconds: float) -> float:
 
 
 def recovery_seconds(tape: list[Line], at: float, learner_id: int | None) -> float:
-    """Return the seconds until this learner rejoins or, for a syncer or listener fault (None), until any does."""
+    """Return the number of seconds from a fault until the given learner rejoins.
+
+    For a fault in the syncer or its listener, pass ``learner_id=None`` to get the time until any learner rejoins.
+    """
     joins = [line for line in tape if line["kind"] == "join"]
     if learner_id is None:
         return next((line["seconds"] for line in joins if line["seconds"] > at), math.inf) - at

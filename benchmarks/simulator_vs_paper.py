@@ -72,7 +72,7 @@ def show(title: str, head: Iterable[object], rows: Iterable[Sequence[object]]) -
 
 
 def failures() -> None:
-    """Reproduce Table 1, with the same number of failures in each cell."""
+    """Reproduce Table 1 of the paper, scaling the duration so that each cluster size sees as many failures."""
     errors = []
     results: dict[tuple[str, int], list[dict[str, float]]] = {}
     for method, num_learners in GOODPUT:
@@ -93,7 +93,7 @@ def failures() -> None:
 
 
 def scavenging() -> None:
-    """Reproduce Table 4, in which half of the work is done with additional learners."""
+    """Reproduce Table 4 of the paper, in which additional learners are available for half of the training."""
     network = {"num_parameters": 2e9, "line_gbits": SCAVENGED_LINE_GBITS}
 
     def rate(method: str, **cluster: float) -> float:

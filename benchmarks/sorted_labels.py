@@ -1,4 +1,4 @@
-"""Accuracy of two learners on text that is stored by label, compared with the same text shuffled.
+"""Compare the accuracy of two learners on a dataset sorted by label with their accuracy on the shuffled dataset.
 
     python benchmarks/sorted_labels.py polarity.csv
 

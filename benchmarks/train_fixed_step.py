@@ -1,7 +1,7 @@
-"""The learner of benchmarks/kills.py: a Llama with 25 M parameters and a fixed step time.
+"""Training script for benchmarks/kills.py, which trains a Llama with 25 M parameters at a fixed step time.
 
-A step is 64 random tokens plus half a second of sleep, a third in the forward and two thirds in the backward pass. The
-sleep stands in for an accelerator, so that two learners do not compete for the CPU.
+Each step processes 64 random tokens and sleeps for half a second (one third in the forward pass and two thirds in the
+backward pass). Sleeping simulates an accelerator, so that the two learners do not compete for the CPU.
 """
 
 from __future__ import annotations

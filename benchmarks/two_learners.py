@@ -47,7 +47,7 @@ def alone(path: Path, training: list[str]) -> float:
 
 
 def together(path: Path, training: list[str], settings: list[str]) -> tuple[float, str]:
-    """Return the evaluation loss of two learners' global model, and the number of merges."""
+    """Train with two learners, and return the evaluation loss of the global model and the number of merges."""
     launch = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--num-learners", "2", *settings]
     launch += ["--run-dir", str(path / "run"), str(SCRIPT), *training, "--output_dir", str(path / "out")]
     run(launch, path.with_suffix(".log"))

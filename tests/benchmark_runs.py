@@ -21,7 +21,11 @@ def run_benchmark(
     environment: Mapping[str, str] | None = None,
     may_miss_target: bool = False,
 ) -> str:
-    """Run a benchmark and return its output. `may_miss_target` also allows exit code 1 (target missed)."""
+    """Run a benchmark and return its output.
+
+    If `may_miss_target` is set, exit code 1 is also accepted. A benchmark returns it when it misses its performance
+    target.
+    """
     script, *arguments = command.split()
     words = [sys.executable, *python_options.split(), BENCHMARKS / script, *arguments]
     process = Process(words, directory / "log", environment, directory=directory)

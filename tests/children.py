@@ -1,4 +1,4 @@
-"""Starts, watches and kills the tests' child processes. Python children start with torch preloaded."""
+"""Helpers for starting, monitoring and killing child processes in tests."""
 
 from __future__ import annotations
 
@@ -56,9 +56,10 @@ server = functools.cache(_Server)
 
 
 class Process:
-    """One child process with its output in a file.
+    """A child process whose output is written to a log file.
 
-    ``fds`` become its descriptors from 3 upwards. With ``rpc_role``, a fork server for that role is started in advance.
+    The file descriptors in ``fds`` are passed to the child as descriptors 3, 4 and so on. If ``rpc_role`` is given, a
+    fork server for RPC processes of that role is started in advance. Python children start with torch already imported.
     """
 
     def __init__(

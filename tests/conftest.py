@@ -89,7 +89,7 @@ def restore_logging() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def reset_sharding() -> Iterator[None]:
-    """Clear the record of sharded datasets, because the next test reuses the learner ids."""
+    """Reset the global registry of sharded datasets after each test, because tests reuse the same learner ids."""
     yield
     if sharding := sys.modules.get("hf_diloco.data.sharding"):
         sharding._divided.clear()

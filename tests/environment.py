@@ -1,4 +1,4 @@
-"""Isolates the tests from the user's environment variables when imported."""
+"""Importing this module isolates the tests from the user's environment variables."""
 
 import json
 import os

@@ -24,11 +24,11 @@ class Weather:
 
 
 class FaultyHub(InProcessHub):
-    """A hub whose connections can be dropped with ``cut`` and restored with ``heal``.
+    """An `InProcessHub` with fault injection. Use ``cut`` to drop a connection and ``heal`` to restore it.
 
     Args:
-        seed: If given, messages without a payload randomly overtake earlier payloads.
-        weather: Further random faults. Requires a seed.
+        seed: If given, control messages are randomly delivered before payloads that were sent earlier.
+        weather: Settings for random connection failures and message delays. Requires ``seed``.
     """
 
     def __init__(self, *, seed: int | None = None, weather: Weather | None = None) -> None:

@@ -1,6 +1,7 @@
-"""In-process connections with the same guarantees as real ones, for learners that are threads.
+"""In-process connections for learners that run as threads, with the same guarantees as network connections.
 
-This module starts no thread. A dropped connection is restored when the learner next calls ``receive``.
+This module does not start background threads, so a dropped connection is only restored when the learner next calls
+``receive``.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class Arrivals:
         self._events.clear()
 
     def has_down(self, learner_id: int) -> bool:
-        """Return whether a LinkDown is pending, which makes any earlier LinkUp obsolete."""
+        """Return whether the queue contains a `LinkDown` event for the given learner."""
         return any(isinstance(event, LinkDown) and event.learner_id == learner_id for event in self._events)
 
 

@@ -117,7 +117,7 @@ def tokenizer() -> hf.PreTrainedTokenizerFast:
 
 
 def processor() -> hf.LlavaProcessor:
-    """Create a combined tokenizer and image processor, as LLaVA scripts use."""
+    """Create a processor that combines a tokenizer and an image processor, like the one used by LLaVA."""
     size = {"height": IMAGE_SIZE, "width": IMAGE_SIZE}
     images = hf.CLIPImageProcessorPil(size=size, crop_size=size)
     return hf.LlavaProcessor(images, tokenizer(), patch_size=4, image_token=f"w{IMAGE_TOKEN}")

@@ -1,7 +1,8 @@
-"""``python preloaded.py FD``: a fork server that starts test processes with torch and Transformers preloaded.
+"""A fork server that starts test processes with torch and Transformers already imported.
 
-Imports would otherwise dominate short tests. This process has a single thread, so it can fork safely. It adopts
-orphaned descendants, so that tests can detect them. ``children.py`` is its client.
+Without it, imports would take most of the time in short tests. The server is single-threaded, so it can fork safely. It
+also adopts orphaned descendants, so that tests can detect leaked processes. ``children.py`` starts it as ``python
+preloaded.py FD``.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 
 def serve(sock: socket.socket) -> dict[str, Any]:
-    """Serve requests until the test process exits. In each forked child, return its request."""
+    """Handle requests until the test process exits.
+
+    This function only returns in a forked child, where the return value is the request that the child should run.
+    """
     sock.settimeout(0.05)
     exit_codes: dict[int, int | None] = {}
     while True:
@@ -81,14 +85,14 @@ def load() -> None:
 
 
 def show(command: list[str]) -> None:
-    """Overwrite the command line shown in /proc. Tests read it, and learners use it to detect their launcher."""
+    """Overwrite this process's command line in /proc, which tests and learners read to identify a process."""
     with open("/proc/self/stat", encoding="utf-8") as stat:
         start, end = map(int, stat.read().rpartition(")")[2].split()[45:47])
     ctypes.memmove(start, "\0".join(command).encode().ljust(end - start, b"\0"), end - start - 1)
 
 
 class Fork:
-    """A forked child with the subset of the ``subprocess.Popen`` interface that links use."""
+    """A forked child process that implements the ``poll``, ``wait`` and ``kill`` methods of ``subprocess.Popen``."""
 
     def __init__(self, pid: int) -> None:
         self.pid, self._exit_code = pid, None

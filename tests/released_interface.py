@@ -1,4 +1,4 @@
-"""Describes the interface of hf-diloco. Run it against a release to print that release's ``interface.json``."""
+"""Prints the public interface of hf-diloco as JSON. Run it with a release installed to create ``interface.json``."""
 
 import dataclasses
 import importlib

@@ -38,7 +38,7 @@ def test_simulator_vs_chaos_benchmark_runs(tmp_path):
     assert min(goodputs_and_merges) > 0
 
 
-def test_kills_benchmark_runs(tmp_path):
+def test_learner_kill_benchmark_runs(tmp_path):
     output = run_benchmark("kills.py --kills 1", tmp_path)
     assert figures(output, "with kills: #")[0] > 0
 

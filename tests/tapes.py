@@ -24,7 +24,7 @@ class Fault(NamedTuple):
 
 
 def update(learner_id: int, update_id: str, tokens: int = 1, **fields: Any) -> events.Participant:
-    """Return a record of a merged single-step update."""
+    """Return the tape record of a learner update that contains a single step."""
     return events.Participant(learner_id=learner_id, update_id=update_id, steps=1, tokens=tokens, **fields)
 
 

@@ -24,7 +24,7 @@ def test_every_benchmark_has_a_test():
 
 
 @pytest.mark.parametrize("script", sorted({*scripts_run_by("slow_benchmarks.py"), "quality.py"}))
-def test_slow_benchmark_shows_its_help(script, tmp_path):
+def test_slow_benchmark_prints_help(script, tmp_path):
     assert f"usage: {script}" in run_benchmark(f"{script} --help", tmp_path)
 
 

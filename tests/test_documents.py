@@ -54,7 +54,7 @@ def options() -> dict[str, dict]:
     return {name: {flag: param for param in one.params for flag in param.opts} for name, one in commands.items()}
 
 
-def test_links_resolve():
+def test_documentation_links_are_valid():
     links = found(r'(?:\]\(|src="|srcset=")(?!https?:)([^)#"]+)')
     assert [(page.name, link) for page, link in links if not (page.parent / link).exists()] == []
 
@@ -118,13 +118,13 @@ def test_quoted_messages_exist_in_source():
 
 
 def retired_words(text: str) -> list[str]:
-    """Return the retired words in a text. Code and fault names such as ``kill:door`` are exempt."""
+    """Return the discouraged words (see ``RETIRED``) in a text, ignoring code and fault names such as ``kill:door``."""
     prose = re.sub(r"```.*?```|``.*?``|`[^`]*`|\w+:\w+", "", text, flags=re.DOTALL)
     return re.findall(rf"\b(?:{RETIRED})\b", " ".join(prose.split()), re.I)
 
 
 def python_prose(path: Path) -> list[str]:
-    """Return the docstrings and comments of a file, plus its file and definition names split into words."""
+    """Return the docstrings and comments of a Python file, and the words in its file, class and function names."""
     source = path.read_text(encoding="utf-8")
     texts = [path.stem.replace("_", " ")]
     for node in ast.walk(ast.parse(source)):
@@ -137,12 +137,12 @@ def python_prose(path: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_pages_avoid_retired_words(page):
+def test_docs_contain_no_discouraged_words(page):
     assert retired_words(page.read_text(encoding="utf-8")) == []
 
 
 @pytest.mark.parametrize("directory", ["src", "tests", "benchmarks", "examples"])
-def test_code_avoids_retired_words(directory):
+def test_code_contains_no_discouraged_words(directory):
     texts = [(path.name, text) for path in (ROOT / directory).rglob("*.py") for text in python_prose(path)]
     assert texts
     assert [(name, text) for name, text in texts if retired_words(text)] == []

@@ -69,7 +69,7 @@ def module_name(path: Path) -> str:
 
 
 def test_no_import_cycles():
-    """Check all imports, including inside functions. The top-level package only re-exports names and is exempt."""
+    """Imports inside functions are included. The top-level package is skipped because it only re-exports names."""
     paths = {module_name(path): path for path in MODULES if path != SOURCE / "__init__.py"}
     graph = {
         module: {name if name in paths else name.rpartition(".")[0] for name in imported_names(path)} & paths.keys()
@@ -88,7 +88,7 @@ def test_core_imports_no_io_time_or_random_modules(path):
 
 
 def test_timeouts_do_not_use_the_wall_clock():
-    """The wall clock can jump, so only timestamps, the status file age and `doctor` may use it."""
+    """The wall clock can jump, so it may only be used for timestamps, the age of the status file and `doctor`."""
     found = {str(path.relative_to(SOURCE)) for path in MODULES if "time.time()" in path.read_text(encoding="utf-8")}
     assert found == {
         "chaos/injector.py",
@@ -114,7 +114,7 @@ def test_lightweight_modules_do_not_import_torch_or_transformers(code):
     assert not loaded_by(code) & {"torch", "transformers", "accelerate", "datasets", "numpy"}
 
 
-def test_guard_avoids_heavy_imports():
+def test_guard_module_does_not_import_heavy_dependencies():
     assert not loaded_by("import hf_diloco.processes.guard") & {"torch", "typer", "rich"}
 
 

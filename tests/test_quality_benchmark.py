@@ -35,13 +35,13 @@ def test_docs_match_the_recorded_results(quality):
 
 
 @pytest.mark.parametrize("data_parallel", [False, True])
-def test_both_methods_train_on_equal_token_counts(quality, data_parallel):
+def test_diloco_and_baseline_train_on_same_number_of_tokens(quality, data_parallel):
     result = train(quality, num_learners=2, data_parallel=data_parallel)
     assert result.num_tokens == 2 * NUM_STEPS * TOKENS_PER_STEP
     assert result.loss < 0.9 * math.log(128)
 
 
-def test_churn_always_keeps_one_learner_offline(quality):
+def test_churn_setup_keeps_one_learner_offline(quality):
     assert train(quality, churn="lost").num_tokens == pytest.approx(3 * NUM_STEPS * TOKENS_PER_STEP, rel=0.1)
 
 

@@ -112,7 +112,10 @@ class Loop:
             yield from self.loader
 
     def train(self, micro_batches, at=None):
-        """Train for up to ``micro_batches`` and return the last ``diloco.step()`` result. ``at`` runs before each."""
+        """Train for at most ``micro_batches`` batches and return the result of the last ``diloco.step()`` call.
+
+        If given, the ``at`` callback is called before each ``diloco.step()``.
+        """
         should_continue = True
         with self.diloco as diloco:
             for _, batch in zip(range(micro_batches), self.micro_batches(), strict=False):
@@ -157,7 +160,7 @@ def start(tmp_path, request):
 
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
 def test_single_learner_equals_plain_training(start, tmp_path, on_arrival):
-    """The ``overwrite`` case loses steps, which shows that the comparison can fail."""
+    """The ``overwrite`` mode discards local steps, so it serves as a negative control for the comparison."""
     steps, micro_batches = 60, 120
     options = {"accumulate": 2, "max_steps": steps}
     plain = Loop(**options)
@@ -232,7 +235,7 @@ def test_manual_gradient_accumulation_is_supported(start):
     assert (account["steps"], account["tokens_trained"]) == (loop.updates, loop.num_tokens)
 
 
-def test_loop_out_of_data_waits_for_final_model(start):
+def test_loop_waits_for_final_model_when_data_is_exhausted(start):
     run = start(finish_wait_seconds=0.1)
     loop = Loop(run, total_steps=1000)
     with pytest.warns(DiLoCoWarning, match=r"Learner 0 ran out of .* at step 12 of 1000\. .*max_steps=1000"):
@@ -374,7 +377,7 @@ def test_each_learner_reads_its_own_shard(start, is_stream):
 # Running without a syncer, and misuse
 
 
-def test_disabled_without_a_syncer(caplog, tmp_path):
+def test_diloco_is_disabled_without_syncer_address(caplog, tmp_path):
     with caplog.at_level(logging.INFO, "hf_diloco"):
         loop = Loop()
         assert loop.train(20)
@@ -388,7 +391,7 @@ def test_disabled_without_a_syncer(caplog, tmp_path):
     loop.accelerator.load_state(str(tmp_path / "saved"))
 
 
-def test_late_scheduler_step_warns(start):
+def test_warns_if_scheduler_has_not_stepped(start):
     run = start(total_steps=3)
     loop = Loop(run)
     with loop.diloco as diloco:
@@ -460,7 +463,7 @@ class Forward:
 
 
 @pytest.mark.parametrize("counted", [0, 12])
-def test_updates_without_counted_tokens_raise(start, counted):
+def test_raises_if_no_tokens_are_counted(start, counted):
     """Check that the error is raised whether token counting stops at the start or during training."""
     loop = Loop(start(total_steps=1000, link_timeout_seconds=1))
     model, loop.model = loop.model, loop.model if counted else Forward(loop.model)
@@ -488,7 +491,7 @@ def test_unfreezing_during_training_raises(start):
     assert loop.updates == 5
 
 
-def test_rerunning_notebook_cell_registers_once(tmp_path):
+def test_recreating_diloco_does_not_duplicate_checkpoint_registration(tmp_path):
     loop = Loop()
     again = DiLoCo(loop.accelerator, loop.model, loop.optimizer)
     assert loop.accelerator._custom_objects == [again]

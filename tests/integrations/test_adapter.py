@@ -37,7 +37,7 @@ def test_nested_overrides_can_be_removed_in_any_order(on_class):
     assert greeter.greet("a") == "a"
 
 
-def test_log_keys_do_not_end_training(tmp_path, scripted):
+def test_logging_summary_metrics_does_not_end_training(tmp_path, scripted):
     class Summary(TrainerCallback):
         def on_step_begin(self, args, state, control, **kwargs):
             trainer.log({"train_runtime": 1.0, "train_loss": 1.0, "total_flos": 1.0})
@@ -65,7 +65,7 @@ def test_shared_callback_tracks_each_trainer_separately(tmp_path, scripted):
 
 
 @pytest.mark.parametrize("name", ["num_epochs", "total_steps"])
-def test_callback_rejects_plugin_length_options(name):
+def test_callback_rejects_run_length_set_on_plugin(name):
     with pytest.raises(ConfigError, match="TrainingArguments"):
         DiLoCoCallback(DiLoCoPlugin(**{name: 3}))
 
@@ -97,8 +97,8 @@ def test_global_loss_ignores_other_loss_metrics(tmp_path, scripted, names):
     assert found == [sum(logged[f"eval_global_{name}loss"] for name in names) / len(names)]
 
 
-def test_early_stopping_waits_for_new_merges(tmp_path, scripted):
-    """Without merges, as while the syncer is down, every evaluation has the same result."""
+def test_early_stopping_does_not_trigger_without_new_merges(tmp_path, scripted):
+    """The global model only changes with a merge, so an unchanged metric must not count toward the patience."""
     scripted.has_peers = True
     options = {"eval_steps": 1, "save_steps": 1, "learning_rate": 0.0, **BEST}
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), EarlyStoppingCallback(2), **options)
@@ -116,7 +116,7 @@ def test_resaving_does_not_overwrite_best_checkpoint(tmp_path, scripted):
 
 @pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # PEFT's
 @pytest.mark.parametrize("prunes", [False, True])
-def test_adalora_pruning_is_refused_in_the_first_step(tmp_path, scripted, prunes):
+def test_adalora_pruning_is_rejected_at_first_step(tmp_path, scripted, prunes):
     class Allocate(TrainerCallback):
         def on_optimizer_step(self, args, state, control, model=None, **kwargs):
             model.base_model.update_and_allocate(state.global_step)

@@ -101,7 +101,7 @@ def test_sharded_model_exports_the_same_files(base, tmp_path):
         torch.distributed.destroy_process_group()
 
 
-def test_digest_covers_the_base_model(base):
+def test_digest_changes_with_base_model_weights(base):
     config = KINDS["lora"]
     before = ModelParameters(adapted(base, config)).constants_digest()
     with torch.no_grad():
@@ -143,7 +143,7 @@ def test_added_adapter_is_exported(base, tmp_path, monkeypatch):
 
 
 def test_inactive_adapter_is_not_exported(base):
-    """DPO keeps a second adapter as its frozen reference."""
+    """DPO uses a second adapter as its frozen reference model, which must not be exported."""
     model = adapted(base, KINDS["lora"])
     model.add_adapter("reference", copy.deepcopy(KINDS["lora"]))
     assert not [name for name in ModelParameters(model).adapter_names.values() if "reference" in name]
@@ -167,18 +167,18 @@ def test_export_raises_on_missing_tensor(base, tmp_path):
         b'{"base_model": null, "adapter_names": {"a": 1}}',
     ],
 )
-def test_malformed_model_notes_raise(content):
+def test_malformed_model_metadata_raises(content):
     with pytest.raises(MessageError, match=r"hf-diloco\.json"):
         ModelNotes.of({NOTES_FILE: content})
 
 
-def test_model_notes_round_trip():
+def test_model_metadata_round_trip():
     notes = ModelNotes(base_model="some/model", adapter_names={"a": "b"})
     assert ModelNotes.of({NOTES_FILE: notes.to_bytes()}) == notes
     assert ModelNotes.of({}) == ModelNotes()
 
 
-def test_bf16_adapter_warning_suggests_working_fix(base):
+def test_bf16_adapter_warns_unless_cast_to_fp32(base):
     model = adapted(base, KINDS["lora"]).to(torch.bfloat16)  # as TRL does for quantized models
     with pytest.warns(DiLoCoWarning, match=r"trainable tensors are bfloat16 .*parameter\.data\.float\(\)"):
         ModelParameters(model)

@@ -235,7 +235,7 @@ def test_process_cannot_join_twice(loop, tmp_path, scripted):
 
 
 class TrainsAnother(TrainerCallback):
-    """Trains another Trainer after the first step."""
+    """A callback that calls ``train()`` on a second Trainer at the end of a step."""
 
     def __init__(self, other):
         self.other = other
@@ -291,7 +291,7 @@ def test_rejoining_a_finished_run_raises(loop, start, monkeypatch):
         diloco.__enter__()
 
 
-def test_malformed_hello_is_not_retried():
+def test_malformed_hello_message_is_not_resent():
     class Link:
         """A fake link that connects once and records sent messages."""
 
@@ -331,7 +331,7 @@ def test_malformed_hello_is_not_retried():
 
 
 def test_sigterm_only_affects_active_training():
-    """A failed training leaves its signal handler installed, and the next training's handler calls it."""
+    """A failed run leaves its SIGTERM handler installed. That handler must only forward signals during later runs."""
     heard = []
     before = signal.signal(signal.SIGTERM, lambda number, frame: heard.append(number))
     raised, active = Preemption(lambda frame: False), Preemption(lambda frame: True)

@@ -297,7 +297,7 @@ def test_unprepared_dataloader_is_rejected(run, accelerator, capsys):
     assert len(script.rates) == 1
 
 
-def test_training_on_unexpected_loader_joins_after_first_step(run, accelerator):
+def test_training_on_eval_dataloader_joins_after_first_step(run, accelerator):
     run = run()
     script = Script(accelerator(run, length={"num_epochs": NUM_EPOCHS}))
     script.loader = script.eval_loader  # the shorter one
@@ -315,7 +315,7 @@ def test_iterating_loader_before_training_skips_no_examples(run, accelerator):
     assert coverage(run) == [(SIZE * NUM_EPOCHS, 0, 0)]
 
 
-def test_multiple_models_are_exported_without_teacher(run, accelerator):
+def test_export_includes_trained_models_but_not_teacher(run, accelerator):
     run = run()
     accelerator = accelerator(run, length={"num_epochs": 2})
     models = {"Sequential": make_model(), "Linear": nn.Linear(4, 2), "Linear_2": nn.Linear(2, 2)}
@@ -337,7 +337,7 @@ def test_multiple_models_are_exported_without_teacher(run, accelerator):
 
 
 def resumable(script, out, *, skip, preempt_at=None):
-    """Train while keeping the last two numbered checkpoints, resuming from the newest if there is one."""
+    """Run a training loop that resumes from the latest checkpoint, if any, and keeps the last two checkpoints."""
     step = max((int(name.partition("-")[2]) for name in os.listdir(out)), default=0)
     if step:
         script.accelerator.load_state(out / f"checkpoint-{step}")
@@ -411,7 +411,7 @@ def test_resumed_script_retrains_unmerged_steps(run, accelerator, tmp_path):
     assert coverage(run)[0][::2] == (SIZE * NUM_EPOCHS, 0)
 
 
-def test_stream_is_distributed(run, accelerator):
+def test_streaming_dataset_is_distributed(run, accelerator):
     run = run()
     script = Script(accelerator(run, length={"total_steps": 8}))
     script.loader = script.accelerator.prepare(DataLoader(Stream(), BATCH_SIZE))
@@ -441,7 +441,7 @@ def test_restarted_loop_has_no_empty_epoch(run, accelerator):
     assert coverage(run) == [(SIZE * NUM_EPOCHS, 0, 0)]
 
 
-def test_early_stopping_merges_steps_and_warns(run, accelerator, capsys):
+def test_early_stopping_merges_remaining_steps_and_warns(run, accelerator, capsys):
     run = run()
     script = Script(accelerator(run))
     for batch in script.loader:
@@ -495,7 +495,7 @@ def test_learners_see_and_delete_only_their_own_checkpoints(run, accelerator, tm
     assert not (out / "step_3").exists()
 
 
-def test_automatic_checkpoint_names_are_limited_per_learner(run, accelerator, tmp_path):
+def test_checkpoint_total_limit_applies_per_learner(run, accelerator, tmp_path):
     run = run()
     for learner_id, num_saves in [(0, 1), (1, 3), (1, 1)]:
         config = ProjectConfiguration(str(tmp_path), automatic_checkpoint_naming=True, total_limit=2)

@@ -1,4 +1,4 @@
-"""A learner resumes only from a complete checkpoint."""
+"""Tests that a learner only resumes from complete checkpoints."""
 
 import pytest
 from trainers import make_trainer

@@ -45,7 +45,7 @@ class SeededBatches:
 
 
 class UnevenBatches:
-    """Shuffles in place with a NumPy generator. A batch never mixes even and odd examples."""
+    """A batch sampler that shuffles in place with a NumPy generator and batches even and odd indices separately."""
 
     def __init__(self):
         self.rng, self.indices = np.random.default_rng(), list(range(SIZE))
@@ -60,7 +60,7 @@ class UnevenBatches:
 
 
 class Bins(BatchSampler):
-    """Packs two examples into each of the two rows of a batch, as Axolotl does."""
+    """A packing batch sampler like Axolotl's. Each batch has two rows of two examples each."""
 
     def __iter__(self):
         return iter(BatchSampler(BatchSampler(self.sampler, 2, drop_last=False), 2, drop_last=False))
@@ -80,7 +80,7 @@ class Doubling(DataLoader):
 
 
 class Repeating:
-    """Repeats each batch, as GRPO does."""
+    """A batch sampler that repeats each batch, like the one used for GRPO."""
 
     def __len__(self):
         return 20
@@ -125,7 +125,7 @@ def read_epoch(source, epoch=0):
 
 
 @pytest.mark.parametrize("kind", ["own batch sampler", "list of batches"])
-def test_learners_share_a_custom_loader(run, kind):
+def test_custom_dataloader_is_split_across_learners(run, kind):
     run = run(expected_learners=2, min_quorum=2)
     trainers = [with_loader(run, who, LOADERS[kind]) for who in range(2)]
     run.train(*trainers)
@@ -135,7 +135,7 @@ def test_learners_share_a_custom_loader(run, kind):
 
 
 @pytest.mark.parametrize("kind", ["own sampler", "uneven", "packing", "dataset batches"])
-def test_custom_order_is_shared_and_reshuffled(kind):
+def test_custom_sampler_is_deterministic_and_reshuffles_each_epoch(kind):
     from accelerate import Accelerator
 
     accelerator = Accelerator(cpu=True)
@@ -164,12 +164,12 @@ def test_per_rank_samplers_match_single_rank_order():
         assert read_epoch(source) == [batch.tolist() for batch in SeededBatches(rank, 2)]
 
 
-def test_loader_subclass_is_preserved_without_batch_skipping():
+def test_dataloader_subclass_is_kept_and_skip_sampler_is_removed():
     source = describe(Doubling(ROWS, batch_sampler=SkipBatchSampler(SeededBatches(), 3)))
     assert read_epoch(source) == [(2 * batch).tolist() for batch in SeededBatches()]
 
 
-def test_repeated_batches_stay_in_one_step():
+def test_repeated_batches_must_fit_in_one_step():
     loader = DataLoader(ROWS, batch_sampler=Repeating())
     assert describe(loader, batches_per_step=2).spec.step_size == 4
     with pytest.raises(NotDistributableError, match="repeats each batch"):
@@ -192,7 +192,7 @@ def test_sampler_with_internal_epoch_counter_is_not_distributable():
 
 
 @pytest.mark.filterwarnings("ignore:The data of learners")
-def test_fallback_gives_learners_different_batches(run, caplog):
+def test_learners_get_different_batches_if_sampler_has_no_length(run, caplog):
     run = run(expected_learners=2, min_quorum=2)
     trainers = [
         with_loader(run, who, lambda _: DataLoader(ROWS, batch_sampler=Endless()), max_steps=6) for who in (0, 1)
@@ -210,7 +210,7 @@ def test_reseeding_is_idempotent_and_preserves_manual_sharding():
 
 
 @pytest.mark.parametrize(("max_steps", "is_warned"), [(10, True), (11, True), (13, False)])
-def test_warns_if_max_steps_looks_like_epochs(run, max_steps, is_warned):
+def test_warns_if_max_steps_appears_derived_from_epochs(run, max_steps, is_warned):
     run = run(expected_learners=2)
     run.train(*(learner(run, who, table(SIZE), max_steps=max_steps) for who in range(2)))
     assert sum("with --epochs 1." in line["text"] for line in run.lines("warning")) == is_warned

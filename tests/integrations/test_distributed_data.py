@@ -1,4 +1,4 @@
-"""Data distribution for Trainers and Accelerate loops in an in-process run."""
+"""Tests for distributing data across Trainers and Accelerate loops in an in-process run."""
 
 import itertools
 import random
@@ -52,7 +52,7 @@ def connection(run, learner_id):
 
 
 def learner(run, learner_id, data, **arguments):
-    """Create a Trainer with a ``recorder``, without DiLoCo if ``learner_id`` is None."""
+    """Create a Trainer with a `Recorder` callback. If ``learner_id`` is None, DiLoCo is not enabled."""
     callbacks = [Recorder()]
     if learner_id is not None:
         callbacks.insert(0, DiLoCoCallback(**connection(run, learner_id)))
@@ -97,7 +97,7 @@ def test_single_learner_equals_plain_training(run, make, arguments):
     torch.testing.assert_close(alone.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)
 
 
-def test_rollback_rewinds_data_coverage(run):
+def test_rollback_restores_data_position(run):
     for go_back_to in (None, 0):
         attempt = run(go_back_to=go_back_to, keep_checkpoints=100)
         attempt.train(trainer := learner(attempt, 0, table(20)))
@@ -106,7 +106,7 @@ def test_rollback_rewinds_data_coverage(run):
 
 
 def test_partial_accumulation_step_has_correct_gradient(run):
-    """The stream ends after the first of three accumulation batches."""
+    """The dataset ends after one batch, although each step should accumulate gradients over three."""
     run, arguments = run(), {"max_steps": 1, "logging_steps": 1}
     plain = learner(run, None, stream(4), **arguments)
     plain.train()
@@ -150,7 +150,7 @@ def test_new_run_resumes_epoch_from_checkpoint(run):
     assert (batches(resumed), resumed.recorder.rates) == (batches(plain)[14:], plain.recorder.rates[14:])
 
 
-def test_callback_added_later_distributes_data(run):
+def test_data_is_distributed_when_using_add_callback(run):
     run = run(expected_learners=2, min_quorum=2)
     trainers = [learner(run, None, table(40)) for _ in range(2)]
     for who, trainer in enumerate(trainers):
@@ -176,7 +176,7 @@ def test_empty_stream_is_an_error_before_joining(run):
 @pytest.mark.long
 @pytest.mark.filterwarnings("default")  # TRL's own
 @pytest.mark.parametrize("is_stream", [False, True])
-def test_data_is_distributed_after_trl_has_packed_it(run, is_stream):
+def test_data_is_distributed_after_trl_packing(run, is_stream):
     from trl import SFTConfig, SFTTrainer
 
     run, trainers = run(expected_learners=2), []
@@ -309,7 +309,7 @@ def test_fingerprint_depends_only_on_content(tmp_path):
     assert torch.equal(state, torch.get_rng_state())
 
 
-def test_one_shot_stream_is_not_consumed():
+def test_fingerprint_does_not_consume_single_pass_stream():
     class Once(IterableDataset):
         def __init__(self):
             self.rows = iter(range(5))

@@ -1,4 +1,4 @@
-"""Tests that a run keeps using its original digest of the frozen weights."""
+"""Tests that a run keeps using the frozen-weights digest that it was started with."""
 
 import pytest
 import torch
@@ -34,7 +34,7 @@ def test_legacy_digest_is_unchanged():
 
 @pytest.mark.parametrize("is_legacy", [False, True])
 def test_mismatched_frozen_weights_are_detected(run, monkeypatch, is_legacy):
-    """A new run replaces them with the first learner's. A run of an earlier release rejects the learner."""
+    """A learner with different frozen weights loads the first learner's weights, or is rejected in a legacy run."""
     run = run()
     run.thread.start()
     models = {}

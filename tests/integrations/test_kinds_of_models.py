@@ -1,4 +1,4 @@
-"""Two Trainers train each model type, and the export loads with the syncer's exact parameters."""
+"""Tests that train each model type with two Trainers and compare the export with the syncer's parameters."""
 
 from __future__ import annotations
 

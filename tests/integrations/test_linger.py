@@ -1,4 +1,4 @@
-"""A Trainer that starts after the run has finished, while the syncer lingers."""
+"""Tests for a Trainer that connects after the run has finished but before the syncer exits."""
 
 import pytest
 import torch

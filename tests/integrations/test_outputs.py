@@ -29,7 +29,7 @@ def assert_same(found, expected):
 
 @pytest.fixture
 def hub(monkeypatch):
-    """Records the Hub calls that Trainer makes."""
+    """Record the calls that the Trainer makes to the Hub."""
     calls = SimpleNamespace(repositories=set(), uploads=[])
 
     def create_repo(repo_id, **_):
@@ -59,7 +59,7 @@ class StopsEarly(TrainerCallback):
         ({}, "push_to_hub", "out"),
     ],
 )
-def test_global_model_is_saved_and_uploaded_once_without_learner_0(run, hub, arguments, method, repository):
+def test_global_model_is_saved_and_uploaded_once_if_learner_0_leaves(run, hub, arguments, method, repository):
     run = run(expected_learners=3)
     early = run.trainer(0, StopsEarly(), **arguments)
     first = run.trainer(1, save_strategy="steps", save_steps=3, **arguments)
@@ -90,7 +90,7 @@ def test_stale_model_files_are_removed(tmp_path, scripted):
     assert "\n# out\n" in (out / "README.md").read_text()
 
 
-def test_explicit_learner_directory_is_not_copied(tmp_path, scripted):
+def test_model_is_not_copied_if_output_dir_is_learner_directory(tmp_path, scripted):
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), output_dir=str(tmp_path / "learner-2"))
     trainer.train()
     trainer.save_model()
@@ -142,7 +142,7 @@ def test_local_model_never_overwrites_global_model(tmp_path, scripted, method, p
 
 
 @pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
-def test_later_training_replaces_earlier_result(tmp_path, scripted):
+def test_second_training_run_overwrites_saved_model(tmp_path, scripted):
     for callbacks in ([], [StopsEarly()]):
         trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), *callbacks)
         trainer.train()

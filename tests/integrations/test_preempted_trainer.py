@@ -1,4 +1,4 @@
-"""SIGTERM handling in a real Trainer with a scripted learner."""
+"""Tests for SIGTERM handling, using a real Trainer and a fake learner."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def learners(monkeypatch):
 
 @pytest.fixture(autouse=True)
 def handled():
-    """Install the script's own SIGTERM handler, which records the signal."""
+    """Install a SIGTERM handler that records signals, to simulate a handler defined by the user's script."""
     seen = []
 
     def handler(number, frame):
@@ -67,7 +67,7 @@ def checkpoints(trainer):
 
 
 @pytest.mark.parametrize("event", ["on_step_begin", "on_optimizer_step"])
-def test_sigterm_drains_saves_and_exits(tmp_path, learners, handled, event):
+def test_sigterm_leaves_run_saves_checkpoint_and_exits(tmp_path, learners, handled, event):
     sender = SendSigterm(event)
     trainer = make_trainer(tmp_path, sender, DiLoCoCallback(plugin()))
     assert train_until_exit(trainer) == 0
@@ -126,7 +126,7 @@ def test_preemption_interrupts_evaluation(tmp_path, learners, order):
     assert sender.ended == 1
 
 
-def test_preemption_at_last_step_does_not_wait(tmp_path, learners):
+def test_preemption_at_last_step_saves_and_exits(tmp_path, learners):
     trainer = make_trainer(tmp_path, SendSigterm("on_step_begin", 5), DiLoCoCallback(plugin()))
     assert train_until_exit(trainer) == 0
     assert learners[0].calls == ["join", "finish", LEFT, "close"]
@@ -163,7 +163,7 @@ def test_preemption_with_jit_checkpointing_saves_one_checkpoint(tmp_path, learne
     assert checkpoints(trainer) == ["checkpoint-4"]
 
 
-def test_handler_that_exits_runs_after_checkpoint(tmp_path, learners):
+def test_user_signal_handler_runs_after_checkpoint_is_saved(tmp_path, learners):
     def handler(number, frame):
         raise SystemExit(7)
 
@@ -177,7 +177,7 @@ def test_handler_that_exits_runs_after_checkpoint(tmp_path, learners):
     assert checkpoints(trainer) == ["checkpoint-4"]
 
 
-def test_previous_handler_runs_after_a_failure(tmp_path, learners, handled):
+def test_user_signal_handler_still_runs_after_training_fails(tmp_path, learners, handled):
     class Fail(TrainerCallback):
         def on_step_begin(self, *args, **kwargs):
             raise RuntimeError("a mistake")
@@ -200,7 +200,7 @@ def test_ignored_signal_stays_ignored(tmp_path, learners):
     assert learners[0].calls == ["join", "finish", "close"]
 
 
-def test_threaded_learner_installs_no_handler(tmp_path, learners, handled):
+def test_no_signal_handler_is_installed_outside_main_thread(tmp_path, learners, handled):
     trainer = make_trainer(tmp_path, SendSigterm("on_step_begin"), DiLoCoCallback(plugin()))
     thread = threading.Thread(target=trainer.train)
     thread.start()

@@ -54,7 +54,7 @@ def start(tmp_path):
         ("hf_diloco.integrations.standby", ["-m", "train"]),
     ],
 )
-def test_unedited_script_joins_and_saves(start, tmp_path, module, words):
+def test_unmodified_script_joins_run_and_saves_model(start, tmp_path, module, words):
     body = """
 from trainers import Trainer, TrainingArguments, make_data, make_model
 trainer = Trainer(make_model(), TrainingArguments("out", max_steps=6, use_cpu=True), train_dataset=make_data())
@@ -69,7 +69,7 @@ trainer.model.save_pretrained(trainer.args.output_dir + "/final")
     assert (tmp_path / "out" / "final" / "model.safetensors").is_file()
 
 
-def test_explicit_callback_keeps_other_stages_local(start):
+def test_only_trainer_with_explicit_callback_joins_run(start):
     body = """
 make_trainer(Path(), max_steps=1).train()
 trainer = make_trainer(Path(), max_steps=2)
@@ -118,7 +118,7 @@ def test_optimizer_use_before_trainer_is_allowed(start):
         ("", ["accelerate-launch", "--num_processes", "2", "train.py"], "passes --num_processes to"),
     ],
 )
-def test_unattachable_script_is_rejected(start, body, words, remedy):
+def test_unsupported_script_is_rejected(start, body, words, remedy):
     code, log = start(body, words)
     assert code == NOT_ATTACHABLE, log
     assert remedy in log

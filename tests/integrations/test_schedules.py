@@ -1,4 +1,4 @@
-"""Learning rates follow the global step."""
+"""Tests that learning rate schedulers stay in sync with the global step."""
 
 import contextlib
 
@@ -102,7 +102,7 @@ def test_torch_schedulers_can_skip_steps(make):
     ("OneCycle", {"cycle_min_lr": 1e-3, "cycle_max_lr": 1e-2, "cycle_first_step_size": 6}),
 ])  # fmt: skip
 def test_deepspeed_schedulers_can_skip_steps(kind, options):
-    """The DeepSpeed engine steps its scheduler after each update, and the global step can be ahead of it."""
+    """DeepSpeed steps the scheduler once per local update, so it must be advanced when the global step is ahead."""
     pytest.importorskip("deepspeed", reason="DeepSpeed is not installed: pip install -e '.[dev-long]'")
     from deepspeed.runtime import lr_schedules
 

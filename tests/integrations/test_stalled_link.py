@@ -1,4 +1,4 @@
-"""Training steps do not wait for a connection that stalls during a transfer."""
+"""Tests that training steps are not blocked when the connection stalls during a transfer."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ STEPS_MEANWHILE = 30
 
 
 class StalledLink(InProcessLearnerLink):
-    """Blocks payloads and receives from the third update until ``released`` is set."""
+    """A connection that stalls on the third update and blocks transfers until the ``released`` event is set."""
 
     def __init__(self, hub: InProcessHub, learner_id: int) -> None:
         super().__init__(hub, learner_id, "0")

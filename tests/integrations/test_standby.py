@@ -1,4 +1,4 @@
-"""The standby process, which imports torch and Transformers before it replaces a learner."""
+"""Tests for the standby process, which imports torch and Transformers in advance to restart a learner quickly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Trainer's logging, evaluation, retries and schedules in an in-process run."""
+"""Tests for Trainer logging, evaluation, retries and learning rate schedules in an in-process run."""
 
 import json
 import threading
@@ -51,7 +51,7 @@ def scalars(directory):
 
 
 def test_diloco_metrics_are_logged(run):
-    """A callback passed in ``callbacks`` initially comes after the reporting callbacks."""
+    """The metrics must reach TensorBoard even though the Trainer puts user callbacks after its reporting callbacks."""
     run = run()
     trainer = run.trainer(
         0, max_steps=15, gradient_accumulation_steps=2, include_num_input_tokens_seen="non_padding", logging_steps=5,
@@ -174,7 +174,7 @@ def test_warmup_continues_across_retries(run):
 
 
 def test_trainer_rejoins_after_batch_size_retry(run):
-    """Trainer restarts with a smaller batch size and sends no event for the failed attempt."""
+    """The Trainer restarts with a smaller batch size without notifying callbacks that the first attempt failed."""
     run = run()
     trainer = run.trainer(0, Raises(RuntimeError("CUDA out of memory.")), max_steps=20, auto_find_batch_size=True)
     run.train(trainer)
@@ -202,7 +202,7 @@ def test_trainer_can_rejoin_after_exception(run, error):
 
 
 def test_notebook_cell_can_be_rerun_after_exception(run):
-    """The notebook keeps the exception, which references the first Trainer."""
+    """A notebook stores the last exception, whose traceback keeps the first Trainer alive."""
     run = run()
     run.thread.start()
 
@@ -245,7 +245,11 @@ def test_trainer_joins_two_runs_in_sequence(run, tmp_path):
 
 
 class Rates(TrainerCallback):
-    """Records learning rates by global step. Sets ``reached`` at the start, or pauses at ``hold_at`` and sets it."""
+    """A callback that records the learning rate at each global step.
+
+    If ``hold_at`` is given, it sets the ``reached`` event at that step and pauses until ``waits_for`` is set.
+    Otherwise, it sets ``reached`` when training begins.
+    """
 
     def __init__(self, learner_id, *, hold_at=None, reached=None, waits_for=None):
         self.rates = {}
@@ -279,7 +283,7 @@ class Rates(TrainerCallback):
         ("warmup_stable_decay", {"num_decay_steps": 12}),
     ],
 )
-def test_late_learner_follows_global_schedule_to_end(run, request, tmp_path, kind, options):
+def test_late_learner_uses_global_lr_schedule(run, request, tmp_path, kind, options):
     schedule = {"lr_scheduler_type": kind, "lr_scheduler_kwargs": options, "warmup_steps": 4, "max_steps": 40}
     arguments = {**schedule, "optim": "sgd"}  # a stateless optimizer needs no warmup
     whole = Recorder()

@@ -1,4 +1,4 @@
-"""DiLoCoCallback in a real Trainer with a scripted learner."""
+"""Tests for DiLoCoCallback, using a real Trainer and a fake learner."""
 
 import contextlib
 import gc
@@ -33,7 +33,7 @@ def holds_global(model):
 # Setup
 
 
-def test_disabled_without_a_syncer(tmp_path, scripted, caplog):
+def test_callback_is_disabled_without_syncer_address(tmp_path, scripted, caplog):
     with caplog.at_level(logging.INFO, "hf_diloco"):
         trainer = make_trainer(tmp_path, DiLoCoCallback())
         trainer.train()
@@ -74,7 +74,7 @@ def test_each_learner_has_its_own_directory_and_run_name(tmp_path, scripted):
     assert named.args.run_name == "mine-learner-0"
 
 
-def test_attach_inserts_before_reporting_callbacks(tmp_path, scripted):
+def test_attach_inserts_callback_before_reporting_callbacks(tmp_path, scripted):
     trainer = make_trainer(tmp_path)
     callback = DiLoCoCallback(plugin())
     callback.attach(trainer)
@@ -172,8 +172,8 @@ def test_late_join_reshuffles_but_resume_preserves_order(tmp_path, scripted):
         assert sorted(epoch) == sorted(row.tolist() for batch in whole[:10] for row in batch), "each example once"
 
 
-def test_checkpoint_ahead_of_run_trains_until_run_ends(tmp_path, scripted):
-    """Trainer's own loop would end four steps early."""
+def test_resuming_ahead_of_global_step_trains_until_run_ends(tmp_path, scripted):
+    """The checkpoint is four steps ahead of the run, so the Trainer must continue past ``max_steps``."""
     arguments = {"max_steps": 25, "save_strategy": "steps", "save_steps": 16}  # 10 batches are an epoch
     scripted.starts_at, scripted.jumps = 2, {16: 25}
     make_trainer(tmp_path, DiLoCoCallback(plugin()), **arguments).train()
@@ -297,7 +297,7 @@ def test_trainer_rejoins_after_out_of_memory_retry(tmp_path, scripted):
     assert len(trainer.model._forward_pre_hooks) == 0
 
 
-def test_failed_callback_closes_link_on_garbage_collection(tmp_path, scripted):
+def test_link_is_closed_when_failed_trainer_is_garbage_collected(tmp_path, scripted):
     class Broken(TrainerCallback):
         def on_step_end(self, args, state, control, **kwargs):
             if state.global_step == 2:

@@ -1,4 +1,4 @@
-"""Trainers read disjoint parts of a dataset that shard_dataset has split."""
+"""Tests that `shard_dataset` gives each Trainer a disjoint part of the dataset."""
 
 import json
 from itertools import chain

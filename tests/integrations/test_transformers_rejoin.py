@@ -1,4 +1,4 @@
-"""Trainers that rejoin a run, with or without their own checkpoint."""
+"""Tests for Trainers that rejoin a run, with or without a local checkpoint."""
 
 import threading
 
@@ -57,9 +57,9 @@ class AtStart(TrainerCallback):
 
 
 class RejoinRun(Run):
-    """A run of two learners in which the second has died.
+    """A run with two learners, in which the second learner has crashed.
 
-    All Trainers are created before any trains, because creating one resets Accelerate's process-wide state.
+    All Trainers are created before training starts, because creating a Trainer resets Accelerate's global state.
     """
 
     def __init__(self, tmp_path, model=make_model, **arguments):
@@ -160,7 +160,7 @@ def test_rejoin_uses_local_optimizer_state_and_global_parameters(start, model, b
 
 
 @pytest.mark.parametrize("arguments", [{"save_strategy": "no"}, {"save_only_model": True}], ids=["nothing", "weights"])
-def test_rejoin_without_optimizer_state_warms_up(start, arguments, caplog):
+def test_rejoin_without_optimizer_state_uses_lr_warmup(start, arguments, caplog):
     run = start(**arguments)
     with caplog.at_level("INFO", "hf_diloco"):
         began = run.rejoin(resume_from_checkpoint=last_checkpoint(run.first.args.output_dir))
@@ -179,7 +179,7 @@ def test_missing_checkpoint_error_includes_directory(start, tmp_path):
     run.rejoin(resume_from_checkpoint=last_checkpoint(again.args.output_dir))
 
 
-def test_schedule_free_rejoin_keeps_moments_but_updates_z(start):
+def test_rejoin_with_schedule_free_optimizer_keeps_moments_and_updates_weights(start):
     run = start(optim="schedule_free_adamw", lr_scheduler_type="constant")
     began = run.rejoin(resume_from_checkpoint=True)
     saved = torch.load(f"{run.first.args.output_dir}/checkpoint-8/optimizer.pt")["state"]

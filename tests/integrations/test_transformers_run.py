@@ -40,7 +40,7 @@ def test_two_trainers_end_with_the_global_model(run, optim):
 
 
 class Evaluations(TrainerCallback):
-    """Waits for an evaluation request in the third and the sixth step."""
+    """A callback that pauses at steps 3 and 6 until the syncer requests an evaluation."""
 
     def __init__(self, run):
         self.run = run
@@ -58,7 +58,7 @@ class Evaluations(TrainerCallback):
 
 @pytest.mark.parametrize("optim", ["adamw_torch", "schedule_free_adamw"])
 def test_global_model_is_evaluated_during_training(run, monkeypatch, optim):
-    """The global parameters replace the local ones, which are restored afterwards."""
+    """The global parameters are loaded for the evaluation, and the local parameters are restored afterwards."""
     run, same = run(eval_every=1), []
     published = Rank.published
 

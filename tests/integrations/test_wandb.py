@@ -1,4 +1,4 @@
-"""Offline Weights & Biases logging: one run per learner, grouped by script."""
+"""Tests for offline Weights & Biases logging, with one W&B run per learner in a shared group."""
 
 import pytest
 from test_trainer_details import METRICS

@@ -1,4 +1,4 @@
-"""Small Trainers, and an in-process run with real learners and a real syncer."""
+"""Helpers for creating small Trainers and running them in-process with a real syncer."""
 
 import threading
 import time
@@ -41,7 +41,10 @@ def make_model(seed=0):
 
 
 def mixtral(seed):
-    """Create a model whose parameters are renamed in checkpoints, so that Trainer does not restore its experts."""
+    """Create a tiny Mixtral model.
+
+    Its expert weights are renamed in checkpoints, so the Trainer does not restore them when it resumes.
+    """
     torch.manual_seed(seed)
     return MixtralForCausalLM(
         MixtralConfig(

@@ -1,8 +1,10 @@
-"""One end of a link in its own process, for tests that kill or stop it. It prints events as JSON lines.
+"""Runs one endpoint of a connection in a separate process, so that tests can kill or suspend it.
 
-far_end.py syncer PORT TIMEOUT                    echoes every payload
-far_end.py trainer PORT LEARNER TIMEOUT SIZE      sends a payload of SIZE bytes after each echo; 0 only connects
-far_end.py isolated FD LEARNER TIMEOUT SIZE       a trainer in a new namespace, which passes its listener through FD
+Events are printed as JSON lines. Usage:
+
+far_end.py syncer PORT TIMEOUT                    echo every payload
+far_end.py trainer PORT LEARNER TIMEOUT SIZE      send SIZE bytes after each echo (if SIZE is 0, only connect)
+far_end.py isolated FD LEARNER TIMEOUT SIZE       run a trainer in a new namespace and send a listening socket over FD
 """
 
 from __future__ import annotations

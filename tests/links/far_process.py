@@ -43,7 +43,10 @@ class FarEnd(Process):
         return wait_until(heard, f"{wanted} from {self.log.name}")
 
     def end(self, then: Callable[[], object] = lambda: None) -> None:
-        """Kill the process, call ``then`` while its forked child is still alive, and wait for all descendants."""
+        """Kill the process, call ``then``, and wait for all of its descendants to exit.
+
+        ``then`` is called while any child forked by the process is still alive.
+        """
         family = psutil.Process(self.pid).children(recursive=True)
         ours = [process for process in family if "hf_diloco" in _command_of(process)]
         self.kill()

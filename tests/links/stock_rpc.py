@@ -1,6 +1,7 @@
-"""A peer with PyTorch's own RPC agent and pickle codec: ``stock_rpc.py PORT MARK``.
+"""A test peer that uses PyTorch's default RPC agent and pickle serialization: ``stock_rpc.py PORT MARK``.
 
-It tries each kind of RPC call to make the process on loopback port PORT create the file MARK, and prints the results.
+For each type of RPC call, it tries to make the process listening on loopback port PORT create the file MARK, and prints
+whether this succeeded.
 """
 
 from __future__ import annotations

@@ -107,12 +107,12 @@ def test_invalid_payload_chunk_is_rejected(syncer: Syncer, number: int, total: i
     assert not syncer.messages
 
 
-def test_wrong_connection_token_is_refused(syncer: Syncer) -> None:
+def test_wrong_connection_token_is_rejected(syncer: Syncer) -> None:
     with pytest.raises(MessageError, match="another connection"):
         syncer.server.put("other", 0, 0, 1, None, torch.ones(1, dtype=torch.uint8))
 
 
-def test_put_waits_for_free_memory(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upload_waits_for_free_memory(syncer: Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "MAX_HELD_BYTES", 3 << 16)
     answers = [syncer.put(number, 1 << 16) for number in range(5)]
     assert [answer.done() for answer in answers] == [True, True, False, False, False]
@@ -135,7 +135,7 @@ def test_upload_above_the_memory_limit_completes(syncer: Syncer, monkeypatch: py
 
 
 def test_downloads_above_the_memory_limit_complete(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also check that queued downloads complete and that no RPC call has a timeout."""
+    """Queued downloads must also complete, and none of the RPC calls may set a timeout."""
     monkeypatch.setattr(client, "MAX_HELD_BYTES", 1 << 16)
     timeouts, delivered = set(), []
 
@@ -247,7 +247,7 @@ def test_invalid_frame_closes_the_channel(content: bytes) -> None:
     loop.stop()
 
 
-def test_oversized_frame_is_refused() -> None:
+def test_oversized_frame_is_rejected() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.sendall(b"\xff\xff\xff\xff")

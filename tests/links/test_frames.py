@@ -212,7 +212,7 @@ def test_stream_count_depends_on_latency(seconds, expected):
     assert num_streams_for(seconds) == expected
 
 
-def test_slow_link_uses_one_stream_until_it_speeds_up():
+def test_stream_count_adapts_to_throughput():
     lane = Stripe(0.1, 10.0, lambda _error: None)
     for mbps, expected in ((20, 1), (220, 6), (1000, 24), (2, 1)):
         for _ in range(40):
@@ -220,7 +220,7 @@ def test_slow_link_uses_one_stream_until_it_speeds_up():
         assert lane.num_active == expected
 
 
-def test_reordering_and_stream_count_are_limited():
+def test_too_many_streams_or_missing_chunk_raises():
     failures = queue.Queue()
     with contextlib.ExitStack() as stack:
         lane = stack.enter_context(contextlib.closing(Stripe(0.1, DEADLINE_SECONDS, failures.put)))

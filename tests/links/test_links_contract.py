@@ -64,7 +64,7 @@ def _in_process(_path: Path) -> World:
 
 
 def _reordering(_path: Path) -> World:
-    """Create the in-process links that reorder messages, which other tests rely on."""
+    """Create in-process connections that reorder messages. They are tested here because other tests rely on them."""
     hub = FaultyHub(seed=0)
     return World(hub, hub.connect)
 
@@ -252,7 +252,7 @@ def test_reconnecting_process_replaces_its_old_connection(world: World) -> None:
 
 
 @pytest.mark.long
-def test_duplicate_learner_id_is_refused(world: World) -> None:
+def test_duplicate_learner_id_is_rejected(world: World) -> None:
     first = world.linked()
     second = world.learner(0, "b")
     down = until(second, LinkDown)

@@ -118,7 +118,7 @@ def check_reconnects(syncer: NetworkSyncerLinks, link: NetworkLearnerLink) -> No
     received.release()
 
 
-def test_reconnects_after_a_helper_is_killed(pair: tuple) -> None:
+def test_reconnects_after_helper_process_is_killed(pair: tuple) -> None:
     """Kill the RPC client, the RPC server, both fork servers and the listener in turn."""
     for role in ("courier", "gateway"):
         (process,) = forks_of(role)
@@ -136,7 +136,7 @@ def test_reconnects_after_a_helper_is_killed(pair: tuple) -> None:
 
 
 @pytest.mark.long
-def test_reconnects_after_a_helper_is_stopped(pair: tuple) -> None:
+def test_reconnects_after_helper_process_is_suspended(pair: tuple) -> None:
     for role in ("courier", "gateway"):
         (process,) = forks_of(role)
         process.suspend()
@@ -227,7 +227,7 @@ def test_killed_trainer_is_detected(
 
 @pytest.mark.parametrize("who", ["trainer", "syncer"])
 @on_both_transports
-def test_stopped_process_is_detected(who: str, far: Callable) -> None:
+def test_suspended_process_is_detected(who: str, far: Callable) -> None:
     syncer = far("syncer", 0, TIMEOUT)
     port = int(syncer.hear("address")["address"].rpartition(":")[2])
     trainer = far("trainer", port, 0, TIMEOUT, 1 << 20)
@@ -306,7 +306,7 @@ def test_reconnects_after_rpc_server_receives_invalid_data(pair: tuple) -> None:
 
 
 @on_both_transports
-def test_wrong_token_is_refused(syncer: NetworkSyncerLinks, connect: Callable) -> None:
+def test_wrong_token_is_rejected(syncer: NetworkSyncerLinks, connect: Callable) -> None:
     down = until(connect(port_of(syncer), token="of another run"), LinkDown)
     assert isinstance(down.fatal, AuthenticationError)
     assert "HF_DILOCO_TOKEN_FILE" in str(down.fatal)
@@ -397,7 +397,7 @@ def test_open_file_limit_is_increased() -> None:
 
 
 def test_loopback_is_retried_after_relay_fails(syncer: NetworkSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a failure, the client tries the relay. On the syncer's host this fails, so it retries loopback."""
+    """After a failure, the client tries the relay. This fails on the syncer's host, so it must retry loopback."""
     link = NetworkLearnerLink("127.0.0.1", port_of(syncer), TOKEN, 0, "a")
     run = dialer.RpcDialer.run
     attempts = []

@@ -82,7 +82,7 @@ def test_remote_learner_needs_valid_credentials(secured: tuple[RpcSyncerLinks, s
         assert seconds < REFUSED_SECONDS
 
 
-def test_old_tls_and_unauthenticated_clients_are_refused(secured: tuple[RpcSyncerLinks, str]) -> None:
+def test_old_tls_versions_and_unauthenticated_clients_are_rejected(secured: tuple[RpcSyncerLinks, str]) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -185,7 +185,7 @@ def test_all_traffic_is_encrypted(secured: tuple[RpcSyncerLinks, str], network: 
 
 
 def test_tunneled_learner_switches_to_tls(secured: tuple[RpcSyncerLinks, str], network: Network) -> None:
-    """The learner connects to loopback, but the syncer sees a remote address."""
+    """With a tunnel, the learner connects to a loopback address while the syncer sees a remote address."""
     syncer, token = secured
     recorder = Recorder("127.0.0.1", (network.address, port_of(syncer)), TOKEN.encode())
     link = RpcLearnerLink("127.0.0.1", recorder.port, token, 0, "a")

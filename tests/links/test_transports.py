@@ -157,7 +157,7 @@ def test_close_interrupts_a_handshake():
             assert not link._thread.is_alive()
 
 
-def test_speed_test_is_bounded(stack, monkeypatch):
+def test_speed_test_limits_transferred_bytes(stack, monkeypatch):
     port = port_of(listen(stack, "direct"))
     monkeypatch.setattr(speed_test, "_MAX_BLOCKS", 8)
     monkeypatch.setattr(speed_test, "num_streams_for", lambda _seconds: 3)

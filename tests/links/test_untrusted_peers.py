@@ -106,9 +106,10 @@ def traffic() -> Iterator[Traffic]:
 
 
 def port_at(traffic: Traffic, where: str) -> int:
-    """Return the port of the listener or of a current RPC process.
+    """Return the port of the listener or of a running RPC process.
 
-    Some garbage closes an agent's listening socket but not its connection. That process is killed to get a new port.
+    Invalid data can make an RPC agent close its listening socket while its connection stays open. In that case, the
+    process is killed so that its replacement opens a new port.
     """
     if where == "listener":
         return port_of(traffic.syncer)
@@ -257,7 +258,7 @@ def test_self_test_detects_an_ineffective_sandbox() -> None:
     assert "NoSandboxError: opening a file was not blocked" in tried.stderr
 
 
-def test_invalid_authenticated_requests_are_refused(traffic: Traffic) -> None:
+def test_invalid_authenticated_requests_are_rejected(traffic: Traffic) -> None:
     """Send oversized and malformed requests after the handshake, and a data stream for an unknown connection."""
     port, memory = port_of(traffic.syncer), Memory()
     for request in (struct.pack("!I", 0xFFFFFFFF), struct.pack("!I", 1 << 14) + b"[" * (1 << 14)):

@@ -1,6 +1,6 @@
-"""One of four ranks, which checks reads and writes of DTensors against ``full_tensor()``, as ``save_pretrained`` uses.
+"""Worker script for a four-rank test that compares DTensor reads and writes with ``full_tensor()``.
 
-python sharded_tensors.py STORE RANK
+``full_tensor()`` is the reference because ``save_pretrained`` uses it. Usage: ``python sharded_tensors.py STORE RANK``.
 """
 
 import itertools
@@ -33,7 +33,7 @@ def model_of(**tensors):
 
 
 def every_placement(mesh):
-    """Create a model with each pair of placements, in even, uneven and partly empty shards."""
+    """Create a model with DTensors for every pair of placements, including uneven and empty shards."""
     pairs = itertools.product(PLAIN + PACKED, repeat=2)
     cases = [((8, 8, 8), (first, second)) for first, second in pairs if first is not second or first in PLAIN]
     cases += [(shape, pair) for shape in ((7, 5, 3), (1, 2, 1)) for pair in itertools.product(PLAIN, repeat=2)]

@@ -1,4 +1,4 @@
-"""Merges persist with optimizers that keep copies of the weights."""
+"""Tests that merged updates are not overwritten by optimizers that keep their own copy of the weights."""
 
 import pytest
 import torch
@@ -77,15 +77,15 @@ class Trained:
         return torch.cat([parameter.detach().float().flatten() for parameter in self.model.parameters()])
 
     def shown(self):
-        """Return the weights that the user gets after training."""
+        """Switch the optimizer to eval mode, if it has one, and return the model weights."""
         getattr(self.optimizer, "eval", lambda: None)()
         return self.live()
 
 
 @pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_correction_persists_across_optimizer_steps(kind):
-    """All weight copies shift equally, so the new trajectory equals the original plus the correction."""
+def test_merged_update_persists_across_optimizer_steps(kind):
+    """The same offset is added to every copy of the weights, so it must still be present after more steps."""
     trained, alone = Trained(kind).train(), Trained(kind).train()
     for fragment in trained.fragments:
         trained.parameters.add_(fragment, torch.full((fragment.num_parameters,), 0.5))
@@ -106,7 +106,7 @@ def test_schedule_free_optimizer_sends_averaged_weights(kind):
 
 @pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16:hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_reset_persists_across_train_and_eval_modes(kind):
+def test_weight_reset_persists_across_train_and_eval_modes(kind):
     trained = Trained(kind).train(10)
     for fragment in trained.fragments:
         value = torch.randn(fragment.num_parameters, generator=trained.generator).bfloat16().float()
@@ -120,7 +120,7 @@ def test_reset_persists_across_train_and_eval_modes(kind):
 
 
 def test_step_counter_is_not_mistaken_for_weight_copy():
-    """With a learning rate of 0, a layer scale stays at 1 and therefore equals the step counter."""
+    """With a learning rate of 0, a scale parameter stays at 1, which equals the optimizer's first step count."""
     model = nn.Linear(8, 64)
     model.scale = nn.Parameter(torch.tensor(1.0))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)

@@ -67,7 +67,7 @@ def by_hand(model, fragment):
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_fragments_cover_each_value_once(name):
+def test_fragments_cover_each_parameter_exactly_once(name):
     model = MODELS[name]()
     parameters = ModelParameters(model)
     assert sum(torch.Size(shape).numel() for shape in parameters.shapes.values()) == model.num_parameters()
@@ -155,7 +155,7 @@ def test_arithmetic_uses_fp32(dtype):
     assert torch.equal(by_hand(model, fragment), change.to(dtype).float())
 
 
-def test_anchor_keeps_small_bf16_updates():
+def test_small_updates_accumulate_in_bf16_weights():
     """Apply 50 updates of 1e-5 to weights of about 0.02, where adjacent bf16 values are 1e-4 apart."""
     torch.manual_seed(0)
     model = nn.Linear(64, 64, bias=False).to(torch.bfloat16)
@@ -195,7 +195,7 @@ def test_scalar_empty_and_non_contiguous_tensors_are_supported():
 # ------------------------------------------------------------------------------------------------------- wrapped models
 
 
-def test_names_do_not_depend_on_wrappers(tmp_path):
+def test_parameter_names_do_not_depend_on_wrappers(tmp_path):
     from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import apply_activation_checkpointing
 
     plain = ModelParameters(llama()).shapes
@@ -218,7 +218,7 @@ def test_layer_named_module_is_not_unwrapped():
     assert sorted(ModelParameters(model).shapes) == ["module.bias", "module.weight"]
 
 
-def test_unsupported_layouts_are_refused(tmp_path):
+def test_unsupported_layouts_are_rejected(tmp_path):
     from torch.distributed.fsdp import FullyShardedDataParallel
     from torch.distributed.tensor import DTensor, Partial
 
@@ -255,7 +255,7 @@ def test_single_process_fsdp2_matches_plain_model(tmp_path):
         torch.distributed.destroy_process_group()
 
 
-def test_unsupported_deepspeed_modes_are_refused():
+def test_unsupported_deepspeed_modes_are_rejected():
     def engine(name, model):
         made = type(name, (nn.Module,), {"__module__": "deepspeed.runtime.engine"})()
         made.module = model
@@ -280,14 +280,14 @@ def test_unsupported_deepspeed_modes_are_refused():
         ModelParameters(model)
 
 
-def test_meta_and_complex_parameters_are_refused():
+def test_meta_and_complex_parameters_are_rejected():
     with pytest.raises(UnsupportedError, match="meta device"):
         ModelParameters(nn.Linear(2, 2, device="meta"))
     with pytest.raises(UnsupportedError, match="complex64"):
         ModelParameters(nn.Linear(2, 2, dtype=torch.complex64))
 
 
-def test_fully_frozen_model_is_refused():
+def test_fully_frozen_model_is_rejected():
     with pytest.raises(NoTrainableParametersError, match=r"Linear .* none of its 2 parameters .*Unfreeze"):
         ModelParameters(nn.Linear(2, 2).requires_grad_(False))
 
@@ -307,7 +307,7 @@ def test_constants_are_frozen_parameters_and_persistent_buffers():
     assert model[0].weight.any()
 
 
-def test_statistics_include_changed_buffers():
+def test_buffers_changed_by_training_are_tracked():
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     for name in ("counter", "same", "grows", "breaks"):
         model.register_buffer(name, torch.zeros(2))
@@ -339,7 +339,7 @@ def test_trainable_and_constant_tensors_cover_the_state_dict():
         assert model.state_dict().keys() - names <= tied
 
 
-def test_digest_depends_on_base_model_not_training():
+def test_digest_depends_only_on_frozen_weights():
     def make(fill=1.0, dtype=torch.float32):
         model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
         model[0].weight.requires_grad_(False).fill_(fill)

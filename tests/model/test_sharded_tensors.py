@@ -1,4 +1,4 @@
-"""Fragments of DTensors in any placement equal those of the full tensors, and ambiguous layouts are refused."""
+"""Tests that fragments read from DTensors match the full tensors, and that ambiguous layouts are rejected."""
 
 import sys
 from pathlib import Path

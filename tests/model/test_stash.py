@@ -1,4 +1,4 @@
-"""Stashed tensors come back bitwise identical, from memory or from disk."""
+"""Tests that tensors stashed in memory or on disk are restored exactly."""
 
 import tempfile
 

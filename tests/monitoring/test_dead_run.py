@@ -27,7 +27,7 @@ LEARNERS = [
     ],
     ids=["dead", "stopped", "silent"],
 )
-def test_learners_are_not_shown_as_training(tmp_path, written, shown):
+def test_learners_are_not_shown_as_training_after_syncer_exits(tmp_path, written, shown):
     path = tmp_path / "status.json"
     path.write_text(json.dumps({**written, "ends_in_seconds": 5.0, "learners": LEARNERS}))
     os.utime(path, (0, 0))

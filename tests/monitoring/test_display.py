@@ -59,7 +59,7 @@ def test_huge_loss_uses_scientific_notation(loss, shown):
     assert f"loss {shown}," in plain_lines({**STATUS, "learners": [learner]})[1]
 
 
-def test_delayed_merge_interval_is_shown():
+def test_effective_sync_interval_is_shown_when_merges_lag():
     assert "learners 0, 2 · every 31 steps instead of 24" in rendered(
         {**STATUS, "sync_every": 24, "effective_sync_every": 31.2}, 80
     )
@@ -67,7 +67,7 @@ def test_delayed_merge_interval_is_shown():
         assert "instead" not in rendered({**STATUS, "sync_every": 24, "effective_sync_every": effective})
 
 
-def test_waiting_run_shows_learners_and_timeout():
+def test_status_shows_ready_learners_and_timeout_before_start():
     waiting = {"state": "waiting", "learners_needed": 3, "learners_here": 1, "starts_in_seconds": 250.4}
     assert "after it has loaded its model" in rendered(waiting)
     text = "for learners (1 of 3 ready, starting anyway in 250 s)"
@@ -81,7 +81,7 @@ def test_missing_quorum_is_shown():
     assert "· waiting for 2 learners (min_quorum), 1 ready" in plain_lines(waiting)[0]
 
 
-def test_truncated_table_prioritizes_learners_with_notes():
+def test_truncated_table_prioritizes_learners_with_warnings():
     many = [{"learner_id": number, "state": "training"} for number in range(300)]
     many[250]["note"] = "no step for 41 s"
     text = rendered({**STATUS, "learners": many, "last_participants": list(range(299))})
@@ -101,7 +101,7 @@ def test_truncated_table_prioritizes_learners_with_notes():
         {"learners": [dict.fromkeys(("learner_id", "note", *STATUS["learners"][0]), "\x1b[31m[/]")]},
     ],
 )
-def test_wrong_types_are_rejected(status):
+def test_status_with_wrong_field_types_is_rejected(status):
     with pytest.raises(DiLoCoError, match=r"cannot be read: Expected .* at `\$\."):
         plain_lines(status)
 
@@ -171,7 +171,7 @@ def test_restarts_are_shown():
     assert learner.endswith("pending, restarts 3")
 
 
-def test_display_survives_full_disk():
+def test_display_does_not_crash_on_full_disk():
     full = open("/dev/full", "w")  # noqa: SIM115
     display = Display(Console(file=full))
     for _ in range(1000):

@@ -32,7 +32,7 @@ def test_each_notice_is_shown_once(tmp_path):
     tape.close()
 
 
-def test_notices_track_last_merged_process_per_learner(tmp_path):
+def test_last_merged_process_is_tracked_per_learner(tmp_path):
     path = tmp_path / "tape.jsonl"
     notices = Notices(path)
     assert notices.merged == {}
@@ -45,7 +45,7 @@ def test_notices_track_last_merged_process_per_learner(tmp_path):
     tape.close()
 
 
-def test_incomplete_line_is_read_later(tmp_path):
+def test_partial_line_is_read_once_complete(tmp_path):
     path = tmp_path / "tape.jsonl"
     path.touch()
     notices = Notices(path)

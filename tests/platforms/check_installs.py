@@ -1,7 +1,8 @@
-"""Install the committed code as users do, outside the checkout, and train with it: `make test-installs`.
+"""Installs the committed code in separate environments and trains with it. Run with `make test-installs`.
 
-Each environment gets the package from a git URL and from the wheel. Both must install the same files, so one training
-run covers both. Environments are kept between runs and take about 15 GB. Requires uv and micromamba.
+In each environment, the package is installed both from a git URL and from the wheel. The two must install the same
+files, so training only needs to run once. The environments are reused between runs and need about 15 GB of disk space.
+Requires uv and micromamba.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A user's script for the platform checks: a tiny Llama learns to count."""
+"""Example training script for the platform tests, which trains a tiny Llama model to count."""
 
 import argparse
 import os

@@ -1,4 +1,4 @@
-"""The output of child processes."""
+"""Tests for capturing the output of child processes."""
 
 from __future__ import annotations
 

@@ -68,7 +68,7 @@ def printed(child, text):
 
 
 @pytest.mark.parametrize(("ending", "code"), [("", 0), ("raise OSError('disk full')", 1)])
-def test_stop_reaches_a_trainer_in_a_child_process(start, ending, code):
+def test_stop_is_forwarded_to_trainer_in_child_process(start, ending, code):
     learner = start(PARENT, TRAINER + ending)
     printed(learner, "training")
     learner.stop()
@@ -86,7 +86,7 @@ def test_trainer_saves_if_sigterm_kills_parent(start):
     assert "saved below the guard" in learner.log.read_text()
 
 
-def test_stop_reaches_a_child_that_is_still_loading(start):
+def test_stop_is_forwarded_to_child_that_is_still_loading(start):
     learner = start(PARENT, "import time; print('loading', flush=True); time.sleep(600)")
     printed(learner, "loading")
     learner.stop()
@@ -137,7 +137,7 @@ def test_nested_torchrun_starts_only_current_rank(start):
     assert learner.poll() == 0
 
 
-def test_torchrun_is_limited_to_one_requested_rank(monkeypatch):
+def test_torchrun_starts_one_process_if_one_rank_is_requested(monkeypatch):
     from torch.distributed.launcher.api import LaunchConfig
 
     monkeypatch.setenv(NUM_RANKS, "1")

@@ -1,4 +1,4 @@
-"""The runner starts a program the way Python or the shell would."""
+"""Tests that the runner starts a program in the same way as Python or the shell."""
 
 import os
 import subprocess
@@ -38,7 +38,7 @@ def test_program_environment_matches_python(tmp_path, program):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("options", [[], ["--no-attach"]])
-def test_shell_script_children_get_hooks_and_sitecustomize(tmp_path, options):
+def test_python_started_by_shell_script_loads_hooks_and_sitecustomize(tmp_path, options):
     (tmp_path / "sitecustomize.py").write_text("value = 7")
     (tmp_path / "train.py").write_text(
         "import sitecustomize, sys\n"

@@ -1,4 +1,4 @@
-"""The charts of the report."""
+"""Tests for the charts in the run report."""
 
 import numpy as np
 import pytest

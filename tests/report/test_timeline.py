@@ -1,4 +1,4 @@
-"""The timeline that the report reconstructs from an event tape."""
+"""Tests for reconstructing the timeline of a run from its event tape."""
 
 import pytest
 from tapes import Fault, lines
@@ -47,7 +47,7 @@ def test_pause_between_launches_is_omitted():
     assert stopped.reason.startswith("resumed 2:45:"), "the omitted pause is reported"
 
 
-def test_missing_finish_event_means_syncer_crash():
+def test_missing_finish_event_is_reported_as_syncer_crash():
     later = [{**line, "seconds": line["seconds"] + 100} for line in lines(2, 50)]
     before = [*lines(2, 50)][:-1]
     meanwhile = {"kind": "fault", "seconds": 90, "learner_id": 1, "fault": "kill:learner 1"}

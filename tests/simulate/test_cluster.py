@@ -41,7 +41,7 @@ def test_slowdown_affects_only_synchronous_methods(method, goodput):
 
 
 def test_restart_time_reduces_goodput():
-    """Failures take effect at the end of a step, and do not occur while the run is stalled."""
+    """The expected goodput assumes that failures take effect at the end of a step and never occur during a restart."""
     cluster = Cluster(
         num_chips=8, num_learners=1, chip_hours_between_failures=8, step_seconds=(10,), restart_seconds=600
     )

@@ -119,7 +119,7 @@ def test_replay_is_bitwise_identical(run):
 
 
 def test_replay_reproduces_a_syncer_restart(tmp_path):
-    """The syncer loses the momentum since its last checkpoint, and one learner is also disconnected."""
+    """The restart discards the momentum accumulated since the last checkpoint. One learner also disconnects briefly."""
     world = RestartWorld(tmp_path, expected_learners=2, num_fragments=3, sync_every=6, outer_momentum=0.5)
     model = make_model()
 

@@ -85,7 +85,7 @@ def test_killed_learner_rejoins_while_training_continues():
 
 @pytest.mark.parametrize("settings", [{}, {"min_quorum": 2}, {"on_arrival": "overwrite"}])
 def test_learners_never_wait(settings):
-    """Verify this assumption of the cluster simulation for different latencies and quorums."""
+    """The cluster simulation assumes that learners never wait, so check this for several latencies and quorums."""
     speeds = [Speed(step_seconds=1.0, link_seconds=3.0), Speed(step_seconds=1.7, link_seconds=0.1)]
     models, virtual = run(speeds, **settings)
     virtual.run(until=20.0)

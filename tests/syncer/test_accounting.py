@@ -33,7 +33,7 @@ def tokens(account):
     return account.tokens_trained, account.tokens_merged, account.tokens_lost
 
 
-def test_unmerged_tokens_are_not_lost():
+def test_pending_tokens_are_not_counted_as_lost():
     ledger = Ledger(2)
     begin(ledger.account(1), "a")
     report(ledger.account(1), 100)

@@ -118,7 +118,7 @@ def test_export_rejects_paths_outside_model_directory(tmp_path, path):
             export_model({}, {}, {"file": b"", NOTES_FILE: notes.to_bytes()}, tmp_path / "model")
 
 
-def test_export_records_base_model_and_omits_notes_file(tmp_path):
+def test_export_records_base_model_and_omits_metadata_file(tmp_path):
     values, constants, files = parts(tiny("gpt2")[0], tmp_path)
     files[NOTES_FILE] = ModelNotes(base_model="some/model").to_bytes()
     export_model(values, constants, files, tmp_path / "model")

@@ -20,7 +20,7 @@ def take(to, learner_id, name, value):
     to.take_statistic(learner_id, message, value.reshape(-1).view(torch.uint8))
 
 
-def test_statistics_are_averaged_and_counters_are_copied():
+def test_running_stats_are_averaged_and_counters_are_copied():
     ours = initial_model()
     for learner_id, mean, count in ((3, 1.0, 30), (1, 5.0, 10)):
         take(
@@ -35,7 +35,7 @@ def test_statistics_are_averaged_and_counters_are_copied():
     assert ours.settled
 
 
-def test_missing_statistics_warn():
+def test_warns_if_running_stats_are_missing():
     ours = initial_model()
     assert ours.settle({0: 0}) is None, "no learner has trained"
     take(ours, 0, "frozen", torch.full((3,), 2.0))
@@ -43,7 +43,7 @@ def test_missing_statistics_warn():
     assert torch.equal(ours.constants["norm.running_mean"], torch.zeros(2))
 
 
-def test_statistics_from_finished_learners_take_precedence():
+def test_running_stats_from_finished_learners_take_precedence():
     ours = initial_model()
     for learner_id, mean in ((0, 1.0), (1, 3.0), (2, 7.0)):
         take(ours, learner_id, "norm.running_mean", torch.full((2,), mean))
@@ -78,6 +78,6 @@ def test_buffer_with_different_dtype_is_accepted():
         ("norm.running_mean", torch.tensor([0.0, torch.nan]), "NaN"),
     ],
 )
-def test_unknown_statistic_is_rejected(name, value, why):
+def test_invalid_buffer_is_rejected(name, value, why):
     with pytest.raises(MessageError, match=why):
         take(initial_model(), 0, name, value)

@@ -1,4 +1,4 @@
-"""Tests that a fragment owner reports only durable merges and checkpoints only committed merges."""
+"""Tests that a fragment owner only reports merges once they are on disk, and only checkpoints committed merges."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_checkpoint_excludes_uncommitted_merges(owner):
         owner.state.save_fragment(0)
 
 
-def test_evicted_difference_falls_back_to_journal_or_full_value(owner, monkeypatch, tmp_path):
+def test_evicted_delta_is_read_from_journal_or_replaced_by_full_fragment(owner, monkeypatch, tmp_path):
     monkeypatch.setattr(owner_module, "MERGE_CACHE_BYTES", 0)
     publication = ms.Publication(fragment_index=0, version=SECOND, base=FIRST, merged_updates=(), closed_round=None)
     merge(owner, 0)

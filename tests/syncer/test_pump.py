@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 
 
 def after_wait(events):
-    """Queue the events while the pump is waiting, and return the events it delivers afterwards."""
+    """Send events to a waiting `EventPump`, and return the events that it delivers after the wait."""
     pending = deque(events)
     links = Mock(receive=lambda _timeout: pending.popleft() if pending else None)
     pump = EventPump(links, Mock(), lambda: None)
@@ -58,5 +58,5 @@ def test_progress_reports_are_coalesced():
     ],
     ids=["gap", "returned-lease", "settled", "request", "other-message", "reconnect"],
 )
-def test_other_events_are_delivered_unchanged(events):
+def test_non_progress_events_are_delivered_unchanged(events):
     assert after_wait(events) == events

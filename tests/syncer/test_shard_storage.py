@@ -1,4 +1,4 @@
-"""The checkpoints of a syncer shard."""
+"""Tests for the checkpoints of a syncer shard."""
 
 import pytest
 

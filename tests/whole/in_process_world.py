@@ -99,7 +99,7 @@ class World:
 
 
 class DyingSyncer(Syncer):
-    """A syncer that crashes between two events, without writing or sending anything more."""
+    """A syncer that simulates a crash between two events, after which it writes and sends nothing."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -162,10 +162,10 @@ def train(
     optimizer_class: type[torch.optim.SGD] = torch.optim.SGD,
     **options: Any,
 ) -> None:
-    """Train a model as a user's loop would.
+    """Run a typical user training loop.
 
-    ``at`` maps steps to faults, and ``until`` ends the loop early. A learner that ``dies`` stops without leaving the
-    run.
+    ``at`` maps step numbers to callbacks that inject faults, and ``until`` ends the loop early. If ``dies`` is set, the
+    learner stops without leaving the run, as if it had crashed.
     """
     learner = world.learner(learner_id, steps=steps, **options)
     model = world.models[learner_id]

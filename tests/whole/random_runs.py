@@ -54,10 +54,10 @@ class KillableWorld(RestartWorld):
 
 
 def random_run(path: Path, seed: int) -> None:
-    """Run two or three learners over connections that delay, reorder and lose messages, with syncer restarts.
+    """Run two or three learners with syncer restarts, over connections that delay, reorder and drop messages.
 
-    Depending on the seed, learners die with the syncer or return after it, an extra learner leaves early, the first
-    learner has two ranks, and checkpoints share their constants.
+    The seed determines whether the learners crash together with the syncer or reconnect after its restart, whether an
+    extra learner leaves early, whether the first learner has two ranks, and whether checkpoints share frozen weights.
     """
     rng = random.Random(seed)
     num_learners, num_faults = rng.randint(2, 3), rng.choice([0, 0, 1, 2])

@@ -27,14 +27,14 @@ def sgd(params: Any) -> torch.optim.Optimizer:
 
 
 class RankedLearner:
-    """Trains as DDP does, with separate data on each rank and averaged gradients.
+    """A learner that simulates DDP: each rank trains on different data, and gradients are averaged across ranks.
 
     Args:
-        world: The run.
-        learner_id: The learner's id.
-        steps: The length of the run.
-        at: Callbacks by (rank, step).
-        until: Ends training early, at the same step on all ranks.
+        world: The in-process run to join.
+        learner_id: The id of the learner.
+        steps: The total number of steps in the run.
+        at: Callbacks to call during training, keyed by ``(rank, step)``.
+        until: Used to end training early. All ranks stop at the same step.
     """
 
     def __init__(

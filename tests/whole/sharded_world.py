@@ -53,7 +53,7 @@ class ShardedWorld(KillableWorld):
             self.shards[index] = service, self.start(service.run)
 
     def kill_shards(self, *indices: int) -> None:
-        """Kill the given shards (all by default). Shards save nothing on stop, so stopping simulates a crash."""
+        """Simulate a crash of the given shards (all by default) by stopping them, which does not save their state."""
         victims = [self.shards.pop(index) for index in indices or list(self.shards)]
         for service, _ in victims:
             service.stop()

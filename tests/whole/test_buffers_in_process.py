@@ -90,7 +90,7 @@ def test_buffers_of_finished_learners_take_precedence(tmp_path: Path) -> None:
         assert torch.equal(constants[name], world.models[1].get_buffer(name)), name
 
 
-def test_missing_buffers_warn(tmp_path: Path) -> None:
+def test_warns_if_no_learner_uploads_buffers(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=2, sync_every=4)
     learner = world.start(train_some, world, 0, 30, ends="is gone")
     learner.join(DEADLINE_SECONDS)

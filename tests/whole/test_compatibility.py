@@ -144,7 +144,7 @@ def test_prometheus_metrics_are_backward_compatible(tmp_path):
     assert {"eval_loss", "eval_every", "learners_needed", "learners_here", "starts_in_seconds"} <= METRICS.keys()
 
 
-def test_averaged_tensors_are_merged_by_plain_average():
+def test_tensors_marked_as_averaged_skip_rda():
     (fragment,) = FragmentLayout.build({"a": (2,), "b": (2,)}, 1, averaged=["a"]).fragments
     accumulator = MergeAccumulator(fragment, "rda")
     accumulator.add(torch.tensor([7.0, 0.0, 7.0, 0.0]), 3.0)

@@ -1,4 +1,4 @@
-"""Complete in-process runs."""
+"""End-to-end tests that run the syncer and the learners in a single process."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_long_disconnect_keeps_local_progress(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_in_flight_progress_is_never_discarded(tmp_path: Path, seed: int) -> None:
-    """Without a grace window and with frequent merges, many updates are late and progress expires."""
+    """With frequent merges and no grace window, many updates arrive late. Their tokens must still be accounted for."""
     world = World(
         tmp_path, seed=seed, expected_learners=2, num_fragments=2, sync_every=2, max_grace_seconds=0, overlap_steps=1
     )
@@ -126,7 +126,7 @@ def test_single_learner_matches_regular_training(tmp_path: Path) -> None:
 
 
 def test_quorum_of_two_survives_a_long_disconnect(tmp_path: Path) -> None:
-    """Disconnect one learner for far more than 4 H steps. No update may be merged alone or discarded."""
+    """Disconnect a learner for much longer than four sync intervals. No update may be merged alone or discarded."""
     world = World(
         tmp_path, expected_learners=2, min_quorum=2, num_fragments=2, sync_every=4, link_timeout_seconds=0.2
     )  # fmt: skip
@@ -191,7 +191,7 @@ def test_first_update_near_fp32_overflow_is_rejected(tmp_path: Path, wire_format
 
 
 @pytest.mark.parametrize("num_others", [0, 1])
-def test_leaving_learner_is_fully_merged(tmp_path: Path, num_others: int) -> None:
+def test_all_tokens_are_merged_before_learner_leaves(tmp_path: Path, num_others: int) -> None:
     world = World(tmp_path, expected_learners=1 + num_others, num_fragments=3, sync_every=60)
     for learner_id in range(1, 1 + num_others):
         world.start(train, world, learner_id, steps=10_000, at={100: lambda: world.syncer.stop()}, ends=False)
@@ -209,7 +209,7 @@ def test_leaving_learner_reports_all_its_tokens(tmp_path: Path) -> None:
     assert world.accounts()[0]["tokens_trained"] == 56
 
 
-def test_leaving_times_out_without_a_syncer(tmp_path: Path) -> None:
+def test_leave_times_out_if_syncer_is_unreachable(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=2, sync_every=60)
     learner = world.learner(0, steps=10_000)
     learner.join()
@@ -291,7 +291,7 @@ def test_learner_without_total_steps_is_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("num_shards", [None, 4])
-def test_unsharded_data_warns_once(tmp_path: Path, num_shards: int | None) -> None:
+def test_warns_once_if_dataset_is_not_sharded(tmp_path: Path, num_shards: int | None) -> None:
     world = World(tmp_path, expected_learners=3, num_fragments=2, sync_every=4)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", DiLoCoWarning)
@@ -348,7 +348,7 @@ def test_optimizer_that_overwrites_merges_is_rejected(tmp_path: Path) -> None:
     world.join()
 
 
-def test_stop_saves_the_current_model(tmp_path: Path) -> None:
+def test_stopping_syncer_saves_current_model(tmp_path: Path) -> None:
     world = World(tmp_path, num_fragments=2, sync_every=4)
     reached = threading.Event()
 
@@ -369,7 +369,7 @@ def test_stop_saves_the_current_model(tmp_path: Path) -> None:
     assert latest_run(world.directory).facts.outer_step >= 1  # not the initial checkpoint
 
 
-def test_waiting_messages_explain_the_cause(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_log_explains_why_learner_is_waiting(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(joining, "_SAY_EVERY_SECONDS", 0.0)
     link = InProcessHub().connect(3)
     hello = ms.Hello(

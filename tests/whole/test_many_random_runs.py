@@ -1,4 +1,4 @@
-"""Many in-process runs with random faults. tests/core runs thousands more in virtual time."""
+"""Tests many in-process runs with random faults. See tests/core for thousands more that use a simulated clock."""
 
 from __future__ import annotations
 

@@ -157,7 +157,7 @@ def test_all_ranks_reset_at_the_same_step(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("told", [0, 1])
-def test_preempting_one_rank_stops_all(tmp_path: Path, told: int) -> None:
+def test_preempting_one_rank_stops_all_ranks(tmp_path: Path, told: int) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=3, sync_every=60)
     ranked = RankedLearner(
         world, 0, steps=ENDLESS, at={(told, 20): lambda ranked: ranked.stop_requested[told].set()}
@@ -207,7 +207,7 @@ def test_rejection_of_rank_0_fails_all_ranks(tmp_path: Path) -> None:
 def test_late_learner_warms_up_unless_optimizer_is_restored(
     tmp_path: Path, restored: tuple[int, ...], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The ranks decide together, because a sharded optimizer may have no state on some ranks."""
+    """All ranks must agree on whether to warm up, because a sharded optimizer may have no state on some ranks."""
     world = World(tmp_path, num_fragments=2, sync_every=4)
     started = threading.Event()
     first = RankedLearner(world, 0, steps=200, at={(0, 10): lambda ranked: started.set()}).start()

@@ -274,7 +274,7 @@ def test_deleted_run_files_are_detected(tmp_path: Path, what: str) -> None:
     world.syncer_thread.join(DEADLINE_SECONDS)
 
 
-def test_outdated_run_directory_rejects_newer_learners(tmp_path: Path) -> None:
+def test_syncer_restored_from_old_backup_rejects_learners_ahead_of_it(tmp_path: Path) -> None:
     """Accepting these learners would advance the global step beyond the stored parameters."""
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
     path, copy = world.directory.path, tmp_path / "copy"

@@ -1,4 +1,4 @@
-"""The effects of linger_seconds, local_mix and max_open_rounds."""
+"""Tests for the `linger_seconds`, `local_mix` and `max_open_rounds` settings."""
 
 import threading
 
@@ -17,7 +17,7 @@ from hf_diloco.syncer.service import Syncer
 pytestmark = pytest.mark.fast
 
 
-def test_late_learner_gets_final_model_while_syncer_lingers(tmp_path):
+def test_late_learner_gets_final_model_before_syncer_exits(tmp_path):
     exported = threading.Event()
 
     class Observed(Syncer):
@@ -68,7 +68,7 @@ def test_local_mix_applies_only_during_training(tmp_path, monkeypatch):
     torch.testing.assert_close(dict(world.models[0].named_parameters()), world.syncer.model()[0], rtol=0, atol=0)
 
 
-def test_local_mix_requires_overwrite():
+def test_local_mix_requires_overwrite_mode():
     with pytest.raises(ConfigError, match=r"local_mix=0\.5.*on_arrival"):
         SyncerConfig(local_mix=0.5)
 

@@ -251,7 +251,7 @@ def test_intermediate_checkpoint_supports_export_and_rollback(tmp_path):
     ("lacking", "says"),
     [("fragments", "only 20 fragments"), ("memory", "GB of memory for 58 parameters"), ("disk", "GB of disk space")],
 )
-def test_oversized_run_fails_before_starting(tmp_path, monkeypatch, lacking, says):
+def test_run_exceeding_capacity_fails_before_starting(tmp_path, monkeypatch, lacking, says):
     if lacking == "memory":
         monkeypatch.setattr(capacity, "memory_limit_bytes", lambda: 8 * 58 - 1)
     if lacking == "disk":

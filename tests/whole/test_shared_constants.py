@@ -1,4 +1,4 @@
-"""Tests that a learner with different frozen values adopts the stored values, or is rejected if none exist."""
+"""Tests that a learner with different frozen weights loads the syncer's copy, or is rejected if there is none."""
 
 import threading
 
@@ -26,8 +26,8 @@ def constants(model):
 
 
 @pytest.mark.parametrize(("resumed_at", "expected"), [(0, (1, 1)), (3, (1, 2))], ids=["new", "resumed"])
-def test_late_learner_adopts_stored_constants(tmp_path, caplog, resumed_at, expected):
-    """Stored constants survive a syncer restart. A resumed learner keeps the buffers from its checkpoint."""
+def test_late_learner_loads_frozen_weights_from_syncer(tmp_path, caplog, resumed_at, expected):
+    """The syncer's copy must survive a restart. A resumed learner still keeps the buffers from its own checkpoint."""
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
     done = threading.Event()
     world.start(train, world, 0, model=frozen_model(1.0), steps=10_000, until=done)
@@ -43,7 +43,7 @@ def test_late_learner_adopts_stored_constants(tmp_path, caplog, resumed_at, expe
     world.join()
 
 
-def test_all_ranks_adopt_stored_constants(tmp_path):
+def test_all_ranks_load_frozen_weights_from_syncer(tmp_path):
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     world.start(train, world, 0, model=make_model(frozen=1.0))
     wait_until(lambda: world.tape("values"), "the initial values")

@@ -1,4 +1,4 @@
-"""The events that a real run writes to its tape."""
+"""Tests for the events that a real run writes to its event tape."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A synthetic run that writes the syncer's files."""
+"""A synthetic run that writes the same files as a real syncer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NUM_FRAGMENTS, FRAGMENT_PARAMETERS = 3, 128
 
 
 class MadeUpRun:
-    """A run of one learner with one update a step, each merged into the next fragment."""
+    """A synthetic run with one learner that sends one update per step, cycling through the fragments."""
 
     def __init__(self, path: Path, *, frozen_values: int = 1, **settings: Any) -> None:
         hello = ms.Hello(

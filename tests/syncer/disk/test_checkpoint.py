@@ -76,7 +76,7 @@ def test_unrelated_directories_are_ignored(tmp_path):
     assert [path.name for path in checkpoint_paths(tmp_path)] == ["step-123456789"]
 
 
-def test_checkpoint_of_the_same_step_is_replaced(tmp_path):
+def test_saving_same_step_overwrites_checkpoint(tmp_path):
     save(tmp_path, 7, value=1)
     save(tmp_path, 7, value=2)
     assert_whole(latest_checkpoint(tmp_path), 7, value=2)
@@ -140,7 +140,7 @@ def test_full_disk_keeps_the_previous_checkpoint(tmp_path):
     assert_whole(latest_checkpoint(tmp_path), 1)
 
 
-def test_leftovers_of_a_crash_are_cleaned_up(tmp_path):
+def test_partial_checkpoints_are_cleaned_up_after_crash(tmp_path):
     save(tmp_path, 1)
     (tmp_path / ".step-00000002.99").mkdir()
     (tmp_path / "step-00000001").rename(tmp_path / ".step-00000001.old.99")  # killed between the two moves
@@ -157,7 +157,7 @@ def test_path_traversal_is_rejected(tmp_path, name):
         save_checkpoint(tmp_path, 1, [(name, {})], {}, {})
 
 
-def test_meta_is_readable_json(tmp_path):
+def test_checkpoint_metadata_is_readable_json(tmp_path):
     index = json.loads((save(tmp_path, 2) / "checkpoint.json").read_text())
     assert index["outer_step"] == 2
     assert set(index["files"]["global.safetensors"]) == {"sha256", "size_bytes"}

@@ -1,4 +1,4 @@
-"""After any disk failure, a run resumes from published values and reports the merges that it lost."""
+"""Tests that a run recovers its published parameters after a disk failure and reports any lost merges."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def test_last_published_values_are_recovered(make_run: MakeRun, wire_format: str
     assert all(torch.equal(value, published) for value, published in zip(state.values, state.published, strict=True))
 
 
-def test_checkpoint_may_already_contain_some_merges(make_run: MakeRun) -> None:
-    """A checkpoint copies one fragment at a time while merges continue."""
+def test_recovery_handles_merges_already_in_checkpoint(make_run: MakeRun) -> None:
+    """Merges continue while a checkpoint is written, so the checkpoint can include merges from the journal."""
     run = make_run()
     run.save()
     facts = run.facts()
@@ -50,8 +50,8 @@ def test_checkpoint_may_already_contain_some_merges(make_run: MakeRun) -> None:
 
 @pytest.mark.parametrize("kept", [0, 1, 100, 256, 700, 1000, 2047])
 @pytest.mark.parametrize("damage", ["cut", "zeros"])
-def test_torn_journal_loses_only_its_tail(make_run: MakeRun, kept: int, damage: str) -> None:
-    """After a power failure, the end of the file is zeroed or missing."""
+def test_truncated_journal_loses_only_last_entries(make_run: MakeRun, kept: int, damage: str) -> None:
+    """Simulate a power failure, which can leave the end of the file zeroed or missing."""
     run = make_run()
     run.save()
     run.merge(8)
@@ -65,8 +65,8 @@ def test_torn_journal_loses_only_its_tail(make_run: MakeRun, kept: int, damage: 
     assert max(version.outer_step for version in state.versions) == merged
 
 
-def test_copy_of_a_running_run_recovers(make_run: MakeRun, tmp_path: Path) -> None:
-    """The files are copied one by one, each at a later time."""
+def test_backup_of_active_run_can_be_recovered(make_run: MakeRun, tmp_path: Path) -> None:
+    """The run continues while its files are copied, so each file is from a different point in time."""
     run = make_run()
     run.save()
     run.merge(5)
@@ -86,7 +86,7 @@ def test_copy_of_a_running_run_recovers(make_run: MakeRun, tmp_path: Path) -> No
         assert max(version.outer_step for version in state.versions) >= before
 
 
-def test_corrupt_newest_checkpoint_loses_nothing(make_run: MakeRun) -> None:
+def test_no_merges_are_lost_if_latest_checkpoint_is_corrupt(make_run: MakeRun) -> None:
     run = make_run()
     run.save()
     for _ in range(4):

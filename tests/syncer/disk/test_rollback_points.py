@@ -1,4 +1,4 @@
-"""The syncer's checkpoints for save_every."""
+"""Tests for the checkpoints that the syncer saves every `save_every` steps."""
 
 import pytest
 from made_up_run import MadeUpRun
@@ -9,7 +9,7 @@ from hf_diloco.syncer.disk.saved_run import archive_newer_checkpoints, latest_ru
 pytestmark = pytest.mark.fast
 
 
-def test_rollback_points_outlive_regular_checkpoints(tmp_path):
+def test_save_every_checkpoints_are_kept_longer_than_regular_ones(tmp_path):
     run = MadeUpRun(tmp_path, save_every=3, keep_checkpoints=2)
     run.save()
     for step in range(1, 12):

@@ -33,13 +33,13 @@ def test_unwritable_directory_is_reported(tmp_path):
         RunDirectory(tmp_path / "file" / "a")
 
 
-def test_missing_directory_without_create(tmp_path):
+def test_missing_directory_raises_if_create_is_false(tmp_path):
     with pytest.raises(ConfigError, match="There is no run directory"):
         RunDirectory(tmp_path / "a", create=False)
     assert not (tmp_path / "a").exists()
 
 
-def test_token_and_certificate_are_made_once_and_private(tmp_path):
+def test_token_and_certificate_are_created_once_with_private_permissions(tmp_path):
     directory = RunDirectory(tmp_path)
     token = directory.read_or_make_token()
     secret, fingerprint = read_token(token)
@@ -96,7 +96,7 @@ def test_resumed_run_keeps_its_settings(tmp_path):
             directory.settings_of_run({})
 
 
-def test_first_learners_values_become_run_settings(tmp_path):
+def test_settings_from_first_learner_cannot_be_changed(tmp_path):
     directory = RunDirectory(tmp_path)
     directory.config.write_text(json.dumps(config_to_dict(SyncerConfig())))
     told = {"kind": "layout", "num_shards": 3, "num_fragments": 4}
@@ -117,7 +117,7 @@ def test_first_learners_values_become_run_settings(tmp_path):
 
 
 def fail_to_start(path, tape=""):
-    """Simulate a start that creates all files and then fails. Return its token."""
+    """Simulate a syncer that creates all of its files and then fails to start, and return its auth token."""
     with RunDirectory(path) as directory:
         token = directory.read_or_make_token()
         directory.tape.write_text(tape)
@@ -142,7 +142,7 @@ def test_failed_start_keeps_existing_files(tmp_path):
     assert failure.value.args == (RunDirectory(tmp_path).read_or_make_token(),), "a run had begun"
 
 
-def test_second_syncer_is_locked_out(tmp_path):
+def test_second_syncer_cannot_lock_run_directory(tmp_path):
     claim = f"from hf_diloco.syncer.disk.run_directory import RunDirectory; RunDirectory({str(tmp_path)!r}).claim()"
     with RunDirectory(tmp_path):
         second = subprocess.run([sys.executable, "-c", claim], capture_output=True, text=True)
@@ -153,7 +153,7 @@ def test_second_syncer_is_locked_out(tmp_path):
 
 
 @pytest.mark.parametrize("content", ["", "{", "[1]", "\x00"])
-def test_broken_status_reads_as_empty(tmp_path, content):
+def test_corrupt_status_file_is_treated_as_empty(tmp_path, content):
     directory = RunDirectory(tmp_path)
     assert directory.read_status() == {}
     directory.status.write_text(content)
@@ -165,7 +165,7 @@ def not_implemented(*args):
 
 
 @pytest.mark.parametrize("has_locks", [True, False])
-def test_heartbeat_replaces_unsupported_locks(tmp_path, monkeypatch, caplog, has_locks):
+def test_heartbeat_is_used_if_file_locks_are_unsupported(tmp_path, monkeypatch, caplog, has_locks):
     directory = RunDirectory(tmp_path)
 
     def write_status(now):

@@ -1,4 +1,4 @@
-"""Recovery of a run's history from its event tape."""
+"""Tests for recovering the history of a run from its event tape."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_merges_lost_in_a_restart_are_ignored() -> None:
     assert read.incarnation == 2
 
 
-def test_departed_learner_is_forgotten() -> None:
+def test_learner_is_removed_after_leaving_permanently() -> None:
     away = {"kind": "leave", "learner_id": 0, "for_good": False}
     gone = {"kind": "leave", "learner_id": 0, "for_good": True}
     assert history(away).known_learners == {0, 1}
@@ -41,7 +41,7 @@ def test_departed_learner_is_forgotten() -> None:
     assert history(gone, {"kind": "join", "learner_id": 7, "incarnation": "a"}).known_learners == {1, 7}
 
 
-def test_run_has_ended_when_all_learners_left() -> None:
+def test_run_ends_when_all_learners_have_left() -> None:
     gone = {"kind": "leave", "learner_id": 0, "for_good": True}
     assert not history(gone).ended
     assert history(gone, known=(0,)).ended
@@ -52,7 +52,7 @@ def test_run_has_ended_when_all_learners_left() -> None:
 
 
 @pytest.mark.parametrize("stopped", [True, False])
-def test_finished_run(stopped: bool) -> None:
+def test_run_is_finished_unless_stopped_or_restarted(stopped: bool) -> None:
     finish = {"kind": "finish", "stopped": stopped}
     assert history(finish).finished == (not stopped)
     assert not history(finish, {"kind": "start", "incarnation": 2}).finished

@@ -1,4 +1,4 @@
-"""Scheduling of checkpoints, and handling of write failures."""
+"""Tests for checkpoint scheduling and for handling write failures."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from hf_diloco.syncer.disk.tape import read_tape
 pytestmark = pytest.mark.fast
 
 
-def test_final_checkpoint_reuses_constants_of_the_previous_one(make_run):
-    """That checkpoint has just replaced the only one that was kept."""
+def test_final_checkpoint_reuses_frozen_weights_from_previous_checkpoint(make_run):
+    """With ``keep_checkpoints=1``, the previous checkpoint has just replaced the initial one."""
     one = make_run(keep_checkpoints=1, frozen_values=17 << 20)
     one.save(0)
     one.saver.begin(one.facts(50))

@@ -119,7 +119,7 @@ def test_unknown_kinds_and_keys_are_ignored():
     assert list(events.as_events(lines)) == [events.Event(seconds=2.0), events.Finish(stopped=True)]
 
 
-def test_invalid_event_names_the_file_and_the_field(tmp_path):
+def test_invalid_event_error_includes_file_and_field(tmp_path):
     path = tmp_path / "tape.jsonl"
     path.write_text(json.dumps({**events.to_line(merge_of()), "version": [1, "7"]}) + "\n")
     with pytest.raises(DiLoCoError, match=r"tape\.jsonl .* invalid 'round' event: Expected `int`.*version\[1\]"):
