@@ -1,4 +1,4 @@
-"""Import paths of earlier releases. They keep working, with a warning that names the current path."""
+"""Backward compatibility for the import paths of earlier releases, which emit a warning with the new path."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ MOVED_NAMES = {
 
 
 def moved_attributes(module_name: str) -> Callable[[str], Any]:
-    """Return a module-level ``__getattr__`` that resolves the names which have left this module."""
+    """Return a module-level ``__getattr__`` that resolves moved or renamed names with a deprecation warning."""
     old_module = module_name.removeprefix(_PREFIX)
 
     def resolve(name: str) -> Any:

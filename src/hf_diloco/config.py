@@ -44,7 +44,7 @@ _BYTE_ORDER_MARK = "\ufeff"
 
 @dataclass(frozen=True)
 class _NotGiven:
-    """Marks a default that an environment variable may replace."""
+    """Wraps the default value of an omitted argument, so that an environment variable can override it."""
 
     default: Any
 
@@ -125,17 +125,17 @@ class DiLoCoPlugin:
         processing_class: Any = None,
         evaluate: Callable[[], float] | None = None,
     ) -> None:
-        """Make the accelerator's training loop a learner, as ``hf-diloco launch`` does. Does nothing without a syncer.
+        """Enable DiLoCo in an Accelerate training loop, like ``hf-diloco launch``. Does nothing if no syncer is set.
 
-        Call it anywhere between ``Accelerator()`` and the first ``load_state`` or training loop. The learner joins the
-        run when the loop asks for its first batch. When the last epoch ends, the model holds the global parameters.
+        Call it after creating the ``Accelerator`` and before ``load_state`` or the training loop. The learner joins the
+        run when the loop fetches its first batch. After the last epoch, the model contains the global parameters.
 
         Args:
             accelerator: The script's ``Accelerator``.
             distribute_data: Whether the syncer distributes the training data. If False, each learner reads all of its
                 own dataset. Defaults to ``HF_DILOCO_DISTRIBUTE_DATA``, or True.
             processing_class: The tokenizer or processor to save with the global model, if the script has several.
-            evaluate: Returns the evaluation loss of the model, for ``--eval-every``.
+            evaluate: A function that returns the model's evaluation loss. Used with ``--eval-every``.
 
         Raises:
             TypeError: ``accelerator`` is not an ``Accelerator``.
@@ -179,7 +179,7 @@ class DiLoCoPlugin:
 
 
 def choose_transport(given: str | None = None) -> str:
-    """Return ``given``, `HF_DILOCO_TRANSPORT` or "auto", in that order. An unknown transport raises `ConfigError`."""
+    """Return the transport to use (default: `HF_DILOCO_TRANSPORT`, then "auto"). Raises `ConfigError` if invalid."""
     transport = given or os.environ.get(TRANSPORT_VARIABLE) or "auto"
     if transport not in TRANSPORTS:
         raise ConfigError(

@@ -17,7 +17,7 @@ class Setting(NamedTuple):
     value: object = ...
 
     def render(self, flags: Mapping[str, str]) -> str:
-        """Return `name=value`, or `--flag value` if `flags` has this setting."""
+        """Format the setting as `name=value`, or as `--flag value` if `flags` maps it to a command-line flag."""
         name = flags.get(self.name, self.name)
         return name if self.value is ... else f"{name}{' ' if self.name in flags else '='}{self.value!r}"
 
@@ -63,4 +63,4 @@ class MessageError(DiLoCoError):
 
 
 class DiLoCoWarning(UserWarning):
-    """Training can continue, but the setup is probably not what you intended."""
+    """Warning for a setup that is probably unintended but does not prevent training."""

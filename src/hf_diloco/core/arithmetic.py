@@ -14,7 +14,7 @@ from hf_diloco.core.outer import OuterOptimizer
 
 
 class Arithmetic:
-    """Merge arithmetic on flat fp32 tensors in plain PyTorch. ``kernels.fused`` provides a faster subclass."""
+    """PyTorch implementation of the merge operations on flat fp32 tensors. ``kernels.fused`` has a faster subclass."""
 
     name = "tensor"  # stored with each merge on the event tape
 
@@ -25,9 +25,9 @@ class Arithmetic:
     def advance(
         self, anchor: Tensor, difference: Encoded, own: Encoded | None, value: Tensor, correction: Tensor | None
     ) -> str:
-        """Write a learner's next anchor, ``anchor + difference``, to ``value`` and return its digest.
+        """Write the new global parameters, ``anchor + difference``, to ``value`` and return their checksum.
 
-        Also fills ``correction``, if given, like :func:`write_correction`. A bad payload raises ``MessageError``.
+        If ``correction`` is given, it is filled by :func:`write_correction`. Raises ``MessageError`` for invalid data.
         """
         for new, old, step in zip(slabs(value), slabs(anchor), difference(), strict=True):
             torch.add(old, step, out=new)
@@ -52,9 +52,10 @@ class Arithmetic:
         published: Tensor,
         wire_format: str,
     ) -> tuple[Tensor, str]:
-        """Take the outer step, then add the quantized difference between the new global value and ``published`` to it.
+        """Take the outer step and update ``published``, the copy of the global parameters that learners have.
 
-        Returns the encoded difference and the new digest of ``published``. May overwrite ``merged``.
+        The difference between the new global parameters and ``published`` is quantized and added to ``published``.
+        Returns the encoded difference and the new checksum of ``published``. ``merged`` may be overwritten.
         """
         room = codec.new_slab(published)
         difference = new_buffer(codec.encoded_size(len(published), wire_format), torch.uint8)
@@ -67,7 +68,7 @@ class Arithmetic:
 
 
 def write_correction(value: Tensor, anchor: Tensor, own: Encoded | None, out: Tensor) -> None:
-    """Write ``value - anchor + own`` to ``out``. This is the global change without the learner's own update."""
+    """Write the global change without the learner's own contribution (``value - anchor + own``) to ``out``."""
     if own is None:
         torch.sub(value, anchor, out=out)
         return

@@ -1,4 +1,4 @@
-"""Wire formats for fp32 differences. This is the reference implementation, in tensor operations.
+"""PyTorch reference implementation of the wire formats that compress fp32 parameter differences.
 
 | Format | Bits per value | One block of 128 values |
 |---|---|---|
@@ -42,7 +42,7 @@ NOT_FINITE = "int8, int4 and int2 cannot carry NaN or infinity; has the training
 
 @dataclass(frozen=True, eq=False)
 class Encoded:
-    """An encoded vector that has not been validated. Call it to iterate over the decoded slabs."""
+    """An encoded vector that has not been validated yet. Calling it returns an iterator over decoded chunks."""
 
     data: Tensor
     wire_format: str
@@ -68,12 +68,12 @@ def encoded_size(num_values: int, wire_format: str) -> int:
 def encode(tensor: Tensor, wire_format: str, *, minus: Tensor | None = None) -> Tensor:
     """Encode a floating-point tensor of any shape into a new uint8 vector of :func:`encoded_size` bytes.
 
-    Finite values stay finite. fp32 and bf16 preserve NaN and infinity, so that the receiver can reject them. With
-    ``minus``, the difference ``tensor - minus`` is encoded without being allocated.
+    Finite values never overflow. The fp32 and bf16 formats preserve NaN and infinity, so that the receiver can reject
+    them. If ``minus`` is given, ``tensor - minus`` is encoded without materializing the full difference.
 
     Raises:
         ConfigError: The wire format is unknown.
-        ValueError: A value is NaN or infinite, and the format is an integer one.
+        ValueError: A value is NaN or infinite, which the integer formats cannot represent.
     """
     flat = tensor.detach().reshape(-1)
     data = new_buffer(encoded_size(len(flat), wire_format), torch.uint8, device=flat.device)
@@ -89,7 +89,7 @@ def encode(tensor: Tensor, wire_format: str, *, minus: Tensor | None = None) -> 
 
 
 def as_exact_bf16(tensor: Tensor) -> Tensor | None:
-    """Encode an fp32 CPU tensor as bf16 if that is lossless, as for bf16 checkpoints. Otherwise return None."""
+    """Encode an fp32 CPU tensor as bf16 if this is lossless (e.g. weights of a bf16 checkpoint), else return None."""
     if tensor.dtype != torch.float32 or not tensor.numel():
         return None
     flat = tensor.detach().reshape(-1).contiguous()
@@ -103,7 +103,7 @@ def as_exact_bf16(tensor: Tensor) -> Tensor | None:
 
 
 def encode_slab(values: Tensor, wire_format: str, out: Tensor) -> None:
-    """Encode a slab from :func:`slabs` into ``out``, the matching view from :func:`encoded_slabs`."""
+    """Encode one chunk from :func:`slabs` into ``out``, the corresponding view from :func:`encoded_slabs`."""
     if wire_format in _ROW_BYTES:
         {"int8": _encode_int8, "int4": _encode_int4, "int2": _encode_int2}[wire_format](_blocks(values), out)
     else:
@@ -111,7 +111,7 @@ def encode_slab(values: Tensor, wire_format: str, out: Tensor) -> None:
 
 
 def decode_slab(encoded: Tensor, wire_format: str, out: Tensor) -> Tensor:
-    """Decode a slab from :func:`encoded_slabs` into the fp32 vector ``out`` and return ``out``."""
+    """Decode one chunk from :func:`encoded_slabs` into the fp32 vector ``out`` and return ``out``."""
     if wire_format in _ROW_BYTES:
         _write(out, encoded, {"int8": _decode_int8, "int4": _decode_int4, "int2": _decode_int2}[wire_format])
         return out
@@ -133,7 +133,7 @@ def decode(data: Tensor, wire_format: str, shape: Sequence[int]) -> Tensor:
 
 
 def decoded_slabs(data: Tensor, wire_format: str, num_values: int, *, out: Tensor | None = None) -> Iterator[Tensor]:
-    """Decode like :func:`decode`, but yield one slab at a time. Without ``out``, all slabs share one buffer."""
+    """Decode a vector chunk by chunk. Unless ``out`` is given, all yielded chunks share the same buffer."""
     check_encoded(data, wire_format, num_values)
     if not data.is_contiguous() or data.storage_offset() % 4:  # required for a view as another dtype
         data = data.clone(memory_format=torch.contiguous_format)
@@ -146,7 +146,7 @@ def decoded_slabs(data: Tensor, wire_format: str, num_values: int, *, out: Tenso
 
 
 def check_encoded(data: Tensor, wire_format: str, num_values: int) -> None:
-    """Raise ``MessageError`` unless the format is known and ``data`` has the encoded size of ``num_values`` values."""
+    """Validate the wire format and the size of encoded ``data``. Raises ``MessageError`` if either is invalid."""
     if wire_format not in WIRE_FORMATS:
         raise MessageError(f"unknown wire format {wire_format!r}; known are {', '.join(WIRE_FORMATS)}")
     if data.dtype != torch.uint8 or data.shape != (encoded_size(num_values, wire_format),):
@@ -157,9 +157,9 @@ def check_encoded(data: Tensor, wire_format: str, num_values: int) -> None:
 
 
 def digest(tensor: Tensor) -> str:
-    """Return the XXH3 hash of the values as little-endian fp32, in 32 hex digits.
+    """Return the XXH3 hash of the tensor's little-endian fp32 values, as 32 hexadecimal digits.
 
-    It detects accidental corruption at memory speed. It is not cryptographic: a holder of the token could forge it.
+    The hash is fast and detects accidental corruption. It is not cryptographic, so an authenticated peer can forge it.
     """
     hashed = xxhash.xxh3_128()
     for values in slabs(tensor.detach().reshape(-1)):
@@ -168,12 +168,12 @@ def digest(tensor: Tensor) -> str:
 
 
 def slabs(flat: Tensor) -> Iterator[Tensor]:
-    """Split a vector into slabs, which are consecutive views small enough to fit in the CPU cache."""
+    """Split a vector into consecutive views ("slabs") that are small enough to fit in the CPU cache."""
     return (flat[start : start + _SLAB] for start in range(0, len(flat), _SLAB))
 
 
 def encoded_slabs(data: Tensor, wire_format: str) -> Iterator[Tensor]:
-    """Split encoded data into one view per slab. Integer formats give one row per block."""
+    """Split encoded data into views that match :func:`slabs`. For integer formats, each row of a view is one block."""
     if wire_format not in _ROW_BYTES:
         return slabs(data.view(torch.float32 if wire_format == "fp32" else torch.bfloat16))
     rows = data.view(-1, _ROW_BYTES[wire_format])
@@ -181,7 +181,7 @@ def encoded_slabs(data: Tensor, wire_format: str) -> Iterator[Tensor]:
 
 
 def new_slab(beside: Tensor) -> Tensor:
-    """Allocate an fp32 scratch slab on the same device as ``beside``. Reuse it to avoid costly page faults."""
+    """Allocate an fp32 scratch buffer for one chunk on the device of ``beside``. Reuse it to avoid page faults."""
     return new_scratch(_SLAB, beside.device)
 
 
@@ -221,7 +221,7 @@ def _largest(blocks: Tensor) -> Tensor:
 
 
 def _write_scale(rows: Tensor, scale: Tensor) -> Tensor:
-    """Write the scales as bf16 and return them as fp32 divisors, with 1 in place of 0."""
+    """Store the scales in ``rows`` as bf16 and return them in fp32, with zeros replaced by 1 for safe division."""
     rounded = scale.to(torch.bfloat16)
     rows[:, :_SCALE_BYTES] = rounded.view(torch.uint8)
     divisor = rounded.to(torch.float32)
@@ -246,10 +246,10 @@ def _decode_int8(rows: Tensor, out: Tensor) -> None:
 
 
 def _encode_int4(blocks: Tensor, rows: Tensor) -> None:
-    """Write 4-bit codes, low nibble first: bits 0-2 are 0 for zero or 7 plus the exponent, and bit 3 is the sign.
+    """Quantize blocks to 4-bit codes, packed low nibble first.
 
-    Adding half to a float's mantissa carries into the exponent from 1.5 upward, which rounds to the nearest power of
-    two. Below the smallest level, 2^-7 and above round up to 2^-6.
+    Bit 3 is the sign. Bits 0-2 store the exponent plus 7, or 0 for a zero value. Values are rounded to the nearest
+    power of two by adding 0.5 to the mantissa. Magnitudes from 2^-7 upward round to at least the smallest level, 2^-6.
     """
     bits = blocks.div(_write_scale(rows, _largest(blocks).clamp_(max=BF16_MAX))).view(torch.int32)
     exponent = bits.bitwise_right_shift(23).to(torch.uint8)  # biased: 127 for 1; the cast cuts off the sign
@@ -261,7 +261,7 @@ def _encode_int4(blocks: Tensor, rows: Tensor) -> None:
 
 
 def _int4_pairs() -> Tensor:
-    """Build a lookup table from each byte to its two fp32 levels, packed into one int64."""
+    """Build a lookup table that maps each byte to the two fp32 values it encodes, packed into one int64."""
     levels = [0.0, *(2.0**exponent for exponent in range(-6, 1))]
     levels += [-level for level in levels]
     pairs = torch.tensor([[levels[byte & 15], levels[byte >> 4]] for byte in range(256)], dtype=torch.float32)
@@ -278,11 +278,11 @@ def _decode_int4(rows: Tensor, out: Tensor) -> None:
 
 
 def _encode_int2(blocks: Tensor, rows: Tensor) -> None:
-    """Write 2-bit codes, lowest bits first: bit 0 selects the large magnitude and bit 1 is the sign.
+    """Quantize blocks to 2-bit codes, packed lowest bits first. Bit 0 selects the magnitude and bit 1 is the sign.
 
-    The magnitudes are the means of the block's small and large values (two iterations of Lloyd's algorithm). The error
-    therefore has a smaller norm than the block, which error feedback needs to converge. If a block contains a zero, its
-    small magnitude is zero, so that untrained parameters do not change.
+    The two magnitudes are the means of the block's small and large values (two iterations of Lloyd's algorithm). This
+    keeps the error norm below the block's norm, which is required for error feedback to converge. If a block contains a
+    zero, its small magnitude is set to zero so that untrained parameters do not change.
     """
     largest = _largest(blocks)
     sizes = blocks.abs().div_(largest.masked_fill(largest == 0, 1.0))  # at most 1, so that sums cannot overflow

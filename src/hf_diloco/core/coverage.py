@@ -7,16 +7,16 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, kw_only=True)
 class Coverage:
-    """Coverage of one dataset. An example counts once in each epoch.
+    """Statistics on how much of one dataset has been trained on. Examples are counted once per epoch.
 
     Attributes:
         dataset: Fingerprint of the dataset's length and sampled content.
-        learner_ids: The learners that read it.
+        learner_ids: Ids of the learners that read the dataset.
         num_examples: Examples per epoch. None for a stream whose end has not been reached.
-        num_trained: Examples whose step is merged in every fragment.
-        num_repeated: Additional reads within an epoch, after a failure or to pad a batch.
-        num_unread: Examples still missing from the requested epochs or, if the run's length is given in steps, from
-            its most complete epoch. None if ``num_examples`` is None.
+        num_trained: Number of examples whose training step has been merged in every fragment.
+        num_repeated: Number of examples that were read again within an epoch, after a failure or to pad a batch.
+        num_unread: Number of examples in the requested epochs that have not been trained on. If the run's length is
+            set in steps, only the most complete epoch is considered. None if ``num_examples`` is None.
     """
 
     dataset: str

@@ -1,4 +1,4 @@
-"""Learner-side state machine for data distribution, which requests leases and reports the data used by each step."""
+"""Learner-side state machine that requests training data from the syncer and reports the data used by each step."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _POLL_SECONDS = 0.1  # between requests of a learner that is out of data
 
 
 class DataCursor:
-    """Tracks the leased data of one learner process. Does no I/O and takes the time as an argument.
+    """Tracks the training data that the syncer has assigned to one learner process. Performs no I/O.
 
     Args:
         learner_id: This learner's id.
-        spec: A description of its dataset.
-        plan: The distribution plan from the syncer.
+        spec: A description of the learner's dataset.
+        plan: The data distribution plan received from the syncer.
     """
 
     def __init__(self, learner_id: int, spec: DataSpec, plan: DataPlan) -> None:
@@ -58,7 +58,7 @@ class DataCursor:
         return self.lease is not None and self.lease.is_complete
 
     def link_up(self) -> None:
-        """Reset for a new connection, because messages may have been lost and the syncer may have restarted."""
+        """Reset the request state after connecting, since messages may have been lost or the syncer restarted."""
         self._request = None
         self._must_request = True
         self._num_sent = self._num_confirmed = self._first_record
@@ -79,7 +79,7 @@ class DataCursor:
         self._must_request = False
 
     def has_data(self, count: int = 1, *, is_linked: bool) -> bool:
-        """Return whether data is available. If the next lease is late, fall back to up to ``count`` spare positions."""
+        """Return whether data is available, using up to ``count`` unassigned examples if the syncer's reply is late."""
         # Near the end of a run, spare positions would be read twice, so a connected learner waits for a lease.
         if not (is_linked and self.lease is not None and self.lease.is_scarce):
             while len(self._leased) < count and (span := next(self._spare, None)):
@@ -88,7 +88,7 @@ class DataCursor:
         return bool(self._leased) or self._script is not None
 
     def allot(self, count: int, *, is_linked: bool, global_step: int = 0, warmup_steps: int = 0) -> Allotment:
-        """Take up to ``count`` leased positions for the dataloader to read."""
+        """Remove up to ``count`` assigned dataset positions from the queue and return them for the dataloader."""
         if self._script is not None:  # steps after the recorded ones were never merged, so any data will do
             return self._script.popleft() if self._script else Allotment(((0, self.spec.step_size),), 0, 0)
         self.has_data(count, is_linked=is_linked)
@@ -108,7 +108,7 @@ class DataCursor:
         dropped: Spans = (),
         epoch_ends: tuple[int, ...] = (),
     ) -> None:
-        """Record the data read in an optimizer step. If the step was skipped (``is_step=False``), it is not reread."""
+        """Record the data consumed by an optimizer step. Data of a skipped step (``is_step=False``) is not reread."""
         self.num_steps += is_step
         self._num_read += size_of(spans + dropped)
         self._allotted.remove(spans + dropped)
@@ -118,7 +118,7 @@ class DataCursor:
         self._allotments.clear()
 
     def report(self, *, is_last: bool = False) -> DataReport | None:
-        """Return a report of the unsent records. The last report also releases all unread positions."""
+        """Return a report of the data read since the last one. With ``is_last``, unread data is also released."""
         first = self._num_sent
         steps = self._records_from(first)
         if not steps and not is_last:
@@ -126,7 +126,7 @@ class DataCursor:
         return DataReport(first_record=first, steps=steps, held=() if is_last else None, epoch_ends=self._new_ends())
 
     def request(self, progress: Progress, now: float) -> DataRequest | None:
-        """Return a lease request if one is due."""
+        """Return a request for more training data, or ``None`` if no request is needed yet."""
         if self._request is not None or self._script is not None or self.is_complete:
             return None
         lead_steps = _FIRST_LEAD_STEPS
@@ -172,9 +172,10 @@ class DataCursor:
         return self._epoch_ends if len(self._epoch_ends) > num_sent else ()
 
     def _schedule_step(self, progress: int, global_step: int, warmup_steps: int) -> int:
-        """Return the step at which a single learner would have read ``progress`` positions.
+        """Return the learning rate scheduler step for a run that has read ``progress`` examples in total.
 
-        A warmup given in steps keeps its length, as under DDP, and the rest of the schedule is compressed.
+        This is the step that a single learner would have reached. A warmup specified in steps keeps its length, as it
+        does under DDP, and the rest of the schedule is compressed to compensate.
         """
         if self.plan.spec.num_epochs is None:
             return 0
@@ -189,10 +190,10 @@ class DataCursor:
 
 
 def _own_share(lease: DataLease, learner_id: int, spec: DataSpec, used: SpanSet) -> Iterator[Span]:
-    """Yield this learner's share of the spare positions, which it may read without a lease.
+    """Yield the unassigned data ranges that this learner may read while it waits for the syncer to assign more.
 
-    Blocks are assigned round-robin, so readers do not collide while the syncer is down. A shared epoch is read from its
-    end, away from the leases that connected learners keep receiving. A stream can only be read forwards.
+    Blocks are split round-robin so that learners do not read the same data while the syncer is down. A shared epoch is
+    read backwards to avoid the data that is still being assigned to connected learners. Streams are read forwards.
     """
     readers = sorted({*lease.readers, learner_id})
     turn = readers.index(learner_id)

@@ -1,9 +1,9 @@
-"""Syncer-side state machine of data distribution: which positions are free, leased, awaiting a merge or trained.
+"""Syncer-side state machine that tracks which examples are unassigned, assigned, awaiting a merge or trained on.
 
-A position is trained once its step is merged in every fragment. Until then it belongs to one learner process, and it
-is leased again if that process fails or discards the step. The stored state changes only through ``join``, ``record``
-and ``merged``, so a checkpoint and the event tape restore it. Its size depends on the number of learners and failures,
-not on the number of examples.
+An example is considered trained once its step has been merged in every fragment. Until then it is assigned to one
+learner process, and it is reassigned if that process fails or discards the step. Only ``join``, ``record`` and
+``merged`` modify the stored state, so it can be restored from a checkpoint and the event tape. The size of the state
+depends on the number of learners and failures, not on the number of examples.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _MAX_STALL_SECONDS = 600.0  # how long the end of a run waits for a stalled lear
 
 @dataclass
 class Reader:
-    """Tracks the data that is leased to or read by a learner's current process."""
+    """Tracks the examples that a learner's current process has been assigned or has read."""
 
     incarnation: str
     dataset: str
@@ -80,14 +80,14 @@ class DatasetState:
 
 @dataclass
 class DataState:
-    """The data ledger state that is saved in checkpoints."""
+    """The data distribution state that is saved in checkpoints."""
 
     datasets: dict[str, DatasetState] = field(default_factory=dict)
     readers: dict[int, Reader] = field(default_factory=dict)
 
 
 class DataLedger:
-    """Leases data to learners and tracks it until it is merged. Does no I/O; time is an argument."""
+    """Assigns training examples to learners and tracks them until their steps are merged. Performs no I/O."""
 
     def __init__(self, config: SyncerConfig, state: DataState | None = None) -> None:
         self.state = state or DataState()
@@ -99,7 +99,7 @@ class DataLedger:
         self._taken: dict[str, SpanSet] = {}  # cache, by dataset, of the positions that are not free
 
     def join(self, learner_id: int, incarnation: str, spec: DataSpec) -> DataPlan:
-        """Register a learner process, and free any unmerged data that its previous process had leased."""
+        """Register a learner process. Unmerged data of the learner's previous process becomes available again."""
         if spec.dataset not in self._datasets:
             self._datasets[spec.dataset] = DatasetState(spec, trained=SpanSet.of([(0, min(spec.start, spec.limit))]))
         data = self._datasets[spec.dataset]
@@ -120,7 +120,7 @@ class DataLedger:
         return DataPlan(data.spec, data.epoch_ends)
 
     def record(self, learner_id: int, report: DataReport) -> None:
-        """Record the positions that a learner has read and still has leased. Duplicate records are ignored."""
+        """Record which of its assigned examples a learner has read. Duplicate records are ignored."""
         reader = self._readers[learner_id]
         data = self._datasets[reader.dataset]
         if report.first_record > reader.num_records and report.held is None:
@@ -161,11 +161,11 @@ class DataLedger:
                 self._rejected_until[learner_id] = at_step
 
     def rejected(self, learner_id: int) -> None:
-        """Record a rejected update. Until the learner's next merge, its steps count as progress only once merged."""
-        self._rejected_until[learner_id] = math.inf
+        """Record a rejected update, so that the learner's unmerged steps are excluded from the reported progress."""
+        self._rejected_until[learner_id] = math.inf  # until its next merge
 
     def lease(self, learner_id: int, request: DataRequest, members: Mapping[int, Member], now: float) -> DataLease:
-        """Create a lease in response to ``request``. Call :meth:`record` with the request first."""
+        """Assign examples to a learner in response to ``request``, which must be passed to :meth:`record` first."""
         reader = self._readers[learner_id]
         data = self._datasets[reader.dataset]
         self._heard_at[learner_id] = now
@@ -207,7 +207,7 @@ class DataLedger:
         return max(estimates)
 
     def _num_pending(self, learner_id: int) -> int:
-        """Count the positions leased to a learner that are still unread or were used in rejected steps."""
+        """Count the examples assigned to a learner that are still unread or were used in rejected steps."""
         reader, until = self._readers[learner_id], self._rejected_until.get(learner_id, -1)
         return size_of(reader.held) + sum(size_of(step.spans) for step in reader.unmerged if step.step <= until)
 
@@ -218,7 +218,7 @@ class DataLedger:
         reader.merged_until[fragment_index] = max(reader.merged_until[fragment_index], at_step)
 
     def _resolve(self, reader: Reader) -> None:
-        """Resolve steps that no fragment can still merge: mark their data as trained, or free it if discarded."""
+        """Finalize the steps that are no longer pending: mark their data as trained, or release it if discarded."""
         until = min(reader.merged_until)
         resolved = [step for step in reader.unmerged if step.step <= until]
         del reader.unmerged[: len(resolved)]
@@ -233,7 +233,7 @@ class DataLedger:
                 self._taken.clear()
 
     def _expire(self, members: Mapping[int, Member], now: float, *, wanted: str | None) -> None:
-        """Expire the leases of absent or stalled learners, with a shorter timeout for the ``wanted`` dataset."""
+        """Release the data of disconnected or stalled learners, using a shorter timeout for the ``wanted`` dataset."""
         for learner_id in self._readers.keys() - self._expired:
             member = members.get(learner_id)
             if member is None or member.left or member.finished:
@@ -263,7 +263,7 @@ class DataLedger:
         return self._taken[dataset]
 
     def _free(self, reader: Reader) -> list[Span]:
-        """Return the positions that may be leased to a reader, oldest first."""
+        """Return the ranges of examples that may be assigned to a learner, in ascending order."""
         data = self._datasets[reader.dataset]
         free = reader.failed_twice.missing(self._taken_of(reader.dataset).missing([(0, data.spec.limit)]))
         if data.spec.order != "stream":
@@ -273,7 +273,7 @@ class DataLedger:
         return SpanSet.of([(data.epoch_span(cursor)[0] + _MAX_REWIND, cursor)]).missing(free) or free
 
     def _is_done(self, data: DatasetState, members: Mapping[int, Member], now: float) -> bool:
-        """Return whether the requested epochs are trained, or no learner is left that could train the rest."""
+        """Return whether the requested epochs are complete, or no remaining learner can train on the rest."""
         if data.spec.num_epochs is None:
             return False
         if not data.unread((0, data.spec.limit)):
@@ -287,7 +287,7 @@ class DataLedger:
 
 
 def _first(count: int, free: Sequence[Span], data: DatasetState, step_size: int) -> Spans:
-    """Return the first ``count`` free positions, rounded up to whole steps in each epoch of a map-style dataset."""
+    """Return the first ``count`` unassigned examples, rounded up to whole steps within each epoch."""
     spans = SpanSet()
     for start, stop in free:
         while count > 0 and start < stop:
@@ -300,7 +300,7 @@ def _first(count: int, free: Sequence[Span], data: DatasetState, step_size: int)
 
 
 def _spare(data: DatasetState, taken: SpanSet) -> Spans:
-    """Return the positions to use if a lease is late: the largest gap in ``taken`` and everything after its end."""
+    """Return the data that learners may read without an assignment: the largest gap in ``taken`` and all later data."""
     gaps = [] if data.spec.order == "stream" else taken.missing([(0, taken.stop)])
     largest = sorted(gaps, key=lambda gap: gap[0] - gap[1])[:1]
     return (*largest, (taken.stop, max(taken.stop, data.spec.limit)))

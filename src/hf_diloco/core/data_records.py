@@ -19,7 +19,7 @@ Order = Literal["random", "sequential", "by_length", "sampler", "stream"]
 
 
 class DataSpec(NamedTuple):
-    """Describes a learner's training data. Learners that share a dataset use the order set by the first to join."""
+    """Describes a learner's training data. If learners share a dataset, the first to join sets the sampling order."""
 
     dataset: str  # fingerprint of the length and sampled content
     order: Order
@@ -33,27 +33,27 @@ class DataSpec(NamedTuple):
     alias: str = ""  # the fingerprint that earlier builds gave this dataset, if it differs
 
     def position_after(self, num_steps: int) -> int:
-        """Return the position that a single learner reaches in ``num_steps`` steps."""
+        """Return the number of examples that a single learner reads in ``num_steps`` steps."""
         if self.epoch_size is None:
             return num_steps * self.step_size
         epochs, steps = divmod(num_steps, math.ceil(self.epoch_size / self.step_size))
         return epochs * self.epoch_size + steps * self.step_size
 
     def steps_until(self, position: int) -> int:
-        """Return the number of steps that a single learner has completed at ``position``, rounded down."""
+        """Return the number of full steps that a single learner completes while reading ``position`` examples."""
         assert self.epoch_size is not None
         epochs, offset = divmod(position, self.epoch_size)
         return epochs * math.ceil(self.epoch_size / self.step_size) + offset // self.step_size
 
     @property
     def limit(self) -> int:
-        """The position at which training ends. A fractional epoch is rounded up to a step, as in Trainer."""
+        """The total number of examples to train on. As in Trainer, a fractional epoch is rounded up to whole steps."""
         if self.num_epochs is None or self.epoch_size is None:
             return UNLIMITED
         return self.position_after(math.ceil(self.num_epochs * self.steps_until(self.epoch_size)))
 
     def epoch_at(self, position: int, epoch_ends: Sequence[int] = ()) -> tuple[int, Span]:
-        """Return the epoch that contains ``position`` and its span, given a stream's known ``epoch_ends``."""
+        """Return the index and range of the epoch containing ``position``. ``epoch_ends`` is only used for streams."""
         if self.order == "stream":
             epoch = bisect_right(epoch_ends, position)
             start = epoch_ends[epoch - 1] if epoch else 0
@@ -64,7 +64,7 @@ class DataSpec(NamedTuple):
 
 
 class Allotment(NamedTuple):
-    """Data positions to queue in a learner's dataloader. The sequence of allotments determines all batches."""
+    """Ranges of examples to queue in a learner's dataloader. They are recorded so that batches can be replayed."""
 
     spans: Spans
     progress: int  # positions that the whole run has read
@@ -73,7 +73,7 @@ class Allotment(NamedTuple):
 
 
 class StepData(NamedTuple):
-    """A record of the data positions used by one optimizer step."""
+    """A record of the examples used by one optimizer step."""
 
     step: int  # inner steps that the process has completed, including this one
     spans: Spans
@@ -83,7 +83,7 @@ class StepData(NamedTuple):
 
 
 class DataPlan(NamedTuple):
-    """Tells a joining learner how to read its data."""
+    """Data loading settings that the syncer sends to a learner when it joins."""
 
     spec: DataSpec  # from the first learner with this dataset; num_epochs is None unless the run is epoch-based
     epoch_ends: tuple[int, ...] = ()

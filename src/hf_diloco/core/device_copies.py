@@ -10,7 +10,7 @@ from torch import Tensor
 
 @functools.cache
 def has_streams(device: torch.device) -> bool:
-    """Return whether a device copies to and from pinned memory asynchronously, as CUDA, ROCm and XPU devices do."""
+    """Return whether the device supports asynchronous copies to and from pinned memory (CUDA, ROCm and XPU)."""
     if device.type == "cpu" or not torch.accelerator.is_available():
         return False
     accelerator = torch.accelerator.current_accelerator()
@@ -44,7 +44,7 @@ class Marker:
 
 
 class Download:
-    """An asynchronous device-to-host copy of a small tensor. Without streams, :meth:`result` does the copy."""
+    """An asynchronous device-to-host copy of a small tensor. On devices without streams, it runs in :meth:`result`."""
 
     def __init__(self, values: Tensor) -> None:
         self._values = values.detach()
@@ -59,7 +59,7 @@ class Download:
         return self._marker is None or self._marker.is_reached()
 
     def result(self) -> Tensor:
-        """Return the values on the CPU, and wait for them if necessary."""
+        """Return the tensor on the CPU, waiting for the copy to complete if necessary."""
         if self._marker is not None and not self._marker.is_reached():
             self._marker.wait()
         return self._values.cpu()

@@ -45,7 +45,6 @@ class Ending:
         return True
 
     def _all_finished(self, now: float) -> bool:
-        """Return whether every learner has finished, left or timed out."""
         if not self._members or self._members.may_return(now):
             return False
         if all(member.left for member in self._members.values()):
@@ -69,7 +68,7 @@ class Ending:
             self._saved_at = now
 
     def release(self, current: Sequence[Version], now: float) -> list[Send]:
-        """Once the final model is saved, send ``Released`` to each learner that has applied the final versions."""
+        """Once the final model is saved, notify each learner that has applied the final parameters that it may exit."""
         actions: list[Send] = []
         if self.phase != "finished":
             return actions
@@ -97,7 +96,7 @@ class Ending:
         )
 
     def _waits_until(self, member: Member) -> float:
-        """Return the deadline for a connected learner that is neither training nor applying the final updates."""
+        """Return the time at which to stop waiting for a learner that is connected but unresponsive."""
         active_at = max(self._saved_at, member.linked_at, member.applied_at)
         return active_at + max(self._config.finish_wait_seconds, _LONG_PAUSE_SECONDS)
 

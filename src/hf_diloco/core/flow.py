@@ -1,7 +1,7 @@
-"""Flow control: limits on the fragments in transit, which bound the memory of learners and syncer.
+"""Flow control, which limits the number of fragments in transit to bound the memory use of learners and the syncer.
 
-A learner holds about 10 bytes per parameter of each fragment in transit. Without a limit, a burst (the first steps, the
-final rounds, a pause for evaluation) would put the whole model in transit. Small fragments are not limited.
+A learner needs about 10 bytes per parameter for each fragment in transit. Without a limit, the whole model would be in
+transit at the start and end of a run and after a pause for evaluation. The limit does not apply to small fragments.
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ class Flow:
         return max(self.steady_window(member), self._min_window)
 
     def steady_window(self, member: Member) -> int:
-        """Return the number of unacknowledged global updates that a learner needs in steady state.
+        """Return the number of global updates that must be in flight to a learner to sustain the merge interval.
 
-        This is the number of fragments that become due while the learner applies one, so the limit does not increase H.
-        It lets every syncer shard send at the same time.
+        This is the number of fragments that become due while the learner applies one update. It is at least the number
+        of syncer shards, so that all shards can send at the same time.
         """
         config = self._config
         pace_setter = self._members.pace_setter or member
@@ -60,11 +60,11 @@ class Flow:
         return max(round(num_steps * config.num_fragments / config.sync_every), config.syncer_shards, 2)
 
     def _update_room(self, member: Member) -> int:
-        """Return how many more updates a learner may send. Each uses memory until the learner applies its merge."""
+        """Return how many more updates the learner may send before it has to apply pending merges to free memory."""
         return 2 * self.window(member) - sum(held.awaits_merge and held.reachable for held in member.fragments)
 
     def may_ask(self, member: Member, num_older_rounds: int) -> bool:
-        """Return whether a learner has room for another update after answering the older open rounds."""
+        """Return whether flow control allows another update request, after reserving capacity for older rounds."""
         return self._is_unlimited or self._update_room(member) > num_older_rounds
 
     def max_open_rounds(self) -> int:
@@ -84,7 +84,7 @@ class Flow:
         Args:
             member: The learner.
             outdated: Fragments that the learner needs and that are not in transit.
-            previous: The previous version of each fragment. A learner that holds it needs only a difference.
+            previous: The previous version of each fragment. If the learner has this version, only a difference is sent.
         """
         if self._is_unlimited and member.healed:
             return outdated

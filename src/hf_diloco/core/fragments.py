@@ -124,13 +124,13 @@ def first_difference(
     our_averaged: Collection[str] = (),
     their_averaged: Collection[str] = (),
 ) -> str | None:
-    """Describe the first difference between a run's tensors and a learner's, or return ``None`` if they match.
+    """Describe the first mismatch between the tensors of the run and of a learner, or return ``None`` if they match.
 
     Args:
         ours: Shapes of the run's trainable tensors by name.
         theirs: Shapes of the learner's trainable tensors.
         our_averaged: Names of the tensors that the run merges by plain average.
-        their_averaged: The same for the learner.
+        their_averaged: Names of the tensors that the learner expects to be merged by plain average.
     """
     for name in sorted(ours.keys() | theirs.keys()):
         if name not in theirs:

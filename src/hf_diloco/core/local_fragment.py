@@ -1,6 +1,6 @@
-"""The learner's state for one fragment: its anchor, unmerged steps and updates in transit.
+"""The learner's state for one fragment: its last global parameters ("anchor"), unmerged steps and updates in transit.
 
-Tensors are stored here as opaque values. Only the driver of :class:`~hf_diloco.core.progress.Progress` reads them.
+Tensors are treated as opaque values. They are only read by the caller of :class:`~hf_diloco.core.progress.Progress`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _CARRY_LIMIT = 4  # local progress is discarded if it is still unmerged this man
 
 @dataclass(frozen=True)
 class SentUpdate:
-    """An update that was sent to the syncer, kept for resending and for correcting the model after its merge."""
+    """An update that was sent to the syncer. It is kept for retransmission and for applying the merged result."""
 
     update: ms.Update
     payload: Any = None  # None if the update has no steps
@@ -55,7 +55,7 @@ class Arrival:
 @renamed(gives_up="discards_progress")
 @dataclass(eq=False)
 class AppliedVersion:
-    """A version that was applied to the model and must be acknowledged with its digest."""
+    """A fragment version that was applied to the model and must be acknowledged to the syncer with its checksum."""
 
     fragment_index: int
     version: ms.Version
@@ -91,7 +91,7 @@ class LocalFragment:
 
     @property
     def has_offer(self) -> bool:
-        """Whether a digest offered by the syncer still has to be compared with the local parameters."""
+        """Whether a checksum sent by the syncer still has to be compared with the local parameters."""
         return self.arrival is not None and self.arrival.publication.is_offer and not self.arrival.is_read
 
     def publish(self, message: ms.Publication, learner_id: int) -> Arrival | AppliedVersion | ms.NeedFull | None:
@@ -130,14 +130,14 @@ class LocalFragment:
             self.shipped = None
 
     def carries_too_much(self, steps: int, sync_every: int) -> bool:
-        """Return whether unmerged progress is too old to keep. Always False while an update is in flight."""
+        """Return whether unmerged local steps are too stale to keep. Always False while an update is in flight."""
         # Count from the first request: nothing can be merged while the syncer is down or lacks a quorum.
         if self.shipped is not None or self.cut is not None or self.asked_at is None:
             return False
         return steps - max(self.accounted_steps, self.asked_at) > _CARRY_LIMIT * sync_every
 
     def take(self, *, discards_progress: bool) -> AppliedVersion:
-        """Replace the anchor with the pending global update, if there is one."""
+        """Replace the stored global parameters with those of the pending global update, if there is one."""
         arrival = self.arrival
         self.arrival = None
         merged = arrival.merged if arrival is not None else None
@@ -153,9 +153,9 @@ class LocalFragment:
         )
 
     def start_over(self) -> AppliedVersion:
-        """Discard all local progress and in-flight updates. If these are merged later, the merge is applied in full."""
+        """Discard all local progress on this fragment, including any update that is in flight."""
         settled = self.take(discards_progress=True)
-        self.shipped = None
+        self.shipped = None  # if it is merged later, that merge is applied in full
         if self.cut is not None:
             self.cut.is_void = True
         return settled

@@ -18,7 +18,7 @@ _SILENT_SECONDS, _SILENT_STEPS = 5.0, 3  # the corresponding limits for showing 
 
 @dataclass
 class HeldFragment:
-    """The syncer's view of one fragment on one learner."""
+    """The state that the syncer tracks for one learner's copy of a fragment."""
 
     version: Version | None = None  # the last version applied; set through Member.hold
     in_flight: Version | None = None  # sent but not yet acknowledged
@@ -33,11 +33,11 @@ class HeldFragment:
 
     @property
     def awaits_merge(self) -> bool:
-        """Whether the learner has yet to apply a version that includes its last merged update."""
+        """Whether the learner has not yet applied the global update that includes its last contribution."""
         return self.merged_version is not None and (self.version is None or self.version < self.merged_version)
 
     def needs(self, current: Version) -> bool:
-        """Return whether the current version should be sent to the learner, which lacks it and is not receiving it."""
+        """Return whether the ``current`` version of the fragment still has to be sent to the learner."""
         return self.reachable and self.in_flight is None and (self.version != current or self.full_needed)
 
     def accepts_difference(self, base: Version | None) -> bool:
@@ -86,7 +86,7 @@ class Member:
         return self.num_held == len(self.fragments)
 
     def idle_at(self) -> float | None:
-        """Return the time at which the learner counts as idle unless it takes a step, or ``None`` if it never will."""
+        """Return the deadline for the learner's next step before it is marked idle, or ``None`` if there is none."""
         if self.finished or self.out_of_data or self.to_merge or self.progressed_at is None:
             return None
         return self.progressed_at + max(IDLE_SECONDS, IDLE_STEPS * self.step_seconds)
@@ -103,7 +103,7 @@ class Member:
         return self.linked and not waits and not self.present(now)
 
     def may_be_asked(self, fragment_index: int) -> bool:
-        """Return whether the learner can be asked for this fragment: it is reachable and applied its last merge."""
+        """Return whether the learner is reachable and has applied the merge of its last update to this fragment."""
         held = self.fragments[fragment_index]
         return held.reachable and not held.awaits_merge
 
@@ -150,16 +150,17 @@ class Members(dict[int, Member]):
         self.pace_setter: Member | None = None
 
     def refresh(self, now: float) -> None:
-        """Update ``present`` and ``pace_setter``. They are cached because a run may have hundreds of learners."""
+        """Recompute ``present`` and ``pace_setter``, which are cached because a run may have hundreds of learners."""
         self.present = [member for member in self.values() if member.present(now)]
         training = [member for member in self.present if not member.out_of_data] or self.present
         first = heapq.nlargest(self._config.min_quorum, training, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
 
     def quorum(self) -> int:
-        """Return the minimum number of learners in a merge: K, capped by the number that may still contribute.
+        """Return the minimum number of learners required for a merge.
 
-        Disconnected, idle and expected learners may contribute. Learners that have finished or left may not.
+        This is ``min_quorum``, capped at the number of learners that can still contribute. Learners that are idle,
+        disconnected or yet to join are included in that number, but those that have finished or left are not.
         """
         num_done = sum(member.left or member.finished or member.out_of_data for member in self.values())
         num_others = max(self._config.expected_learners, len(self)) - num_done
@@ -170,7 +171,7 @@ class Members(dict[int, Member]):
         return self.pace_setter.step_seconds if self.pace_setter else 1.0
 
     def may_return(self, now: float) -> set[int]:
-        """Return the ids of learners that disconnected recently enough that the run still waits for them."""
+        """Return the ids of recently disconnected learners whose reconnection timeout has not expired yet."""
         timeout = self._config.link_timeout_seconds
         return {
             member.learner_id

@@ -1,4 +1,4 @@
-"""Allocate large buffers, and define the buffer size limits that `hf-diloco plan` also uses."""
+"""Allocation of large buffers. The buffer size limits are defined here so that `hf-diloco plan` can use them."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ def new_buffer(
     pin_memory: bool = False,
     is_inherited: bool = True,
 ) -> Tensor:
-    """Return an uninitialized tensor of shape ``(size,)`` whose memory returns to the system when it is freed.
+    """Return an uninitialized tensor of shape ``(size,)`` whose memory is returned to the OS when it is freed.
 
-    glibc serves blocks of up to 32 MB from its heap and reuses PyTorch's aligned blocks poorly. With ``torch.empty``,
-    a stream of fragments would leave several times the model's size in freed but resident blocks.
+    glibc allocates blocks of up to 32 MB on its heap and rarely reuses PyTorch's aligned blocks. With ``torch.empty``,
+    repeated fragment allocations would therefore keep several times the model's size resident after being freed.
 
-    Unless ``is_inherited``, a forked process may see zeros. A DataLoader worker would otherwise keep the buffer's
-    memory for as long as it lives. ``MADV_DONTFORK`` is unsafe here: the worker could later unmap something else.
+    If ``is_inherited`` is False, the buffer may be zeroed in forked processes so that DataLoader workers do not keep
+    its memory alive. ``MADV_DONTFORK`` would be unsafe, because a worker could later unmap a reused address range.
     """
     num_bytes = size * dtype.itemsize
     if num_bytes < _MAP_FROM_BYTES or pin_memory or device.type != "cpu":
@@ -49,9 +49,10 @@ def new_buffer(
 
 
 def new_scratch(size: int, device: torch.device) -> Tensor:
-    """Return an uninitialized, short-lived fp32 tensor of shape ``(size,)`` from the heap, to avoid page faults.
+    """Allocate an uninitialized temporary fp32 tensor of shape ``(size,)`` on the heap, which avoids page faults.
 
-    NumPy requests an unaligned block, which glibc reuses. It is aligned here because alignment affects BLAS rounding.
+    It is allocated through NumPy because glibc reuses unaligned blocks, and is then aligned manually because alignment
+    affects BLAS rounding.
     """
     if device.type != "cpu":
         return torch.empty(size, dtype=torch.float32, device=device)

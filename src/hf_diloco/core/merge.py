@@ -4,9 +4,9 @@ From Decoupled DiLoCo (arXiv 2604.21428), with φ(x) = x / ‖x‖ and φ(0) = 0
 
     RDA({Δ_m, w_m}) = (Σ w_m ‖Δ_m‖ / Σ w_m) · φ(Σ w_m φ(Δ_m) / Σ w_m)
 
-This applies to each row of a matrix or embedding, and to a vector as a whole. The paper prints the first factor as a
-mean of vectors, but means the mean of the norms. Updates accumulate in one vector, so memory does not grow with the
-number of learners. Their order affects only the rounding.
+RDA is applied to each row of a matrix or embedding, and to a vector as a whole. The paper writes the first factor as a
+mean of vectors, but the mean of the norms is intended. Updates are accumulated in one vector, so memory use does not
+grow with the number of learners. The order of the updates affects only rounding.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def pseudogradient(global_value: Tensor, local_value: Tensor) -> Tensor:
 
 
 def token_weight(tokens: int, steps: int) -> float:
-    """Return an update's weight, tokens² / steps, or 0 without steps. Negative arguments raise ``ValueError``."""
+    """Return an update's weight, tokens² / steps, or 0 if ``steps`` is 0. Negative inputs raise ``ValueError``."""
     if tokens < 0 or steps < 0:
         raise ValueError(f"tokens and steps must not be negative, got tokens={tokens}, steps={steps}")
     return tokens * tokens / steps if steps else 0.0
@@ -57,14 +57,14 @@ def weighted_average(tensors: Sequence[Tensor], weights: Sequence[float]) -> Ten
 
 
 def radial_directional_average(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """Return the RDA of each row. Unlike an average, it does not shrink when learners move in different directions.
+    """Return the row-wise RDA of the tensors. Unlike a plain average, it does not shrink when their directions differ.
 
     Args:
         tensors: One tensor per learner, all of the same shape.
-        weights: Their weights, which need not sum to 1.
+        weights: One weight per tensor. The weights need not sum to 1.
 
     Returns:
-        A new fp32 tensor of that shape, or fp64 for fp64 inputs. Rows whose directions cancel are zero.
+        A new fp32 tensor of the same shape (fp64 for fp64 inputs). Rows whose directions cancel out are zero.
 
     Raises:
         ValueError: Lengths or shapes differ, a weight is negative, all weights are zero, or an input is not finite.
@@ -98,16 +98,16 @@ class MergeAccumulator:
     def add(
         self, update: Slabs | Tensor, weight: float, norms: Tensor | None = None, *, in_place: bool = False
     ) -> float:
-        """Add one learner's update and return its norm. An update of weight 0 is only checked.
+        """Add one learner's update and return its norm. An update with weight 0 is validated but not added.
 
         Args:
             update: The fragment's pseudogradient. No reference to it is kept.
             weight: See :func:`token_weight`.
             norms: The update's :func:`row_norms`, if already known.
-            in_place: Allow the update's slabs to be overwritten, which is faster and gives an identical result.
+            in_place: Whether ``update`` may be overwritten, which is faster and gives an identical result.
 
         Raises:
-            ValueError: The length is wrong, the weight is negative, or an input is not finite. Nothing was added.
+            ValueError: The length is wrong, the weight is negative, or an input is not finite. The sum is unchanged.
         """
         _check_weight(weight)
         if isinstance(update, Tensor):
@@ -142,7 +142,8 @@ class MergeAccumulator:
         return row_norms(self._fragment, update)
 
     def _combine(self, update: Slabs, operation: Operation, factors: PerRow, *, in_place: bool) -> None:
-        """Combine an update with the running sum. ``factors`` are all 1 for "set" and all equal for "lerp"."""
+        """Accumulate an update into the running sum using the given operation and per-row factors."""
+        # The factors are all 1 for "set" and all equal for "lerp".
         column = _as_column(factors, self._sum.dtype)
         scale = Tensor.mul_ if in_place else Tensor.mul
         for rows, first, values in _parts(self._fragment, update()):
@@ -165,7 +166,8 @@ class MergeAccumulator:
     def _pooled(self, norms: Tensor, of_embeddings: float) -> PerRow:
         """Return the norm used to scale each row. With "rda-per-tensor", all rows of a slice use the slice's norm.
 
-        The paper averages embeddings, which equals RDA if all updates count as parallel unit vectors.
+        Slices that need a plain average, such as embeddings in the paper, are given a constant norm so that RDA
+        reduces to an average.
         """
         if self._is_per_tensor or any(piece.averaged for piece in self._fragment.slices):
             norms = norms.clone()
@@ -181,7 +183,7 @@ class MergeAccumulator:
 
 
 def row_norms(fragment: Fragment, flat: Slabs) -> Tensor:
-    """Return each row's Euclidean norm in fp64. NaN and infinity propagate. A wrong length raises ``ValueError``."""
+    """Return the L2 norm of each row in fp64, propagating NaN and inf. Raises ``ValueError`` if the size is wrong."""
     num_rows = sum(count_rows(piece.shape) for piece in fragment.slices)
     num_values = 0
     squares = np.zeros(num_rows)
@@ -196,7 +198,7 @@ def row_norms(fragment: Fragment, flat: Slabs) -> Tensor:
 
 
 def squared_norm(values: Tensor) -> float:
-    """Return the squared norm of a slab. The result does not depend on the number of threads."""
+    """Return the squared norm of a flat tensor. The result does not depend on the number of threads."""
     return float(_squares(values.view(1, -1))[0])
 
 
@@ -223,9 +225,9 @@ def count_rows(shape: Sequence[int]) -> int:
 
 
 def _parts(fragment: Fragment, flat: Iterable[Tensor]) -> Iterator[tuple[slice, int, Tensor]]:
-    """Split slabs into matrices, and yield the row range, fragment offset and values of each matrix.
+    """Reshape the chunks of a flat fragment into matrices, and yield the row range, offset and values of each.
 
-    A row that crosses a slab boundary is yielded in two parts.
+    A row that crosses a chunk boundary is yielded in two parts.
     """
     pieces = iter(fragment.slices)
     begin = end = width = row = within = 0  # within: values of the row in earlier slabs
@@ -250,9 +252,9 @@ def _parts(fragment: Fragment, flat: Iterable[Tensor]) -> Iterator[tuple[slice, 
 
 
 class _Mean:
-    """Tracks the per-row factors of a running average or RDA.
+    """Tracks the per-row scale factors of a running average or RDA.
 
-    Directions are summed in units of the first update, so that a single update merges to exactly itself.
+    Later updates are scaled relative to the first, so that merging a single update returns it exactly.
     """
 
     def __init__(self, *, directional: bool) -> None:
@@ -323,7 +325,7 @@ def fits_fp32(factors: PerRow) -> NDArray[np.bool_]:
 
 
 def _as_column(factors: PerRow, dtype: torch.dtype) -> Callable[[slice], Tensor]:
-    """Return a function that maps a row range to its factors, in ``dtype`` or in fp64 if they do not fit in fp32."""
+    """Return a function that maps a row range to its scale factors, in fp64 if they are out of range for fp32."""
     exact = torch.from_numpy(factors[:, None])
     rounded = exact.to(dtype)
     fits = fits_fp32(factors)

@@ -17,14 +17,14 @@ DIGEST_PREFIX = "xxh3:"  # of Hello.constants_digest; earlier releases sent a ba
 
 
 class Version(NamedTuple):
-    """A version of one fragment: the syncer incarnation and the outer step that produced it."""
+    """Identifies a version of a fragment by the number of the syncer process and the outer step that produced it."""
 
     incarnation: int
     outer_step: int
 
 
 class RoundId(NamedTuple):
-    """Identifies a merge round by the syncer incarnation that opened it and a sequence number."""
+    """Identifies a merge round by the number of the syncer process that opened it and a sequence number."""
 
     incarnation: int
     number: int
@@ -53,7 +53,7 @@ class Hello:
 
     @property
     def arrivals(self) -> list[list[int]]:
-        """The (incarnation, outer step, inner step) at which each fragment was last updated, for the event tape."""
+        """The version of each fragment and the inner step at which it was applied, formatted for the event tape."""
         return [[*version, at_step] for version, at_step in zip(self.held, self.applied_at, strict=False)]
 
 
@@ -78,7 +78,7 @@ class SupplyConstant:
 
 @dataclass(frozen=True, kw_only=True)
 class Statistic:
-    """Uploads a buffer that changed during training, when a learner finishes or leaves. The payload is its bytes."""
+    """Uploads the raw bytes of a buffer that changed during training. Sent when a learner finishes or leaves."""
 
     name: str
     dtype: str  # as in "float32"
@@ -94,7 +94,7 @@ class SupplyFile:
 
 @dataclass(frozen=True, kw_only=True)
 class Supplied:
-    """Marks the end of the initial model transfer. It has an empty payload so that it arrives last."""
+    """Marks the end of the initial model transfer. Sent with an empty payload so it cannot overtake earlier data."""
 
     global_step: int = 0  # the step of the checkpoint that the parameters come from
 
@@ -115,14 +115,14 @@ class Progress:
 
 @dataclass(frozen=True, kw_only=True)
 class Update:
-    """A learner's reply to :class:`Ask`. The payload is the encoded ``anchor - value``, or empty if ``steps`` is 0."""
+    """A learner's pseudogradient for one fragment, in reply to :class:`Ask`. The payload is empty if ``steps`` is 0."""
 
     round: RoundId
     fragment_index: int
     update_id: str  # derived from the learner incarnation and the round, so a resent update has the same id
     steps: int  # inner steps that no earlier merge includes
     tokens: int
-    anchor: Version  # the version that the difference is relative to
+    anchor: Version  # the base version; the payload is the encoded ``anchor - value``
     wire_format: str
     held_seconds: float  # time from receiving the request to the step boundary that answered it
     at_step: int = 0  # inner steps completed by this process
@@ -140,14 +140,17 @@ class Applied:
 
 @dataclass(frozen=True, kw_only=True)
 class NeedFull:
-    """Requests a full copy of a fragment, after a global update had the wrong base version or digest."""
+    """Requests a full copy of a fragment. Sent when a global update has a mismatched base version or checksum."""
 
     fragment_index: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class NeedConstants:
-    """Requests the frozen tensors that differ. The syncer replies with ``SupplyConstant`` messages and ``Supplied``."""
+    """Requests the frozen tensors that differ between the learner and the syncer.
+
+    The syncer replies with one ``SupplyConstant`` message per tensor, followed by ``Supplied``.
+    """
 
     digests: tuple[tuple[str, str], ...]  # name and hash of each constant that the learner would replace
 
@@ -174,7 +177,7 @@ class DataReport:
 
 @dataclass(frozen=True, kw_only=True)
 class DataRequest(DataReport):
-    """A data report that also requests a :class:`DataLease`. Each learner has at most one request in flight."""
+    """A data report that also requests more training data. Each learner has at most one request in flight."""
 
     number: int
     num_wanted: int  # positions
@@ -191,7 +194,7 @@ class Leaving:
 
 @dataclass(frozen=True, kw_only=True)
 class Goodbye:
-    """The last message before a learner disconnects. It has an empty payload so that it arrives last."""
+    """The last message before a learner disconnects. Sent with an empty payload so it cannot overtake updates."""
 
     reason: str
     for_good: bool = True  # False if the learner is expected to restart, in which case the run waits for it
@@ -250,7 +253,7 @@ class Ask:
 
 @dataclass(frozen=True, kw_only=True)
 class DataLease:
-    """Assigns data positions to a learner, in reply to a :class:`DataRequest`."""
+    """Assigns ranges of training examples to a learner, in reply to a :class:`DataRequest`."""
 
     number: int
     spans: Spans  # positions for this learner alone
@@ -291,8 +294,8 @@ class RoundClosed:
 class Publication:
     """Publishes a new version of a fragment. The payload is the encoded difference from ``base``, or the fp32 value.
 
-    An offer has no payload. The learner compares the digest with its own model and answers :class:`NeedFull` if it
-    differs.
+    If ``is_offer`` is set, only the checksum is sent, because the learner may already have the same parameters. If its
+    own checksum differs, the learner replies with :class:`NeedFull`.
     """
 
     fragment_index: int
@@ -316,14 +319,17 @@ class Stop:
 
 @dataclass(frozen=True, kw_only=True)
 class TrainUntil:
-    """Pauses a replayed learner after ``steps`` inner steps, until the next ``TrainUntil``."""
+    """Tells a learner in a replay to pause after ``steps`` inner steps until it receives the next ``TrainUntil``."""
 
     steps: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class Released:
-    """Tells a learner that the final model is saved and it may exit. Any payload is the final buffers (safetensors)."""
+    """Tells a learner that the final model is saved and that it may exit.
+
+    The optional payload contains the model's final buffers in safetensors format.
+    """
 
     uploads: bool = False  # whether this learner pushes the model to the Hub
 

@@ -1,6 +1,6 @@
 """Extra metadata needed to export a model, in addition to its weights and configuration.
 
-The first learner sends it as one of the model's files. It is stored in checkpoints, but not exported.
+The first learner uploads the metadata with the model's files. It is stored in checkpoints but is not exported.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ class ModelNotes:
     paths: Mapping[str, str] = field(default_factory=dict)  # of files in subdirectories: name in the run -> path
 
     def to_bytes(self) -> bytes:
-        """Serialize the notes as JSON, for storage in :data:`NOTES_FILE`."""
+        """Serialize the metadata as JSON, for storage in :data:`NOTES_FILE`."""
         return msgspec.json.encode(self)
 
     @classmethod
     def of(cls, files: Mapping[str, bytes]) -> ModelNotes:
-        """Parse the notes from :data:`NOTES_FILE` in ``files``, or return empty notes if it is missing.
+        """Parse the metadata from :data:`NOTES_FILE` in ``files``, or return the defaults if the file is missing.
 
         Raises:
-            MessageError: The notes are malformed, or name a path outside the model's directory.
+            MessageError: The metadata is malformed or contains a path outside the model's directory.
         """
         if NOTES_FILE not in files:
             return cls()

@@ -94,7 +94,7 @@ class OpenRounds(dict[int, OpenRound]):
         self._num_rounds = 0
 
     def open_due(self, due: DueFragments, current: Sequence[Version], now: float, *, final: bool) -> None:
-        """Open a round for each due fragment that has a quorum, up to the limit, and remove it from ``due``."""
+        """Open a round for each fragment in ``due`` that can reach a quorum, up to the limit on concurrent rounds."""
         if not due:
             return
         limit = self._pace.most_open_rounds(self._members.pace_seconds, due.interval, self._flow.max_open_rounds())
@@ -237,11 +237,11 @@ class OpenRounds(dict[int, OpenRound]):
 
 @renamed(hasten="expedite")
 class DueFragments(dict[int, int]):
-    """Maps each fragment that is waiting for a round to the outer step of its next version, oldest first.
+    """A queue of the fragments that are due to be merged, mapped to the outer step of their next version.
 
-    Fragment p is due at each step s with s mod H = floor(p * H / P). If it becomes due again, it keeps its place and
-    takes the newer step. With the default H, early merges are more frequent: the interval is a sixteenth of the steps
-    so far.
+    Fragment p is due at each step s with s mod H = floor(p * H / P). If a queued fragment becomes due again, its step
+    is updated but its position is not. With the default H, merges are more frequent early in the run, when the interval
+    is 1/16 of the current step.
     """
 
     def __init__(self, config: SyncerConfig) -> None:
@@ -262,7 +262,8 @@ class DueFragments(dict[int, int]):
                         self[fragment_index] = step
 
     def _equivalent_step(self, step: int) -> int:
-        """Map ``step`` to the step with the same number of merges at a constant interval H: H ∫ ds / interval(s)."""
+        """Convert ``step`` to the step at which a constant merge interval H gives the same number of merges."""
+        # This is H ∫ ds / interval(s).
         if not self._has_ramp:
             return step
         if step < _RAMP_DIVISOR:
@@ -273,7 +274,7 @@ class DueFragments(dict[int, int]):
         return round(step + ramp_steps * math.log(self._sync_every))
 
     def expedite(self, present: Iterable[Member], open_fragments: Iterable[int], outer_step: int) -> None:
-        """Schedule immediate rounds for the fragments in which a leaving learner may have unmerged steps."""
+        """Schedule immediate rounds so that the remaining steps of departing learners are merged before they exit."""
         for member in present:
             if not member.to_merge:
                 continue

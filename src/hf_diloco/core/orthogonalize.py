@@ -1,7 +1,7 @@
-"""Orthogonalization of a merged update: equalizes the singular values of each matrix's update and keeps its norm.
+"""Orthogonalization of merged updates, which equalizes the singular values of each matrix and preserves its norm.
 
-A few directions dominate an AdamW update, and averaging over learners makes its weak directions reliable enough to
-follow further. Each matrix is split along its shorter side into blocks Y = U S Vᵀ of at most 32 rows, and
+An AdamW update is dominated by a few directions. Averaging over learners reduces the noise in the weaker directions,
+so they can be amplified. Each matrix is split along its shorter side into blocks Y = U S Vᵀ of at most 32 rows, and
 
     Y ← U S' Vᵀ = U (S' / S) Uᵀ Y
 
@@ -42,12 +42,12 @@ def is_orthogonalized(merge: str, parameter_names: Iterable[str]) -> bool:
 def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str) -> None:
     """Orthogonalize the matrices of a fragment's merged pseudogradient in place.
 
-    Embeddings, vectors and scalars are unchanged. A convolution kernel is a matrix with one row per output channel, and
-    each expert of a stacked tensor is a matrix of its own. The result does not depend on the number of threads.
+    Embeddings, vectors and scalars are left unchanged. Convolution kernels are flattened to one row per output channel,
+    and stacked expert weights are processed per expert. The result does not depend on the number of threads.
 
     Args:
-        step: The fragment's flat fp32 vector.
-        fragment: The fragment, which gives the shapes.
+        step: The merged pseudogradient as a flat fp32 vector.
+        fragment: The fragment that defines the tensor shapes.
         wire_format: The format in which the updates were sent, which determines the noise floor.
     """
     with single_thread():

@@ -47,16 +47,16 @@ class OuterStep(NamedTuple):
 
 
 class OuterOptimizer:
-    """Updates named global values in place.
+    """The outer optimizer (SGD with optional momentum), which updates the global parameters in place.
 
     Args:
-        values: The fp32 global values by name. They are never replaced, so they may be in shared memory.
-        lr: Outer learning rate. Without momentum, 1 sets the global value to the merged local one.
-        momentum: μ of SGD. 0 disables momentum, and ``None`` selects the default momentum.
-        nesterov: Use Nesterov momentum.
+        values: The fp32 global parameters by name. They are updated in place, so they may be in shared memory.
+        lr: Outer learning rate. With 1 and no momentum, the global parameters become the merged local parameters.
+        momentum: Momentum factor. 0 disables momentum, and ``None`` derives it from the number of merged learners.
+        nesterov: Whether to use Nesterov momentum.
 
     Raises:
-        ValueError: A value is not fp32, or ``lr`` is negative.
+        ValueError: A parameter is not fp32, or ``lr`` is negative.
     """
 
     def __init__(
@@ -90,17 +90,17 @@ class OuterOptimizer:
         return optimizer
 
     def step(self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1) -> None:
-        """Take one outer step. ``num_learners`` is the number of learners merged into the pseudogradients.
+        """Take one outer step. ``num_learners`` is the number of learners that contributed to the pseudogradients.
 
         Raises:
-            ValueError: The names, shapes or dtypes differ from those of the values. No value has changed.
+            ValueError: The names, shapes or dtypes do not match the parameters, which are then left unchanged.
         """
         for _ in self.moved_slabs(pseudogradients, num_learners):
             pass
 
     @torch.no_grad()
     def moved_slabs(self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1) -> Iterator[Tensor]:
-        """Run :meth:`step` incrementally, yielding each updated slab. The caller must exhaust the iterator."""
+        """Run :meth:`step` incrementally, yielding each updated chunk. The caller must exhaust the iterator."""
         self._check(pseudogradients, "pseudogradient")
         for name in self._values:
             step = self.begin_step(name, num_learners)
@@ -149,7 +149,7 @@ class OuterOptimizer:
         """Load a copy of a state dict. An empty dict resets the momentum.
 
         Raises:
-            ValueError: The names, shapes or dtypes differ from those of the values.
+            ValueError: The names, shapes or dtypes do not match the parameters.
         """
         if state:
             self._check(state, "momentum")
@@ -178,12 +178,12 @@ def _slabs(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
 
 
 def length_ratio(own_squares: float, both_squares: float) -> float:
-    """Return ‖Δ‖ / ‖Δ + μ b‖, given the two squared norms."""
+    """Return the factor ‖Δ‖ / ‖Δ + μ b‖ that rescales a momentum step to the pseudogradient's norm."""
     return math.sqrt(own_squares / max(both_squares, torch.finfo(torch.float64).tiny))
 
 
 def _squared_lengths(parts: Iterable[tuple[Tensor, ...]], momentum: float) -> tuple[float, float]:
-    """Return ‖Δ‖² and ‖Δ + μ b‖², in one pass over the slabs of Δ and b."""
+    """Return the squared norms of the pseudogradient Δ and the momentum step Δ + μ b, computed in a single pass."""
     own = both = 0.0
     room = torch.empty(0)
     for delta, mean in parts:

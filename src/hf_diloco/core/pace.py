@@ -22,17 +22,17 @@ def grace_seconds(
     grace_fraction: float,
     max_grace_seconds: float,
 ) -> float:
-    """Return how long a round may wait for stragglers without delaying training (paper Eq. 3).
+    """Return how long a round may wait for stragglers without delaying training (Eq. 3 of the paper).
 
     The result is ``gamma * (tau * step - (quorum + sync))``, clamped to ``[0, max_grace_seconds]``.
 
     Args:
-        step_seconds: Inner step time of the learner that sets the pace (xi_step).
-        quorum_seconds: Time from opening a round to its quorum (xi_quorum).
+        step_seconds: Inner step time of the learner that determines the global step (xi_step).
+        quorum_seconds: Time from opening a round until its quorum is reached (xi_quorum).
         sync_seconds: Time from closing a round until its merge is applied (xi_sync).
-        overlap_steps: Inner steps that a merge may take (tau).
+        overlap_steps: Number of inner steps that a merge may overlap with (tau).
         grace_fraction: Fraction of the slack that may be used (gamma).
-        max_grace_seconds: Upper bound.
+        max_grace_seconds: Upper bound on the result.
     """
     slack_seconds = overlap_steps * step_seconds - (quorum_seconds + sync_seconds)
     return min(max(grace_fraction * slack_seconds, 0.0), max_grace_seconds)
@@ -45,7 +45,7 @@ class Average:
         self.value: float | None = None
 
     def add(self, value: float) -> None:
-        """Add a measurement. Negative values count as 0."""
+        """Add a measurement to the average. Negative values are clamped to 0."""
         value = max(value, 0.0)
         self.value = value if self.value is None else self.value + _WEIGHT_OF_NEWEST * (value - self.value)
 
@@ -63,10 +63,10 @@ class Pace:
         self.round_seconds = Average()  # from opening to merged
 
     def grace_seconds(self, *, step_seconds: float, slowest_seconds: float) -> float:
-        """Return the grace window of Eq. 3, but at least ``slowest_seconds``.
+        """Return the grace window from Eq. 3 of the paper, with ``slowest_seconds`` as a lower bound.
 
-        ``slowest_seconds`` is the longest step plus return trip of any pending learner. Without this lower bound, the
-        slack is negative once a return trip takes tau steps, and every merge has a single participant.
+        ``slowest_seconds`` is the step time plus network latency of the slowest pending learner. Without this bound,
+        the window would be zero once the latency reaches tau steps, and every merge would include only one learner.
         """
         by_eq_3 = grace_seconds(
             step_seconds=step_seconds,
@@ -79,9 +79,9 @@ class Pace:
         return min(max(by_eq_3, slowest_seconds), self._config.max_grace_seconds)
 
     def most_open_rounds(self, step_seconds: float, interval: float, limit: int = MOST_OPEN_ROUNDS) -> int:
-        """Return how many rounds should run concurrently to keep up with training, between tau and ``limit``.
+        """Return the number of concurrent rounds needed to keep up with training, clamped to ``[tau, limit]``.
 
-        Fewer concurrent rounds would increase ``interval``, the current number of steps between merges of a fragment.
+        The result is large enough for each fragment to be merged once every ``interval`` steps.
         """
         due_every_seconds = step_seconds * interval / self._config.num_fragments
         if self.round_seconds.get() >= limit * due_every_seconds:

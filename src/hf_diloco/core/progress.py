@@ -2,14 +2,18 @@
 
 ``Progress`` does no I/O and never blocks. :class:`~hf_diloco.learner.exchange.Exchange` drives it as follows:
 
-- Global update: ``handle`` returns an ``Arrival`` to decode. After ``decoded``, ``plan`` turns it into an operation.
-- Offer: ``plan`` schedules a read, ``settle`` returns the ``Arrival`` to compare, and ``decoded`` takes the result.
-- Local update: ``plan`` schedules a read, ``settle`` returns a ``PendingUpdate``, and ``encoded`` takes its payload.
+- To apply a global update, it decodes the ``Arrival`` from ``handle``, calls ``decoded``, and runs the operation
+  returned by ``plan``.
+- To compare the model with a checksum from the syncer, it runs the read from ``plan``, checks the ``Arrival`` from
+  ``settle``, and passes the result to ``decoded``.
+- To send a local update, it runs the read from ``plan``, encodes the ``PendingUpdate`` from ``settle``, and passes the
+  payload to ``encoded``.
 
-An operation is planned at one step boundary and executed at that boundary (one rank) or a later one (several ranks).
-Planning advances the fragment's ``anchor`` and ``version``. Steps and tokens are counted on execution, because the
-model keeps training until then. Operations on a fragment execute in planning order, so a local update always matches
-the anchor it was planned with. With several ranks, a step is counted one boundary later, with the tokens of all ranks.
+An operation is planned at a step boundary and executed either immediately (one rank) or at a later boundary (several
+ranks). Planning updates the fragment's ``version`` and ``anchor`` (its last global parameters). Steps and tokens are
+counted on execution, because the model keeps training until then. Operations on a fragment execute in planning order,
+so a local update always matches the anchor it was planned with. With several ranks, a step is counted one boundary
+later, when the token counts of all ranks are available.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ _MAX_STEP_FACTOR = 4  # multiple of the average step time; limits the effect of 
 
 
 class Kind(IntEnum):
-    """The type of an ``Operation``. Where there is a payload, it is the fragment's flat fp32 vector."""
+    """The type of an ``Operation``. The payload of an operation, if any, is a flat fp32 vector for one fragment."""
 
     WELCOME = 1  # share the run's settings with all ranks
     SUPPLY = 2  # read the whole model, to initialize the syncer
@@ -73,14 +77,14 @@ Action = ms.Message | SentUpdate | Arrival | PendingUpdate | AppliedVersion
 
 @renamed(last_words="final_messages")
 class Progress:
-    """Tracks the steps that were trained, sent and merged, and plans the work of each step boundary.
+    """Tracks a learner's synchronization state and plans the operations to run between training steps.
 
-    Any thread may read the state. Calls that change it must not run concurrently.
+    The state may be read from any thread, but methods that modify it must not be called concurrently.
 
     Args:
         learner_id: Id of this learner.
         hello: Template for the first message of each connection. The global step and versions are filled in.
-        clock: The learner's global step.
+        clock: The learner's global step counter.
     """
 
     def __init__(self, learner_id: int, hello: ms.Hello, clock: Clock) -> None:
@@ -139,7 +143,7 @@ class Progress:
 
     @property
     def halts(self) -> bool:
-        """Whether a replay has paused this learner."""
+        """Whether the learner has reached the step at which it must pause during a replay."""
         return self._pause_at_step is not None and self.steps >= self._pause_at_step
 
     def unmerged_steps(self) -> int:
@@ -147,10 +151,10 @@ class Progress:
         return max((self.steps - fragment.accounted_steps for fragment in self.fragments), default=0)
 
     def metrics(self) -> dict[str, float]:
-        """Return the metrics to log. The last two cover this process only.
+        """Return the metrics to log. ``steps_overwritten`` and ``merged_fraction`` refer to this process only.
 
         - ``diloco/outer_step``: global step of the newest merge received.
-        - ``diloco/staleness``: mean age of the applied fragments in steps. About H/2 or more, as they merge in turn.
+        - ``diloco/staleness``: mean age of the applied fragments in steps. About H/2 or more, as merges are staggered.
         - ``diloco/participants``: number of learners in the newest merge.
         - ``diloco/steps_overwritten``: discarded inner steps, averaged over fragments.
         - ``diloco/merged_fraction``: tokens merged / tokens trained. ``diloco/goodput`` is its deprecated name.
@@ -284,11 +288,11 @@ class Progress:
 
         Args:
             arrival: The global update.
-            value: The next anchor, or ``None`` if its digest did not match.
-            correction: The amount to add to the live parameters: ``value - anchor`` plus the merged local update.
+            value: The fragment's new global parameters, or ``None`` if their checksum did not match.
+            correction: The tensor to add to the model: the change in global parameters plus the merged local update.
 
         Returns:
-            A request for the full fragment if the digest did not match, otherwise ``None``.
+            A request for the full fragment if the checksum did not match, otherwise ``None``.
         """
         arrival.value = value
         arrival.correction = correction
@@ -299,7 +303,7 @@ class Progress:
         return ms.NeedFull(fragment_index=index)
 
     def encoded(self, cut: PendingUpdate, payload: Any) -> Action:
-        """Record the encoded payload of ``cut`` and return the update to send."""
+        """Store the encoded payload of a pending update and return the update to send."""
         return self.fragments[cut.ask.fragment_index].encoded(payload)
 
     # Step boundaries
@@ -320,7 +324,7 @@ class Progress:
         self._stepped_at = now
 
     def final_messages(self, reason: str = "") -> list[ms.Message]:
-        """Return the messages to send after the last step. They are repeated on reconnect, in case of a restart.
+        """Return the messages to send after the last step. They are resent on reconnect in case the syncer restarted.
 
         Args:
             reason: Why the learner is leaving early. Empty if it has finished.
@@ -332,9 +336,9 @@ class Progress:
         return [self.report(), *([ms.Leaving(reason=reason)] if reason else [])]
 
     def plan(self, room: int, now: float, max_cuts: int | None = None) -> list[Operation]:
-        """Return up to ``room`` operations for this step. Global updates are applied before a fragment is read.
+        """Return up to ``room`` operations to run at this step boundary, applying global updates before any reads.
 
-        ``max_cuts`` limits the number of update requests that are answered, oldest first.
+        At most ``max_cuts`` update requests from the syncer are answered, starting with the oldest.
         """
         if not room or self._is_resetting:
             return []
@@ -388,12 +392,12 @@ class Progress:
         return Operation(Kind.START_OVER, outer_step=max(one.version.outer_step for one in settled), settled=settled)
 
     def settle(self, steps: int, tokens: int, done: Iterable[tuple[Operation, Any]]) -> list[Action]:
-        """Record a completed step boundary.
+        """Record the steps and operations that were completed at a step boundary.
 
         Args:
             steps: Number of newly completed inner steps.
-            tokens: Tokens in those steps, summed over ranks.
-            done: The executed operations in order, each with the parameters it read.
+            tokens: Number of tokens in those steps, summed over ranks.
+            done: The executed operations in order, each paired with the parameters that it read.
 
         Returns:
             The actions to perform, in order.

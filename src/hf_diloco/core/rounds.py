@@ -1,10 +1,10 @@
 """Syncer-side protocol state machine (Algorithm 2 of the paper).
 
 ``Rounds`` takes messages and returns actions. It does no I/O, never blocks and takes the time as an argument, so real
-runs, simulations and tests drive the same code. :class:`~hf_diloco.core.progress.Progress` is the learner's side.
+runs, simulations and tests use the same code. Its learner-side counterpart is ``core.progress.Progress``.
 
-Every input ends in ``_settle``, which derives all pending work from the current state. A reordered or lost message
-therefore cannot leave work undone. Messages from unknown learners or about unknown fragments are ignored.
+After every input, ``_settle`` recomputes all pending work from the current state, so that reordered or lost messages
+cannot leave work undone. Messages from unknown learners or about unknown fragments are ignored.
 """
 
 from __future__ import annotations
@@ -53,11 +53,11 @@ class Rounds:
 
     Args:
         config: Run settings. ``num_fragments`` must be the number of fragments in the model's layout.
-        incarnation: Number of this syncer process. Versions and round ids include it.
+        incarnation: Sequence number of this syncer process, which is included in versions and round ids.
         recovered: State to resume from. Its versions are published again under ``incarnation``. If ``None``, the run
             is new and the first learner supplies the initial parameters.
-        now: Current time in seconds. The learners of a resumed run count as disconnected from this time.
-        remote_fragments: Fragments of other syncer shards. A learner reaches them only after :meth:`set_reachable`.
+        now: Current time in seconds. When resuming, all learners are considered disconnected as of this time.
+        remote_fragments: Fragments owned by other shards. They are unreachable until :meth:`set_reachable` is called.
     """
 
     def __init__(
@@ -161,7 +161,7 @@ class Rounds:
         self._to_publish.update(fragment_indices)
 
     def tick(self, now: float) -> list[Action]:
-        """Return the actions that are due by ``now``. Call this at ``wake_at``."""
+        """Return the actions that are due at time ``now``. Should be called when ``wake_at`` is reached."""
         return self._settle(now)
 
     @property

@@ -27,7 +27,7 @@ MAY_CHANGE = (
 
 
 class DefaultNumber(int):
-    """Marks a number as a default, so that it may adapt to the model or the run."""
+    """Marks an integer setting as left at its default, so that it may be adjusted to the model or the run."""
 
 
 class _DefaultText(str):
@@ -213,12 +213,14 @@ class SyncerConfig:
 
     @classmethod
     def paper(cls, **settings: Any) -> SyncerConfig:
-        """Return the paper's settings, but with row-wise RDA. Use ``preset="paper"`` for its merge rule too."""
+        """Return a config with the paper's settings, except that RDA is row-wise (unlike ``preset="paper"``)."""
         return cls(**{**PRESETS["paper"], "merge": "rda", **settings})
 
 
 def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Add implied settings to ``given``: the preset's values, and plain RDA if the outer optimizer is configured.
+    """Fill in the settings that are implied by the explicit ones in ``given``.
+
+    A preset supplies its values, and configuring the outer optimizer makes "rda" the default merge rule.
 
     Raises:
         ConfigError: The preset is unknown.
@@ -246,13 +248,13 @@ def require_types(config: Any) -> None:
 
 
 def annotations_of(config: Any) -> dict[str, str]:
-    """Return a dataclass's original annotations, because HfArgumentParser removes ``None`` from ``Field.type``."""
+    """Return a dataclass's annotations as written, since HfArgumentParser strips ``None`` from ``Field.type``."""
     written = {name: kind for base in type(config).__mro__ for name, kind in inspect.get_annotations(base).items()}
     return {item.name: written[item.name] for item in dataclasses.fields(config)}
 
 
 def require(config: Any, name: str, holds: bool, allowed: str) -> None:
-    """Raise a ``ConfigError`` that lists the allowed values if the condition ``holds`` is false."""
+    """Raise a ``ConfigError`` that describes the allowed values of a setting if its validity check failed."""
     if not holds:
         raise ConfigError(Setting(name, getattr(config, name)), f" is out of range; it must be {allowed}.")
 

@@ -1,14 +1,14 @@
 """Messages between the coordinator and the syncer shards.
 
-The coordinator makes all decisions and sees only metadata. A shard stores its fragments' tensors and runs commands in
-order. Shard 0 runs in the coordinator's process and takes the same commands as method calls.
+The coordinator makes all decisions based on metadata only. A shard stores its fragments' tensors and executes commands
+in order. Shard 0 runs in the coordinator's process and receives the same commands through direct method calls.
 
 A shard in another process restores its state from disk on every new connection::
 
     Register -> Admit, Assign -> Loaded -> ReplayJournal -> Restored -> Serve
 
 A merge is committed once it is on the coordinator's event tape. Until then it is neither published nor checkpointed,
-so either side can fail at any point::
+so either side can safely fail at any point::
 
     UpdateArrived -> AddUpdate ... Merge -> Merged (journal synced) -> (tape synced) Commit, Publish
 """
@@ -33,12 +33,12 @@ class FragmentInfo(Struct, frozen=True):
     merged: dict[int, str]  # each learner's last merged update
 
     def has_value_of(self, other: FragmentInfo) -> bool:
-        """Return whether ``other`` describes the same merge, ignoring the incarnation, which changes on restart."""
+        """Return whether ``other`` has the same outer step and checksum, even if the syncer restarted in between."""
         return (self.version.outer_step, self.digest) == (other.version.outer_step, other.digest)
 
 
 class JournalEntry(Struct, frozen=True):
-    """A committed merge and the location of its published difference."""
+    """Describes a committed merge and where its parameter difference is stored in the shard's journal."""
 
     fragment_index: int
     result: FragmentInfo  # ``merged`` lists the participants of this merge only
@@ -81,7 +81,7 @@ class Seed(Struct, frozen=True):
 
 
 class Assign(_Message, frozen=True):
-    """Assigns fragments to a shard, which must load a checkpoint no newer than their committed versions."""
+    """Assigns fragments to a shard and tells it to load a checkpoint that is not newer than the committed versions."""
 
     terms: dict[str, Any]
     committed: dict[int, FragmentInfo]
@@ -132,7 +132,7 @@ class Route(_Message, frozen=True):
 
 
 class UpdateArrived(_Message, frozen=True):
-    """Reports that a shard received an update, which it keeps until :class:`AddUpdate` or :class:`DropUpdate`."""
+    """Reports that a shard received an update, which is buffered until :class:`AddUpdate` or :class:`DropUpdate`."""
 
     ticket: int
     learner_id: int
@@ -194,7 +194,7 @@ class Commit(_Message, frozen=True):
 
 
 class Publish(_Message, frozen=True):
-    """Tells a shard to send a global update to the given learners, skipping any whose session has changed."""
+    """Tells a shard to send a global update to the given learners, skipping any that have since reconnected."""
 
     publication: ms.Publication
     sessions: dict[int, str]
@@ -218,7 +218,7 @@ class Save(_Message, frozen=True):
 
 
 class Saved(_Message, frozen=True):
-    """Reports the fragment versions in a shard's new checkpoint. It is empty if the write failed."""
+    """Reports the fragment versions in a shard's new checkpoint. ``fragments`` is empty if saving failed."""
 
     fragments: dict[int, FragmentInfo]
 

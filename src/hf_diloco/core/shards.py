@@ -1,8 +1,8 @@
 """Assign fragments to syncer shards, and route a learner's messages to them.
 
-The protocol assumes that nothing from an old connection is delivered on a new one. Sessions extend that guarantee to
-several connections: each connection to the coordinator is one session, the learner attaches its shard connections to
-it, and both sides drop the messages of other sessions.
+The protocol assumes that no message from an old connection is delivered after a reconnect. Sessions provide this
+guarantee when a learner is connected to several shards. Each connection to the coordinator starts a new session, the
+learner attaches its shard connections to that session, and both sides drop messages from other sessions.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ STOPPED_WAITING = "Stopped while waiting for syncer shards"
 
 
 def peer_role(link_id: int) -> str:
-    """Return the role of the client with this link id, either "learner" or "shard"."""
+    """Return the role of the client with this connection id, either "learner" or "shard"."""
     return "learner" if link_id < FIRST_SHARD_LINK_ID else "shard"
 
 
 def peer_name(link_id: int) -> str:
-    """Return a display name for the client with this link id, such as "learner 3" or "shard 1"."""
+    """Return a display name for the client with this connection id, such as "learner 3" or "shard 1"."""
     return f"learner {link_id}" if link_id < FIRST_SHARD_LINK_ID else f"shard {link_id - FIRST_SHARD_LINK_ID}"
 
 
@@ -51,7 +51,7 @@ class Router:
         return owner_of(message.fragment_index, self._num_shards) if isinstance(message, ms.Update) else COORDINATOR
 
     def on_routes(self, routes: ms.ShardRoutes) -> dict[int, ms.Attach]:
-        """Record the coordinator's routing table and return the messages to send, by shard."""
+        """Process a routing table from the coordinator and return the ``Attach`` message to send to each shard."""
         if routes.session == self._session:
             return {}
         self._session = routes.session
@@ -59,7 +59,7 @@ class Router:
         return dict.fromkeys(self._connected, ms.Attach(session=routes.session))
 
     def on_up(self, shard_index: int) -> dict[int, ms.Attach]:
-        """Record a new connection and return the messages to send, by shard."""
+        """Record a new connection and return the ``Attach`` messages to send, keyed by shard index."""
         if shard_index == COORDINATOR:
             return {}
         self._connected.add(shard_index)
@@ -75,7 +75,7 @@ class Router:
             self._closed.clear()
 
     def accepts(self, shard_index: int, message: ms.Message) -> bool:
-        """Return whether a message from this shard should reach the learner."""
+        """Return whether a message from this shard should be delivered to the learner rather than dropped as stale."""
         if shard_index == COORDINATOR:
             if isinstance(message, ms.Welcome):
                 self._num_shards = message.syncer_shards

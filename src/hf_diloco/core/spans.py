@@ -12,7 +12,7 @@ Spans = tuple[Span, ...]
 
 
 def size_of(spans: Iterable[Span]) -> int:
-    """Return the total length of the given disjoint spans."""
+    """Return the total length of the given disjoint ranges."""
     return sum(stop - start for start, stop in spans)
 
 
