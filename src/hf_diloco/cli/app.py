@@ -13,7 +13,7 @@ from hf_diloco.errors import ConfigError
 
 
 class _Command(TyperCommand):
-    """Prints plain help in sections. Rich's tables truncate long option names on an 80-column terminal."""
+    """A command that prints its help as plain text, because Rich's tables truncate long option names at 80 columns."""
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -36,7 +36,7 @@ class _Command(TyperCommand):
 
 
 class _AddressCommand(_Command):
-    """A command that also accepts options between its first two positional arguments, but not after the second."""
+    """A command that accepts options both before and after the address. Arguments after the script are not parsed."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         valued = [param for param in self.get_params(ctx) if not getattr(param, "is_flag", True)]

@@ -64,7 +64,7 @@ class ChaosRun(LocalRun):
         return ["-m", "hf_diloco.chaos.network", str(self._networks / f"learner-{learner_id}")] * self._has_networks
 
     def check(self) -> None:
-        """Inject the faults that are due."""
+        """Inject any faults whose scheduled time has passed."""
         super().check()
         if self.notices.merged:
             self.resources.sample()
@@ -112,8 +112,8 @@ def chaos(
 ) -> None:
     """Test fault tolerance: train on this machine while killing processes and disrupting the network.
 
-    Failed processes are restarted. The report shows detection and recovery times, and goodput: the useful throughput as
-    a fraction of that without failures. The exit code is 1 if the run fails or a token is unaccounted for.
+    Failed processes are restarted. The report shows detection times, recovery times and goodput (useful throughput
+    relative to a run without failures). The exit code is 1 if the run fails or the token counts do not add up.
 
     SCRIPT must start from scratch and train for longer than --minutes. Network faults isolate each learner in a network
     namespace, which requires root or unprivileged user namespaces. Download models and datasets beforehand.

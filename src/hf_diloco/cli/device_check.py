@@ -1,4 +1,4 @@
-"""Accelerator checks for ``hf-diloco doctor``: reads and applies a test fragment on each device."""
+"""Accelerator checks for ``hf-diloco doctor``, which read and update a test fragment on each device."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def check_devices() -> Iterator[tuple[str, str, str]]:
 
 
 def _round_trip(device: torch.device) -> dict[str, Tensor]:
-    """Read and update a test fragment, keeping the device busy to expose missing synchronization."""
+    """Read and update a test fragment while other kernels are queued, in order to detect missing synchronization."""
     start = torch.randint(-64, 64, _SHAPE, generator=torch.Generator().manual_seed(0)).float()  # sums are exact
     weight = start.to(device, copy=True)
     parameters = ModelParameters(nn.ParameterList([nn.Parameter(weight)]))

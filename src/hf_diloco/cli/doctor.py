@@ -39,11 +39,11 @@ def doctor(
 ) -> None:
     """Check that this machine can join the run at HOST:PORT, and suggest a fix for each problem.
 
-    Checks the network, auth token, versions, clock and free space, and transfers a test payload on this
-    machine. Set HF_DILOCO_TOKEN_FILE to the run's auth token file. Exits with code 1 if a check fails.
+    Checks the network, auth token, versions, clock and free space, and transfers a test payload over
+    loopback. Set HF_DILOCO_TOKEN_FILE to the run's auth token file. Exits with code 1 if a check fails.
 
-    With HOST:PORT, it also measures the round trip and the throughput, for at most 4 s in each direction, and prints
-    the matching `hf-diloco plan` command.
+    With HOST:PORT, it also measures latency and throughput, for at most 4 s in each direction, and prints the
+    corresponding `hf-diloco plan` command.
 
     On each GPU, it also reads, transfers and applies a fragment, and compares the result with the CPU's.
     """

@@ -57,7 +57,7 @@ def export(
 
 
 def _check_replaceable(directory: RunDirectory, out: Path, force: bool) -> None:
-    """Raise if replacing OUT would delete anything other than an exported model."""
+    """Raise an error if overwriting the output directory would delete anything other than an exported model."""
     target = out.resolve()
     own = target == directory.model.resolve()
     if not own and (target == directory.path or target in directory.path.parents or directory.path in target.parents):

@@ -33,7 +33,7 @@ def guard(
 
     `accelerate launch` does not forward SIGTERM to the training script, and ignores it as the first process of a
     container. `hf-diloco guard accelerate launch train.py` forwards SIGTERM, Ctrl-C and SIGHUP as SIGTERM, waits for
-    the learner to send its updates and save, and then ends any remaining processes. Exits with the exit code of
+    the learner to send its updates and save, and then kills any remaining processes. Exits with the exit code of
     COMMAND, or with CODE after a signal.
     """
     if shutil.which(command[0]) is None:

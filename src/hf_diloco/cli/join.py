@@ -87,8 +87,8 @@ def join(
     The syncer assigns a learner id. The learner keeps it across restarts, and when you repeat the command on the same
     machine in the same directory.
 
-    Ctrl-C or SIGTERM makes the learner send its updates, save and leave. The exit code is 0 if the script ran to its
-    end, and 1 otherwise.
+    Ctrl-C or SIGTERM makes the learner send its updates, save and leave. The exit code is 0 if the script ran to
+    completion, and 1 otherwise.
     """
     split_address(address, name="HOST:PORT")
     command = training_command(options.script_words(script, script_args, module), attach=not no_attach)

@@ -202,7 +202,7 @@ def launch(
 
 
 def _without_option(words: list[str], flag: str) -> list[str]:
-    """Remove the first occurrence of an option and its value. Later occurrences belong to the script."""
+    """Remove the first occurrence of an option and its value, keeping any that are arguments of the script."""
     index = next(index for index, word in enumerate(words) if word.partition("=")[0] == flag)
     return words[:index] + words[index + (2 if words[index] == flag else 1) :]
 

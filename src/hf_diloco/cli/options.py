@@ -163,7 +163,7 @@ def script_words(script: str, script_args: list[str] | None, module: bool) -> li
 
 
 def with_settings(command: Command) -> Command:
-    """Add an option for each run setting. The options that the user sets are passed as `settings`."""
+    """Add a CLI option for each `SyncerConfig` field, and pass the specified values to the command as `settings`."""
     return with_flags(SyncerConfig, "settings", _SYNCHRONIZATION)(command)
 
 
@@ -198,7 +198,7 @@ def _with_parameters(command: Command, parameters: list[inspect.Parameter]) -> C
 
 
 def with_flags(config: type, argument: str, panel: str, kind: type | None = None) -> Callable[[Command], Command]:
-    """Add an option for each field of a dataclass. The options that the user sets are passed as a dict.
+    """Add a CLI option for each field of a dataclass, and pass the specified values to the command as a dict.
 
     Args:
         config: The dataclass. Each field has a `help` entry in its metadata.

@@ -86,7 +86,7 @@ def plan(
     """Estimate a run's bandwidth, CPU, memory, disk use and goodput.
 
     The wire format, the number of syncer shards and the merge interval are chosen to fit the hardware, unless you set
-    them. Pass --total-steps for the totals of your run.
+    them. Pass --total-steps to also estimate totals for the whole run.
     """
     from hf_diloco.kernels import num_cores  # these load torch, which takes seconds
     from hf_diloco.model.shapes import trained_shapes

@@ -128,7 +128,7 @@ class _Learners:
         return None if code is None else f"It ended with {meaning(code)}. {child.tail()}"
 
     def wait(self, console: Console) -> None:
-        """Wait for the finished learners to complete their scripts."""
+        """Wait for the learners' scripts to exit after training has finished."""
         for child in self._children.values():
             while not child.wait(_KILL_SECONDS):
                 console.print(f"{child.name} is still running its script. See {child.log}", markup=False)

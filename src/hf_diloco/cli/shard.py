@@ -44,8 +44,8 @@ def shard(
     """Run one shard of a syncer that was started with --syncer-shards N.
 
     The shard registers with the coordinator, which passes its address on to the learners. It exits when the run
-    finishes. After a failure, run the same command again: no merge is lost. To stop a run, stop the coordinator first,
-    because it collects the model from the shards.
+    finishes. After a failure, run the same command again to recover without losing any merges. To stop a run, stop the
+    coordinator first, because it collects the model from the shards.
     """
     address = split_address(coordinator, name="the coordinator's address")
     listen_address = split_address(listen, name="--listen", any_port=True) if listen else None

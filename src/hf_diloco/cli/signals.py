@@ -15,7 +15,7 @@ _SAME_REQUEST_SECONDS = 1.0  # terminals and service managers may send two signa
 
 @contextlib.contextmanager
 def on_stop_signal(request_stop: Callable[[], None]) -> Iterator[None]:
-    """Call `request_stop` for each stop signal inside the block."""
+    """Context manager that calls `request_stop` whenever the process receives SIGINT, SIGTERM or SIGHUP."""
     last_request = -math.inf
 
     def handle(*_: object) -> None:

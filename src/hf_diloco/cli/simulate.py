@@ -183,7 +183,7 @@ def _cell(row: Row, name: str) -> str:
 
 
 def _draw(rows: Sequence[Row], varied: Sequence[str], path: Path) -> None:
-    """Plot goodput against the first swept option, with one line per method and combination of other options."""
+    """Plot goodput against the first option that has several values, with one line per remaining configuration."""
     from plotly.graph_objects import Figure
 
     figure = Figure()

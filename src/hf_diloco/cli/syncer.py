@@ -146,7 +146,7 @@ def _serve(
 
 
 def _previous_port(directory: RunDirectory, host: str) -> int:
-    """Return the port previously used on this host, so that learners can reconnect. Return 0 if there is none."""
+    """Return the port that the syncer last used on this host (or 0). Reusing it allows learners to reconnect."""
     address = directory.read_address()
     if address is None:
         return 0

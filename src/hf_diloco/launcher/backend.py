@@ -13,12 +13,12 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 @dataclass(frozen=True, kw_only=True)
 class LaunchPlan:
-    """Process settings of a `Run`. None selects the default, and invalid values raise `ConfigError`."""
+    """Settings for starting the processes of a `Run`. Raises `ConfigError` if a value is invalid."""
 
     script: list[str]
     num_learners: int
     config_files: list[Path]
-    nproc_per_learner: int | None
+    nproc_per_learner: int | None  # None selects the default, as for the other optional fields
     gpus_per_learner: int | None
     max_restarts: int | None
     grace_seconds: float

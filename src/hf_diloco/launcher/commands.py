@@ -57,7 +57,7 @@ class Launcher:
         config_file: The learner's Accelerate config file, if it has one.
         num_processes: Number of ranks.
         one_process_kind: Whether Accelerate would start a single process for the file's `distributed_type`.
-        gpus: The learner's devices. Empty for the CPU.
+        gpus: The ids of the learner's GPUs. Empty if it trains on the CPU.
     """
 
     config_file: Path | None
@@ -66,7 +66,7 @@ class Launcher:
     gpus: tuple[str, ...]
 
     def command(self, script: Sequence[str], options: Sequence[str] = ()) -> list[str]:
-        """Return the Python arguments that run `script`. `options` override those of `accelerate launch`."""
+        """Return the Python interpreter arguments that run `script`, passing `options` to `accelerate launch`."""
         runner = ["-m", RUNNER, *script]
         return (
             runner if self.is_plain else ["-m", "accelerate.commands.launch", "--quiet", *self.words, *options, *runner]
@@ -96,7 +96,7 @@ class Launcher:
 
 
 def training_command(words: Sequence[str | os.PathLike[str]], *, attach: bool = True) -> list[str]:
-    """Convert a training command to runner arguments. Raise `ConfigError` if the program does not exist."""
+    """Convert a training command to script runner arguments. Raise `ConfigError` if the program does not exist."""
     command = [str(word) for word in words]
     Target.parse(command)
     return command if attach else [NO_ATTACH, *command]
@@ -113,10 +113,10 @@ def plan_launchers(
 
     Args:
         num_learners: Number of learners.
-        config_files: Accelerate config files in learner order. The last also applies to the remaining learners.
-        nproc_per_learner: Processes per learner. None uses the config file's number, or 1.
+        config_files: Accelerate config files in learner order. The last file is reused for any remaining learners.
+        nproc_per_learner: Processes per learner. Defaults to `num_processes` in the config file, or 1.
         gpus: This machine's devices.
-        gpus_per_learner: GPUs per learner, at least one per process. More are for a model with a `device_map`.
+        gpus_per_learner: GPUs per learner, at least one per process. Use more for a model with a `device_map`.
 
     Raises:
         ConfigError: A file is invalid, or a learner needs more GPUs than the machine has.
@@ -155,7 +155,7 @@ def plan_launchers(
 
 
 def config_file_of_each(num_learners: int, config_files: Sequence[Path]) -> list[Path | None]:
-    """Return one Accelerate config file per learner, repeating the last. Raise `ConfigError` if there are too many."""
+    """Return each learner's Accelerate config file, reusing the last file if there are more learners than files."""
     if len(config_files) > num_learners:
         raise ConfigError(
             f"--accelerate-config is given {len(config_files)} times for {num_learners} learners. Pass at most one "
@@ -165,7 +165,7 @@ def config_file_of_each(num_learners: int, config_files: Sequence[Path]) -> list
 
 
 def read_accelerate_config(config_file: Path | None) -> AccelerateConfig:
-    """Read an Accelerate config file; None gives a single-process config. Raise `ConfigError` if it is invalid."""
+    """Read and validate an Accelerate config file. Return a single-process config if `config_file` is None."""
     if config_file is None:
         return AccelerateConfig("NO")
     try:
@@ -217,12 +217,12 @@ def shared_environment(launchers: Sequence[Launcher]) -> dict[str, str]:
 
 
 def syncer_environment() -> dict[str, str]:
-    """Return the environment for a syncer process, with OpenMP busy-waiting disabled to leave CPU for learners."""
+    """Return the environment for a syncer process. Disables OpenMP busy-waiting, which would slow down learners."""
     return {"OMP_WAIT_POLICY": "PASSIVE", **clean_environment(), "PYTHONUNBUFFERED": "1"}
 
 
 def shard_arguments(address: str, index: int, run_dir: Path, host: str) -> list[str]:
-    """Return the `hf-diloco` arguments for a shard of the syncer at `address`. The shard listens on `host`."""
+    """Return the `hf-diloco` arguments that start a syncer shard on `host` and connect it to `address`."""
     options = {"index": index, "shard_dir": run_dir / "shards" / str(index), "listen": join_address(host, 0)}
     return ["shard", address, *as_flags(options)]
 

@@ -1,4 +1,4 @@
-"""Reads Accelerate config files and their ``diloco_config`` section, which Accelerate itself would reject."""
+"""Reads Accelerate config files, including the ``diloco_config`` section that Accelerate does not recognize."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ class ConfigFile:
     """The content of an Accelerate config file.
 
     Attributes:
-        accelerate: Accelerate's own keys.
-        section: The converted values of ``diloco_config``.
-        is_plain: Whether Accelerate can read the file as it is.
+        accelerate: The entries that belong to Accelerate.
+        section: The parsed entries of the ``diloco_config`` section.
+        is_plain: Whether Accelerate can read the file without modification.
     """
 
     accelerate: dict[str, Any] = field(default_factory=dict)
@@ -68,7 +68,7 @@ def read_config_file(path: Path) -> ConfigFile:
     """Read a config file in YAML or JSON, encoded as UTF-8 or UTF-16.
 
     Raises:
-        ConfigError: The file is unreadable, or its section has an unknown key or an invalid value.
+        ConfigError: The file is unreadable, or its ``diloco_config`` section has an unknown key or an invalid value.
     """
     try:
         content = path.read_bytes()

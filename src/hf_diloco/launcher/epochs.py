@@ -1,4 +1,4 @@
-"""Stores `--epochs` in the run directory, for use when resuming and in printed join commands."""
+"""Stores the `--epochs` value in the run directory so that resumed runs and joining learners can reuse it."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ def join_command(address: str, token_file: str, arguments: Sequence[str] = ("tra
 
 
 def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: int = 1) -> str:
-    """Return instructions for connecting learners and further shards to the syncer that listens on `address`."""
+    """Return instructions for connecting learners and additional syncer shards to the syncer at `address`."""
     host, port = split_address(address)
     arguments = [*epochs_option(directory), "train.py"]
     if is_loopback(host) and not directory.advertised.exists():
@@ -59,7 +59,7 @@ def _shard_instructions(address: str, directory: RunDirectory, num_shards: int, 
 
 
 def advertised_address(advertise: str, port: int) -> str:
-    """Normalize `--advertise` to `host:port`, defaulting to `port`. Raise `ConfigError` if it is invalid."""
+    """Convert the `--advertise` value to `host:port`, using `port` if it has none. Raise `ConfigError` if invalid."""
     has_port = "]:" in advertise or advertise.count(":") == 1
     address = advertise if has_port else join_address(advertise.strip("[]"), port)
     split_address(address, name="--advertise", any_port=not has_port)
@@ -67,7 +67,7 @@ def advertised_address(advertise: str, port: int) -> str:
 
 
 def dial_address(address: str, own_host: str | None = None) -> str:
-    """Convert a listen address to a connectable one, replacing a wildcard host with `own_host` or loopback."""
+    """Return the address that clients should connect to, replacing a wildcard host with `own_host` or loopback."""
     host, port = split_address(address)
     loopback = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host)
     return join_address(own_host or loopback, port) if loopback else address
@@ -79,7 +79,7 @@ def is_loopback(host: str) -> bool:
 
 
 def _own_addresses() -> list[str]:
-    """Return this machine's external IPv4 addresses, with the default route's interface first."""
+    """Return this machine's non-loopback IPv4 addresses, starting with those of the default network interface."""
     default: set[str] = set()
     with contextlib.suppress(OSError):
         routes = map(str.split, Path("/proc/net/route").read_text(encoding="utf-8").splitlines())

@@ -34,21 +34,21 @@ _STATUS_EVERY_SECONDS = 2.0
 
 
 class JoinedLearner:
-    """Gets a learner id from the syncer, starts the learner and restarts it after failures.
+    """Requests a learner id from the syncer, starts the learner and restarts it after failures.
 
     Args:
         connection: The syncer's address, the auth token and the join timeout.
         launcher: The learner's processes and devices.
         script: The training command and its arguments.
         learner_id: An explicit id, or None to have one assigned.
-        state_dir: Directory for the log and the identity that keeps the assigned id stable. The default is specific
-            to the run.
+        state_dir: Directory for the log and for the identity file that preserves the assigned id across restarts.
+            Defaults to a separate directory for each run.
         max_restarts: Maximum number of consecutive restarts without a merge in between.
         grace_seconds: Time from SIGTERM to SIGKILL when the learner is stopped.
-        has_fixed_ranks: Whether the user set the number of processes, so that the script's own launcher adds none.
+        has_fixed_ranks: Whether the user set the number of processes, which the training command must not change.
 
     Raises:
-        ConfigError: The auth token is missing or damaged.
+        ConfigError: The auth token is missing or malformed.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class JoinedLearner:
 
         Args:
             reporter: Receives messages about the learner.
-            echo: Receives the learner's output.
+            echo: Called with the learner's output.
 
         Raises:
             JoinError: The syncer is unreachable or rejects the auth token.
@@ -109,7 +109,7 @@ class JoinedLearner:
             return self._retry(lambda: self._request_id(owner), reporter) and self._supervise(reporter, echo)
 
     def _retry(self, request: Callable[[], None], reporter: Reporter) -> bool:
-        """Repeat a request until the syncer answers it. Return False if a stop was requested first."""
+        """Retry a request until the syncer responds. Return False if the user requests a stop in the meantime."""
         address = self._connection.syncer
         timeout = self._connection.join_timeout_seconds
         deadline = time.monotonic() + timeout
@@ -217,7 +217,8 @@ class JoinedLearner:
 def hold_identity(state_dir: Path) -> Iterator[str]:
     """Lock the first unused identity file for this host, and yield the random name stored in it.
 
-    Concurrent learners get different names. A new learner inherits an exited one's name, learner id and checkpoints.
+    The syncer assigns learner ids by this name. The lock ensures that concurrent learners use different names, while a
+    learner that replaces an exited one reuses its name, and therefore its learner id and checkpoints.
     """
     host = socket.gethostname()  # on a shared file system, locks may be local to each host
     for slot in itertools.count():

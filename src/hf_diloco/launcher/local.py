@@ -1,4 +1,4 @@
-"""The local backend: all learners run on this machine."""
+"""The local backend, which runs all learners on this machine."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class LocalRun(Supervisor):
         self._address = ""
 
     def around(self, learner_id: int) -> list[str]:
-        """Return Python arguments to prepend to the learner command. Overridden by chaos tests."""
+        """Return extra interpreter arguments that wrap the learner command. Overridden by `hf-diloco chaos`."""
         return []
 
     def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> Child:
@@ -135,7 +135,7 @@ class LocalRun(Supervisor):
         return f"{devices} {join_command(self._address, str(self.directory.token), [*options, *self._script])}"
 
     def processes(self) -> dict[int | None, list[psutil.Process]]:
-        """Return the running processes by learner id, oldest first. The syncer and its shards are under None."""
+        """Map each learner id to its running processes, oldest first. Syncer processes use the key None."""
         found: dict[int | None, list[psutil.Process]] = {}
         for key, worker in [*((None, one) for one in (self.syncer, *self.shards)), *enumerate(self.learners)]:
             if worker and isinstance(worker.process, Child):

@@ -31,7 +31,7 @@ class LogReporter:
         logger.log({"red": logging.ERROR, "yellow": logging.WARNING}.get(style, logging.INFO), "%s", text)
 
     def update(self, status: Status) -> None:
-        """Do nothing; status updates are available through `Run.watch`."""
+        """Do nothing, since status updates are available through `Run.watch`."""
 
     def end(self, status: Status) -> None:
         """Ignore the final status."""

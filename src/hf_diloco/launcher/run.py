@@ -51,22 +51,23 @@ class Run:
             `["trl", "sft", ...]`.
         num_learners: Number of learners to start.
         run_dir: Directory for logs, checkpoints and the global model. Defaults to `runs/<date-time>`.
-        config: A `SyncerConfig`, of which the non-default fields are used, or a dict of its fields.
+        config: A `SyncerConfig` or a dict of its fields. Only the non-default fields of a `SyncerConfig` are used.
             `expected_learners` and `num_shards` default to `num_learners`.
-        epochs: Passes over the data by all learners together. Overrides the script's epochs and `max_steps`.
-        resume: Resume the run in `run_dir` with its stored settings. A finished run continues if it is now longer.
+        epochs: Number of epochs, counted across all learners. Overrides the script's epochs and `max_steps`.
+        resume: Whether to resume the run in `run_dir` with its stored settings. A finished run is extended if the
+            number of steps or epochs has been increased.
         rollback_to: With `resume`, continue from the checkpoint of this global step and discard later progress.
         backend: A `RayBackend` to train on a Ray cluster. By default, all processes run on this machine.
-        accelerate_config: An Accelerate config file, or one per learner. The last applies to the remaining learners.
-            Its `diloco_config` section supplies run settings, and values for the arguments that are None.
-        nproc_per_learner: Processes per learner. Defaults to `gpus_per_learner`, the config file's number, or 1.
+        accelerate_config: An Accelerate config file, or one per learner (the last is reused for any remaining ones).
+            Its `diloco_config` section provides run settings and defaults for arguments that are None.
+        nproc_per_learner: Processes per learner. Defaults to `gpus_per_learner`, the config file's value, or 1.
         gpus_per_learner: GPUs per learner, with one process on each unless `nproc_per_learner` is lower. 0 selects the
             CPU. By default, GPUs are used if there are any.
         max_restarts: Maximum number of consecutive restarts of each learner without a merge in between. Defaults to
             0, or 10 on Ray.
-        shutdown_seconds: Time that stopping learners get to send their updates and save before they are killed.
-            The syncer then gets the same time, but at least 300 s, to collect and save the model.
-        attach: Attach to the script's `Trainer` or Accelerate loop, unless the script joins the run itself.
+        shutdown_seconds: Time allowed for learners to send their updates and save at shutdown before they are killed.
+            The syncer is then allowed the same time, but at least 300 s, to collect and save the model.
+        attach: Whether to add DiLoCo to the script's `Trainer` or Accelerate loop, if the script does not do so itself.
         env: Additional environment variables for the learners.
         listen: The syncer's address. Use `0.0.0.0:29600` to let other machines join.
         advertise: The host or `host:port` to show in join commands.
@@ -171,7 +172,7 @@ class Run:
             This run.
 
         Raises:
-            ConfigError: The requested resources are missing, or the run directory is in use or does not fit `resume`.
+            ConfigError: Resources are unavailable, or the run directory is in use or inconsistent with `resume`.
             DiLoCoError: The run was already started, or its directory is not writable.
         """
         if self._supervisor is not None:
@@ -202,7 +203,7 @@ class Run:
         return self
 
     def status(self) -> Status | None:
-        """Return the current status with the fields of `hf-diloco status --json`, or None until the syncer is up."""
+        """Return the current status (as in `hf-diloco status --json`), or None if the syncer has not started yet."""
         status = self._started().directory.load_status()
         is_current = self._result.done() or status.time != self._stale_status_time
         return status if status and is_current else None
@@ -211,7 +212,7 @@ class Run:
         """Yield the status whenever it changes, ending with the final status.
 
         Args:
-            interval_seconds: Time between two checks.
+            interval_seconds: The polling interval.
 
         Raises:
             DiLoCoError: The syncer or a learner could not be started.
@@ -233,10 +234,10 @@ class Run:
             timeout_seconds: Maximum time to wait. By default, there is no limit.
 
         Returns:
-            The outcome. A failed learner raises no exception, so check `RunResult.ok`.
+            The result of the run. Learner failures do not raise an exception, so check `RunResult.ok`.
 
         Raises:
-            TimeoutError: The timeout has passed. The run continues.
+            TimeoutError: The timeout expired. The run is not stopped.
             DiLoCoError: The syncer or a learner could not be started.
         """
         self._started()
@@ -248,17 +249,19 @@ class Run:
         return self._result.result()
 
     def stop(self) -> RunResult:
-        """Stop gracefully and wait: learners send their last updates and save, then the syncer writes the model.
+        """Stop the run gracefully and wait for it to exit.
+
+        The learners send their last updates and save their checkpoints, and then the syncer saves the global model.
 
         Returns:
-            The outcome, which is unchanged if the run had already ended.
+            The result of the run. If the run has already ended, its existing result is returned.
         """
         if not self._stop_requested:
             self.request_stop()
         return self.wait()
 
     def request_stop(self) -> None:
-        """Request a graceful stop without blocking, like Ctrl-C. A second call kills the stopping processes."""
+        """Request a graceful stop without blocking, like Ctrl-C. A second call kills the processes immediately."""
         self._stop_requested = True
         if self._supervisor is not None:
             self._supervisor.request_stop()

@@ -43,12 +43,12 @@ class RunResult:
     """The outcome of a run.
 
     Attributes:
-        finished: Whether training reached its end.
+        finished: Whether training ran to completion.
         failed_learners: Exit codes of the learners that failed permanently, by learner id.
-        failed_syncers: Exit codes of the syncer processes that failed or left an unfinished run, by shard index. The
-            syncer itself has index 0. Learners that were stopped as a result do not count as failed.
-        model_dir: Directory of the global model, or None if there is none. A stopped run also writes one.
-        model_is_stale: Whether the run is unfinished and `model_dir` still holds the model of an earlier launch.
+        failed_syncers: Exit codes of the syncer processes that failed or exited early, by shard index (0 is the
+            coordinator). Learners that were stopped as a result are not included in `failed_learners`.
+        model_dir: Directory of the global model, which is also saved after a stop. None if there is no model.
+        model_is_stale: Whether the run is unfinished and `model_dir` still contains the model from an earlier launch.
         resumable: Whether the run is unfinished and has a checkpoint to resume from.
     """
 
@@ -71,7 +71,7 @@ class Supervisor(abc.ABC):
     Args:
         directory: The run directory.
         num_learners: Number of learners to start.
-        grace_seconds: Time from SIGTERM to SIGKILL when learners are stopped. The syncer gets at least 300 s.
+        grace_seconds: Time from SIGTERM to SIGKILL when stopping learners. For the syncer, it is at least 300 s.
         max_restarts: Maximum number of consecutive restarts of each learner without a merge in between.
         listen: Address of the syncer, as `host:port`.
     """
@@ -99,7 +99,7 @@ class Supervisor(abc.ABC):
 
     @abc.abstractmethod
     def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> Process:
-        """Start a learner. `environment` contains its `HF_DILOCO_` variables, except for the auth token."""
+        """Start a learner with the `HF_DILOCO_*` variables in `environment`. The subclass must add the auth token."""
 
     @abc.abstractmethod
     def start_shard(self, index: int, log: Path, address: str) -> Process:
@@ -107,7 +107,7 @@ class Supervisor(abc.ABC):
 
     @abc.abstractmethod
     def describe_learners(self) -> str:
-        """Describe where the learners run."""
+        """Return a message that describes where the learners will run."""
 
     def restart_command(self, learner_id: int) -> str | None:
         """Return a shell command for restarting a learner manually, if the backend supports it."""
@@ -185,14 +185,14 @@ class Supervisor(abc.ABC):
         return None
 
     def _syncer_has_stopped(self) -> bool:
-        """Return whether the syncer reported a graceful stop, since exit code 1 can also mean an error."""
+        """Return whether the syncer reported a graceful stop, which has the same exit code as an error."""
         self._report_notices()
         return self.notices.has_stopped
 
     def _syncer_worker(
         self, process: Process, last_merged: Callable[[], object], confirms_stop: Callable[[], bool] = lambda: False
     ) -> Worker:
-        """Create the `Worker` for a syncer process. It restarts even if learner restarts are disabled."""
+        """Create the `Worker` for a syncer process, which is restarted if killed even when `max_restarts` is 0."""
         return Worker(
             process,
             max_restarts=max(self._max_restarts, DEFAULT_MAX_RESTARTS),
@@ -268,7 +268,7 @@ class Supervisor(abc.ABC):
             self.reporter.message(text, learner.style)
 
     def _report_attachment(self) -> None:
-        """Report `hf-diloco:` messages from the learner logs until the first merge, skipping duplicates."""
+        """Show the unique `hf-diloco:` startup messages from the learner logs, until the first merge has happened."""
         output = b"\n".join(log.read() for log in self._startup_logs).decode(errors="replace")
         for line in re.findall(r"hf-diloco: [^\r\n]*", output):
             if line not in self._runner_messages:
@@ -318,7 +318,7 @@ class Supervisor(abc.ABC):
                 learner.disable_restarts()
 
     def stop_all(self) -> None:
-        """Stop the learners first, so the syncer can merge their final updates, then the syncer and its shards."""
+        """Stop all processes. The learners are stopped first so that the syncer can merge their final updates."""
         if any(learner.process.poll() is None for learner in self.learners):
             self.reporter.message(
                 f"Stopping the learners. They have {self._grace_seconds:.0f} s to send their updates and save. Press "

@@ -36,7 +36,7 @@ class Process(Protocol):
         """Return the last lines of output since the most recent start."""
 
     def failed_externally(self) -> bool:
-        """Return whether the last failure was caused by the network or a killed rank instead of the program."""
+        """Return whether the last failure had an external cause, such as a network error or a killed rank."""
 
     def prepare_restart(self) -> None:
         """Do setup work ahead of time so that a later `restart` is faster."""
@@ -100,10 +100,10 @@ class Worker:
     Args:
         process: The started process.
         max_restarts: Maximum number of consecutive restarts without a merge in between.
-        last_merged: Returns a value that changes when a new process of this worker has taken part in a merge.
-        only_after_signals: Restart the process only if it was killed.
-        shown_errors: Errors whose traceback has been reported. Workers that share this set report each one once.
-        confirms_stop: Returns whether a process that exited with code 1 completed a graceful stop, as a syncer does.
+        last_merged: Returns a value that changes once the (re)started process has taken part in a merge.
+        only_after_signals: Whether to restart the process only if it was killed by a signal.
+        shown_errors: Errors that were already reported. Share it between workers to print each traceback only once.
+        confirms_stop: Returns whether exit code 1 means a graceful stop rather than an error. Used for the syncer.
 
     Attributes:
         exit_code: The final exit code, or None while the worker is running or waiting for a restart.
@@ -142,12 +142,12 @@ class Worker:
 
     @property
     def style(self) -> str:
-        """Display color for the message from `check`: yellow for a restart, red for a permanent failure."""
+        """Display color for the message returned by `check`: yellow for a restart, red for a permanent failure."""
         return "yellow" if self.exit_code is None else "red" if self.has_failed else ""
 
     @property
     def has_failed(self) -> bool:
-        """Whether the worker has exited permanently with an error. Requested stops do not count."""
+        """Whether the worker exited with an error and will not be restarted. A requested stop is not a failure."""
         return bool(self.exit_code) and not self.cancelled and not self._is_clean_stop(self.exit_code)
 
     def _is_clean_stop(self, code: int | None) -> bool:
@@ -201,8 +201,8 @@ class Worker:
         return f"{failed} {details}"
 
     def _describe(self, tail: LogTail, *, is_final: bool) -> str:
-        """Format the log tail, shortening repeated tracebacks. Restarts and final exits are tracked separately."""
-        key = f"{is_final} {tail.error}"
+        """Format the end of the log, showing only the error message if the same traceback was already reported."""
+        key = f"{is_final} {tail.error}"  # the final failure shows the full traceback again
         if tail.error is not None and key in self._shown_errors:
             tail = dataclasses.replace(tail, lines=[tail.error])
         self._shown_errors.add(key)
@@ -223,14 +223,14 @@ class Worker:
         self.process.stop()
 
     def disable_restarts(self) -> None:
-        """Disable restarts, and cancel a scheduled restart."""
+        """Disable automatic restarts, including any restart that is already scheduled."""
         self._policy.max_restarts = 0
         if self.awaits_restart:
             self._restart_at = None
             self._finish(self.process.poll())
 
     def cancel(self) -> None:
-        """Stop the worker without counting that as a failure."""
+        """Stop the worker without marking it as failed."""
         self.cancelled = True
         self.disable_restarts()
         self.process.stop()
@@ -243,8 +243,8 @@ def stop_workers(
 
     Args:
         workers: The workers to stop.
-        num_requests: Returns how often the user has asked to stop. One more request ends the grace period.
-        on_wait: Called regularly while waiting.
+        num_requests: Returns the number of stop requests so far. If it increases, the workers are killed immediately.
+        on_wait: Called periodically while waiting.
     """
     requests_before = num_requests()
     for worker in workers:

@@ -40,9 +40,9 @@ _NO_LEARNERS_HINT = "A learner connects after it has loaded its model and data."
 
 
 class Display:
-    """Context manager that shows the status as a live table on a terminal, or as periodic plain lines.
+    """Context manager that shows the status as a live table on a terminal, and as periodic log lines otherwise.
 
-    ``run_dir`` appears in the hint about adding a learner.
+    If ``run_dir`` is given, the table's footer shows the command for adding a learner to that run.
     """
 
     def __init__(self, console: Console, run_dir: Path | None = None) -> None:
@@ -66,7 +66,7 @@ class Display:
             self._live.stop()
 
     def end(self, status: StatusLike) -> None:
-        """Show the final status. Later messages appear below it."""
+        """Show the final status and stop the live display, so that later messages are printed below it."""
         self._footer = ""
         self.update(status, now=True)
         if self._live:
@@ -75,7 +75,7 @@ class Display:
             self.message(warning, "yellow")
 
     def update(self, status: StatusLike, *, now: bool = False) -> None:
-        """Show a status if it has changed. Plain lines are rate-limited unless ``now`` is set."""
+        """Show the status if it has changed. Plain-text output is rate-limited unless ``now`` is set."""
         status = as_status(status)
         if not status:
             return
@@ -101,7 +101,7 @@ class Display:
 
 
 def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
-    """Render the run's progress, the learner table and per-learner notes."""
+    """Render the run's progress, the table of learners, and any delays or problems of each learner."""
     status = as_status(status)
     head = Table.grid(padding=(0, 1), expand=True)
     for ratio in (None, 1, None):

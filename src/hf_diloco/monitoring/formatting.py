@@ -1,4 +1,4 @@
-"""Formats the status of a run as text. Keep imports light: `hf-diloco status` loads this module."""
+"""Formats the status of a run as text. Avoids heavy imports so that `hf-diloco status` starts quickly."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def network_line(status: Status) -> str:
 
 
 def network_of_learner(status: StatusLike) -> tuple[float, float, str]:
-    """Return the mean upload and download rates per learner in bytes/s, and a note if they will drop later."""
+    """Return the mean upload and download rates per learner in bytes/s, and a message if they will decrease later."""
     status = as_status(status)
     num_training = sum(learner.state == "training" for learner in status.learners) or 1
     received = number(status.bytes_received_per_second) or 0.0
@@ -128,7 +128,7 @@ def evaluation_line(status: Status) -> str:
 
 
 def start_gate(status: StatusLike) -> str:
-    """Describe why training has not started yet, as a suffix for the word "waiting"."""
+    """Return the reason why training has not started yet, formatted to follow the word "waiting"."""
     status = as_status(status)
     if status.state != "waiting" or status.learners_needed is None:
         return ""
@@ -139,7 +139,7 @@ def start_gate(status: StatusLike) -> str:
 
 
 def learners(status: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the per-learner entries of a status as JSON values."""
+    """Return the list of per-learner entries from a JSON status."""
     return list(status.get("learners", []))
 
 
@@ -179,7 +179,7 @@ def note(learner: LearnerStatus) -> str:
 
 
 def tokens(learner: LearnerStatus) -> str:
-    """Describe how many of a learner's tokens are merged."""
+    """Format the numbers of merged and pending tokens of a learner."""
     rest = learner.tokens_trained - learner.tokens_merged - learner.tokens_lost
     return f"{count(learner.tokens_merged)} tokens merged{f', {rest:,} pending' if rest > 0 else ''}"
 

@@ -60,9 +60,9 @@ def numbers(status: StatusLike) -> dict[str, dict[int | None, float]]:
 
 
 class Tracking:
-    """Logs the status to Accelerate's experiment trackers every ten seconds, as a run named after ``directory``.
+    """Logs the status to Accelerate's experiment trackers every ten seconds, using ``directory``'s name as the project.
 
-    ``names`` is comma-separated, as in Trainer's ``report_to``. An unknown or missing tracker raises ``ConfigError``.
+    ``names`` is a comma-separated list of trackers. Raises ``ConfigError`` if a tracker is unknown or not installed.
     """
 
     def __init__(self, names: str, directory: Path) -> None:
@@ -80,7 +80,7 @@ class Tracking:
         self._next_at = 0.0
 
     def log(self, status: StatusLike, *, now: bool = False) -> None:
-        """Log the status if the interval has passed or ``now`` is set."""
+        """Log the status if the logging interval has elapsed or ``now`` is set."""
         if status and (now or time.monotonic() >= self._next_at):
             self._next_at = time.monotonic() + _TRACK_EVERY_SECONDS
             values = {

@@ -1,4 +1,4 @@
-"""Turns new events on the tape into messages for the user."""
+"""Converts new events on the event tape into messages for the user."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ class Notices:
     """Watches an event tape, which may not exist yet, for warnings, rejected learners and lost progress.
 
     Attributes:
-        merged: The incarnation in the latest merge of each learner, by id, and of the syncer, under the key None.
+        merged: Maps each learner id to the identifier of the process that contributed to its latest merge. The
+            identifier changes when the learner restarts. The syncer's identifier is stored under the key None.
         has_stopped: Whether the syncer has shut down cleanly before the end of the run.
     """
 
@@ -27,7 +28,7 @@ class Notices:
         self._seen_bytes = whole_bytes(tape) if tape.exists() else 0
 
     def poll(self) -> list[str]:
-        """Return the messages for the events since the last call."""
+        """Return messages for the events that were recorded since the last call."""
         texts: list[str | None] = []
         with contextlib.suppress(FileNotFoundError):  # not created yet
             for end, event in follow_events(self._tape, self._seen_bytes):

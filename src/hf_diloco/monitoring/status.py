@@ -76,7 +76,7 @@ def _resume_hint(run_dir: Path, status: Status) -> str:
 
 
 def statuses(run: str, *, watch: bool, every_seconds: float) -> Iterator[dict[str, Any]]:
-    """Yield the current status as JSON values, then every change if ``watch``. Raises like :func:`show_status`."""
+    """Yield the current status as a dict and, if ``watch`` is set, every change to it. See :func:`show_status`."""
     last: dict[str, Any] | None = None
     while True:
         found = ask_status(run)
@@ -93,7 +93,7 @@ def statuses(run: str, *, watch: bool, every_seconds: float) -> Iterator[dict[st
 
 
 def ask_status(run: str) -> dict[str, Any]:
-    """Fetch the status from a run directory or syncer address as JSON values. Empty if not written yet."""
+    """Fetch the status from a run directory or syncer address. Return an empty dict if there is no status yet."""
     return _ask(run) if is_address(run) else _read(Path(run))
 
 

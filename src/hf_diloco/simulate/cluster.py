@@ -85,7 +85,7 @@ class Cluster:
 
     @property
     def num_slices(self) -> int:
-        """The number of complete slices, excluding those of scavenged learners."""
+        """The number of complete slices (groups of chips that fail together), not counting temporary learners."""
         return self.num_chips // self.chips_per_slice
 
     def transfer_seconds(self, num_values: float, wire_format: str) -> float:

@@ -1,7 +1,7 @@
 """Discrete-event simulation of a cluster's goodput under failures.
 
-It assumes that a Decoupled DiLoCo learner never waits for the syncer or another learner, and so trains whenever its
-hardware works. ``tests/simulate`` checks this against the real protocol.
+The simulation assumes that a Decoupled DiLoCo learner never waits for the syncer or another learner, so it trains
+whenever its hardware is available. The tests in ``tests/simulate`` verify this assumption against the real protocol.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ Numbers = NDArray[np.float64]
 
 
 class ClusterRun:
-    """Simulates one run. Run time is proportional to the number of failures, not to steps or chips.
+    """Simulates one training run. The simulation's cost scales with the number of failures, not steps or chips.
 
-    All failures during a learner's step take effect together at its end. Failures during a pause only change the
-    learner's number of slices.
+    A slice is a group of chips that fail together. Failures that occur during a step take effect at the end of that
+    step. If a learner is already paused, a failure only changes its number of working slices.
 
     Args:
-        cluster: The hardware.
-        method: One of ``METHODS``. All slices of a data-parallel run stop together.
-        config: H, P, tau and the wire format of the streaming and synchronous methods.
-        seed: Seed of the failures.
-        on_stop: Called after each pause with the learner, the pause's start and the fraction of working slices.
+        cluster: The cluster to simulate.
+        method: The training method, one of ``METHODS``. With data parallelism, a failure pauses all slices.
+        config: Provides H, P, tau and the wire format for streaming and synchronous DiLoCo.
+        seed: Random seed for the failures.
+        on_stop: Called after each pause with the learner id, the pause's start time and the fraction of working slices.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class ClusterRun:
 
     @property
     def goodput(self) -> float:
-        """The fraction of slice time spent on training steps."""
+        """The fraction of the allocated hardware time that was spent on training steps."""
         return self._useful / self._allocated
 
     @property
@@ -121,7 +121,7 @@ class ClusterRun:
         self._stop(learner, self._cluster.grow_seconds)
 
     def _stop(self, learner: int, seconds: float) -> None:
-        """Schedule a pause after the current step, lasting ``seconds`` if elastic and the restart time otherwise."""
+        """Pause a learner after its current step, for ``seconds`` if it is elastic, or else for the restart time."""
         unit = 0 if self._stop_together else learner
         if not self._is_working[unit]:
             return
@@ -186,7 +186,7 @@ class ClusterRun:
         self._totals_per_second = self._totals(self._rates)
 
     def _totals(self, steps: Numbers) -> tuple[float, float, float]:
-        """Convert per-learner step counts to useful slice time, uptime and slice-weighted steps."""
+        """Return the useful hardware time, the uptime and the total steps of all slices, given each learner's steps."""
         return (
             float((steps * self._step_seconds) @ self._up),
             float((steps * self._pace).max()),

@@ -26,7 +26,7 @@ _Result = TypeVar("_Result")
 
 
 class MergeCost(NamedTuple):
-    """The cost of a merge, in elapsed seconds per parameter."""
+    """The time that each stage of a merge takes, in wall-clock seconds per parameter."""
 
     update: float  # to check and add one update
     step: float  # for the rest of a merge
@@ -57,7 +57,7 @@ class SyncerCpu:
         return self.num_cores or kernels.num_cores()
 
     def cost(self, wire_format: str, *, orthogonalizes: bool) -> MergeCost:
-        """Return the cost of merges with the default number of threads."""
+        """Return the estimated cost of a merge on this CPU, assuming the default number of threads."""
         if self.num_cores is None:
             return _measure(wire_format, orthogonalizes)
         update, step, learner = _REFERENCE[wire_format]
@@ -97,7 +97,8 @@ def _measure(wire_format: str, orthogonalizes: bool) -> MergeCost:
 
 
 def _timed(action: Callable[[], _Result]) -> tuple[_Result, float]:
-    """Run ``action`` and return its result and duration, capped at CPU time to discount other processes' load."""
+    """Run ``action`` and return its result and duration in seconds."""
     started_at = time.perf_counter()
     cpu_before = time.process_time()
+    # Cap the duration at the CPU time, so that other processes on a busy machine do not inflate it.
     return action(), min(time.perf_counter() - started_at, time.process_time() - cpu_before)

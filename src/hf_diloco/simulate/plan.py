@@ -1,7 +1,7 @@
 """Estimates a run's bandwidth, CPU, memory, disk use and goodput, and recommends settings for the hardware.
 
-The fragment layout, merge schedule and flow control are those of a real run. `benchmarks/plan.py` compares the
-estimates with measurements.
+The estimates use the same fragment layout, merge schedule and flow control as a real run. `benchmarks/plan.py`
+compares them with measurements.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ SPOT = Machines(up_seconds=2.2 * 3600, away_seconds=1.8 * 3600)
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
-    """The hardware of a run. Bandwidths are in Mbit/s per host, in the slower direction."""
+    """The hardware available to a run. Bandwidths are the lower of upload and download, in Mbit/s per host."""
 
     num_learners: int
     step_seconds: float
@@ -80,7 +80,7 @@ class Site:
 
     @property
     def connection_mbit(self) -> float:
-        """The maximum throughput of one connection with Linux's default TCP buffers, regardless of bandwidth."""
+        """The maximum throughput of one connection in Mbit/s, as limited by latency and Linux's default TCP buffers."""
         if not self.round_trip_seconds:
             return math.inf
         in_flight = num_streams_for(self.round_trip_seconds) * STREAM_WINDOW_BYTES
@@ -92,7 +92,7 @@ class Site:
         return min(self.learner_mbit, self.syncer_mbit / self.num_learners, self.connection_mbit)
 
     def seconds(self, size_bytes: float) -> float:
-        """Return the time for every learner to transfer ``size_bytes`` concurrently with one syncer host."""
+        """Return the transfer time if all learners exchange ``size_bytes`` with one syncer host at the same time."""
         return size_bytes * 8 / (self.mbit_for_each * 1e6)
 
 
@@ -110,7 +110,7 @@ class CpuSeconds(NamedTuple):
 
 
 class Needs:
-    """Estimates the resource requirements of a run, in bytes. Traffic is per learner and direction.
+    """Estimates the resource requirements of a run. Sizes are in bytes, and traffic is per learner in each direction.
 
     Args:
         shapes: The shapes of the trainable tensors, by name.
@@ -158,7 +158,7 @@ class Needs:
 
     @property
     def network_memory(self) -> int:
-        """The portion of `memory` used by RPC processes and by the payloads of open rounds."""
+        """The part of `memory` that is used by RPC processes and by the payloads of merges in progress."""
         updates = self._open_fraction * self.merges
         connections = self.num_learners * (updates + _CONNECTION_BYTES) + self.traffic(_NUM_SEND_BUFFERS)
         num_others = self.config.syncer_shards - 1
@@ -181,14 +181,14 @@ class Needs:
 
     @property
     def learner_memory(self) -> int:
-        """The peak extra host memory on rank 0, for the anchor, fragments in transit and RPC processes."""
+        """The peak extra host memory on rank 0, for a copy of the global parameters, transfers and RPC processes."""
         # While an update passes to the other ranks, rank 0 keeps only its correction.
         released = self._num_planned * (self.join + self.merges) // self._num_fragments
         return self._learner_memory(self._num_in_transit) - released
 
     @property
     def paused_learner_memory(self) -> int:
-        """Like `learner_memory`, but while training is paused with the maximum number of fragments pending."""
+        """The peak extra host memory on rank 0 while training is paused and the flow control window is full."""
         return self._learner_memory(self._window)
 
     def _learner_memory(self, num_in_transit: int) -> int:
@@ -213,7 +213,7 @@ class Needs:
         )
 
     def cpu_seconds(self, cpu: SyncerCpu) -> CpuSeconds:
-        """Return the cost of merging one fragment from all learners."""
+        """Return the time needed to merge the updates of all learners for one fragment."""
         orthogonalizes = self.num_learners > 1 and is_orthogonalized(self.config.merge, self.layout.shapes)
         cost = cpu.cost(self.config.wire_format, orthogonalizes=orthogonalizes)
         size = self.layout.num_parameters / self._num_fragments
@@ -240,7 +240,7 @@ class Needs:
         return 1 / (self.shard_fraction * self.cpu_seconds(site.syncer_cpu).syncer)
 
     def early_merges(self, site: Site) -> list[float]:
-        """Return the number of fragment merges per step early in the run, until the merge interval reaches H."""
+        """Return the number of fragment merges at each early step, while the merge interval is still shorter than H."""
         due = DueFragments(self._resolved)
         limit = self._max_merges_per_step(site)
         counts: list[float] = []
@@ -263,15 +263,15 @@ class Needs:
         return min(self._protocol_merges_per_step, bytes_per_step / self.traffic(1), cpu_limit, latency_limit)
 
     def merges_per_second_in_flight(self, site: Site) -> float:
-        """Return the maximum fragment merge rate under flow control, which allows one window per round trip."""
+        """Return the maximum fragment merge rate allowed by the flow control window and the round-trip time."""
         return self._window / site.round_trip_seconds if site.round_trip_seconds else math.inf
 
     def traffic(self, num_merges: float) -> float:
-        """Return the bytes per learner and direction for ``num_merges`` fragment merges."""
+        """Return the bytes that each learner transfers in each direction for ``num_merges`` fragment merges."""
         return num_merges * self.merges / self._num_fragments
 
     def tape(self, site: Site, num_steps: int) -> float:
-        """Return the size of a run's event tape."""
+        """Estimate the size of a run's event tape in bytes."""
         per_merge = _TAPE_BYTES_PER_MERGE + self.num_learners * _TAPE_BYTES_PER_UPDATE
         data_reports = num_steps * self.num_learners * _TAPE_BYTES_PER_LEARNER_STEP
         joins = self.num_learners * self._num_fragments * _TAPE_BYTES_PER_DOWNLOAD
@@ -296,8 +296,9 @@ class Needs:
         Args:
             step_seconds: The duration of a step.
             early_merges: The result of `early_merges`.
-            finishes: Assume that the run is never stopped. Its final checkpoint stores the parameters only once.
-                A resumed run with several shards also keeps the complete checkpoint that it started from.
+            finishes: Whether to assume that the run finishes without being stopped. This needs less space, because the
+                final checkpoint stores the parameters only once. In addition, a run with several shards that is
+                stopped and resumed keeps the full checkpoint that it resumed from.
         """
         own = self.shard_fraction * self.checkpoint
         if finishes:
@@ -311,7 +312,7 @@ class Needs:
     def disk_bytes_per_second(self, step_seconds: float) -> tuple[float, float]:
         """Return the mean write rates of the largest shard's journal and checkpoints.
 
-        The checkpoint rate is an upper bound, because each interval starts when the previous checkpoint completes.
+        The checkpoint rate is an upper bound, because it ignores the time that it takes to write a checkpoint.
         """
         scale = self.shard_fraction / step_seconds
         return scale * self.per_step, scale * self.checkpoint / self._steps_per_checkpoint(step_seconds)
@@ -321,7 +322,7 @@ class Needs:
         return min(self.config.checkpoint_every_seconds / step_seconds, until_journal_is_full)
 
     def seconds_to_first_merge(self, site: Site, *, is_bf16: bool = False) -> float:
-        """Estimate the time to the first merge: upload (halved if ``is_bf16``), one step and a round trip."""
+        """Estimate the time until the first merge, including the initial model upload, one step and a round trip."""
         upload = (
             self.join * (4 if is_bf16 else 8) / (min(site.learner_mbit, site.syncer_mbit, site.connection_mbit) * 1e6)
         )
@@ -333,8 +334,8 @@ def recommended(
 ) -> SyncerConfig:
     """Recommend values for the settings that the user did not specify.
 
-    The syncer gets enough shards to fit in memory. To fit the network and the syncer's CPU, updates are compressed
-    first. Then shards are added until the learners' own bandwidth is the limit, and finally H grows.
+    The syncer is split into enough shards to fit in memory. If the network or the syncer's CPU is too slow, this
+    function first compresses the updates, then adds shards for as long as that helps, and finally increases H.
 
     Raises:
         ConfigError: A setting is invalid, or the syncer does not fit in memory with any number of shards.
@@ -352,7 +353,7 @@ def recommended(
         return Needs(shapes, SyncerConfig(**{**chosen, **given}), site.num_learners, num_ranks)
 
     def fit(num_shards: int) -> tuple[Needs, float, float]:
-        """Return the needs of the first wire format that fits (or the closest), and its network and CPU load ratios."""
+        """Choose a wire format for ``num_shards`` shards, and return its requirements, network load and CPU load."""
         candidates = []
         for wire_format in _FORMATS:
             needs = needs_with(syncer_shards=num_shards, wire_format=wire_format)
@@ -380,10 +381,10 @@ def recommended(
 
 
 def goodput(needs: Needs, site: Site, method: str) -> float:
-    """Simulate goodput, relative to training without failures or waiting whenever machines are available.
+    """Estimate goodput by simulation, as a fraction of the ideal throughput of the machines that are available.
 
-    With decoupled DiLoCo as the ``method``, a failed learner loses its unmerged steps and downloads the model again.
-    With elastic data-parallel training, all machines pause whenever one leaves or returns.
+    If ``method`` is decoupled DiLoCo, a failed learner loses its unmerged steps and downloads the model again.
+    If it is elastic data-parallel training, all machines pause whenever a machine fails or rejoins.
     """
     up_seconds = site.machines.up_seconds
     away_seconds = site.machines.away_seconds

@@ -1,4 +1,4 @@
-"""Parses an event tape into the per-step operations of each learner process, for replay."""
+"""Parses an event tape into the operations that each learner process must perform during a replay."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Arrival:
 
 @dataclass(eq=False)
 class Merge:
-    """A recorded ``round`` event."""
+    """A fragment merge, as recorded by a ``round`` event on the tape."""
 
     line: int
     fragment_index: int

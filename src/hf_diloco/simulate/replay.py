@@ -1,7 +1,8 @@
-"""Replays an event tape: the same updates, taken at the same steps and merged in the same order.
+"""Replays an event tape, reproducing the same learner updates at the same steps and merging them in the same order.
 
-Learners run their scripts over real connections. The replay halts each one at every step that has a recorded event,
-repeats the event and resumes the learner. Digests verify each merge, unless the tape was simulated.
+Learners run their training scripts and use real connections. Each learner is paused at every step that has a recorded
+event, and is resumed once that event has been reproduced. Unless the tape was simulated, the result of each merge is
+verified against its recorded digest.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Processes(Protocol):
 
 @dataclass(eq=False)
 class _Learner:
-    """A replayed learner and its recorded process."""
+    """The state of a learner during a replay, together with its recorded history."""
 
     learner_id: int
     recorded: LearnerProcess
@@ -102,7 +103,7 @@ class Replay:
 
     @cached_property
     def state(self) -> GlobalState:
-        """The global parameters. For a simulated tape, they exist only after the first learner has joined."""
+        """The global model state. With a simulated tape, it is only available after the first learner has joined."""
         assert self._recording.layout is not None
         return GlobalState(self._recording.layout, self._recording.config, self._recording.incarnation)
 
@@ -226,7 +227,7 @@ class Replay:
         learner.requested.discard(fragment_index)
 
     def _merge(self, fragment_index: int) -> None:
-        """Execute the fragment's pending merges in order, as long as their updates have arrived."""
+        """Execute the fragment's pending merges in order, stopping at the first one that is still missing an update."""
         events = self._merges[fragment_index]
         while events:
             event = events[0]
@@ -273,7 +274,7 @@ class Replay:
             state.stamp(index, restart.incarnation)
 
     def _retain(self, fragment_index: int) -> None:
-        """Keep a copy of the fragment's current version if a learner or a restart will need it later."""
+        """Keep a copy of the fragment's current version if a learner or a syncer restart will need it later."""
         key = fragment_index, self.state.versions[fragment_index]
         if key in self._saved:
             self._saved[key] = self.state.save_fragment(fragment_index)
@@ -287,7 +288,7 @@ class Replay:
                 self._serve(learner)
 
     def _serve(self, learner: _Learner) -> None:
-        """Request the learner's operations for the current step, or let it train until its next operation."""
+        """Ask the learner to perform the operations recorded for its current step, or to train until the next one."""
         waiting = [(index, operations[0]) for index, operations in enumerate(learner.recorded.operations) if operations]
         next_step = min((operation.at_step for _, operation in waiting), default=None)
         if next_step is not None and next_step < learner.steps:

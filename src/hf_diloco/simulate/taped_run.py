@@ -36,7 +36,7 @@ class TokenCounter:
         """Do nothing."""
 
     def end_step(self) -> int:
-        """Return the step's tokens, in proportion to the working slices."""
+        """Return the number of tokens in this step, scaled by the fraction of the learner's chips that are working."""
         return max(round(self.share_of_slices * _TOKENS), 1)
 
     def read(self, fragment: Fragment) -> Tensor:
@@ -56,11 +56,12 @@ class TokenCounter:
 def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int = 0) -> Iterator[int]:
     """Simulate a whole run, write its tape to ``path`` and yield the global step as it advances.
 
-    The cost grows with steps and learners. An elastic learner that loses slices pauses and continues with fewer tokens;
-    any other is killed and restarted. ``seed`` gives the same failures as in :class:`ClusterRun`.
+    The simulation takes longer with more steps and learners. After a hardware failure, an elastic learner pauses and
+    then continues with fewer tokens per step, while a non-elastic learner is killed and restarted. The same ``seed``
+    produces the same failures as in :class:`ClusterRun`.
 
     Raises:
-        ConfigError: ``path`` exists, or the cluster has scavenged learners, slowdowns or limited bandwidth.
+        ConfigError: ``path`` exists, or the cluster has scavenged (temporary) learners, slowdowns or limited bandwidth.
         DiLoCoError: The tape cannot be written.
     """
     if path.exists():

@@ -1,6 +1,6 @@
-"""Runs the real protocol, merge and wire formats in virtual time.
+"""Simulates a run in virtual time, using the real protocol, merge algorithm and wire formats.
 
-Only inner steps and messages take time. The same arguments give a bitwise identical run.
+Only inner steps and message delivery advance the clock. Runs with the same arguments are bitwise identical.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Model(Protocol):
         """Begin an inner step. The model is not modified until :meth:`end_step`."""
 
     def end_step(self) -> int:
-        """End the step and return its number of tokens."""
+        """Finish the inner step and return the number of tokens that it processed."""
 
     def read(self, fragment: Fragment) -> Tensor:
         """Return a copy of the fragment's values."""
@@ -73,7 +73,7 @@ class Speed:
 class VirtualRun:
     """Simulates a syncer and one learner per model. ``config`` must set ``total_steps``.
 
-    The first model supplies the initial parameters. ``record`` receives the tape's events, like ``Tape.write``.
+    The first model provides the initial parameters. ``record`` is called for each tape event, like ``Tape.write``.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class VirtualRun:
         self.after(away_seconds, lambda: self._restart(dead))
 
     def cut(self, learner_id: int, seconds: float) -> None:
-        """Disconnect a learner for ``seconds``. Both sides notice at once, and the learner keeps training."""
+        """Disconnect a learner for ``seconds`` while it keeps training. Both sides detect this immediately."""
         self._cut_until[learner_id] = max(self.now + seconds, self._cut_until[learner_id])
         self._disconnect(self._learners[learner_id], "cut off")
         self.after(seconds, lambda: self._connect(learner_id))
@@ -168,7 +168,7 @@ class VirtualRun:
             self._leave(learner.learner_id, ms.Goodbye(reason=reason, for_good=False))
 
     def receive(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
-        """Handle a learner's message on the syncer."""
+        """Handle a message that the syncer received from a learner."""
         if isinstance(message, ms.Hello):
             welcome = self.run_spec.welcome(self._rounds.incarnation, self._rounds.outer_step)
             join = events.Join(learner_id=learner.learner_id, incarnation=message.incarnation, held=message.arrivals)
@@ -258,7 +258,7 @@ class VirtualRun:
 
 
 class VirtualLearner:
-    """A simulated single-rank learner. Mirrors how learner/leader.py and learner/exchange.py use :class:`Progress`."""
+    """A simulated single-rank learner that uses :class:`Progress` in the same way as a real learner."""
 
     def __init__(self, run: VirtualRun, learner_id: int, hello: ms.Hello, model: Model, speed: Speed) -> None:
         self.learner_id = learner_id
@@ -275,7 +275,7 @@ class VirtualLearner:
 
     @property
     def tokens(self) -> int:
-        """Tokens trained by this process."""
+        """The number of tokens that this learner process has trained on."""
         return self._progress.tokens
 
     def connect(self) -> None:
@@ -289,7 +289,7 @@ class VirtualLearner:
         self._progress.link_down(self._run.now)
 
     def send(self, message: ms.Message, payload: Tensor | None) -> None:
-        """Deliver a message from the syncer after the link's latency."""
+        """Deliver a message from the syncer to this learner after the simulated network latency."""
         self._deliver(lambda: self._receive(message, payload))
 
     def _send_to_syncer(self, message: ms.Message, payload: Tensor | None = None) -> None:

@@ -1,1 +1,1 @@
-"""The Ray backend. `backend`, `options`, `outputs`, `resources` and `upload` can be imported without Ray."""
+"""The Ray backend. The `backend`, `options`, `outputs`, `resources` and `upload` modules do not require Ray."""

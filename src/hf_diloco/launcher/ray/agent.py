@@ -24,7 +24,7 @@ Endpoint = tuple[str, int]
 
 
 class Request(enum.IntEnum):
-    """The state that the driver wants a command to be in."""
+    """A request from the Ray driver to keep a command running, stop it gracefully, or kill it."""
 
     RUN = 0
     STOP = 1
@@ -63,7 +63,7 @@ class Agent:
         node_rank: int,
         main: Endpoint,
     ) -> Workspace:
-        """Start this node's ranks of a learner. `main` is the rendezvous address of all its nodes."""
+        """Start the learner's ranks on this node. `main` is the rendezvous address for multi-node learners."""
         config_file = None
         if spec.config is not None:
             self._config_file.write(spec.config.encode())
@@ -93,7 +93,7 @@ class Agent:
         return workspace
 
     def start_shard(self, arguments: list[str], environment: dict[str, str]) -> None:
-        """Start a syncer shard with these Python arguments."""
+        """Start a syncer shard with the given Python interpreter arguments."""
         self._start(arguments, syncer_environment() | environment, None)
 
     def _start(self, arguments: list[str], environment: dict[str, str], working_directory: Path | None) -> None:
@@ -107,7 +107,7 @@ class Agent:
         )
 
     def poll(self, request: Request) -> tuple[int | None, bytes, bool]:
-        """Apply a request. Return the exit code or None, the new output, and whether a failure was external."""
+        """Stop or kill the process if requested, and return `(exit_code, new_output, failed_externally)`."""
         assert self._child is not None
         if request >= Request.STOP:
             self._child.stop()

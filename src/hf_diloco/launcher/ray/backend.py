@@ -18,9 +18,9 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 class RayBackend(RayOptions):
     """Runs learners and syncer shards on an existing Ray cluster. Pass it as `Run(..., backend=RayBackend())`.
 
-    Start the run on a node of the cluster, usually the head node. That node runs the syncer and holds the run
-    directory, which must be on persistent storage to survive it. hf-diloco must be installed on every node. Learners
-    start as resources become available, and move to other nodes if theirs fail.
+    Start the run on a node of the cluster, usually the head node. The syncer runs on that node. Keep the run directory
+    on persistent storage so that it is not lost if that node fails. hf-diloco must be installed on every node. Learners
+    start as resources become available, and are rescheduled on other nodes after a node failure.
 
     If you have called `ray.init()`, the run uses that connection and its runtime environment.
 
@@ -28,9 +28,9 @@ class RayBackend(RayOptions):
         address: The cluster's `host:port`. Defaults to `RAY_ADDRESS`, or the cluster that this node belongs to.
         nodes_per_learner: Number of nodes that each learner's processes are divided among.
         cpus_per_learner: CPUs to reserve for each learner. Defaults to one per process.
-        wait_for_resources: Wait for new nodes, as on an autoscaling cluster, if a learner fits on no current ones.
-        upload: Upload the working directory to the nodes. Turn this off if it has the same path on all nodes, or
-            under `ray job submit --working-dir`.
+        wait_for_resources: Whether to wait for new nodes (autoscaling) if the current ones are too small for a learner.
+        upload: Whether to upload the working directory to the nodes. Disable this if it exists at the same path on
+            all nodes, or when using `ray job submit --working-dir`.
 
     Raises:
         ConfigError: A value is out of range.

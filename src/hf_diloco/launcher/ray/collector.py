@@ -21,12 +21,12 @@ _CALL_SECONDS = 600.0  # listing compares the copies of a large model
 
 
 class Collector:
-    """Copies output files, and reports where they are. A node that fails does not affect the others.
+    """Copies the learners' output files from the Ray nodes. If copying from one node fails, the rest are still copied.
 
     Args:
         run_dir: The run directory.
-        reporter: Receives the messages.
-        is_cancelled: Whether the user has asked to skip the rest.
+        reporter: Receives progress and error messages.
+        is_cancelled: Returns whether the user has asked to skip the remaining files.
     """
 
     def __init__(self, run_dir: Path, reporter: Reporter, is_cancelled: Callable[[], bool]) -> None:
@@ -36,7 +36,7 @@ class Collector:
         self._task = ray.remote(_apply)
 
     def collect(self, workspaces: list[Workspace], destination: Path) -> None:
-        """Copy the files from the nodes that are still alive to `destination`."""
+        """Copy the learners' output files to `destination`, skipping nodes that are no longer alive."""
         self._reporter.message("Collecting the learners' files from their nodes. Press Ctrl-C to skip.")
         listings = {}
         copied = set()

@@ -27,7 +27,7 @@ _num_users = 0  # Ray allows one connection per process, so concurrent runs shar
 
 @contextlib.contextmanager
 def connected(backend: RayOptions, run_dir: Path) -> Iterator[None]:
-    """Keep a connection to the cluster. A connection that the user opened is left open.
+    """Context manager that connects to the Ray cluster. If the user is already connected, that connection is kept.
 
     Raises:
         ConfigError: The cluster is unreachable, or the working directory cannot be uploaded.

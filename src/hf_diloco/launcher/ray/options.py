@@ -1,4 +1,4 @@
-"""The options of the Ray backend, which `RayBackend` documents."""
+"""Options of the Ray backend. See `RayBackend` for their documentation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the files that learners wrote in Ray's temporary working directories, and writes local copies."""
+"""Finds and downloads the files that learners wrote to Ray's temporary working directories."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _LEARNER_DIRECTORY = re.compile(r"learner-\d+")
 
 
 class Output(NamedTuple):
-    """A file on a node. Its name is relative to the working directory."""
+    """An output file on a Ray node. `name` is its path relative to the working directory."""
 
     name: Path
     num_bytes: int
@@ -38,7 +38,7 @@ class Workspace(NamedTuple):
     started_ns: int  # on the node's clock; older files were uploaded, or left by an earlier run
 
     def outputs(self, run_dir: Path) -> list[Output]:
-        """List new and changed files, except checkpoints and duplicate results. Call this on the node."""
+        """List new and modified files, except checkpoints and duplicates. Must run on the node that has the files."""
         found = []
         for parent, directories, files in os.walk(self.path):
             directories[:] = [
@@ -53,7 +53,7 @@ class Workspace(NamedTuple):
         return found
 
     def read(self, name: Path, offset: int) -> bytes:
-        """Return one chunk of a file. Call this on the node."""
+        """Read one chunk of a file, starting at `offset`. Must run on the node that has the file."""
         with (self.path / name).open("rb") as file:
             file.seek(offset)
             return file.read(_CHUNK_BYTES)
@@ -62,7 +62,7 @@ class Workspace(NamedTuple):
         return stat.S_ISREG(info.st_mode) and info.st_ctime_ns >= self.started_ns
 
     def _is_duplicate(self, name: Path) -> bool:
-        """Return whether this is `output_dir/learner-N/FILE`, and an equal `output_dir/FILE` is among the outputs."""
+        """Return whether a file in `output_dir/learner-N/` is identical to a new file in `output_dir/` itself."""
         shared = self.path.joinpath(*(part for part in name.parts if not _LEARNER_DIRECTORY.fullmatch(part)))
         if shared == self.path / name or not shared.exists():
             return False
@@ -70,23 +70,24 @@ class Workspace(NamedTuple):
 
 
 def newest(outputs: Iterable[tuple[Workspace, Output]]) -> list[tuple[Workspace, Output]]:
-    """Choose one file of each name: the global model before any local one, and otherwise the last written."""
+    """Deduplicate output files by name, preferring files of the global model and then the most recently written."""
     in_order = sorted(outputs, key=lambda pair: (pair[1].priority, pair[1].written_ns))
     return list({output.name: (workspace, output) for workspace, output in in_order}.values())
 
 
 def download(output: Output, read: Callable[[Path, int], bytes], destination: Path, replaced: Path) -> None:
-    """Write one file below `destination`. A failed transfer leaves an existing file unchanged.
+    """Download one file into `destination`. If the transfer fails, any existing file is left unchanged.
 
     Args:
-        output: The file.
-        read: Calls `Workspace.read` on the file's node.
-        destination: The local counterpart of the node's working directory.
-        replaced: Receives the previous file, which the script may not have seen because it was not uploaded.
+        output: The file to download.
+        read: Function that calls `Workspace.read` on the node that has the file.
+        destination: The local directory that corresponds to the node's working directory.
+        replaced: Backup directory for an existing local file of the same name. The backup is needed because the file
+            may not have been uploaded, in which case the script could not know that it was overwriting it.
 
     Raises:
-        DiLoCoError: The file shrank during the transfer.
-        OSError: It cannot be written.
+        DiLoCoError: The remote file shrank during the transfer.
+        OSError: The local file cannot be written.
     """
     target = destination / output.name
     created = [parent for parent in target.parents if not parent.exists()]

@@ -1,4 +1,4 @@
-"""The scheduling requests for learners and syncer shards."""
+"""Ray scheduling strategies for learners and syncer shards."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ from hf_diloco.launcher.ray.resources import LearnerSpec
 
 
 class Placement(Protocol):
-    """Tells Ray where the actors of one process may run."""
+    """Interface for choosing the nodes on which the Ray actors of a learner or syncer shard are scheduled."""
 
     def actor_options(self) -> list[dict[str, Any]]:
-        """Return the options of one actor per node."""
+        """Return the Ray actor options for each node that the command runs on."""
 
     def remember(self, hosts: list[str]) -> None:
-        """Record where the actors were placed."""
+        """Record the hosts on which the actors were scheduled."""
 
     def release(self) -> None:
-        """Return reserved resources to the cluster."""
+        """Release the reserved cluster resources."""
 
 
 class LearnerPlacement:
-    """A placement group, which keeps a learner's nodes across restarts. Ray replaces the nodes that fail."""
+    """Reserves a learner's nodes in a Ray placement group, so that the reservation persists across restarts."""
 
     def __init__(self, spec: LearnerSpec) -> None:
         self._spec = spec
         self._group = ray.util.placement_group([spec.bundle] * spec.num_nodes, strategy="STRICT_SPREAD")
 
     def actor_options(self) -> list[dict[str, Any]]:
-        """Place one actor in each bundle."""
+        """Return actor options that schedule one actor in each bundle of the placement group."""
         resources = {"num_cpus": self._spec.bundle["CPU"], "num_gpus": self._spec.bundle.get("GPU", 0)}
         strategies = [PlacementGroupSchedulingStrategy(self._group, index) for index in range(self._spec.num_nodes)]
         return [{**resources, "scheduling_strategy": strategy} for strategy in strategies]
 
     def remember(self, hosts: list[str]) -> None:
-        """Do nothing: the placement group keeps the nodes."""
+        """Do nothing, since the placement group already tracks its nodes and Ray replaces any that fail."""
 
     def release(self) -> None:
         """Remove the placement group."""
@@ -46,9 +46,9 @@ class LearnerPlacement:
 
 
 class ShardPlacement:
-    """Gives shards distinct nodes, and returns a restarted or resumed shard to the node that has its files.
+    """Spreads syncer shards across nodes, and schedules a restarted or resumed shard on the node that has its files.
 
-    A shard reserves no CPU, so learners that fill the cluster cannot block its restart.
+    Shards do not reserve CPUs, so they can be restarted even when the learners occupy the whole cluster.
 
     Args:
         index: The shard's index. Shard 0 is the syncer on this node.
@@ -60,8 +60,8 @@ class ShardPlacement:
         self._record = run_dir / f"shard-{index}.node"
 
     def actor_options(self) -> list[dict[str, Any]]:
-        """Prefer the recorded node, and then nodes without GPUs. Ray's SPREAD would not account for shard 0."""
-        own_id = ray.get_runtime_context().get_node_id()
+        """Return actor options that pin the shard to its previous node, or else to a new one (CPU-only nodes first)."""
+        own_id = ray.get_runtime_context().get_node_id()  # Ray's SPREAD strategy would not account for shard 0 here
         nodes = [node for node in ray.nodes() if node["Alive"]]
         nodes.sort(key=lambda node: (node["NodeID"] != own_id, "GPU" in node["Resources"], node["NodeID"]))
         recorded = (node for host in self._hosts() for node in nodes if node["NodeManagerAddress"] == host)
@@ -70,12 +70,12 @@ class ShardPlacement:
         return [{"num_cpus": 0, "scheduling_strategy": NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)}]
 
     def remember(self, hosts: list[str]) -> None:
-        """Record the shard's node. An earlier node stays preferred, because it may hold the only copy."""
+        """Record the shard's node. Earlier nodes keep priority because they may have the only copy of its files."""
         if hosts[0] not in self._hosts():
             self._record.write_text("\n".join([*self._hosts(), hosts[0]]), encoding="utf-8")
 
     def release(self) -> None:
-        """Do nothing: a shard reserves no resources."""
+        """Do nothing, since shards do not reserve resources."""
 
     def _hosts(self) -> list[str]:
         return self._record.read_text(encoding="utf-8").split() if self._record.exists() else []

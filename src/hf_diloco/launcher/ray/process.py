@@ -1,4 +1,4 @@
-"""The driver's handle on a command that runs on one or more Ray nodes."""
+"""Lets the Ray driver control a command that runs on one or more nodes."""
 
 from __future__ import annotations
 
@@ -22,20 +22,21 @@ _AGENT_ENVIRONMENT = {"env_vars": {"RAY_kill_child_processes_on_worker_exit": "f
 
 
 class _Abandoned(Exception):
-    """The driver stopped waiting for the actors."""
+    """Raised when the driver stops waiting for the Ray actors."""
 
 
 class RayProcess:
-    """Runs a command in Ray actors and copies its output to a local log. A thread does all waiting.
+    """Runs a command in Ray actors and copies its output to a local log. Blocking calls run in a background thread.
 
     Args:
-        name: Name used in messages.
-        log: The local log.
-        placement: Where the actors may run.
-        start: Called with each actor, its node rank and the first node's endpoint. Returns the remote start call.
-        grace_seconds: Time from `stop` to SIGKILL.
-        report: Receives a message for each placement, from the thread.
-        on_started: Receives the result of each remote start call, from the thread.
+        name: Name of the process in messages.
+        log: Path of the local log file.
+        placement: Selects the nodes on which the actors are scheduled.
+        start: Function that starts the command on one actor and returns the Ray object reference of that call. Its
+            arguments are the actor, its node rank and the endpoint of the first node.
+        grace_seconds: Time to wait after `stop` before sending SIGKILL.
+        report: Called from the background thread with a message each time the command starts running.
+        on_started: Called from the background thread with the result of each `start` call.
     """
 
     def __init__(
@@ -62,7 +63,7 @@ class RayProcess:
         self.restart()
 
     def prepare_restart(self) -> None:
-        """Do nothing: the next start may be on another node."""
+        """Do nothing, since the command may be restarted on a different node."""
 
     def restart(self) -> None:
         """Start the command as soon as Ray has resources for it."""
@@ -77,24 +78,24 @@ class RayProcess:
         return None if self._thread.is_alive() else self._exit_code
 
     def tail(self) -> LogTail:
-        """Return the end of the output since the last start."""
+        """Return the last lines of output since the most recent start."""
         return LogTail.read(self.log, self._log_offset)
 
     def failed_externally(self) -> bool:
-        """Return whether the last failure on any node came from the network or a killed rank."""
+        """Return whether the last failure on any node was caused by a network error or a killed rank."""
         return self._is_external
 
     def stop(self) -> None:
-        """Begin a graceful shutdown, and release the resources after it."""
+        """Start a graceful shutdown. Resources are released once the command exits."""
         self._request = max(self._request, Request.STOP)
         self._release_if_done()
 
     def stop_immediately(self) -> None:
-        """End the grace period."""
+        """Kill the command without waiting for the rest of the grace period."""
         self._request = Request.KILL
 
     def wait(self, timeout_seconds: float) -> bool:
-        """Wait for the exit. Return False on timeout."""
+        """Wait for the command to exit. Return False on timeout."""
         self._thread.join(timeout_seconds)
         return not self._thread.is_alive()
 
@@ -122,7 +123,7 @@ class RayProcess:
         self._release_if_done()
 
     def _place(self, agents: list[Any], num_retries: int = 2) -> list[Endpoint]:
-        """Fill `agents` with new actors, and wait until all are running."""
+        """Create the actors, append them to `agents`, and wait until all of them are running."""
         for options in self._placement.actor_options():
             actor = ray.remote(Agent).options(runtime_env=_AGENT_ENVIRONMENT, **options)
             agents.append(actor.remote(self.grace_seconds))

@@ -1,4 +1,4 @@
-"""Computes each learner's resources and compares them with a cluster's nodes."""
+"""Computes the resources that each learner needs and checks whether a Ray cluster can provide them."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ class LearnerSpec:
 
     Attributes:
         num_nodes: Number of distinct nodes.
-        num_processes: Number of ranks on all nodes together.
-        bundle: Ray resources on each node.
-        config: Text of the Accelerate config file, which need not exist on the nodes.
+        num_processes: Total number of ranks across all nodes.
+        bundle: The Ray resources to reserve on each node.
+        config: The content of the Accelerate config file, since the file itself may not exist on the nodes.
     """
 
     num_nodes: int
@@ -65,9 +65,9 @@ def count_fitting(specs: Sequence[LearnerSpec], nodes: Sequence[Resources], avai
     """Estimate how many learners can run at once. Ray decides the actual placement.
 
     Args:
-        specs: The learners.
+        specs: The requirements of each learner.
         nodes: The total resources of each node.
-        available: The resources of the whole cluster that other jobs are not using. None ignores other jobs.
+        available: The cluster resources that are not used by other jobs. If None, the cluster is assumed to be idle.
     """
     remaining = [dict(node) for node in nodes]
     unused = dict(available or {})
@@ -85,7 +85,7 @@ def count_fitting(specs: Sequence[LearnerSpec], nodes: Sequence[Resources], avai
 
 
 def require_feasible(specs: Sequence[LearnerSpec], nodes: Sequence[Resources]) -> None:
-    """Raise `ConfigError` if a learner would not fit even on the idle cluster."""
+    """Raise `ConfigError` if a learner needs more resources than the cluster has, even when it is idle."""
     for spec in specs:
         if not count_fitting([spec], nodes):
             offered = ", ".join(f"{count} x ({text})" for text, count in Counter(map(_describe, nodes)).items())

@@ -30,10 +30,10 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 
 class RayRun(Supervisor):
-    """A run on a Ray cluster. The syncer stays on this node, so its address never changes.
+    """Supervises a run on a Ray cluster. The syncer always runs on this node, so that its address never changes.
 
     Raises:
-        ConfigError: The cluster is unreachable or cannot offer a learner's resources.
+        ConfigError: The cluster is unreachable or does not have enough resources for a learner.
     """
 
     def __init__(self, directory: RunDirectory, plan: LaunchPlan, backend: RayOptions) -> None:
@@ -84,7 +84,7 @@ class RayRun(Supervisor):
         )
 
     def start_shard(self, index: int, log: Path, address: str) -> RayProcess:
-        """Start a syncer shard. It stores its files under the run directory's path on its own node."""
+        """Start a syncer shard, which stores its files on its own node under the same path as the run directory."""
 
         def start(agent: Any, _node_rank: int, node: Endpoint) -> Any:
             arguments = shard_arguments(dial_address(address, self._host), index, self.directory.path, node[0])
@@ -95,7 +95,7 @@ class RayRun(Supervisor):
         return RayProcess(name, log, placement, start, grace_seconds=SYNCER_GRACE_SECONDS, report=self._placements.put)
 
     def describe_learners(self) -> str:
-        """Return a message on the requested resources."""
+        """Return a message that describes the resources requested from Ray."""
         lines = [f"Requesting {' or '.join(dict.fromkeys(map(str, self._specs)))} from Ray for each learner."]
         if self.num_startable_learners < len(self._specs):
             lines.append(
@@ -111,7 +111,7 @@ class RayRun(Supervisor):
         return "\n".join(lines)
 
     def check(self) -> None:
-        """Also report where Ray has placed processes."""
+        """Report the nodes on which Ray has started processes, then run the checks of the base class."""
         while not self._placements.empty():
             self.reporter.message(self._placements.get())
         super().check()
@@ -131,17 +131,18 @@ class RayRun(Supervisor):
         collector.collect(list(first_of_node.values()), self._destination)
 
     def _token(self) -> dict[str, str]:
-        """Return the token as a call argument, because Ray's dashboard and logs show runtime environments."""
+        """Return the environment variable that contains the auth token."""
+        # Pass this as a call argument, because runtime environments are visible in Ray's dashboard and logs.
         return {"HF_DILOCO_TOKEN": read_secret_file(self.directory.token)}
 
 
 def _transport() -> dict[str, str]:
-    """Return this process's choice of transport, for processes on other nodes."""
+    """Return the environment variable that makes remote processes use the same transport as this process."""
     return {TRANSPORT_VARIABLE: choose_transport()}
 
 
 def _relative_to_working_directory(script: list[str]) -> list[str]:
-    """Make the script's own path valid in the uploaded copy. Its arguments stay unchanged."""
+    """Make the script path relative to the working directory, so that it is also valid on the Ray nodes."""
     index = len(script) - len(Target.parse(script).arguments) - 1
     if not Path(script[index]).is_relative_to(Path.cwd()):
         return script

@@ -1,4 +1,4 @@
-"""Selects what to upload to a Ray cluster, leaving out runs and their secrets."""
+"""Selects the files to upload to a Ray cluster, excluding run directories and secrets."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def runtime_environment(root: Path, run_dir: Path) -> dict[str, Any]:
 
 
 def _private_paths(directory: Path, run_dirs: set[Path], parents: frozenset[Path] = frozenset()) -> Iterator[Path]:
-    """Search at any depth and, as Ray does, through symbolic links."""
+    """Recursively yield the run directories and secret files to exclude. Follows symbolic links, as Ray does."""
     parents |= {directory.resolve()}
     try:
         entries = [path for path in directory.iterdir() if path.name not in _NEVER_UPLOADED]
@@ -49,7 +49,7 @@ def _private_paths(directory: Path, run_dirs: set[Path], parents: frozenset[Path
 
 
 def _is_secret(path: Path) -> bool:
-    """Recognize an auth token or a syncer's key by its content, because users copy tokens under other names."""
+    """Return whether a file is an auth token or a TLS key. Checks the content, since users may rename token files."""
     try:
         info = path.stat()
         if not stat.S_ISREG(info.st_mode) or info.st_size > _MAX_SECRET_BYTES:
