@@ -1,1 +1,1 @@
-"""Divides the training data among learners and reads it."""
+"""Utilities for splitting the training data across learners and loading it."""

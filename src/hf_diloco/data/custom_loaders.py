@@ -1,4 +1,4 @@
-"""Data distribution for dataloaders that use a custom sampler or can only be iterated over."""
+"""Data distribution for dataloaders with a custom sampler and for arbitrary iterables of batches."""
 
 from __future__ import annotations
 
@@ -36,17 +36,17 @@ def sampler_source(
     """Build a ``Source`` that reads a map-style dataset in the order given by a custom batch sampler.
 
     Args:
-        loader: A dataloader that Accelerate has not wrapped.
-        sampler: Its batch sampler or, if the dataset makes the batches, its sampler.
+        loader: A dataloader that has not been wrapped by Accelerate.
+        sampler: The loader's batch sampler, or its sampler if automatic batching is disabled.
         batches_per_step: The number of gradient accumulation steps.
-        rank: This process's data-parallel rank.
+        rank: The data-parallel rank of this process.
         num_ranks: The number of data-parallel ranks.
-        is_per_rank: Whether each rank has its own sampler. Otherwise the ranks take turns by batch.
-        is_split: Whether the ranks divide each batch instead.
+        is_per_rank: Whether each rank has its own sampler. If False, batches are assigned to ranks round-robin.
+        is_split: Whether each batch is split across the ranks, as with Accelerate's ``split_batches``.
 
     Raises:
-        NotDistributableError: The order cannot be reproduced or divided.
-        ConfigError: The sampler has no batch.
+        NotDistributableError: The sampling order is not reproducible or cannot be split.
+        ConfigError: The sampler is empty.
     """
     name = type(getattr(sampler, "sampler", sampler)).__name__
     try:
@@ -93,11 +93,11 @@ def follows_its_sampler(loader: DataLoader[Any], sampler: Any) -> bool:
 
 
 def batch_stream_source(loader: Any, batches_per_step: int) -> Source:
-    """Build a ``Source`` that treats an iterable of batches as a stream. Each rank reads its own iterable.
+    """Build a ``Source`` from an arbitrary iterable of batches. Each rank reads from its own iterable.
 
     Raises:
-        NotDistributableError: The batches differ from one pass to the next.
-        ConfigError: There is no batch.
+        NotDistributableError: The iterable does not yield the same batches each time it is iterated over.
+        ConfigError: The iterable is empty.
     """
     holders = (loader, getattr(loader, "dataset", None))
     values = (value for holder in holders for value in (holder, *getattr(holder, "__dict__", {}).values()))

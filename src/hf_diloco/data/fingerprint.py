@@ -1,4 +1,4 @@
-"""Identify a dataset by its length and sampled content, so that copies on different machines match."""
+"""Dataset fingerprints based on length and sampled examples, used to check that learners load the same data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _NUM_SAMPLES = 32
 
 
 class Fingerprints(NamedTuple):
-    """A dataset's fingerprint and its legacy alias."""
+    """The fingerprint of a dataset in the current format and in the format used by earlier releases."""
 
     current: str
     alias: str  # computed with unrounded Python floats, as in earlier builds; empty if equal to `current`
@@ -34,7 +34,7 @@ def table_fingerprint(dataset: Any) -> str:
 
 
 def table_fingerprints(dataset: Any) -> Fingerprints:
-    """Return the fingerprint of a map-style dataset together with its legacy alias."""
+    """Compute the fingerprint of a map-style dataset in both the current and the legacy format."""
     if isinstance(dataset, datasets.Dataset):
         dataset = dataset.with_format(None)
     size = len(dataset)
@@ -44,17 +44,17 @@ def table_fingerprints(dataset: Any) -> Fingerprints:
 
 
 def stream_fingerprint(dataset: Any) -> str | None:
-    """Fingerprint a stream by its first examples. Returns None if it cannot be read again in the same order.
+    """Fingerprint an iterable dataset by hashing its first examples. Return None if its order is not reproducible.
 
     Raises:
-        ConfigError: The stream is empty.
+        ConfigError: The dataset is empty.
     """
     fingerprints = stream_fingerprints(dataset)
     return fingerprints.current if fingerprints else None
 
 
 def stream_fingerprints(dataset: Any) -> Fingerprints | None:
-    """Return the fingerprint of a stream together with its legacy alias, or None if it is not reproducible."""
+    """Compute the current and legacy fingerprints of an iterable dataset, or None if it is not reproducible."""
     if any(isinstance(value, Iterator) for value in (dataset, *vars(dataset).values())):
         return None  # reading it would consume examples
     # `datasets` seeds its own shuffling. Any other stream may draw its order from the global generators.
@@ -72,7 +72,7 @@ def _head(dataset: Any) -> Iterator[Any]:
 
 
 def _digests(examples: Iterator[Any], seed: int) -> dict[tuple[str, bool], bytes]:
-    """Hash each column twice, with rounded and with exact Python floats. Keys are (column name, is exact)."""
+    """Return two hashes per column, with rounded and with exact floats, keyed by ``(column_name, is_exact)``."""
     digests: dict[tuple[str, bool], bytes] = {}
     with seeded(seed):
         for example in examples:
@@ -121,7 +121,7 @@ def _floats(value: Any) -> list[Any]:
 
 
 def _is_plain(value: Any) -> bool:
-    """Return whether a value is plain data. Other objects may contain cycles or machine-specific state."""
+    """Return whether a value is a string, number, array or list of these, and can therefore be hashed safely."""
     if isinstance(value, list | tuple):
         return all(map(_is_plain, value))
     return isinstance(value, str | int | float | torch.Tensor | np.ndarray)

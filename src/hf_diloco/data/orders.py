@@ -15,9 +15,9 @@ _FEISTEL_ROUNDS = 4
 
 
 def epoch_order(spec: DataSpec, epoch: int, size: int, lengths: Sequence[int] = ()) -> Callable[[int], int]:
-    """Return a function that maps an offset in the epoch (counted from 0) to an index in the dataset.
+    """Return a function that maps a zero-based position in the epoch to an index in the dataset.
 
-    ``size`` is the length of the dataset. ``lengths`` holds each example's length, for length grouping.
+    ``size`` is the length of the dataset. ``lengths`` contains the example lengths and is only used to group by length.
     """
     seed = spec.seed + epoch
     generator = torch.Generator().manual_seed(seed)

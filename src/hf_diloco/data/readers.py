@@ -1,4 +1,4 @@
-"""Loads the batches for queued dataset positions, using the settings of the script's DataLoader."""
+"""Loads the examples assigned to a learner in batches, using the settings of the user's DataLoader."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Source:
     warmup_steps: int = 0  # of the learning-rate schedule, if given as a number of steps
 
     def own_part(self, batch: list[_T], filler: Iterator[_T]) -> tuple[list[_T], int]:
-        """Return this rank's batch slice and the number of padding examples."""
+        """Pad a global batch if needed, and return this rank's slice along with the number of padding examples."""
         num_padded = self.batch_size - len(batch) if self.num_ranks > 1 or self.drop_last else 0
         size = self.batch_size // self.num_ranks
         return [*batch, *islice(filler, num_padded)][self.rank * size : (self.rank + 1) * size], num_padded
@@ -105,7 +105,7 @@ class TableReader:
 
 
 class _QueueSampler:
-    """A batch sampler that takes its positions from a queue. It runs in the training process."""
+    """A batch sampler that reads dataset positions from a queue. It runs in the main process, not in the workers."""
 
     def __init__(self, source: Source, spec: DataSpec, queue: SpanQueue) -> None:
         self.in_flight: deque[tuple[Spans, int]] = deque()
@@ -134,7 +134,7 @@ class _QueueSampler:
 
 
 def _lookup(source: Source, spec: DataSpec, epoch: int) -> Callable[[Sequence[int]], Any]:
-    """Return a function that maps offsets in an epoch to the indices of a batch."""
+    """Return a function that maps positions in an epoch to a batch of dataset indices."""
     if source.order is not None:
         return source.order.lookup(spec.seed, epoch)
     order = epoch_order(spec, epoch, len(source.dataset), source.lengths)
@@ -142,7 +142,7 @@ def _lookup(source: Source, spec: DataSpec, epoch: int) -> Callable[[Sequence[in
 
 
 class StreamReader:
-    """Reads an iterable dataset from its start, and skips the examples that other learners train on."""
+    """Loads batches from an iterable dataset, skipping the examples that are assigned to other learners."""
 
     def __init__(self, source: Source, plan: DataPlan) -> None:
         self.queue = SpanQueue()
@@ -165,7 +165,7 @@ class StreamReader:
         """Yield batches until the queue is empty or the next position belongs to another epoch.
 
         Raises:
-            ConfigError: An epoch of the stream has no batch, or is shorter than it was before.
+            ConfigError: The dataset is too short for a single batch, or is shorter than it was earlier in the run.
         """
         source = self._source
         epoch, span = self._spec.epoch_at(self.queue.head, self.epoch_ends)
@@ -185,7 +185,7 @@ class StreamReader:
             yield Batch(source.loader.collate_fn(own), epoch, tuple(positions), num_padded)
 
     def close(self) -> None:
-        """Stop the workers."""
+        """Stop the DataLoader workers."""
         self._loader = ()
         self._examples = iter(())
 

@@ -16,14 +16,14 @@ NUM_COMPARED = 64  # number of leading items that learners compare to check that
 
 @dataclass(frozen=True, kw_only=True)
 class SamplerOrder:
-    """The order in which a batch sampler yields its items: dataset indices or, with packing, lists of indices.
+    """Reproduces the order of a custom batch sampler for a given seed and epoch.
 
     Attributes:
-        sampler: The batch sampler. It is copied before each iteration.
+        sampler: The batch sampler, which is copied before each iteration. With packing, its items are index lists.
         num_batches: The length of the sampler.
-        batch_size: The number of items (positions) per batch. None if it varies; each batch is then one position.
-        is_per_rank: Whether each rank has its own sampler. Positions are then assigned to ranks round-robin.
-        seed_offset: This rank's seed minus the seed of rank 0.
+        batch_size: The number of items per batch, or None if it varies. In that case, batches are assigned as a whole.
+        is_per_rank: Whether each rank has its own sampler. If so, positions are assigned to ranks round-robin.
+        seed_offset: The difference between the seed of this rank and the seed of rank 0.
     """
 
     sampler: Any
@@ -50,7 +50,7 @@ class SamplerOrder:
 
 
 def read_batches(sampler: Any, limit: int) -> list[Any]:
-    """Read up to ``limit`` batches, copied to plain lists because a sampler may yield arrays or reuse a list."""
+    """Read up to ``limit`` batches as new lists, since a sampler may yield arrays or reuse the same list."""
     return [_plain(batch) for batch in islice(sampler, limit)]
 
 
@@ -61,13 +61,13 @@ def uniform_size(batches: Sequence[Any]) -> int | None:
 
 
 def first_items(batches: Sequence[Any]) -> tuple[str, ...]:
-    """Return the first items of the flattened batches, so that orders can be compared across batch sizes."""
+    """Flatten the batches and return the first few items, so that samplers can be compared at any batch size."""
     items = chain.from_iterable(batch if isinstance(batch, list) else [batch] for batch in batches)
     return tuple(map(repr, islice(items, NUM_COMPARED)))
 
 
 def order_digest(starts: Sequence[Sequence[str]]) -> str:
-    """Hash the first items of all ranks, interleaved so that round-robin samplers match for any world size."""
+    """Hash the first sampled items of all ranks. They are interleaved so the hash is independent of world size."""
     items = list(islice(chain.from_iterable(zip(*starts, strict=False)), NUM_COMPARED))
     return hashlib.blake2b(repr(items).encode(), digest_size=4).hexdigest()
 

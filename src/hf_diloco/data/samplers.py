@@ -19,9 +19,10 @@ _SCRIPT_SEEDS = "_hf_diloco_script_seeds"
 
 
 def reseed(dataloader: Any, seed: int) -> None:
-    """Reseed a dataloader's samplers so that each learner shuffles differently. Idempotent.
+    """Reseed a dataloader's samplers so that each learner shuffles differently. Safe to call more than once.
 
-    Call this before reading undistributed data. An iterable dataset is not reseeded: its seed may define a split.
+    This is needed when the syncer does not distribute the data. Iterable datasets are not reseeded, because their seed
+    may determine a data split.
     """
     batches = getattr(dataloader, "batch_sampler", None)
     for sampler in _walk(getattr(dataloader, "sampler", None) if batches is None else batches):
@@ -109,7 +110,7 @@ def _seed_generators(sampler: Any, seed: int) -> None:
 
 
 def _splits_across_learners(sampler: Any) -> bool:
-    """Return whether the sampler already partitions the data among learners, which requires equal seeds."""
+    """Return whether the sampler already partitions the data across learners, so its seed must not be changed."""
     num_ranks = dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
     counts = (vars(sampler).get(name) for name in _NUM_PARTS)
     return "learner_id" in vars(sampler) or any(isinstance(count, int) and count > num_ranks for count in counts)

@@ -1,8 +1,8 @@
 """Assigns dataset positions to shards.
 
-Each block of ``num_shards`` consecutive positions gives one position to every shard, which keeps shards equal in size
-and representative of sorted data. The assignment is rotated by a hash of the block, so that periodic data cannot line
-up with it. The hash is spelled out here because all learners must agree on it, whatever their version of NumPy.
+Every shard receives one position from each block of ``num_shards`` consecutive positions, so that shards are equal in
+size and representative even if the data is sorted. The assignment is rotated by a hash of the block index to avoid bias
+on periodic data. The hash is implemented here so that the result does not depend on the NumPy version of a learner.
 """
 
 from __future__ import annotations

@@ -33,24 +33,24 @@ def shard_dataset(
 ) -> Any:
     """Return this learner's fixed shard of a training set.
 
-    The shards are disjoint, and together they hold exactly the examples of ``dataset``. Each one is a representative
-    sample, even if the data is sorted, periodic or stored with one source per file. All learners must pass the same
-    dataset, so give any earlier ``shuffle`` a fixed seed.
+    The shards are disjoint and together contain all examples of ``dataset``. Each shard is a representative sample,
+    even if the data is sorted, periodic or stored with one source per file. All learners must pass the same dataset, so
+    use a fixed seed if you shuffle it before calling this function.
 
     Args:
         dataset: A ``datasets.Dataset``, a ``datasets.IterableDataset``, or a map-style or iterable torch dataset. An
             iterable torch dataset must yield the same order on all learners, with the same number of workers.
-        num_shards: Number of shards. Use the same value on all learners, and at least the number of learners.
-            Defaults to ``HF_DILOCO_NUM_SHARDS``.
+        num_shards: The number of shards. It must be the same on all learners and should be at least the number of
+            learners. Defaults to ``HF_DILOCO_NUM_SHARDS``.
         shard: Index of the shard to return, with or without a syncer. Defaults to the learner id modulo ``num_shards``.
-        by_files: Give each shard whole files of a ``datasets.IterableDataset``, so that a learner downloads only its
-            own. Use this only if the files are alike in size and content. By default each learner reads every file
-            and keeps its own examples.
+        by_files: Whether to assign whole files of a ``datasets.IterableDataset`` to each shard, so that a learner only
+            downloads its own files. Use this only if the files are similar in size and content. By default, each
+            learner reads every file and keeps only its own examples.
         plugin: The learner's settings. Defaults to ``DiLoCoPlugin()``, which reads the environment.
 
     Returns:
-        An ordinary dataset, which Trainer or Accelerate splits across the learner's ranks. Without a syncer and
-        without ``shard``, ``dataset`` itself.
+        A regular dataset, which Trainer or Accelerate then splits across the learner's ranks. If no syncer is
+        configured and ``shard`` is not set, ``dataset`` is returned unchanged.
 
     Raises:
         ConfigError: ``num_shards`` is not set, an argument is out of range, a map-style dataset has fewer examples
@@ -102,11 +102,11 @@ def num_shards_of(plugin: DiLoCoPlugin) -> int | None:
 
 
 def data_seed(seed: int, learner_id: int, from_step: int = 0) -> int:
-    """Return a per-learner seed for the data order.
+    """Derive a per-learner seed for shuffling the data.
 
-    It is hashed because samplers use seed + epoch: with seed + learner_id, one learner's second epoch would be
-    another's first. ``from_step``, the global step at which the learner starts reading, gives each restart a new
-    order, so a learner that fails repeatedly does not keep training on the same first batches.
+    The inputs are hashed because samplers add the epoch to the seed, so ``seed + learner_id`` would give different
+    learners the same order in different epochs. ``from_step`` is the global step at which the learner starts. It is
+    included so that a learner that restarts repeatedly does not train on the same first batches every time.
     """
     text = f"hf-diloco data order {seed} {learner_id}" + (f" from step {from_step}" if from_step else "")
     digest = hashlib.blake2b(text.encode(), digest_size=8).digest()
@@ -130,7 +130,7 @@ def _select_shard(dataset: Any, num_shards: int, shard: int, by_files: bool) -> 
 
 
 class _IterableShard(torch.utils.data.IterableDataset[Any]):
-    """One shard of a dataset that yields the same examples in the same order on all learners."""
+    """One shard of an iterable dataset. The dataset must yield the same examples in the same order on all learners."""
 
     def __init__(self, dataset: torch.utils.data.IterableDataset[Any], num_shards: int, shard: int) -> None:
         self.dataset = dataset

@@ -43,14 +43,14 @@ def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stre
     """Build a ``Source`` that describes the dataset and batching of a training dataloader.
 
     Args:
-        loader: The dataloader, which need not be prepared by Accelerate.
-        accelerator: The learner's accelerator.
+        loader: The dataloader. It does not have to be prepared by Accelerate.
+        accelerator: The learner's ``Accelerator``.
         batches_per_step: The number of gradient accumulation steps.
-        stream: The iterable dataset before Accelerate split it over ranks, if known.
+        stream: The original iterable dataset, before Accelerate sharded it across ranks, if available.
 
     Raises:
-        NotDistributableError: Distribution would change what the dataloader samples.
-        ConfigError: The dataset has no batch.
+        NotDistributableError: The data cannot be distributed without changing how the dataloader samples it.
+        ConfigError: The dataset is too small for a single batch.
     """
     # Ranks that hold parts of one model read the same batches.
     group_size = getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1)
@@ -108,7 +108,7 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
 
 
 def _sampler_of(loader: DataLoader[Any]) -> Any:
-    """Return the loader's batch sampler (or sampler), unwrapping the one added by ``skip_first_batches``."""
+    """Return the loader's batch sampler (or sampler), without the wrapper added by ``skip_first_batches``."""
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     return sampler.batch_sampler if isinstance(sampler, SkipBatchSampler) else sampler
 

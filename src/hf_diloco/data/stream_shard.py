@@ -1,9 +1,10 @@
 """Shards a ``datasets.IterableDataset`` without changing which examples it yields.
 
-A stream is a pipeline of stages. ``IterableDataset.shard``, DataLoader workers and ``set_epoch`` all act on its input
-files, which changes the output of position-dependent stages: ``skip(200)`` becomes "skip 100 in each half", and
-held-out examples leak into training. No public method prevents this, so this module inserts its own stage directly
-after the last position-dependent one. Unknown stages count as position-dependent, which is always safe.
+An iterable dataset is a pipeline of stages. ``IterableDataset.shard``, DataLoader workers and ``set_epoch`` split or
+reorder its input files, which changes the output of position-dependent stages. For example, with two shards
+``skip(200)`` skips 100 examples in each, so held-out examples leak into training. There is no public API to prevent
+this, so this module inserts a sharding stage after the last position-dependent stage. To be safe, unknown stages are
+treated as position-dependent.
 """
 
 from __future__ import annotations
@@ -89,10 +90,11 @@ def _is_split_by_files(stage: Any) -> bool:
 
 
 class _ShardStage(_BaseExamplesIterable):  # type: ignore[misc]
-    """A pipeline stage that keeps one shard of each part (a file, or a whole position-dependent source).
+    """A pipeline stage that keeps only the examples of one shard.
 
-    Epochs, ranks and workers reorder and split the parts but not the source, so every example has the same position on
-    all learners. The source must therefore not be named ``ex_iterable``, an attribute that datasets traverses.
+    The source is divided into parts, one per file, or a single part if it is position-dependent. Shuffling and
+    splitting across ranks or workers only affect the list of parts, so each example has the same position on all
+    learners. The source is not stored as ``ex_iterable``, because ``datasets`` would traverse that attribute.
     """
 
     def __init__(self, source: Any, parts: list[int], num_learner_shards: int, shard: int) -> None:
@@ -153,7 +155,7 @@ class _ShardStage(_BaseExamplesIterable):  # type: ignore[misc]
                     yield key, table if len(rows) == len(table) else table.take(rows)
 
     def _remaining_parts(self) -> Iterator[tuple[Any, Iterator[bool], dict[str, int]]]:
-        """Yield each unread part with the mask that selects this shard's examples and the iteration state."""
+        """Yield ``(part, mask, state)`` for each unread part, where ``mask`` selects the examples of this shard."""
         state = self._state_dict or copy(self)._init_state_dict()
         for index in self._parts[state["num_parts_read"] :]:
             part = self._source

@@ -29,16 +29,17 @@ class _Step:
 
 
 class TokenCounter:
-    """Counts the tokens of a model's forward passes with gradients enabled, in training or evaluation mode.
+    """Counts the tokens in every forward pass that has gradients enabled, even if the model is in evaluation mode.
 
-    A pass counts the sum of a two-dimensional ``attention_mask``, or else the positions of ``input_ids`` or
-    ``inputs_embeds``, or else its samples. Encoder-decoder models add their labels or ``decoder_input_ids``.
+    The count is the sum of the 2D ``attention_mask``. Without a mask, it falls back to the number of positions in
+    ``input_ids`` or ``inputs_embeds``, and then to the batch size. For encoder-decoder models, the tokens in ``labels``
+    or ``decoder_input_ids`` are added.
 
-    A count that is computed on an accelerator is returned by a later call, once it has arrived, and its step is held
-    back with it. The syncer ignores an update without steps or without tokens, so the two must never be separated.
+    On an accelerator, counts are copied to the host asynchronously and returned by a later call. A step is always
+    reported together with its tokens, because the syncer ignores updates with zero steps or zero tokens.
 
     Args:
-        model: The module whose ``forward`` is called with a batch; :meth:`attach` puts a hook on it.
+        model: The module whose ``forward`` method receives the batch. :meth:`attach` registers a hook on it.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -50,20 +51,20 @@ class TokenCounter:
         self._ended: list[_Step] = []  # not returned yet
 
     def attach(self) -> None:
-        """Start counting. Idempotent."""
+        """Register the forward hook that counts tokens. Does nothing if it is already registered."""
         if self._handle is None:
             # Dynamo must not trace the hook: it would compile the counter into the graph, or break the graph at it.
             hook = torch.compiler.disable(self._before_forward)  # type: ignore[no-untyped-call]
             self._handle = self._model.register_forward_pre_hook(hook, with_kwargs=True)
 
     def detach(self) -> None:
-        """Stop counting. Idempotent."""
+        """Remove the forward hook that counts tokens. Does nothing if it is not registered."""
         if self._handle is not None:
             self._handle.remove()
             self._handle = None
 
     def end_step(self, *, wait: bool = False) -> Count:
-        """End an optimizer step and return the counts that are ready. With ``wait``, wait for all pending counts."""
+        """Mark the end of an optimizer step and return the available counts, or all of them if ``wait`` is set."""
         self._ended.append(self._step)
         self._step = _Step()
         if wait or not self._ended[-1].downloads:

@@ -1,1 +1,1 @@
-"""The learner's side of a run."""
+"""Learner implementation, which synchronizes the local model with the syncer during training."""

@@ -1,10 +1,12 @@
-"""Agree on the operations of each step boundary across the ranks of a learner, without blocking.
+"""Non-blocking coordination between the ranks of a learner, so that all run the same operations after each step.
 
-Rank 0 is connected to the syncer and plans the operations. At each boundary, all ranks start one small ``all_reduce``,
-the header, with that plan and their own status. They read it at the *next* boundary, when it has long completed. An
-announced operation's payload is sent in the background as soon as the header completes, because each step that it waits
-keeps one more fragment in memory. The operation runs at the first boundary whose header shows that all ranks hold it.
-The training thread starts all collectives, in the same order on all ranks, in two dedicated gloo groups.
+Only rank 0 is connected to the syncer, so it plans the operations. After each step, all ranks start an asynchronous
+``all_reduce`` of a small header with the plan and their status, and they read the result after the *next* step.
+Payloads
+are sent in the background as soon as the ``all_reduce`` completes, because each step of delay keeps one more fragment
+in
+memory. An operation runs once a header shows that every rank has received its payload. The training thread starts all
+collectives, in the same order on all ranks, in two dedicated gloo groups.
 """
 
 from __future__ import annotations
@@ -30,12 +32,12 @@ _MIN_WINDOW = 8  # operations that may be planned and not yet executed; more wit
 _WINDOW = 128  # capacity of a header
 _FIELDS = 3  # per operation: kind (0: none), fragment index, outer step
 _SCALARS = 4  # at the start of the header: word, steps, tokens, interrupted
-_HELD = slice(_SCALARS, _SCALARS + _WINDOW)  # per pending operation, the number of ranks that hold its payload
+_HELD = slice(_SCALARS, _SCALARS + _WINDOW)  # per pending operation, the number of ranks that received its payload
 _SIZE = _SCALARS + _WINDOW + _FIELDS * _WINDOW
 
 
 class Ranks(Protocol):
-    """The processes of one learner."""
+    """Interface for communication between the ranks (processes) of a learner."""
 
     rank: int
     size: int
@@ -45,23 +47,23 @@ class Ranks(Protocol):
 
     @property
     def room(self) -> int:
-        """The number of operations that may be planned now."""
+        """The number of additional operations that can be scheduled before the queue is full."""
 
     @property
     def is_idle(self) -> bool:
         """Whether all planned operations have been executed."""
 
     def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
-        """Register the fragment sizes and the spans stored on this rank (default: all). This call blocks."""
+        """Register the fragment sizes and the index ranges stored on this rank (default: all). This call blocks."""
 
     def agree(self, plan: Plan) -> Plan:
-        """Submit ``plan`` and return the agreed plan for this boundary. All ranks must call this at every boundary."""
+        """Submit this rank's plan and return the plan to execute. Must be called on all ranks after every step."""
 
     def share(self, content: bytes | None) -> bytes:
         """Broadcast ``content`` from rank 0 to all ranks. This call blocks."""
 
     def share_fragment(self, fragment_index: int, values: Tensor) -> Tensor:
-        """Scatter a fragment from rank 0 and return this rank's part. Other ranks use ``values`` as the buffer."""
+        """Scatter a fragment from rank 0 and return the local shard. Non-zero ranks receive it into ``values``."""
 
     def barrier(self) -> None:
         """Wait for all ranks."""
@@ -70,7 +72,7 @@ class Ranks(Protocol):
         """Return whether ``is_true`` is true on any rank. This call blocks."""
 
     def close(self) -> None:
-        """Release the resources, after all ranks have finished. Idempotent."""
+        """Destroy the process groups once all ranks have finished. Safe to call more than once."""
 
 
 class OneRank:
@@ -85,7 +87,7 @@ class OneRank:
     pins_payloads = False
 
     def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
-        """Do nothing, because a single rank holds all parameters."""
+        """Do nothing, because a single process stores all parameters and needs no transfers."""
 
     def agree(self, plan: Plan) -> Plan:
         return plan
@@ -98,13 +100,13 @@ class OneRank:
         return values
 
     def barrier(self) -> None:
-        """Return immediately."""
+        """Do nothing, because there are no other ranks to wait for."""
 
     def any(self, is_true: bool) -> bool:
         return is_true
 
     def close(self) -> None:
-        """Do nothing."""
+        """Do nothing, because a single process has no process groups to destroy."""
 
 
 @dataclass(eq=False)
@@ -120,7 +122,7 @@ class _Pending:
 
 
 class SeveralRanks:
-    """The ``Ranks`` implementation for several processes. Headers use the ``control`` group, payloads ``bulk``."""
+    """The ``Ranks`` implementation for a multi-process learner, with separate groups for control and tensor data."""
 
     def __init__(self, control: dist.ProcessGroup, bulk: dist.ProcessGroup) -> None:
         self.rank = control.rank()
@@ -161,7 +163,7 @@ class SeveralRanks:
         self._window = min(max(len(fragment_sizes) // 3, _MIN_WINDOW), _WINDOW)
 
     def agree(self, plan: Plan) -> Plan:
-        """Submit ``plan`` and return the plan agreed at the last step. Raises ``DiLoCoError`` if a rank has exited."""
+        """Submit ``plan`` and return the plan from the previous step. Raises ``DiLoCoError`` if a rank has exited."""
         agreed = self._read()
         agreed.operations = self._executable()
         header = torch.zeros(_SIZE, dtype=torch.int64)
@@ -213,7 +215,7 @@ class SeveralRanks:
         return int(num_true) > 0
 
     def close(self) -> None:
-        """Destroy the groups, unless an error left transfers in flight."""
+        """Destroy the process groups, unless transfers are still in flight after an error."""
         if self._arriving is None or not self._arriving.is_completed():
             return
         with contextlib.suppress(DiLoCoError):  # the header failed, so nothing was started
@@ -225,7 +227,7 @@ class SeveralRanks:
                     dist.destroy_process_group(group)
 
     def _read(self) -> Plan:
-        """Wait for the previous header and queue the operations that it announces."""
+        """Wait for the previous step's ``all_reduce``, queue the new operations and return the reduced status."""
         if self._arriving is None:
             return Plan()
         if self._starter is None:
@@ -237,7 +239,7 @@ class SeveralRanks:
         return Plan(Word(word), [], steps, tokens, interrupted > 0)
 
     def _start_announced(self) -> None:
-        """Wait for the last header and start sending the payloads that it announces."""
+        """Wait for the latest header ``all_reduce``, then start the tensor transfers for the new operations."""
         assert self._arriving is not None
         self._wait(self._arriving)
         operations = self._announced
@@ -251,7 +253,6 @@ class SeveralRanks:
             self._starter.wait()
 
     def _begin(self, operation: Operation) -> _Pending:
-        """Start sending the operation's payload to all ranks."""
         if not operation.kind.has_payload:
             return _Pending(operation)
         if self.rank:
@@ -261,7 +262,7 @@ class SeveralRanks:
         return _Pending(operation, self._scatter.start(operation.fragment_index, operation.payload))
 
     def _executable(self) -> list[Operation]:
-        """Dequeue the operations whose payload has reached all ranks, preserving the order within each fragment."""
+        """Dequeue the operations that are ready on all ranks. Operations on the same fragment stay in order."""
         num_holders = self._header[_HELD].tolist()
         now: list[Operation] = []
         later: list[_Pending] = []
@@ -303,7 +304,7 @@ def ranks_of_this_learner() -> Ranks:
 
 
 class Word(IntEnum):
-    """A control signal from rank 0 that tells all ranks whether to continue training or waiting."""
+    """A control signal that rank 0 sends to the other ranks to indicate whether they should continue or stop."""
 
     GO_ON = 0
     STOP = 1  # training ends with this step
@@ -314,7 +315,7 @@ class Word(IntEnum):
 
 @dataclass
 class Plan:
-    """The operations and step counts for one step boundary, either proposed by a rank or agreed by all ranks."""
+    """The operations to run between two training steps, along with the step and token counts to record."""
 
     word: Word = Word.GO_ON
     operations: list[Operation] = field(default_factory=list)

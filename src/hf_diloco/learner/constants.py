@@ -28,7 +28,7 @@ class ConstantsClient:
         self._digests = digests
 
     def handle(self, message: ms.Message, payload: Tensor | None) -> ms.NeedConstants | None:
-        """Process a message from the syncer and return a request to send, if any. Reconnecting repeats the request.
+        """Process a message from the syncer and return the request to send in response, if any.
 
         Raises:
             MessageError: The syncer sent a tensor that was not requested.
@@ -36,7 +36,7 @@ class ConstantsClient:
         if self.is_complete:
             return None
         match message:
-            case ms.Welcome(shares_constants=True):
+            case ms.Welcome(shares_constants=True):  # the request is repeated after a reconnect
                 return ms.NeedConstants(digests=tuple(self._digests.items()))
             case ms.Welcome() | ms.Supplied():
                 self.is_complete = True

@@ -15,13 +15,13 @@ from hf_diloco.core.spans import Spans
 
 
 class DataClient:
-    """Requests data leases from the syncer and reports which examples were read, without blocking.
+    """Non-blocking client that requests ranges of training data from the syncer and reports which examples were read.
 
     Args:
-        cursor: The state of this learner's data.
-        progress: The state of this learner's steps and merges.
-        lock: The exchange's lock. Messages are sent under it, so that they leave in order and after ``Hello``.
-        send: Queues a message for the syncer.
+        cursor: Tracks the data that is assigned to this learner.
+        progress: Tracks this learner's steps and merges.
+        lock: The lock shared with ``Exchange``. It is held while sending, to keep messages in order after ``Hello``.
+        send: A function that queues a message for the syncer.
     """
 
     def __init__(
@@ -33,7 +33,7 @@ class DataClient:
         self._send = send
 
     def allot(self, count: int, num_queued: int, warmup_steps: int) -> Allotment:
-        """Take up to ``count`` data positions from the lease, and request a renewal when needed."""
+        """Reserve up to ``count`` of the examples assigned to this learner, and request more if they run low."""
         cursor = self.cursor
         progress = self._progress
         with self._lock:
@@ -46,7 +46,7 @@ class DataClient:
         return allotment
 
     def poll(self) -> bool:
-        """Return whether leased data is available, and request a new lease if needed."""
+        """Return whether this learner has data left to read, and request more from the syncer if it does not."""
         with self._lock:
             if self.cursor.has_data(is_linked=self._progress.linked):
                 return True
@@ -59,7 +59,7 @@ class DataClient:
             self.cursor.read(spans, **details)
 
     def report(self, *, is_last: bool = False) -> None:
-        """Send any unreported data usage records to the syncer."""
+        """Notify the syncer of the examples that were read since the last report."""
         with self._lock:
             if self._progress.linked and (report := self.cursor.report(is_last=is_last)):
                 self._send(report)

@@ -1,7 +1,7 @@
-"""Exchange messages with the syncer in two daemon threads, and update :class:`~hf_diloco.core.progress.Progress`.
+"""Background communication between a learner and the syncer.
 
-One thread queues link events. The other handles them in order, and encodes and hashes fragments for the training
-thread. ``progress`` changes only under one lock, which is never held while decoding or encoding.
+One daemon thread queues incoming network events. A second one handles them in order, and also encodes and hashes
+fragments. The :class:`~hf_diloco.core.progress.Progress` state is guarded by a lock that is released during this work.
 """
 
 from __future__ import annotations
@@ -48,11 +48,12 @@ _new_values = partial(new_buffer, is_inherited=False)
 def decoded(
     arrival: Arrival, payload: Tensor, num_values: int, *, carries: bool, pins: bool = False
 ) -> tuple[Tensor | None, Tensor | None]:
-    """Decode a global update.
+    """Decode a fragment update received from the syncer.
 
     Returns:
-        The next anchor (None if its digest is wrong) and the tensor to apply to the model. This is the correction if
-        ``carries`` is set, a pinned copy of the anchor if ``pins`` is set, or else None to apply the anchor itself.
+        A tuple of the new global parameters (None if the digest does not match) and the tensor to apply to the model.
+        The latter is an additive correction if ``carries`` is set, a pinned copy of the global parameters if ``pins``
+        is set, and None otherwise, in which case the global parameters are applied directly.
     """
     message = arrival.publication
     anchor = arrival.anchor
@@ -98,7 +99,7 @@ class Exchange:
         self._shapes = dict(hello.shapes)
         self._notices: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._bytes_sent = self._bytes_received = 0  # payloads
-        self._has_news = False  # a lease has arrived since the last pause
+        self._has_news = False  # a data assignment has arrived since the last pause
         self._changed = threading.Condition()
         self._work: queue.SimpleQueue[LinkEvent | Callable[[], object] | None] = queue.SimpleQueue()
         self._closing = threading.Event()
@@ -115,7 +116,7 @@ class Exchange:
             thread.start()
 
     def close(self, *, drain_seconds: float = 0.0) -> None:
-        """Stop the threads and close the link. Idempotent."""
+        """Stop the background threads and close the connection. Safe to call more than once."""
         if self._closing.is_set():
             return
         self._closing.set()
@@ -143,7 +144,7 @@ class Exchange:
         return [self._notices.get() for _ in range(self._notices.qsize())]
 
     def distribute(self, cursor: DataCursor) -> None:
-        """Create the client that requests data leases from the syncer."""
+        """Create the client that requests training data assignments from the syncer."""
         self.data = DataClient(cursor, self.progress, self._changed, self.send)
 
     def begin(self) -> None:
@@ -155,21 +156,21 @@ class Exchange:
             self.progress.step(loss, time.monotonic())
 
     def plan(self, room: int, *, has_lag: bool = False) -> list[Operation]:
-        """Return the operations for this step boundary. ``has_lag`` means that they run after another training step."""
+        """Return the operations to schedule now. Set ``has_lag`` if they will only run after the next step."""
         with self._changed:
             return self.progress.plan(room, time.monotonic(), self._max_cuts(has_lag))
 
     def _max_cuts(self, has_lag: bool) -> int | None:
-        """Return how many fragments may be read at this step. This bounds pinned memory, which PyTorch never frees."""
+        """Return the maximum number of fragments to copy from the device in this step, to limit pinned memory use."""
         welcome = self.progress.welcome
-        if not self._pins or welcome is None:
+        if not self._pins or welcome is None:  # only pinned memory needs a limit, because PyTorch never frees it
             return None
         largest = max(fragment.num_parameters for fragment in self.fragments)
         per_step = max(math.ceil(len(self.fragments) / welcome.sync_every), _BURST_SIZE // largest)
         return max(min(per_step, (1 + has_lag) * per_step - self.progress.num_cuts), 0)
 
     def settle(self, steps: int, tokens: int, done: Sequence[tuple[Operation, Snapshot | None]]) -> None:
-        """Record the steps, tokens and completed operations of a step boundary, and send the resulting messages."""
+        """Record the step count, token count and completed operations, and send any resulting messages."""
         for _, live in done:
             if live is not None:
                 self._work.put(live.result)  # resolve even an unused snapshot: other ranks may be sending it
@@ -197,7 +198,7 @@ class Exchange:
             self._perform(action)
 
     def pause(self, *, is_idle: bool) -> None:
-        """Wait briefly for an event. ``is_idle`` means that all planned operations have been executed."""
+        """Block until an event arrives or a short timeout expires. The timeout is longer if ``is_idle`` is set."""
         with self._changed:
             has_news = self._has_news
             self._has_news = False
@@ -210,7 +211,7 @@ class Exchange:
             return self.progress.final_messages(reason)
 
     def metrics(self) -> dict[str, float]:
-        """Return :meth:`Progress.metrics` and the payload bytes sent and received."""
+        """Return the metrics from :meth:`Progress.metrics`, plus the number of payload bytes sent and received."""
         with self._changed:
             metrics = self.progress.metrics()
         return {**metrics, "diloco/bytes_sent": self._bytes_sent, "diloco/bytes_received": self._bytes_received}
@@ -224,7 +225,7 @@ class Exchange:
         self._link.send(message, payload)
 
     def do_later(self, work: Callable[[], object]) -> None:
-        """Run ``work`` in the background. If it raises, the learner fails at its next step."""
+        """Run ``work`` in the background thread. Any exception is re-raised at the next training step."""
         self._work.put(work)
 
     def send_last(self, message: ms.Message) -> None:

@@ -1,4 +1,4 @@
-"""Supply the training loop with batches from the data that the syncer leased to this learner."""
+"""Supplies the training loop with batches from the data that the syncer assigned to this learner."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ from hf_diloco.learner.leader import Leader
 
 
 class DataFeed:
-    """Produces one rank's batches. All ranks make the same calls; rank 0 broadcasts the data positions once per step.
+    """Loads the training batches for one rank, using the data ranges that rank 0 broadcasts once per step.
+
+    All ranks must call the same methods in the same order.
 
     Args:
         source: The training set and its batching settings.
-        learner: This rank, after it has joined a run that distributes data.
-        group: A gloo group of the learner's ranks, or None if it has one rank.
+        learner: The learner object of this rank. It must have joined a run in which the syncer distributes the data.
+        group: A gloo group of the learner's ranks, or None for a single-process learner.
     """
 
     def __init__(self, source: Source, learner: Leader | Follower, group: dist.ProcessGroup | None) -> None:
@@ -43,12 +45,12 @@ class DataFeed:
 
     @property
     def is_at_break(self) -> bool:
-        """Whether the last batch was the final one of its epoch or lease. Gradient accumulation stops there."""
+        """Whether the end of the epoch or of the assigned data was reached, which ends gradient accumulation."""
         return self._ahead is None
 
     @property
     def has_read(self) -> bool:
-        """Whether the loop has received a batch since the last step."""
+        """Whether the training loop has fetched a batch since the last optimizer step."""
         return bool(self._read)
 
     @property
@@ -59,11 +61,11 @@ class DataFeed:
         return self.spec.epoch_at(self._reader.queue.head, self._reader.epoch_ends)[0] if self._reader.queue else -1
 
     def epoch_size(self, batch: Batch) -> int:
-        """Return the size of the epoch that contains ``batch``. A stream of unknown length gives a very large value."""
+        """Return the size of the epoch that contains ``batch``, or a very large number if the size is unknown."""
         return size_of([self.spec.epoch_at(batch.spans[0][0], self._reader.epoch_ends)[1]])
 
     def refill(self) -> bool:
-        """Queue the next step's data, waiting for a lease if necessary. Return False if training has ended."""
+        """Queue the data for the next step, waiting for the syncer if needed. Return False if training has ended."""
         self._allot()
         while not self._num_queued:
             if self._read or self._dropped:
@@ -75,7 +77,7 @@ class DataFeed:
         return True
 
     def next_batch(self) -> Batch | None:
-        """Return the next batch on its device, or None if training has ended."""
+        """Return the next batch, moved to the training device, or None if training has ended."""
         if self._num_queued < self.source.batch_size + self._reserve and not self._is_short:
             self._allot()  # the loop takes more batches per step than it declared
         while self._ahead is None:
@@ -94,7 +96,7 @@ class DataFeed:
         return batch._replace(inputs=inputs)
 
     def commit(self, *, is_step: bool) -> None:
-        """Record the batches read since the last call. ``is_step`` is False if no optimizer step used them."""
+        """Mark the batches fetched since the last call as read. Pass ``is_step=False`` if they were not trained on."""
         self.progress += len(self._read)
         if isinstance(self._learner, Leader):
             self._learner.data.read(

@@ -21,7 +21,7 @@ from hf_diloco.model.snapshots import Snapshot
 
 
 class Follower(Rank):
-    """The counterpart of :class:`~hf_diloco.learner.leader.Leader` on ranks without a connection to the syncer."""
+    """Learner implementation for non-zero ranks, which receive updates from rank 0 instead of from the syncer."""
 
     uploads = False
 
@@ -36,7 +36,7 @@ class Follower(Rank):
         return not self.interrupted
 
     def step(self, tokens: int, *, loss: float | None = None, steps: int = 1) -> bool:
-        """Count one inner step and execute rank 0's plan. Only rank 0 reports ``loss`` and ``steps``."""
+        """Advance by one inner step and run the operations planned by rank 0. ``loss`` and ``steps`` are ignored."""
         self.clock.step()
         self._ranks.pins_payloads = self._parameters.is_on_accelerator
         word = self._boundary(Plan(tokens=tokens)).word
@@ -74,7 +74,7 @@ class Follower(Rank):
         self._ranks.share(None)
 
     def _follow(self) -> Word:
-        """Execute the operations planned by rank 0 until it signals the end of the wait."""
+        """Run the operations planned by rank 0 in a loop, until rank 0 signals success or failure."""
         self._ranks.pins_payloads = False  # payloads now arrive in bursts, and PyTorch never frees pinned memory
         word = Word.GO_ON
         while word not in (Word.DONE, Word.GIVE_UP):

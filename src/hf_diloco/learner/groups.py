@@ -1,4 +1,4 @@
-"""Create the gloo groups over which the ranks of a learner exchange fragments."""
+"""Creates the gloo process groups that the ranks of a learner use to exchange fragments."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def new_gloo_group() -> dist.ProcessGroup:
 
 
 def group_timeout() -> timedelta:
-    """Return the default group's timeout (``ddp_timeout``), but at least 30 minutes because ranks wait for uploads."""
+    """Return the default process group's timeout, raised to at least 30 minutes to allow for slow uploads."""
     world = dist.group.WORLD
     assert world is not None
     timeouts = [default_pg_timeout]
@@ -54,17 +54,17 @@ def group_timeout() -> timedelta:
 
 
 def choose_interface(environment: Mapping[str, str], interfaces: Mapping[str, list[str]]) -> str | None:
-    """Choose gloo's interface for a multi-node learner.
+    """Select the network interface that gloo should use in a multi-node learner.
 
-    By default gloo binds to the address of the host name, which is a loopback address on many machines.
+    This is needed because gloo binds to the address of the hostname by default, which is often a loopback address.
 
     Args:
         environment: The environment variables of this rank.
-        interfaces: IPv4 addresses by interface name.
+        interfaces: A mapping from interface names to their IPv4 addresses.
 
     Returns:
-        An interface that ``NCCL_SOCKET_IFNAME`` allows, preferably the one that routes to ``MASTER_ADDR``. ``None``
-        leaves the choice to gloo.
+        The name of an interface allowed by ``NCCL_SOCKET_IFNAME``, preferably the one used to reach ``MASTER_ADDR``,
+        or ``None`` to use gloo's default.
     """
     world_size = environment.get("WORLD_SIZE")
     if _INTERFACE in environment or environment.get("LOCAL_WORLD_SIZE", world_size) == world_size:

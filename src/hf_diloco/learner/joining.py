@@ -1,4 +1,4 @@
-"""Joining and leaving a run: deadlines, progress messages and the upload of the initial parameters."""
+"""Helpers for joining and leaving a run, including connection timeouts and the upload of the initial parameters."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def has_ended(address: str | None) -> None:
 
 
 class WaitLog:
-    """Logs what a learner is waiting for, at most once per interval."""
+    """A rate-limited logger that reports why a learner is waiting."""
 
     def __init__(self, learner_id: int, interval_seconds: float = _SAY_FINISHING_EVERY_SECONDS) -> None:
         self._learner_id = learner_id
@@ -50,7 +50,7 @@ class WaitLog:
         self._logged_at = 0.0
 
     def waiting_for(self, what: str) -> None:
-        """Log the reason for waiting if the interval has passed. The first call starts the timer."""
+        """Log a waiting message if enough time has passed since the last one. The first call only starts the timer."""
         now = time.monotonic()
         if self._started_at is None:
             self._started_at = self._logged_at = now
@@ -62,14 +62,14 @@ class WaitLog:
 
 
 class Patience:
-    """Enforces the connection timeout while a learner joins, and logs the reason for waiting.
+    """Enforces the connection timeout while a learner joins a run, and periodically logs its status.
 
     Args:
-        learner_id: Id of the learner.
+        learner_id: The ID of the learner.
         exchange: The learner's connection to the syncer.
-        address: Address of the syncer.
-        timeout_seconds: The timeout before the syncer admits the learner.
-        lost_timeout_seconds: The timeout after admission, which leaves time for the syncer to restart.
+        address: The address of the syncer.
+        timeout_seconds: The timeout that applies until the syncer has accepted the learner.
+        lost_timeout_seconds: The timeout that applies afterwards. It should be long enough for a syncer restart.
     """
 
     def __init__(
@@ -88,9 +88,9 @@ class Patience:
         self._log = WaitLog(learner_id, _SAY_EVERY_SECONDS)
 
     def check(self) -> None:
-        """Log the reason for waiting, or raise ``SyncerUnreachableError`` if the connection timeout has expired."""
+        """Raise ``SyncerUnreachableError`` if the connection timeout has expired, and otherwise log the status."""
         progress = self._exchange.progress
-        if progress.welcome is not None:  # a connection is not enough: an exporting syncer still accepts them
+        if progress.welcome is not None:  # not `linked`, because a syncer that is exporting accepts connections
             _ended_at.discard(self._address)
         error = self._exchange.last_error() or "still connecting"
         if not progress.linked:
@@ -137,10 +137,10 @@ class Patience:
 
 
 class Upload:
-    """Sends messages over one connection, with backpressure.
+    """Sends a sequence of messages over a single connection, blocking while the send queue is full.
 
-    After a lost connection or an interruption, the remaining messages are dropped. The syncer discards an incomplete
-    upload and requests a new one.
+    If the connection is lost or the learner is interrupted, the remaining messages are dropped. This is safe because
+    the syncer discards an incomplete upload and requests a new one.
     """
 
     def __init__(self, learner_id: int, exchange: Exchange, interrupted: Callable[[], bool]) -> None:
@@ -150,7 +150,7 @@ class Upload:
         self._log = WaitLog(learner_id, _SAY_EVERY_SECONDS)
 
     def send(self, message: ms.Message, payload: Tensor) -> None:
-        """Wait for room in the send queue, then queue the message."""
+        """Queue a message, blocking while the send queue is full."""
         exchange = self._exchange
         progress = self._exchange.progress
         while progress.linked and progress.num_connections == self._connection:
@@ -173,7 +173,7 @@ def supply(
     ranks: Ranks | None = None,
     interrupted: Callable[[], bool] = never,
 ) -> None:
-    """Upload the model's parameters, constants and files as the initial state of the run."""
+    """Upload the model's parameters, buffers and config files to the syncer to initialize the run."""
     logger.info("[learner %d] sending the initial parameters", learner_id)
     upload = Upload(learner_id, exchange, interrupted)
     for index, fragment in enumerate(exchange.fragments):
@@ -201,7 +201,7 @@ def send_files(exchange: Exchange | Upload, files: Mapping[str, bytes]) -> None:
 
 
 def send_statistics(exchange: Exchange, parameters: ModelParameters) -> None:
-    """Send the buffers that changed during training, such as batch norm statistics, for the final model."""
+    """Send the buffers that changed during training (e.g. batch norm statistics) to be saved in the final model."""
     for name, tensor in parameters.statistics():
         _send_tensor(exchange, ms.Statistic, name, tensor)
 
@@ -229,7 +229,7 @@ def check_healed(exchange: Exchange, parameters: ModelParameters) -> None:
 
 
 def rpc_link(plugin: DiLoCoPlugin, incarnation: str) -> LearnerLink:
-    """Return an unopened network connection to the syncer."""
+    """Create the network connection to the syncer, without opening it."""
     from hf_diloco.links.learner_end import NetworkLearnerLink
 
     assert plugin.learner_id is not None

@@ -44,23 +44,24 @@ _EMPTY = torch.empty(0, dtype=torch.uint8)
 
 
 class Leader(Rank):
-    """Sends and applies fragments while the model trains.
+    """Learner implementation for rank 0, which exchanges fragments with the syncer while the model trains.
 
-    All methods run in the training thread. Only ``join``, ``finish`` and ``leave`` wait for the network; slow work runs
-    in :class:`~hf_diloco.learner.exchange.Exchange`. While disconnected, training continues and keeps unmerged steps.
+    All methods run in the training thread, and slow work is offloaded to :class:`~hf_diloco.learner.exchange.Exchange`.
+    If the connection is lost, training continues and the unmerged progress is kept. Only ``join``, ``wait_for_data``,
+    ``finish`` and ``leave`` block on the network.
 
     Args:
-        parameters: The live model.
-        plugin: The syncer's address and this learner's id.
-        total_steps: The script's training length, or None to use the run's.
-        steps_from_epochs: ``total_steps`` derives from epochs and may differ by learner. The first learner sets it.
-        num_shards: The number of shards that ``shard_dataset`` made, or None if it was not called.
-        resumed_at: The step of the model's checkpoint, where a new run starts.
-        files: Config and tokenizer files by name. They are sent with the initial parameters, for the export.
-        optimizer: The inner optimizer. Its learning rate is warmed up if it joins mid-run without state.
-        link: A connection for tests. Defaults to a network connection to ``plugin.syncer``.
-        ranks: This learner's processes, if there are several.
-        data: The training set, if the syncer distributes it.
+        parameters: The parameters of the model being trained.
+        plugin: The learner's settings, including its ID and the address of the syncer.
+        total_steps: The number of steps requested by the script, or None to use the number configured for the run.
+        steps_from_epochs: Whether ``total_steps`` was computed from epochs. If so, the first learner's value is used.
+        num_shards: The number of shards created by ``shard_dataset``, or None if it was not called.
+        resumed_at: The step of the checkpoint that the model was loaded from. A new run starts at this step.
+        files: The config and tokenizer files to include in the exported model, keyed by file name.
+        optimizer: The inner optimizer. Its learning rate is warmed up when joining mid-run without optimizer state.
+        link: A custom connection, used in tests. Defaults to a network connection to ``plugin.syncer``.
+        ranks: The object used to communicate with the other ranks of a multi-process learner.
+        data: A description of the training set, if the syncer distributes the data.
     """
 
     def __init__(
@@ -109,17 +110,17 @@ class Leader(Rank):
         self._final_wait = WaitLog(self.learner_id)
 
     def join(self, *, interrupted: Callable[[], bool] = never) -> bool:
-        """Receive the global parameters, or upload the initial ones, and wait for the run to start.
+        """Receive the global parameters (or upload the initial parameters) and wait for the run to start.
 
         Args:
-            interrupted: Returns whether this process must stop. It is polled while waiting and at each step boundary.
+            interrupted: A callback that returns True if this process must stop. Polled while waiting and at each step.
 
         Returns:
-            False if interrupted.
+            True if the learner joined the run, or False if it was interrupted.
 
         Raises:
-            SyncerUnreachableError: No syncer answered within ``join_timeout_seconds``.
-            AuthenticationError: The auth token is wrong.
+            SyncerUnreachableError: The syncer did not respond within ``join_timeout_seconds``.
+            AuthenticationError: The auth token is invalid.
             LearnerRefusedError: The syncer rejected this learner.
         """
         logger.info("[learner %d] connecting to the syncer at %s", self.learner_id, self._plugin.syncer)
@@ -182,19 +183,19 @@ class Leader(Rank):
         )
 
     def step(self, tokens: int, *, loss: float | None = None, steps: int = 1) -> bool:
-        """Count an inner step, then apply and send the fragments that are due. Call this after clearing gradients.
+        """Record an inner step, then apply and send any fragments that are due. Call this after ``zero_grad()``.
 
         Args:
-            tokens: Tokens in the counted steps.
-            loss: The latest training loss, for the status display.
-            steps: Steps to count now. With an accelerator, these are earlier steps whose token counts have arrived.
+            tokens: The number of tokens processed in the steps being recorded.
+            loss: The latest training loss, shown in the status output.
+            steps: The number of steps to record. On accelerators, a step is recorded once its token count is ready.
 
         Returns:
-            False if ``global_step`` has reached ``total_steps`` or the syncer has ended training. Then call ``finish``.
+            Whether training should continue. If False, the run is complete or was stopped, so call ``finish``.
 
         Raises:
             LearnerRefusedError: Another process has replaced this learner.
-            UnsupportedError: The optimizer undoes merged updates.
+            UnsupportedError: The optimizer overwrites the merged updates.
         """
         began_at = time.monotonic()
         exchange = self._exchange
@@ -223,15 +224,15 @@ class Leader(Rank):
 
     @property
     def data(self) -> DataClient:
-        """The client for this learner's data leases. Only available if the syncer distributes the data."""
+        """The client that requests training data from the syncer. Only available if data distribution is enabled."""
         assert self._exchange.data is not None
         return self._exchange.data
 
     def wait_for_data(self) -> bool:
-        """Keep merging until the syncer leases more data, for example after another learner fails.
+        """Block until the syncer assigns more data (e.g. after another learner fails), applying updates meanwhile.
 
         Returns:
-            False if training ends first: all epochs are complete, this learner was interrupted, or the syncer was
+            True if data is available. False if all epochs are complete, this learner was interrupted, or the syncer was
             unreachable for ``lost_timeout_seconds``.
         """
         self._flush()
@@ -258,7 +259,7 @@ class Leader(Rank):
 
     @property
     def has_peers(self) -> bool:
-        """Whether the run was started for several learners, or has merged another learner's updates."""
+        """Whether the run expects more than one learner or has already merged an update from another learner."""
         return self._exchange.progress.has_peers or (self._welcome is not None and self._welcome.expected_learners > 1)
 
     @property
@@ -267,7 +268,7 @@ class Leader(Rank):
         return tuple(fragment.version for fragment in self._exchange.progress.fragments)
 
     def update_files(self, files: Mapping[str, bytes]) -> None:
-        """Send updated files for the exported model. They are resent after training, in case the syncer restarted."""
+        """Upload updated config or tokenizer files. They are sent again after training in case the syncer restarted."""
         self._changed_files.update(files)
         send_files(self._exchange, files)
 
@@ -279,7 +280,7 @@ class Leader(Rank):
         self._exchange.send(ms.Evaluated(outer_step=self.global_step, loss=loss, score=score))
 
     def _replay_paused(self) -> Word:
-        """Return ``GO_ON`` while a replay is paused to process the events of this step."""
+        """Check whether a replay of the event tape is still paused to process the events of the current step."""
         self._exchange.check()
         if self.interrupted:
             return Word.GIVE_UP
@@ -310,7 +311,7 @@ class Leader(Rank):
             )
 
     def _until(self, ended: Callable[[], Word]) -> Word:
-        """Process step boundaries until ``ended`` signals completion. All ranks return at the same boundary."""
+        """Keep running planned operations until the ``ended`` callback reports completion. All ranks exit together."""
         failure: Exception | None = None
         while True:
             try:
@@ -331,24 +332,24 @@ class Leader(Rank):
             self._exchange.pause(is_idle=self._ranks.is_idle)
 
     def _flush(self) -> None:
-        """Record any uncounted steps. Call this before telling the syncer that training has stopped."""
+        """Record the steps that have not been counted yet. Must be called before reporting the end of training."""
         if self._boundary(self._flush_plan()).word is Word.FAILED:
             self._exchange.check()
         if self._ranks.size > 1:
-            self._boundary(Plan())  # several ranks count one boundary later
+            self._boundary(Plan())  # with several ranks, the counts are recorded one boundary later
 
     def _show_notices(self) -> None:
         for text in self._exchange.notices():
             warnings.warn(text, DiLoCoWarning, stacklevel=3)
 
     def finish(self, *, interrupted: Callable[[], bool] = never) -> bool:
-        """Keep merging until the run ends, then load the final global parameters into the model.
+        """Wait for the run to end while exchanging the remaining updates, then load the final global parameters.
 
-        This waits up to the run's ``finish_wait_seconds`` for other learners, and for a disconnected syncer.
+        This waits up to ``finish_wait_seconds`` for the other learners. It also waits for a syncer restart.
 
         Returns:
-            False if ``interrupted`` returned True, or the syncer was unreachable for ``lost_timeout_seconds`` (with a
-            warning). The model then keeps its local parameters.
+            True on success. False if the learner was interrupted, or if the syncer was unreachable for
+            ``lost_timeout_seconds``, which also emits a warning. In both cases the model keeps its local parameters.
         """
         self._interrupted = interrupted
         logger.info("[learner %d · step %d] done; waiting for the final parameters", self.learner_id, self.global_step)
@@ -388,12 +389,12 @@ class Leader(Rank):
         return Word.GO_ON
 
     def leave(self, reason: str, *, drain_seconds: float = 0.0, for_good: bool = True) -> None:
-        """Flush unmerged steps and disconnect before the run ends. The model keeps its local parameters.
+        """Send any unmerged progress and disconnect before the run ends. The model keeps its local parameters.
 
         Args:
-            reason: Shown in the syncer's log.
-            drain_seconds: How long to wait for the merges. Steps that are not merged by then are lost.
-            for_good: False if this learner will restart. A run ends once all learners have left permanently.
+            reason: The reason for leaving, which is shown in the syncer's log.
+            drain_seconds: How long to wait for the progress to be merged. Steps that are not merged by then are lost.
+            for_good: Whether the learner leaves permanently. The run ends once all learners have left permanently.
         """
         self._flush()
         if drain_seconds > 0 or self._ranks.size > 1:

@@ -1,4 +1,4 @@
-"""Find the ranks of a learner that run on the same node, and give them a shared buffer."""
+"""Allocates a shared-memory buffer for the ranks of a learner that run on the same node."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ class NodeMemory(NamedTuple):
 def share_node_memory(group: dist.ProcessGroup, size: int) -> NodeMemory:
     """Allocate a shared buffer of ``size`` fp32 values on each node. Must be called on all ranks.
 
-    Every rank opens a file with the same random name and sets a flag at its own index, so the flags it sees identify
-    the ranks on its node. Host names would not tell whether containers share memory. A rank that cannot open the file
-    gets a private buffer and is treated as a separate node.
+    To detect which ranks share a node, every rank maps a file with the same random name and sets a flag at its own
+    index. Hostnames are not used because they do not show whether two containers share memory. A rank that cannot open
+    the file falls back to a private buffer and is treated as a separate node.
     """
     name = torch.tensor([secrets.randbits(63), secrets.randbits(63)])
     group.broadcast(name, 0).wait()

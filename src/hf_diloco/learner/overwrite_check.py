@@ -18,9 +18,10 @@ _IN_A_ROW = 5
 
 
 class Undone:
-    """Detects undone merges by sampling weights before a merge, after it and after the next step, without blocking.
+    """Detects optimizers that revert merged updates, by comparing small samples of the weights without blocking.
 
-    A merge counts as undone if the step reverses more than half of it, which an ordinary step is unlikely to do.
+    The weights are sampled before a merge, after it, and after the next optimizer step. The merge is considered
+    reverted if that step cancels more than half of the change, which is unlikely in normal training.
     """
 
     def __init__(self, trainable: Mapping[str, Tensor]) -> None:
@@ -30,7 +31,7 @@ class Undone:
         self._num_undone = 0  # consecutive merges that were undone
 
     def before_merge(self, fragment: Fragment) -> None:
-        """Sample a fragment that is about to change. Only the first fragment of each step boundary is checked."""
+        """Sample the weights of a fragment before it is updated. At most one fragment is sampled per step."""
         if self._values is None:
             largest = max(fragment.slices, key=lambda piece: piece.num_parameters)
             self._values = _sample(self._trainable[largest.name])
@@ -43,7 +44,7 @@ class Undone:
             self._after = self._values.to(torch.float32, copy=True)
 
     def after_step(self) -> Download | None:
-        """Start measuring how much of the merge survived the optimizer step. Return None if there was no merge."""
+        """Asynchronously measure how much of the last merge remains after the optimizer step, if there was a merge."""
         if self._values is None:
             return None
         merged = self._after - self._before
@@ -52,7 +53,7 @@ class Undone:
         return Download(torch.stack([merged.norm(), left.norm()]))
 
     def judge(self, seen: Download) -> bool:
-        """Return whether the optimizer overwrites merged parameters. Waits for the download, in any thread."""
+        """Wait for the measurement and return whether several consecutive merges were reverted by the optimizer."""
         merged, left = seen.result().tolist()
         self._num_undone = self._num_undone + 1 if left < merged / 2 else 0
         return self._num_undone >= _IN_A_ROW

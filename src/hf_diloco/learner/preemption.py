@@ -25,18 +25,18 @@ _SAME_REQUEST_SECONDS = 3.0  # a SIGTERM sent to a whole job arrives twice if a 
 
 
 class Preemption:
-    """Watches for SIGTERM and for the exit of this process's launcher.
+    """Detects preemption by watching for SIGTERM and for the exit of the launcher process.
 
-    ``accelerate launch`` dies on SIGTERM without forwarding it, so its exit counts as preemption. The exit of any other
-    parent does not, which allows ``nohup python train.py &``.
+    The launcher is monitored because ``accelerate launch`` exits on SIGTERM without forwarding the signal. The exit of
+    any other parent process is ignored, so that ``nohup python train.py &`` works.
 
-    The handler only records the signal and calls the previous handler, whose exception is deferred to :meth:`exit`. A
-    second SIGTERM kills the process. No handler is installed outside the main thread, or if SIGTERM is ignored or
-    handled by native code.
+    The signal handler records the signal and calls the previous handler. If that handler raises, the exception is
+    deferred until :meth:`exit`. A second SIGTERM kills the process. No handler is installed outside the main thread, or
+    if SIGTERM is ignored or handled by native code.
 
     Args:
-        is_training: Returns whether the given frame belongs to a loop that will check ``reason``. If not, training has
-            ended with an exception, and SIGTERM has its previous effect.
+        is_training: A callback that returns whether a stack frame is inside a training loop that checks ``reason``. If
+            it returns False, training has already failed, and the signal is passed to the previous handler.
     """
 
     def __init__(self, is_training: Callable[[FrameType | None], bool]) -> None:
@@ -119,7 +119,7 @@ _exiting: mmap.mmap | None = None
 
 
 def spare() -> None:
-    """Make DataLoader workers forked from now on ignore SIGTERM until this process exits. Idempotent."""
+    """Make newly forked DataLoader workers ignore SIGTERM, so that they keep running until this process exits."""
     global _original, _exiting
     if not hasattr(signal_handling, _NAME) or getattr(signal_handling, _NAME) is _set_worker_signal_handlers:
         return
@@ -131,7 +131,7 @@ def spare() -> None:
 
 
 def spare_no_more() -> None:
-    """Restore the default SIGTERM handling for DataLoader workers forked from now on. Idempotent."""
+    """Restore the default SIGTERM handling for newly forked DataLoader workers."""
     if getattr(signal_handling, _NAME, None) is _set_worker_signal_handlers:
         setattr(signal_handling, _NAME, _original)
 

@@ -1,7 +1,7 @@
-"""Give each learner its own random number streams.
+"""Per-learner seeding of the random number generators.
 
-Every learner has a rank 0, so ``seed + rank``, ``set_seed(device_specific=True)`` and the seeds of DataLoader workers
-repeat across learners. Dropout masks, augmentations and sampled completions would then be identical too.
+Ranks are numbered from 0 in every learner, so ``seed + rank``, ``set_seed(device_specific=True)`` and DataLoader worker
+seeds are the same across learners. Without reseeding, all would use the same dropout masks, augmentations and samples.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ import torch
 
 
 class LearnerRandomness:
-    """Reseeds the global random number generators from their current state and the learner's id.
+    """Reseeds the global random number generators based on their current state and the learner ID.
 
-    Ranks with equal states stay equal, as tensor parallelism requires, and the others stay different. Learner 0 is not
-    reseeded at the start of a run, so a single-learner run matches plain training.
+    Ranks that had the same RNG state still do afterwards, which tensor parallelism requires, and different states stay
+    different. Learner 0 is not reseeded at the start of a run, so that a single-learner run matches regular training.
 
     Args:
-        learner_id: Id of the learner.
-        first_step: The global step at which this process starts without a checkpoint, or 0. A restarted learner would
-            otherwise repeat the random numbers of its previous process.
+        learner_id: The ID of the learner.
+        first_step: The global step at which this process starts if it has no checkpoint, and 0 otherwise. It is mixed
+            into the seed so that a restarted learner does not repeat the same random numbers.
     """
 
     def __init__(self, learner_id: int, first_step: int) -> None:
@@ -30,7 +30,7 @@ class LearnerRandomness:
         self._seed: int | None = None
 
     def update(self) -> None:
-        """Reseed the generators on the first call, and again after the script or a checkpoint has seeded them."""
+        """Reseed the generators on the first call, and whenever the script or a checkpoint has changed the seed."""
         if not any(self._key) or torch.initial_seed() == self._seed:
             return
         random.seed(self._derive(random.getrandbits(64)))

@@ -38,7 +38,10 @@ def never() -> bool:
 
 @renamed(tell_evaluation="report_evaluation")
 class Rank(ABC):
-    """One process of a learner. All ranks call the same methods in the same order, from the training thread."""
+    """Base class for one process of a learner.
+
+    All ranks must call the same methods in the same order, from the training thread.
+    """
 
     def __init__(
         self, parameters: ModelParameters, plugin: DiLoCoPlugin, ranks: Ranks, optimizer: Optimizer | None
@@ -73,16 +76,16 @@ class Rank(ABC):
 
     @property
     def data_plan(self) -> DataPlan | None:
-        """The syncer's plan for reading the training data. None before joining or if data is not distributed."""
+        """The syncer's data distribution plan. None before joining, or if data distribution is disabled."""
         return self._welcome.data if self._welcome else None
 
     @property
     def interrupted(self) -> bool:
-        """Whether a stop was requested. With several ranks, true if any rank had a request at the last step."""
+        """Whether a stop was requested. In a multi-process learner, this covers all ranks as of the previous step."""
         return self._was_interrupted or (self._ranks.size == 1 and self._interrupted())
 
     def starts_over(self) -> bool:
-        """Return whether repeated rejected updates reset the model to the global parameters since the last call."""
+        """Return whether the model was reset since the last call because the syncer kept rejecting its updates."""
         was_set = self._starts_over
         self._starts_over = False
         return was_set
@@ -111,14 +114,15 @@ class Rank(ABC):
                 toggle["train"]()
 
     def _set_aside(self, fragment: Fragment, stash: Stash) -> Callable[[], Tensor]:
-        """Save a local fragment on rank 0 and return a function that loads it (a receive buffer on other ranks)."""
+        """Back up the local values of a fragment on rank 0, and return a function that loads the backup."""
         snapshot = self._parameters.read(fragment)
+        # On non-zero ranks, the function returns an empty receive buffer.
         load = partial(self._value, fragment.index) if self._ranks.rank else stash.put(snapshot.result())
         self._ranks.barrier()  # one fragment at a time on every rank
         return load
 
     def _write(self, values: Callable[[int], Tensor], write: Callable[[Fragment, Tensor], None]) -> None:
-        """Write rank 0's values into the model on all ranks, one fragment at a time."""
+        """Scatter ``values`` from rank 0 and write them into the model, one fragment at a time."""
         for index, fragment in enumerate(self._fragments):
             write(fragment, self._ranks.share_fragment(index, values(index)))
 
@@ -128,7 +132,7 @@ class Rank(ABC):
         self._checksums = {name: checksum(tensor) for name, tensor in self._parameters.trainable.items()}
 
     def put_back(self) -> list[str]:
-        """Undo changes made since :meth:`restore`, and return the names of the tensors that changed on this rank."""
+        """Revert any weight changes made since :meth:`restore`, and return the names of the changed local tensors."""
         trainable = self._parameters.trainable.items()
         changed = [name for name, tensor in trainable if checksum(tensor) != self._checksums[name]]
         if self._ranks.any(bool(changed)):
@@ -136,7 +140,7 @@ class Rank(ABC):
         return changed
 
     def close(self) -> None:
-        """Disconnect without notifying the syncer, which then marks this learner as absent. Idempotent."""
+        """Disconnect without notifying the syncer, which treats this as a lost connection. Safe to call repeatedly."""
         self._ranks.close()
 
     def _begin_midway(self) -> None:
@@ -156,7 +160,7 @@ class Rank(ABC):
     # ------------------------------------------------------------------------------------------------ step boundaries
 
     def _boundary(self, plan: Plan) -> Plan:
-        """Agree on a plan with the other ranks and execute it."""
+        """Synchronize the plan for this step across all ranks, then execute its operations."""
         plan.interrupted = self._interrupted()
         if self._parameters.repeats_batch:
             plan.tokens = 0
@@ -167,19 +171,18 @@ class Rank(ABC):
         return agreed
 
     def _flush_plan(self) -> Plan:
-        """Return a plan that records any uncounted steps. Used before waiting or shutting down."""
         count = self.flush_count()
         return Plan(steps=0 if self._ranks.rank else count.steps, tokens=count.tokens)
 
     def take_save_wanted(self) -> bool:
-        """Return whether a multiple of ``save_every`` was reached since the last call. Identical on all ranks."""
+        """Return whether the global step has reached a multiple of ``save_every`` since the last call."""
         every = self._welcome.save_every if self._welcome else None
         before = self._save_checked_at or max(self.global_step - 1, 0)
-        self._save_checked_at = self.global_step
+        self._save_checked_at = self.global_step  # identical on all ranks, so they save at the same step
         return every is not None and self.global_step // every > before // every
 
     def _execute(self, operation: Operation) -> Snapshot | None:
-        """Execute an operation on the model. A returned snapshot is complete only on rank 0."""
+        """Execute an operation on the model. If it returns a snapshot, only rank 0 can read the snapshot."""
         if operation.kind is Kind.WELCOME:
             is_first = self._welcome is None
             self._welcome, self._fragments = self._on_welcome()
@@ -215,7 +218,7 @@ class Rank(ABC):
             )
 
     def _apply(self, operation: Operation) -> Snapshot | None:
-        """Apply a global update to the model. Return a snapshot if the result can be verified bitwise."""
+        """Apply a global update to the model, and return a snapshot if it should match the syncer's copy exactly."""
         fragment = self._fragments[operation.fragment_index]
         welcome = self._welcome
         assert operation.payload is not None
@@ -251,7 +254,7 @@ class Rank(ABC):
 
     @abstractmethod
     def _settle(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
-        """Record the operations executed at a step boundary and their parameter snapshots."""
+        """Record the operations that were executed after a training step, along with any snapshots they produced."""
 
     @abstractmethod
     def _on_welcome(self) -> tuple[ms.Welcome, Sequence[Fragment]]:

@@ -31,16 +31,16 @@ class Transfer(Protocol):
 
 
 class Scatter:
-    """Distributes fragments from rank 0: once to each node over the network, and through shared memory within it.
+    """Scatters fragments from rank 0, using the network between nodes and shared memory within each node.
 
-    A fragment passes through each node's buffer one window at a time. The node's lowest rank, its head, fills the
-    window with the parts that any rank of the node holds. It then signals these ranks, which copy their parts and
-    signal back. All ranks must create their instances together.
+    Fragments are transferred in chunks through a shared buffer on each node. The lowest rank on a node receives the
+    data for the whole node and notifies the other local ranks, which copy their shards and send an acknowledgment. The
+    constructor must be called on all ranks.
 
     Args:
         group: A gloo group of all ranks.
-        sizes: Number of parameters in each fragment.
-        spans: The parts that each rank holds, by rank and fragment. ``None`` if all ranks hold everything.
+        sizes: The number of parameters in each fragment.
+        spans: The index ranges stored on each rank, indexed by rank and fragment, or ``None`` for an unsharded model.
     """
 
     def __init__(self, group: dist.ProcessGroup, sizes: Sequence[int], spans: Sequence[Sequence[Spans]] | None) -> None:
@@ -55,11 +55,11 @@ class Scatter:
         return size_of(self._spans[rank][fragment_index])
 
     def start(self, fragment_index: int, values: Tensor) -> Transfer:
-        """Start a transfer. All ranks must call this in the same order.
+        """Start scattering a fragment in the background. All ranks must call this in the same order.
 
         Args:
-            fragment_index: The fragment.
-            values: On rank 0, the whole fragment. On other ranks, a buffer of :meth:`num_values` elements.
+            fragment_index: The index of the fragment.
+            values: The full fragment on rank 0, or a receive buffer with :meth:`num_values` elements on other ranks.
         """
         transfer = self._receive if self._group.rank() else self._send
         self._last = Background(partial(transfer, fragment_index, values), after=self._last)
@@ -93,7 +93,7 @@ class Scatter:
                 group.send([_signal()], head, _FIRST_TAG).wait()
 
     def _windows(self, fragment_index: int) -> Iterator[tuple[int, list[Spans]]]:
-        """Yield the offset of each window and the spans that each rank needs from it (empty for rank 0)."""
+        """Yield the offset of each chunk of a fragment, along with the index ranges that each rank needs from it."""
         size = len(self._buffer)
         for first in range(0, self._sizes[fragment_index], size):
             yield first, [[], *(_within(spans[fragment_index], first, size) for spans in self._spans[1:])]
@@ -102,7 +102,7 @@ class Scatter:
         return SpanSet.of(span for rank, spans in enumerate(needed) if self._heads[rank] == head for span in spans)
 
     def _signal_readers(self, needed: Sequence[Spans]) -> list[dist.Work]:
-        """Notify this node's ranks that the buffer is ready. Wait for the returned handles before reusing it."""
+        """Notify the local ranks that the buffer is ready. It can be reused once the returned handles complete."""
         head = self._group.rank()
         readers = [rank for rank, spans in enumerate(needed) if spans and rank != head == self._heads[rank]]
         return [
@@ -110,7 +110,7 @@ class Scatter:
         ]
 
     def _copy_out(self, spans: Spans, values: Tensor) -> Tensor:
-        """Copy spans of the window to the start of ``values``, and return the rest of ``values``."""
+        """Copy index ranges from the shared buffer into ``values``, and return the unfilled remainder of ``values``."""
         for start, end in spans:
             values[: end - start].copy_(self._buffer[start:end])
             values = values[end - start :]
@@ -118,7 +118,7 @@ class Scatter:
 
 
 class Background:
-    """Runs a transfer in a separate thread, because gloo only reports completion to a waiting thread."""
+    """Runs a transfer in a separate thread, because gloo's ``send`` and ``recv`` cannot be polled for completion."""
 
     def __init__(self, transfer: Callable[[], None], after: Transfer | None) -> None:
         self._error: Exception | None = None
@@ -143,7 +143,7 @@ class Background:
 
 
 def _within(spans: Spans, first: int, size: int) -> Spans:
-    """Return the parts of ``spans`` inside a window, relative to its start."""
+    """Clip index ranges to ``[first, first + size)`` and make them relative to ``first``."""
     clipped = [(max(start - first, 0), min(end - first, size)) for start, end in spans]
     return [(start, end) for start, end in clipped if start < end]
 

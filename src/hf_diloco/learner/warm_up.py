@@ -28,16 +28,16 @@ def has_learned(optimizer: Any) -> bool:
 
 
 def warm_up_steps(optimizer: Optimizer) -> int:
-    """Return the number of warm-up steps, ``min(1 / (1 - beta2), 20)``, during which second moments are still noisy."""
+    """Return ``min(1 / (1 - beta2), 20)``, roughly the number of steps until Adam's second moments stabilize."""
     betas = [group["betas"][1] for group in optimizer.param_groups if "betas" in group]
     return min([MOST_STEPS, *(round(1 / (1 - min(float(beta), 0.9999))) for beta in betas)])
 
 
 def warm_up(optimizer: Optimizer) -> int:
-    """Multiply the learning rate of the next n steps by 1/n, 2/n, ..., and return n.
+    """Linearly warm up the learning rate over the next few optimizer steps, and return the number of steps.
 
-    The factor applies only inside ``optimizer.step``, so schedulers and loggers see the scheduled rate. The warm-up
-    continues after the learner is closed. Calling this again restarts it.
+    The rate is only scaled inside ``optimizer.step``, so schedulers and loggers still see the scheduled value. The
+    warm-up continues even if the learner is closed. Calling this function again restarts it.
     """
     num_steps = warm_up_steps(optimizer)
     num_done = 0
@@ -65,9 +65,10 @@ def warm_up(optimizer: Optimizer) -> int:
 def around_steps(
     optimizer: Any, *, before: Callable[[], None] = lambda: None, after: Callable[[], None]
 ) -> Callable[[], None]:
-    """Call ``before`` and ``after`` around each step, including skipped ones, until the returned function is called.
+    """Register callbacks that run before and after every optimizer step, and return a function that removes them.
 
-    DeepSpeed's ZeRO optimizers have no hooks and may step their inner optimizer repeatedly, so ``step`` is wrapped.
+    The callbacks also run for skipped steps. For DeepSpeed ZeRO optimizers, ``step`` is wrapped instead of hooked,
+    because they do not support hooks and may step their inner optimizer several times.
     """
     calls: list[Callable[[], None]] = [before, after]
 

@@ -18,7 +18,7 @@ def adapter_name(model: nn.Module) -> str | None:
     """Return the name of a PEFT model's active adapter, or None for other models.
 
     Raises:
-        UnsupportedError: The model does not train exactly one adapter that adds weights to its layers.
+        UnsupportedError: The model does not have exactly one active adapter, or it uses prompt learning.
     """
     peft = sys.modules.get("peft")  # already imported if this is a PEFT model
     if peft is None or not isinstance(model, peft.PeftModel):
@@ -45,7 +45,7 @@ def adapter_file_names(model: nn.Module) -> dict[str, str] | None:
     """Map the keys of a saved PEFT adapter to parameter and buffer names. Return None for non-PEFT models.
 
     Raises:
-        UnsupportedError: The saved adapter contains computed tensors.
+        UnsupportedError: The adapter saves a tensor that is computed at save time, which cannot be synchronized.
     """
     if adapter := injected_adapter(model):
         return {f"base_model.model.{in_file}": name for in_file, name in _file_names(model, adapter).items()}
@@ -62,10 +62,10 @@ submodule_adapter_names = adapter_file_names  # the name in earlier releases
 
 
 def head_names(model: Any) -> list[str]:
-    """Return the frozen parameters of a PEFT model that ``from_pretrained`` may have initialized at random.
+    """Return the names of a PEFT model's frozen parameters that ``from_pretrained`` may have randomly initialized.
 
-    These are the small linear layers outside the repeated blocks, such as poolers and a classifier's frozen original.
-    The language-modeling head is left out. If it was resized, it is part of the adapter's file.
+    These belong to small linear layers outside the transformer blocks, such as a pooler or a classification head. The
+    language modeling head is excluded, because it is saved with the adapter if it was resized.
     """
     blocks = [module for module in model.modules() if isinstance(module, nn.ModuleList)]
     output = getattr(model, "get_output_embeddings", lambda: None)()

@@ -1,4 +1,4 @@
-"""Keeps weight copies in the optimizer state in sync, so that the next step does not undo a merge."""
+"""Keeps the optimizer's copies of the weights in sync with the model, so that the next step does not revert a merge."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ class Copies:
         return [state[key] for key in self._masters if key in state]
 
     def toward_average(self, tensor: Tensor) -> tuple[Tensor, float] | None:
-        """Return ``(z, w)`` for the schedule-free average ``lerp(tensor, z, w)`` in training mode, otherwise None."""
+        """Return the ``torch.lerp`` arguments for computing a schedule-free optimizer's averaged weights, if any."""
         copies = self.of(tensor)
         if not copies or not self._is_schedule_free(tensor) or not self._group(tensor)["train_mode"]:
             return None
         group = self._group(tensor)
         beta = group["momentum"] if "momentum" in group else group["betas"][0]
-        return copies[0], 1 - 1 / beta
+        return copies[0], 1 - 1 / beta  # in training mode, the average is lerp(tensor, z, 1 - 1 / beta)
 
     def _group(self, tensor: Tensor) -> dict[str, Any]:
         assert self._optimizer is not None
@@ -68,10 +68,10 @@ class Copies:
 
 
 class CopiedTensor(Stored):
-    """A parameter whose changes are also applied to the optimizer's copies.
+    """Wraps a parameter so that every update is also applied to its copies in the optimizer state.
 
-    Schedule-free optimizers (arXiv 2405.15682) train at y = beta x + (1 - beta) z, store z, and expose the average x
-    after ``eval()``. This class reads and writes x.
+    Schedule-free optimizers (arXiv 2405.15682) compute gradients at ``y = beta * x + (1 - beta) * z``, where ``z`` is
+    in the optimizer state and ``x`` is the average used for evaluation. For these, reads and writes operate on ``x``.
     """
 
     def __init__(self, stored: Stored, copies: Copies) -> None:

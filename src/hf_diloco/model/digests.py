@@ -13,9 +13,9 @@ _CONVERSION_SIZE = 1 << 16  # values; small enough for the processor's cache
 
 
 def hash_tensor(tensor: Tensor, shape: tuple[int, ...], *, is_legacy: bool = False) -> bytes:
-    """Hash ``shape`` and the values of a tensor on any device. Half-precision values are converted to fp32.
+    """Hash the shape and values of a tensor on any device. Half-precision values are converted to fp32 first.
 
-    ``is_legacy`` selects BLAKE2b, as in earlier releases, instead of the much faster XXH3.
+    XXH3 is used by default. Set ``is_legacy`` to use the much slower BLAKE2b for compatibility with earlier releases.
     """
     dtype = torch.float32 if tensor.dtype in (torch.bfloat16, torch.float16) else tensor.dtype
     digest = hashlib.blake2b(digest_size=16) if is_legacy else xxhash.xxh3_128()

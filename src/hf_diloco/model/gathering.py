@@ -19,13 +19,13 @@ _tags = itertools.count(1)
 
 
 class Gathering:
-    """Sends shards to rank 0 as tagged point-to-point messages.
+    """Gathers shards on rank 0 using tagged point-to-point messages.
 
-    Unlike collectives, these may run in any order and concurrently with the training thread's collectives. A rank
-    sends from a background thread once its copy from the GPU is complete, so no training step waits.
+    Unlike collectives, these messages can be sent in any order and can overlap with the collectives used in training.
+    Each rank sends from a background thread after its device-to-host copy completes, so training is never blocked.
 
     Args:
-        group: A gloo group of the learner's ranks, or None if it has one rank.
+        group: A gloo group of the learner's ranks, or None for a single-process learner.
     """
 
     def __init__(self, group: dist.ProcessGroup | None) -> None:
@@ -43,7 +43,7 @@ class Gathering:
             return -1
 
     def new_tag(self) -> int:
-        """Return the tag of the next gather. All ranks must call this in the same order."""
+        """Return a unique message tag for the next gather. All ranks must call this in the same order."""
         return 0 if self._group is None else next(_tags)
 
     def send(self, snapshot: Snapshot, tag: int) -> None:

@@ -23,7 +23,7 @@ class _Sample(NamedTuple):
 
 
 def repeats_batch(model: nn.Module) -> bool:
-    """Return whether this rank duplicates the batches of a lower rank in its tensor-parallel group."""
+    """Return whether this rank receives the same batches as a lower rank because of tensor parallelism."""
     for parameter in model.parameters():
         if isinstance(parameter, DTensor) and "tp" in (parameter.device_mesh.mesh_dim_names or ()):
             return parameter.device_mesh.get_local_rank("tp") > 0
@@ -32,7 +32,8 @@ def repeats_batch(model: nn.Module) -> bool:
 
 
 def check_parallel_sizes(model: nn.Module) -> None:
-    """Raise ``UnsupportedError`` if pipeline, context or sequence parallelism is configured. Does not communicate."""
+    """Raise ``UnsupportedError`` if pipeline, context or sequence parallelism is configured."""
+    # This check does not communicate with other ranks.
     for setting, kind in (("pp_size", "Pipeline"), ("cp_size", "Context"), ("sp_size", "Sequence")):
         if (size := _parallel_size(model, setting)) > 1:
             raise UnsupportedError(f"{kind} parallelism ({setting}={size}) is not supported. {SUPPORTED_LAYOUTS}")
@@ -42,9 +43,9 @@ def check_parallelism(model: nn.Module, parameters: Mapping[str, Tensor], group:
     """Check that the tensors on all ranks form one complete model. Must be called on all ranks.
 
     Args:
-        model: The model without wrappers.
-        parameters: Its parameters by name.
-        group: A gloo group of the learner's ranks, or None if it has one rank.
+        model: The unwrapped model.
+        parameters: The model's parameters, keyed by name.
+        group: A gloo group of the learner's ranks, or None for a single-process learner.
 
     Raises:
         UnsupportedError: The model uses pipeline, context or sequence parallelism, or is sharded without DTensors.
@@ -92,7 +93,7 @@ def _parallel_size(model: nn.Module, setting: str) -> int:
 
 
 def _sample(tensor: Tensor, num_ranks: int) -> _Sample | None:
-    """Checksum a sample of the local tensor values. Return None if it is quantized or its mesh spans all ranks."""
+    """Compute a checksum of sampled local values, or return None if the tensor cannot be compared across ranks."""
     position: tuple[int, ...] = ()
     values = tensor.detach()
     if isinstance(values, DTensor):
@@ -100,6 +101,7 @@ def _sample(tensor: Tensor, num_ranks: int) -> _Sample | None:
             return None
         position = tuple(values.device_mesh.get_coordinate() or ())
         values = values.to_local()
+    # Skip ZeRO-3 partitions and quantized tensors.
     if hasattr(tensor, "ds_id") or type(values) is not Tensor or not values.is_floating_point() or values.itemsize < 2:
         return None
     values = values.reshape(-1)

@@ -35,21 +35,22 @@ _WRAPPER_PREFIXES = ("_orig_mod.", "_checkpoint_wrapped_module.")  # torch.compi
 
 
 class ModelParameters:
-    """Provides access to the trainable tensors of a model by wrapper-independent names. Tied tensors appear once.
+    """Reads and updates the trainable parameters of a model, regardless of how the model is wrapped or sharded.
 
-    Updates use fp32 arithmetic and happen in place, as optimizers, compiled graphs and tied layers require.
+    Updates are computed in fp32 and applied in place, so that references in optimizers, compiled graphs and tied layers
+    remain valid. Tied parameters are only listed once.
 
     Call :meth:`read`, :meth:`add_` and :meth:`write_` from the training thread between two steps, when no gradients or
     saved activations refer to the old values. All ranks must make the same calls in the same order.
 
     Args:
         model: The model, optionally wrapped by DDP, DataParallel, DeepSpeed or ``torch.compile``.
-        group: A gloo group of the learner's ranks, or None if it has one rank.
+        group: A gloo group of the learner's ranks, or None for a single-process learner.
         optimizer: The inner optimizer. Its copies of the weights are updated together with the model.
 
     Raises:
-        UnsupportedError: The parameters are inaccessible (FSDP1, pipelines, shards without DTensor, fp32 master weights
-            without ZeRO), on the meta device or not real floating-point numbers.
+        UnsupportedError: The parameters are on the meta device, have an unsupported dtype, or cannot be accessed
+            (FSDP1, pipeline parallelism, sharding without DTensor, or fp32 master weights without ZeRO).
         NoTrainableParametersError: No parameter has ``requires_grad=True``.
     """
 
@@ -96,11 +97,11 @@ class ModelParameters:
     # ------------------------------------------------------------------------------------------------ one fragment
 
     def read(self, fragment: Fragment) -> Snapshot:
-        """Start copying the fragment's current values. Training may change them as soon as this returns.
+        """Take an asynchronous snapshot of a fragment. The weights may be modified as soon as this returns.
 
-        Only rank 0 may call ``result()`` on the snapshot, and it must. The other ranks send their parts in the
-        background, so they must not exit before then. On CUDA, the host does not wait, and the device holds an fp32
-        clone of this rank's part (with DeepSpeed, also one whole tensor) until the transfer completes.
+        Rank 0 must call ``result()`` on the snapshot, and the other ranks must not. They send their shards in the
+        background, so they must stay alive until then. On CUDA this does not block the host, but an fp32 copy of the
+        local shard (plus one full tensor with DeepSpeed) stays in GPU memory until the transfer completes.
         """
         tag = self._gathering.new_tag()
         rank = self._gathering.rank
@@ -117,7 +118,7 @@ class ModelParameters:
         return Snapshot(lambda: self._assemble(fragment, snapshot, tag))
 
     def _shipped(self, fragment: Fragment, rank: int) -> list[tuple[FragmentSlice, Rows, Region]]:
-        """Return ``(slice, rows, region)`` for each row range that ``rank`` provides when a fragment is read."""
+        """Return ``(slice, rows, region)`` for each range of rows that ``rank`` contributes to a gathered fragment."""
         regions = [(piece, self._trainable[piece.name].shipped.get(rank)) for piece in fragment.slices]
         return [
             (piece, Rows(*span), region)
@@ -149,7 +150,7 @@ class ModelParameters:
         return values
 
     def add_(self, fragment: Fragment, correction: Tensor) -> None:
-        """Add a flat correction to the weights in fp32, rounding to the weight dtype only once."""
+        """Add a flattened update to the weights of a fragment in place. The sum is computed in at least fp32."""
         with torch.no_grad():
             for live, part in self._changing(fragment, correction):
                 live.add_(part)  # computed in the wider dtype of the two, then cast
@@ -173,9 +174,10 @@ class ModelParameters:
         return [copy.to_local() if isinstance(copy, DTensor) else copy for copy in copies]
 
     def held_spans(self, fragment: Fragment) -> list[tuple[int, int]]:
-        """Return the ``(start, end)`` offsets of the local rows, including all columns, in the flattened fragment.
+        """Return the ``(start, end)`` offsets, within the flattened fragment, of the rows stored on this rank.
 
-        Methods that take a flat vector accept either the whole vector or the concatenation of these spans.
+        The ranges always cover entire rows. Methods that expect a flattened fragment also accept the concatenation of
+        these ranges.
         """
         return [_offsets(piece, rows) for piece, rows in self._held_rows(fragment)]
 
@@ -185,7 +187,7 @@ class ModelParameters:
                 yield piece, rows
 
     def holds(self, fragment: Fragment, value: Tensor) -> bool:
-        """Return whether this rank's part of the fragment equals ``value`` after rounding. Does not communicate."""
+        """Return whether the local shard of a fragment equals ``value`` up to rounding, without communication."""
         return all(stored.equals(rows, stored.held.select(part)) for stored, rows, part in self._held(fragment, value))
 
     @property
@@ -195,7 +197,7 @@ class ModelParameters:
 
     @property
     def is_on_accelerator(self) -> bool:
-        """Whether the model is on an accelerator, where updates need pinned memory to avoid blocking."""
+        """Whether the model is on an accelerator, in which case non-blocking copies require pinned memory."""
         return any(has_streams(stored.tensor.device) for stored in self._trainable.values())
 
     @property
@@ -203,7 +205,7 @@ class ModelParameters:
         return {name: stored.tensor for name, stored in self._trainable.items()}
 
     def _held(self, fragment: Fragment, flat: Tensor) -> Iterator[tuple[Stored, Rows, Tensor]]:
-        """Yield ``(tensor, rows, values)`` for each local row range, with all columns of ``values`` from ``flat``."""
+        """Split a flattened fragment into ``(tensor, rows, values)`` tuples, one for each local range of rows."""
         flat = flat.detach().to(torch.float32)
         spans = self.held_spans(fragment)
         if flat.numel() == fragment.num_parameters:
@@ -214,7 +216,7 @@ class ModelParameters:
             yield self._trainable[piece.name], rows, _as_rows(part, piece)
 
     def _changing(self, fragment: Fragment, flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield local rows for an in-place update, paired with the matching values of ``flat`` on the same device."""
+        """Yield ``(weights, values)`` pairs for updating the local rows of a fragment in place from ``flat``."""
         self._reshard()
         for stored, rows, part in self._held(fragment, flat):
             with stored.changing(rows) as live:
@@ -223,9 +225,9 @@ class ModelParameters:
     # --------------------------------------------------------------------------------------------------- constants
 
     def constants(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield CPU copies of the frozen parameters and persistent buffers; for PEFT, only the adapter and heads.
+        """Yield CPU copies of the frozen parameters and persistent buffers on rank 0, and nothing on other ranks.
 
-        All ranks must exhaust the iterator, but it yields only on rank 0.
+        All ranks must exhaust the iterator. For PEFT models, only the adapter and the task heads are included.
         """
         for name, stored, _ in self._saved_constants():
             whole = stored.whole()
@@ -237,7 +239,7 @@ class ModelParameters:
         return frozenset(name for name, _, is_running in self._saved_constants() if is_running)
 
     def load_buffers(self, content: bytes) -> None:
-        """Load buffers from serialized safetensors data to match the exported model."""
+        """Load the model's buffers from the bytes of a safetensors file, so that they match the exported model."""
         values = load(content) if content else {}
         for name, buffer in self._model.named_buffers():
             value = values.get(_canonical(name))
@@ -245,9 +247,9 @@ class ModelParameters:
                 buffer.data.copy_(value)
 
     def statistics(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield the running statistics, and other persistent buffers that changed since ``constants_digest``.
+        """Yield the running statistics and any other persistent buffers that have changed during training.
 
-        Buffers that cannot be averaged are skipped with a warning. Rank 0 may call this alone.
+        Buffers that cannot be averaged are skipped with a warning. It is safe to call this on rank 0 only.
         """
         unusable = []
         for name, stored, is_running in self._saved_constants():
@@ -274,12 +276,12 @@ class ModelParameters:
         return (found for found in self._constants() if wanted is None or found[0] in wanted)
 
     def constants_digest(self, *, is_legacy: bool = False) -> str:
-        """Hash the frozen parameters and buffers that each learner loads itself. Returns "" except on rank 0.
+        """Hash the frozen parameters and buffers to identify the base model. Non-zero ranks return an empty string.
 
-        Constants that the run stores contribute only names and shapes; :meth:`shared_digests` covers their values.
-        Floating-point dtypes are ignored, because FSDP2 and DeepSpeed may hold a bf16 checkpoint in fp32. Running
-        statistics are skipped, because they differ in a learner that resumes from its own checkpoint.
-        ``is_legacy`` hashes all values with the slower hash that runs from earlier releases use.
+        For tensors that are uploaded to the syncer, only the name and shape are included (see :meth:`shared_digests`).
+        Floating-point dtypes are ignored, because FSDP2 and DeepSpeed may upcast a bf16 checkpoint to fp32. Running
+        statistics are skipped, because they differ in a learner that resumes from its own checkpoint. Set ``is_legacy``
+        to hash all values with the slower algorithm used by earlier releases.
         """
         digest = hashlib.blake2b(digest_size=16)
         shared = {name for name, _, _ in self._saved_constants()}
@@ -299,7 +301,7 @@ class ModelParameters:
         return digest.hexdigest() if is_legacy else DIGEST_PREFIX + digest.hexdigest()
 
     def shared_digests(self, *, with_buffers: bool = True) -> dict[str, str]:
-        """Return the hashes computed by :meth:`constants_digest` for frozen tensors and buffers stored by the run."""
+        """Return the hash of each frozen tensor that the syncer stores. Call :meth:`constants_digest` first."""
         return {name: one for name, one in self._shared_digests.items() if with_buffers or name in self._frozen}
 
     def load_constants(self, values: Iterable[tuple[str, Tensor]]) -> None:
@@ -314,7 +316,6 @@ class ModelParameters:
                 self._buffers_at_start[name] = shape, hash_tensor(value.to(constants[name].tensor.dtype), shape)
 
     def _to_hash(self, stored: Stored) -> Tensor | None:
-        """Return the full tensor to hash on rank 0, avoiding a copy if it is a plain, unsharded tensor."""
         if isinstance(stored, WholeTensor) and type(stored.tensor) in (Tensor, nn.Parameter):
             return None if self._gathering.rank else stored.tensor
         return stored.whole()
@@ -366,7 +367,7 @@ class ModelParameters:
 
 
 def _offsets(piece: FragmentSlice, rows: Rows) -> tuple[int, int]:
-    """Return the start and end offsets of a slice's rows in the fragment's flat vector."""
+    """Return the start and end offsets of the given rows within the flattened fragment."""
     row_size = math.prod(piece.shape[1:])
     first = piece.offset + (rows.first - piece.first_row) * row_size
     return first, first + rows.num_rows * row_size

@@ -14,9 +14,9 @@ from hf_diloco.core.spans import SpanQueue, Spans, size_of
 
 
 class Region(NamedTuple):
-    """The indices of a rank's shard along each dimension. A 0-dim tensor counts as one row.
+    """Describes which part of a tensor a rank stores, as a list of index ranges for each dimension.
 
-    The local tensor stores the Cartesian product of these indices in ascending order.
+    The local shard is the Cartesian product of these ranges in ascending order. A scalar is treated as a single row.
     """
 
     rows: Spans
@@ -32,11 +32,11 @@ class Region(NamedTuple):
     def of_shard(
         cls, shape: Sequence[int], placements: Sequence[Any], mesh_shape: Sequence[int], coordinate: Sequence[int]
     ) -> Region:
-        """Return the region of the rank at ``coordinate`` in a device mesh.
+        """Compute the part of a DTensor that is stored on the rank at ``coordinate`` in the device mesh.
 
-        Placements apply from left to right. ``Shard`` splits a dimension as ``torch.chunk`` does. A strided shard first
-        splits it into ``split_factor`` groups and takes one chunk of each. Packed projections use that, and so does
-        FSDP2 on a dimension that tensor or expert parallelism has already split.
+        Placements are applied from left to right. ``Shard`` splits a dimension like ``torch.chunk``. ``_StridedShard``
+        first splits it into ``split_factor`` groups and selects one chunk from each. It is used for packed projections,
+        and by FSDP2 on dimensions that are already split by tensor or expert parallelism.
         """
         whole = cls.whole(shape)
         indices = [whole.rows, *whole.columns]
@@ -55,11 +55,11 @@ class Region(NamedTuple):
 
     @property
     def row_size(self) -> int:
-        """The number of values in a local row."""
+        """The number of elements in one row of the local shard."""
         return math.prod(self.shape[1:])
 
     def rows_within(self, first: int, last: int) -> Spans:
-        """Return this region's row ranges between ``first`` and ``last`` (exclusive)."""
+        """Return the row ranges of this shard, clipped to ``[first, last)``."""
         clipped = ((max(start, first), min(stop, last)) for start, stop in self.rows)
         return tuple((start, stop) for start, stop in clipped if start < stop)
 
@@ -68,14 +68,14 @@ class Region(NamedTuple):
         return size_of(self.rows_within(0, row))
 
     def select(self, full_rows: Tensor) -> Tensor:
-        """Select this region's columns from full-width rows, as a view if possible."""
+        """Select the columns of this shard from rows of the full tensor. Returns a view if possible."""
         for dim, spans in enumerate(self.columns, start=1):
             parts = [full_rows.narrow(dim, start, stop - start) for start, stop in spans or ((0, 0),)]
             full_rows = parts[0] if len(parts) == 1 else torch.cat(parts, dim)
         return full_rows
 
     def place(self, full_rows: Tensor, values: Tensor) -> None:
-        """Write flat or shaped local values to their columns in full-width rows. The inverse of :meth:`select`."""
+        """Copy the values of this shard into rows of the full tensor. This is the inverse of :meth:`select`."""
         full_rows = full_rows if full_rows.dim() else full_rows.unsqueeze(0)
         values = values.view(len(full_rows), *self.shape[1:])
         for block in itertools.product(*map(_slice_pairs, self.columns)):
@@ -92,7 +92,7 @@ def _chunks(spans: Spans, num_chunks: int) -> list[Spans]:
 
 
 def _slice_pairs(spans: Spans) -> list[tuple[slice, slice]]:
-    """Return a ``(global_slice, local_slice)`` pair for each span."""
+    """Return a ``(global_slice, local_slice)`` pair for each index range."""
     ends = itertools.accumulate(stop - start for start, stop in spans)
     return [
         (slice(start, stop), slice(end - stop + start, end)) for (start, stop), end in zip(spans, ends, strict=True)

@@ -16,11 +16,11 @@ _UNITS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "t": 10**12}
 
 
 def trained_shapes(model: str, lora_rank: int | None = None) -> dict[str, tuple[int, ...]]:
-    """Return the shapes of the trainable tensors by name. Tied tensors appear once.
+    """Return the shapes of the trainable tensors by name. Tied tensors are only listed once.
 
     Args:
-        model: A ``config.json``, its directory, a Hub model id or a parameter count (7B).
-        lora_rank: If given, describe LoRA adapters of this rank on all linear layers.
+        model: A path to a ``config.json`` or its directory, a Hub model ID, or a parameter count such as ``"7B"``.
+        lora_rank: If set, return the shapes of LoRA adapters of this rank on all linear layers instead.
 
     Raises:
         ConfigError: The model does not exist, or a parameter count was combined with ``lora_rank``.

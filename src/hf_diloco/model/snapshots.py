@@ -1,4 +1,4 @@
-"""Point-in-time copies of parameters, taken without waiting for the device."""
+"""Asynchronous device-to-host copies of model parameters."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hf_diloco.core.device_copies import Marker, has_streams
 
 
 class Snapshot:
-    """A flat CPU tensor that is filled asynchronously. The ``finish`` callback waits for it and returns it."""
+    """A handle to a flat CPU tensor that is being filled asynchronously."""
 
     def __init__(self, finish: Callable[[], Tensor]) -> None:
         self._finish = finish
@@ -28,7 +28,7 @@ class Snapshot:
 
 
 class Snapshots:
-    """Clones tensors on their device and downloads the clones on a side stream, while training continues."""
+    """Takes snapshots without blocking training, by cloning tensors and copying them to the CPU on a side stream."""
 
     def __init__(self) -> None:
         self._streams: dict[torch.device, Any] = {}
@@ -36,9 +36,9 @@ class Snapshots:
     def take(self, values: Tensor, pairs: Iterable[tuple[Tensor, Tensor]]) -> Snapshot:
         """Start copying each source tensor to its target. The sources may be modified as soon as this returns.
 
-        The targets are views of ``values``, which must be pinned if a source is on a device with streams. Each source
-        is cloned in the target's dtype, and the clone uses device memory until its download completes. If memory runs
-        out, the source is downloaded on the current stream instead, which delays the next step.
+        The targets must be views of ``values``, which must be in pinned memory if a source is on an accelerator. Each
+        source is first cloned on its device in the dtype of the target. If there is not enough memory for the clone,
+        the source is copied directly on the current stream instead, which delays the next step.
         """
         cloned: dict[torch.device, list[tuple[Tensor, Tensor]]] = {}
         with torch.no_grad():

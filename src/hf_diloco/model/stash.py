@@ -19,7 +19,7 @@ _MAX_MEMORY_BYTES = 32 << 20
 
 
 class Stash(ExitStack):
-    """Temporary tensor storage: the first 32 MiB stay in memory, the rest goes to a file under ``TMPDIR``.
+    """Temporary storage for tensors that spills to a file under ``TMPDIR`` once it exceeds 32 MiB.
 
     If the file cannot be written, the tensors stay in memory and a warning is logged.
     """
@@ -31,7 +31,7 @@ class Stash(ExitStack):
         self._has_failed = False
 
     def put(self, tensor: Tensor) -> Callable[[], Tensor]:
-        """Store a copy of a tensor, and return a function that loads it on the CPU while the context is open."""
+        """Store a copy of a tensor and return a function that loads it. Only valid while the stash is open."""
         self._num_bytes += tensor.nbytes
         if self._num_bytes > _MAX_MEMORY_BYTES and tensor.numel() and not self._has_failed:
             try:

@@ -29,7 +29,7 @@ SUPPORTED_LAYOUTS = (
 
 
 class Rows(NamedTuple):
-    """Rows ``first`` to ``last`` (exclusive) of a tensor; a 0-dim tensor is one row."""
+    """A half-open range ``[first, last)`` of tensor rows. A scalar is treated as a single row."""
 
     first: int
     last: int
@@ -54,7 +54,7 @@ class Stored(ABC):
 
     @property
     def keeps_small_updates(self) -> bool:
-        """Whether updates are stored with more precision than bf16 or fp16."""
+        """Whether the tensor has more precision than bf16 or fp16, so that small updates are not lost to rounding."""
         return self.tensor.dtype not in LOW_PRECISION
 
     @property
@@ -68,7 +68,7 @@ class Stored(ABC):
 
     @contextmanager
     def changing(self, rows: Rows) -> Iterator[Tensor]:
-        """Yield local rows for an in-place update."""
+        """Context manager that yields the given rows of the local shard so that they can be modified in place."""
         yield self.rows(rows)
 
     def reset(self, rows: Rows, values: Tensor) -> None:
@@ -86,13 +86,13 @@ class Stored(ABC):
         return [Rows(*span) for span in self.held.rows_within(first, last)] if self.held.row_size else []
 
     def beside(self, tensor: Tensor) -> Stored:
-        """Wrap another tensor with the same layout, such as optimizer state."""
+        """Return a copy of this wrapper for another tensor with the same sharding, such as optimizer state."""
         other = copy.copy(self)
         other.tensor = tensor
         return other
 
     def equals(self, rows: Rows, values: Tensor) -> bool:
-        """Return whether the local rows equal ``values`` after rounding. Does not communicate."""
+        """Return whether the given rows of the local shard equal ``values`` up to rounding, without communication."""
         live = self.rows(rows)
         return torch.equal(live, values.to(live.device).to(live.dtype))
 
@@ -119,13 +119,13 @@ class WholeTensor(Stored):
 
 
 class ShardedTensor(Stored):
-    """A DTensor, as in FSDP2, HSDP, tensor parallelism, expert parallelism and their combinations.
+    """A tensor that is stored as a DTensor, as with FSDP2, HSDP, tensor parallelism or expert parallelism.
 
-    Each rank updates the part that it holds. Reads use the first replica. If the mesh covers only some ranks, the other
-    meshes hold replicas, which :func:`~hf_diloco.model.parallelism.check_parallelism` verifies.
+    Each rank updates its own shard, and values are read from the first replica. If the device mesh covers only some
+    ranks, the others must store replicas, which is verified by :func:`~hf_diloco.model.parallelism.check_parallelism`.
 
     Raises:
-        UnsupportedError: Its placements are unknown, or its mesh does not lie within the learner.
+        UnsupportedError: The placements are unsupported, or the device mesh includes ranks outside the learner.
     """
 
     def __init__(self, name: str, tensor: DTensor, gathering: Gathering) -> None:
@@ -189,7 +189,7 @@ class ShardedTensor(Stored):
 
 
 def checksum(tensor: Any) -> int:
-    """Sum the bit patterns of the local shard of a tensor, to detect changes."""
+    """Compute a cheap checksum of the local shard of a tensor by summing its values reinterpreted as integers."""
     held = getattr(tensor, "ds_tensor", tensor)  # the ZeRO-3 partition
     held = held.to_local() if isinstance(held, DTensor) else held
     bits = held.detach().view(_INTEGERS[held.element_size()]).reshape(-1)

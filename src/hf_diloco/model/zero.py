@@ -24,11 +24,11 @@ def is_zero(tensor: Tensor) -> bool:
 class ZeroTensor(Stored):
     """A parameter of a DeepSpeed engine with ZeRO stage 1, 2 or 3.
 
-    DeepSpeed's public functions gather the fp32 master weights on every rank. Updates must reach both copies: the next
-    forward pass uses the weights, and the next optimizer step overwrites them from the master weights.
+    The fp32 master weights are gathered on every rank through DeepSpeed's public API. Updates are written to the model
+    weights for the next forward pass, and to the master weights so that the next optimizer step does not revert them.
 
     Raises:
-        UnsupportedError: The parameter is an expert, or no optimizer holds its master weights.
+        UnsupportedError: The parameter belongs to a DeepSpeed-MoE expert, or the engine has not been initialized.
     """
 
     def __init__(self, name: str, tensor: Any, gathering: Gathering) -> None:
@@ -118,14 +118,14 @@ class ZeroTensor(Stored):
 
 
 def check_engine(engine: Any) -> None:
-    """Raise ``UnsupportedError`` if the engine runs a pipeline, or keeps fp32 master weights without ZeRO."""
+    """Raise ``UnsupportedError`` if the engine uses pipeline parallelism, or mixed precision without ZeRO."""
     if type(engine).__name__ == "PipelineEngine":
         raise UnsupportedError("DeepSpeed's pipeline parallelism is not supported; use ZeRO, or FSDP2.")
     check_masters(engine.module.parameters(), engine)
 
 
 def check_masters(weights: Iterable[Tensor], keeper: object) -> None:
-    """Raise ``UnsupportedError`` for DeepSpeed bf16 or fp16 without ZeRO, whose master weights cannot be updated."""
+    """Raise ``UnsupportedError`` if DeepSpeed uses bf16 or fp16 without ZeRO (inaccessible master weights)."""
     if not type(keeper).__module__.startswith("deepspeed."):
         return
     if any(weight.requires_grad and weight.dtype in LOW_PRECISION and not is_zero(weight) for weight in weights):

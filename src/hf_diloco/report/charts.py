@@ -151,7 +151,7 @@ def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Num
 
 
 def _is_training(timeline: Timeline, time: _TimeAxis) -> NDArray[np.bool_]:
-    """Return, for each time bin, whether any connected learner is training at its midpoint."""
+    """Return a boolean mask of the time bins in which at least one connected learner is training."""
     spans = np.reshape([(span.begin, span.end) for span in timeline.spans if span.state == "training"], (-1, 2))
     begun, ended = (np.searchsorted(np.sort(time.place(edges)), time.centers) for edges in spans.T)
     return np.asarray(begun > ended)
@@ -221,7 +221,7 @@ def _small_figure(title: str, time: _TimeAxis) -> Figure:
 
 
 def _style(figure: Figure, height: float, time: _TimeAxis, num_rows: int = 1) -> None:
-    """Apply the shared layout. The page's CSS sets the text and grid colors."""
+    """Apply the layout shared by all charts. Text and grid colors are set in the page's CSS instead."""
     figure.update_layout(
         height=height + _TOP + _BOTTOM, margin={"l": 52, "r": 8, "t": _TOP, "b": _BOTTOM}, barmode="overlay",
         paper_bgcolor="rgba(0,0,0,0)", plot_bgcolor="rgba(0,0,0,0)", showlegend=True,

@@ -52,7 +52,7 @@ class Incident:
 
 
 class StateSpan(NamedTuple):
-    """An interval that a learner spent in one state."""
+    """A time interval during which a learner was in a given state."""
 
     learner_id: int
     state: str  # recovering (connected, not merged yet), training, away (disconnected, still training) or dead
@@ -61,7 +61,7 @@ class StateSpan(NamedTuple):
 
 
 class Merge(NamedTuple):
-    """A merge and the cumulative token counts at that point."""
+    """Statistics of a single merge, including the cumulative token counts at that time."""
 
     at: float
     num_participants: int
@@ -72,7 +72,7 @@ class Merge(NamedTuple):
 
 
 class Tokens(NamedTuple):
-    """Token counts by outcome, averaged over the fragments."""
+    """The number of merged, pending and lost tokens, averaged over all fragments."""
 
     merged: float
     pending: float
@@ -102,7 +102,7 @@ class _Process:
 @renamed(spells="spans")
 @dataclass
 class Timeline:
-    """The history of a run. Times are seconds since the first learner joined, excluding pauses between launches."""
+    """The history of a run, with times in seconds since the first learner joined (excluding time while stopped)."""
 
     spans: list[StateSpan] = field(default_factory=list)
     incidents: list[Incident] = field(default_factory=list)
@@ -157,7 +157,7 @@ class Timeline:
 
     @property
     def tokens(self) -> Tokens:
-        """The token counts so far."""
+        """The number of merged, pending and lost tokens so far."""
         merged = 0.0
         left = {True: 0.0, False: 0.0}
         for process in self._processes.values():
