@@ -1,7 +1,7 @@
-"""Train a small Llama with two learners and compare it with a single one: `make demo`.
+"""Train a small Llama with two learners and compare the result with single-process training (`make demo`).
 
-The data is the source of Python's standard library. Takes under 5 minutes on 2 CPU cores. Exits with 1 if a check
-fails.
+The model is trained on the source code of Python's standard library. The demo takes under 5 minutes on 2 CPU cores and
+exits with code 1 if any check fails.
 """
 
 from __future__ import annotations
@@ -96,13 +96,13 @@ def train_alone(words: list[str], output_dir: Path) -> int:
 
 
 def environment() -> dict[str, str]:
-    """Return the environment for child processes, without the settings of another run."""
+    """Return the environment for child processes, with all inherited `HF_DILOCO_*` variables removed."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("HF_DILOCO_")}
     return {**kept, "TOKENIZERS_PARALLELISM": "false"}
 
 
 def check_merging(run_dir: Path, checks: Checks) -> None:
-    """Check the number of participants per merge and the share of merged tokens."""
+    """Check the mean number of learners per merge and the fraction of trained tokens that were merged."""
     tape = read_tape(run_dir / "tape.jsonl")
     joined: set[int] = set()
     num_participants = []
@@ -127,7 +127,7 @@ def check_merging(run_dir: Path, checks: Checks) -> None:
 
 
 def check_losses(run_dir: Path, alone_dir: Path, checks: Checks) -> None:
-    """Check that both losses fall and that the global model beats the single learner."""
+    """Check that both training losses decrease and that the global model outperforms the single-process baseline."""
     for learner_id in (0, 1):
         losses = list(logged_losses(run_dir / "logs" / f"learner-{learner_id}.log"))
         shown = f"{losses[0]:.3f} -> {losses[-1]:.3f}" if losses else "none logged"

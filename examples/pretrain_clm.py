@@ -1,12 +1,12 @@
-"""Pre-train a causal language model with Trainer: alone, or as one learner of a Decoupled DiLoCo run.
+"""Pre-train a causal language model with Trainer, either standalone or as a learner in a Decoupled DiLoCo run.
 
-By itself this is a plain script; started by hf-diloco, the same script is a learner. The only addition is
-``DiLoCoCallback``, which also distributes the data.
+When run with `python`, this is an ordinary training script. When started by `hf-diloco launch`, it runs as a learner.
+The only change to a standard script is ``DiLoCoCallback``, which also distributes the data across learners.
 
     python examples/pretrain_clm.py --output_dir out
     hf-diloco launch --num-learners 2 examples/pretrain_clm.py --output_dir out
 
-By default it trains a Llama of 0.9 M parameters on the sources of Python's standard library, byte by byte.
+By default, it trains a byte-level Llama with 0.9M parameters on the source code of Python's standard library.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class Arguments(TrainingArguments):
 
 
 def python_sources(max_bytes: int) -> list[str]:
-    """Read up to `max_bytes` of the standard library, in hash order so that no package dominates."""
+    """Read up to `max_bytes` of standard library source files, sorted by hash so that no single package dominates."""
     texts, size = [], 0
     paths = sorted(Path(sysconfig.get_path("stdlib")).rglob("*.py"), key=lambda path: _hash(path.name))
     for path in paths:
@@ -96,7 +96,7 @@ def _hash(text: str) -> int:
 
 
 def load_texts(script: ScriptArguments) -> DatasetDict:
-    """Split the texts by their hash, so that every learner holds out the same ones."""
+    """Load the texts and split them into train and eval sets by hash, so that all learners use the same split."""
     if script.dataset_name:
         texts = load_dataset(script.dataset_name, script.dataset_config_name, split="train").select_columns("text")
     elif script.train_file:
@@ -122,7 +122,7 @@ def byte_tokenizer() -> PreTrainedTokenizerFast:
 
 
 def pack(texts: DatasetDict, tokenizer: PreTrainedTokenizerBase, block_size: int) -> DatasetDict:
-    """Concatenate the tokenized texts and cut them into blocks."""
+    """Concatenate the tokenized texts and split them into fixed-size blocks."""
 
     def tokenize_and_cut(batch: dict[str, list[str]]) -> dict[str, list[list[int]]]:
         rows = tokenizer(batch["text"], add_special_tokens=False, return_attention_mask=False, verbose=False)
@@ -135,7 +135,7 @@ def pack(texts: DatasetDict, tokenizer: PreTrainedTokenizerBase, block_size: int
 
 
 def make_model(script: ScriptArguments, tokenizer: PreTrainedTokenizerBase) -> LlamaForCausalLM:
-    """Load or create the model. In a run, all learners start from the first learner's weights."""
+    """Load or create the model. In a DiLoCo run, all learners start from the weights of the first learner."""
     if script.model_name_or_path:
         # Otherwise a bf16 checkpoint gives bf16 weights, which lose most small updates.
         return AutoModelForCausalLM.from_pretrained(script.model_name_or_path, dtype=torch.float32)
@@ -172,7 +172,7 @@ def main() -> None:
         callbacks=[DiLoCoCallback()],
     )
     result = trainer.train(resume_from_checkpoint=last_checkpoint(trainer.args.output_dir))
-    trainer.save_state()  # marks the end, so that the next training here does not resume
+    trainer.save_state()  # marks training as finished, so that the next run does not resume from this directory
     trainer.save_metrics("train", result.metrics)
     metrics = trainer.evaluate()  # in a run, this evaluates the global model
     metrics["perplexity"] = math.exp(min(metrics["eval_loss"], 50))

@@ -1,4 +1,4 @@
-"""Fine-tune a Hub model to tell comments from code in Python's standard library.
+"""Fine-tune a Hub model to classify lines from Python's standard library as comments or code.
 
 This is an ordinary Trainer script. It does not import hf-diloco, because the launcher adds the callback:
 

@@ -1,4 +1,4 @@
-"""Fine-tune a language model with TRL's SFTTrainer and LoRA: alone, or as one learner of a Decoupled DiLoCo run.
+"""Fine-tune a language model with TRL's SFTTrainer and LoRA, standalone or as a learner in a Decoupled DiLoCo run.
 
 The callback turns a plain SFT script into a learner and distributes the data. Only the adapter is synchronized
 and exported to ``RUN_DIR/model``. Requires ``pip install trl peft``.
@@ -27,7 +27,7 @@ def main() -> None:
         callbacks=[DiLoCoCallback()],
     )
     trainer.train(resume_from_checkpoint=last_checkpoint(trainer.args.output_dir))
-    trainer.save_state()  # marks the end, so that the next training here does not resume
+    trainer.save_state()  # marks training as finished, so that the next run does not resume from this directory
     trainer.save_model()
 
 

@@ -1,7 +1,7 @@
-"""Pre-train a causal language model in a plain Accelerate loop: alone, or as one learner of a Decoupled DiLoCo run.
+"""Pre-train a causal language model with Accelerate, either standalone or as a learner in a Decoupled DiLoCo run.
 
-The same data and models as ``pretrain_clm.py``, without Trainer. The line with ``DiLoCoPlugin`` makes it a learner
-under any launcher. ``hf-diloco launch`` does not need it.
+This script uses the same data and models as ``pretrain_clm.py``, but has its own training loop instead of Trainer.
+``DiLoCoPlugin`` lets it run as a learner under any launcher. The plugin is optional with ``hf-diloco launch``.
 
     python examples/train_accelerate.py --output_dir out
     hf-diloco launch --num-learners 2 examples/train_accelerate.py --output_dir out

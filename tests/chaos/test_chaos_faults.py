@@ -17,7 +17,7 @@ def long_schedule(seed: int = 1) -> list[Fault]:
     return fault_schedule(seed, seconds=100_000, every_seconds=20, num_learners=3)
 
 
-def test_schedule_is_seeded_and_balanced():
+def test_fault_schedule_is_reproducible_and_balanced():
     faults = long_schedule()
     assert faults == long_schedule()
     assert faults != long_schedule(2)
@@ -56,6 +56,6 @@ def test_old_and_new_process_names_are_equivalent():
     assert aliases == choose(["kill:door", "stop:courier", "kill:gateway"])
 
 
-def test_deprecated_name_selects_replacement():
+def test_deprecated_fault_name_warns_and_uses_new_name():
     with pytest.warns(FutureWarning, match="Injecting 'stop:rank' instead"):
         assert choose(["stop:trainer", "disk_full"]) == (("stop", "rank"), ("disk_full", "syncer"))

@@ -66,7 +66,9 @@ def killed(running: dict[int | None, list[psutil.Process]]) -> set[tuple[int | N
         ("late", "learner", {(None, 0)}),
     ],
 )
-def test_kills_only_target(running, tmp_path: Path, kind: str, target: str, hit: set[tuple[int | None, int]]) -> None:
+def test_injector_kills_only_the_target_process(
+    running, tmp_path: Path, kind: str, target: str, hit: set[tuple[int | None, int]]
+) -> None:
     logged: list[str] = []
     injector = FaultInjector([Fault(kind, target, 1, seconds=20)], lambda: running, tmp_path, logged.append)
     injector.poll()

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.distributed
 
 
 class Connection:
-    """A relay with a learner socket and a syncer socket connected through it."""
+    """A pair of learner and syncer sockets that are connected through a fault-injecting relay."""
 
     def __init__(self, path: Path) -> None:
         self._fault_file = path / "fault"

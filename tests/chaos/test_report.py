@@ -114,7 +114,7 @@ def test_tokens_of_rolled_back_merges_are_reported():
 
 
 def test_report_keys_are_backward_compatible():
-    """Check the keys written by release b697e99, except for the options added by the command."""
+    """Check that the report has the same keys as in release b697e99, ignoring the keys that the CLI adds."""
     report = report_with_restarts() | ResourceMonitor(dict).report() | {"eval_loss": None}
     report = json.loads(json.dumps(report | comparison(report, report), allow_nan=False))
     statistics = "count median p99 max"
@@ -136,7 +136,7 @@ def test_report_keys_are_backward_compatible():
         assert set(keys.split()) <= found.keys()
 
 
-def test_shard_recovery_time_uses_only_its_fragments():
+def test_shard_recovery_time_ignores_other_shards():
     restored = events.ShardRestored(seconds=4.5, shard_index=1, checkpoint=[(1, (1, 0))])
     injected = [InjectedFault(Fault("kill", "shard", 0), 1004.0, 1004.0, hit=[psutil.Process()])]
     (fault,) = build_report([*TAPE[:5], restored, *TAPE[5:]], injected, ACCOUNTS, [0, 1])["faults"]

@@ -15,7 +15,7 @@ from hf_diloco.cli.main import main
 
 @pytest.fixture
 def launch(tmp_path: Path) -> Iterator[Callable[..., Launch]]:
-    """Return a factory for `Launch`, and kill its remaining processes afterwards."""
+    """Yield a factory for `Launch` objects, and kill any leftover processes after the test."""
     started: list[Launch] = []
 
     def start(*words: object, **settings: Any) -> Launch:

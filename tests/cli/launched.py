@@ -1,4 +1,4 @@
-"""The training script of test_launch.py."""
+"""Training script used by test_launch.py."""
 
 import os
 import signal
@@ -29,7 +29,7 @@ from hf_diloco import DiLoCoCallback, shard_dataset
 
 
 def wait_at(gate: str) -> None:
-    """Block while a file with this name exists."""
+    """Block until the test deletes the file `gate-<learner id>-<gate>`, if it exists."""
     while Path(f"gate-{os.environ['HF_DILOCO_LEARNER_ID']}-{gate}").exists():
         time.sleep(0.02)
 
@@ -44,7 +44,7 @@ class Pace(TrainerCallback):
 
 
 class Normalized(LlamaForCausalLM):
-    """A model with running statistics, for --batch-norm."""
+    """A model with batch norm running statistics, selected by the `--batch-norm` flag."""
 
     def __init__(self, config: LlamaConfig) -> None:
         super().__init__(config)

@@ -53,12 +53,12 @@ class Launch(Process):
         return next(item for item, env in environments if (env["HF_DILOCO_LEARNER_ID"], env.get("RANK", "0")) == wanted)
 
     def joins(self, learner_id: int) -> list[str]:
-        """Return the incarnation recorded each time the learner joined."""
+        """Return the incarnation (unique id of the learner process) from each of the learner's join events."""
         lines = [line for line in read_tape(self.directory.tape) if line["kind"] == "join"]
         return [line["incarnation"] for line in lines if line["learner_id"] == learner_id]
 
     def merged(self) -> list[str]:
-        """Return the ids of all merged updates, which contain the sender's incarnation."""
+        """Return the ids of all merged updates. Each id includes the id of the learner process that sent the update."""
         rounds = [line for line in read_tape(self.directory.tape) if line["kind"] == "round"]
         return [item["update_id"] for line in rounds for item in line["participants"]]
 
@@ -66,13 +66,13 @@ class Launch(Process):
         return [line for line in read_tape(self.directory.tape) if line["kind"] == "leave"]
 
     def accounts(self) -> list[dict[str, Any]]:
-        """Return the status rows of both learners."""
+        """Return the entries of both learners from the run's status file."""
         accounts = self.directory.read_status()["learners"]
         assert [account["learner_id"] for account in accounts] == [0, 1]
         return accounts
 
     def assert_drained_and_saved(self) -> None:
-        """Check that both learners left, saved and exited with 0, and that the syncer then exited."""
+        """Check that both learners left the run, saved a checkpoint and exited cleanly, and that the run stopped."""
         for learner_id in (0, 1):
             assert f"Learner {learner_id} exited (exit code 0)." in self.output.read_text(), self.text()
             (checkpoint,) = (self.path / "out" / f"learner-{learner_id}").glob("checkpoint-*")
@@ -101,7 +101,7 @@ class Launch(Process):
         return "\n".join(f"--- {log.name}\n{log.read_text(errors='replace')[-3000:]}" for log in self.logs())
 
     def logs(self) -> list[Path]:
-        """Return all output."""
+        """Return the paths of the launcher's output file and of all log files."""
         return [self.output, *sorted(self.directory.logs.iterdir())]
 
     def assert_nothing_left(self, seconds: float = 10.0) -> None:

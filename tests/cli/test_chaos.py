@@ -1,4 +1,4 @@
-"""``hf-diloco chaos`` with real processes."""
+"""End-to-end tests for the ``hf-diloco chaos`` command."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TRAIN = Path(__file__).parent / "launched.py"
 @pytest.mark.long
 @pytest.mark.timeout(1800)  # killed learners import torch repeatedly, possibly on a busy machine
 def test_run_survives_every_fault_kind(tmp_path: Path) -> None:
-    """Inject each fault kind once, and check that all tokens are accounted for and no process is left."""
+    """Inject each kind of fault once, and check that all tokens are accounted for and no processes are leaked."""
     settings = ("--num-learners", 2, "--num-fragments", 4, "--sync-every", 4, "--link-timeout-seconds", 5)
     faults = ("--minutes", 1, "--every-seconds", 3, "--seed", 107, "--no-compare")
     command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", tmp_path / "chaos", *settings, *faults]
@@ -32,7 +32,10 @@ def test_run_survives_every_fault_kind(tmp_path: Path) -> None:
 @pytest.mark.distributed
 @pytest.mark.long
 def test_sharded_run_survives_kills(tmp_path: Path) -> None:
-    """The seed is chosen so that each fault finds a target, even while a killed process is still restarting."""
+    """Kill a syncer shard, then the syncer, then all processes, and check that the run recovers each time.
+
+    The seed is chosen so that every fault has a running process to target, even while another one is restarting.
+    """
     kinds = ["kill:shard", "kill:syncer", "kill:everything"]
     settings = ("--num-learners", 2, "--syncer-shards", 2, "--num-fragments", 4, "--checkpoint-every-seconds", 3)
     faults = ("--kinds", ",".join(kinds), "--minutes", 0.4, "--every-seconds", 6, "--seed", 131, "--no-compare")

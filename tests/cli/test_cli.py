@@ -24,7 +24,7 @@ pytestmark = pytest.mark.fast
 
 @pytest.fixture
 def untouched_process():
-    """Restore the process state that the syncer command changes."""
+    """Restore the global process state after the test, because the `syncer` command modifies it."""
     root, handlers = (
         logging.getLogger(),
         {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)},
@@ -152,7 +152,7 @@ def test_usage_errors_exit_with_code_2(hf_diloco, tmp_path, monkeypatch, words, 
         (["--listen", "127.0.0.1:0", "--start-timeout-seconds", "inf"], "--start-timeout-seconds"),
     ],
 )
-def test_failed_first_start_leaves_no_files(hf_diloco, untouched_process, tmp_path, monkeypatch, words, said):
+def test_syncer_startup_failure_leaves_no_files(hf_diloco, untouched_process, tmp_path, monkeypatch, words, said):
     monkeypatch.setattr(handshake, "_BIND_SECONDS", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         words = [word.replace("TAKEN", str(taken.getsockname()[1])) for word in words]

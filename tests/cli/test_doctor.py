@@ -28,7 +28,7 @@ def check_transfer():
 
 @pytest.fixture
 def address(tmp_path, monkeypatch):
-    """Start a listener that only answers inquiries and uses the token ``secret``, and return its address."""
+    """Start a fake syncer that only answers status queries, and return its address. Its auth token is ``secret``."""
     status = tmp_path / "status.json"
     learners = [{"learner_id": 0, "state": "training", "global_step": 7}]
     status.write_text(json.dumps({"state": "training", "num_shards": 2, "version": "0.0.9", "outer_step": 7,

@@ -1,4 +1,4 @@
-"""`hf-diloco guard` with real processes."""
+"""End-to-end tests for the `hf-diloco guard` command."""
 
 from __future__ import annotations
 

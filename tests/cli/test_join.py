@@ -1,4 +1,4 @@
-"""`hf-diloco join` against a real syncer."""
+"""Tests for running `hf-diloco join` against a real syncer."""
 
 import re
 import shlex
@@ -47,7 +47,7 @@ def printed(process, pattern):
 
 
 def start_syncer(start):
-    """Return the syncer and the join command that it prints, without the script."""
+    """Start a syncer and return its process and the arguments of the join command it prints, minus the script name."""
     syncer = start("syncer", "--listen", "127.0.0.1:0", "--run-dir", "my run", "--num-fragments", 4)
     return syncer, shlex.split(printed(syncer, r"hf-diloco (join .*) train\.py"))
 

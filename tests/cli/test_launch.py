@@ -77,7 +77,7 @@ def test_model_is_saved_when_all_learners_are_preempted(launch):
 
 @pytest.mark.long
 def test_syncer_restarts_and_its_warnings_are_shown(launch):
-    """The syncer restarts even without --restart. Killing all learners afterwards triggers the warnings."""
+    """Check that the syncer is restarted even without `--restart`, and that its warnings are shown on exit."""
     run = launch("--steps", 100_000, "--batch-norm")
     run.until_training()
     psutil.Process(run.directory.read_status()["pid"]).kill()
@@ -115,7 +115,7 @@ def test_killing_launch_leaves_no_process(launch):
 @pytest.mark.long
 @pytest.mark.parametrize("twice", [False, True])
 def test_script_that_ignores_signals_is_killed(launch, twice):
-    """The script is killed after the shutdown timeout, or on a second Ctrl-C."""
+    """Check that the script is killed after the shutdown timeout, or on a second Ctrl-C."""
     run = launch("--deaf", options=("--grace-seconds", 600 if twice else 5))
     wait_until(lambda: len(run.trainers()) == 2, "the scripts")
     wait_until(lambda: "deaf" in (run.directory.logs / "learner-0.log").read_text(), "a deaf script")
@@ -154,7 +154,7 @@ def test_scripts_that_never_join_are_reported(launch):
 
 
 @pytest.mark.long
-def test_learner_rejection_and_wait_reason_are_reported(launch):
+def test_launch_reports_why_training_has_not_started(launch):
     run = launch("--steps", 20, "--other-model-at", 1)
     wait_until(lambda: "Press Ctrl-C to stop" in run.output.read_text(), "what is said of it")
     output = run.output.read_text()
@@ -209,7 +209,7 @@ def test_dead_processes_are_restarted(launch):
 
 @pytest.mark.long
 def test_restarting_learner_is_cancelled_when_run_finishes(launch):
-    """The restarted learner has not begun training when the run ends."""
+    """Check that a restarted learner is cancelled if the run finishes before it has connected."""
     run = launch("--steps", 300, "--one-life", options=("--restart",))
     run.until_training()
     run.trainer(1).kill()
@@ -267,7 +267,10 @@ def test_syncer_startup_failure_is_reported(launch, tmp_path):
 
 @pytest.mark.long
 def test_single_and_multi_process_learners_train_together(launch, tmp_path):
-    """With `accelerate config` files, a dead rank restarts its learner, and signals reach all ranks."""
+    """Launch a single-process and a multi-process learner from `accelerate config` files.
+
+    Also check that the whole learner is restarted when one of its ranks dies, and that signals reach all ranks.
+    """
     text = "compute_environment: LOCAL_MACHINE\ndistributed_type: '{}'\nuse_cpu: true\nnum_processes: {}\n"
     options = ["--restart"]
     for kind, num_processes in (("NO", 1), ("MULTI_CPU", 2)):
@@ -299,7 +302,7 @@ def test_single_and_multi_process_learners_train_together(launch, tmp_path):
 
 @pytest.mark.long
 def test_training_continues_when_the_log_disk_is_full(launch, small_disk, tmp_path):
-    """Also check that the learners drain and save when the launch process dies."""
+    """Fill the log disk, then kill the launcher and check that the learners still shut down gracefully and save."""
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "logs").symlink_to(small_disk.path)
     run = launch("--steps", 100_000, "--slow", "--chatty")

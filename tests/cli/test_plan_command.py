@@ -1,4 +1,4 @@
-"""The `hf-diloco plan` command."""
+"""Tests for the `hf-diloco plan` command."""
 
 import json
 import re
@@ -44,7 +44,7 @@ def test_plan_recommends_settings_for_low_bandwidth(hf_diloco):
     assert "--wire-format int4 --min-quorum 2 train.py" in out
 
 
-def test_plan_warns_if_sync_interval_exceeds_bandwidth(hf_diloco):
+def test_plan_warns_if_bandwidth_is_too_low_for_sync_interval(hf_diloco):
     code, out, _ = hf_diloco("plan", "7B", "--line-mbit", 1, "--sync-every", 24, *CORES)
     assert code == 0
     assert "times less frequent than requested" in out
@@ -64,7 +64,7 @@ def test_cpu_is_measured_by_default(hf_diloco):
     assert float(re.search(r"1 needed, ([\d.]+) possible", out)[1]) > 0
 
 
-def test_plan_shows_early_merges_for_short_runs(hf_diloco):
+def test_plan_shows_initial_merge_schedule_for_short_runs(hf_diloco):
     assert "first 60 steps" in hf_diloco("plan", "1M", "--total-steps", 60)[1]
     assert "first 60 steps" not in hf_diloco("plan", "1M", "--total-steps", 60, "--sync-every", 24)[1]
 
@@ -110,7 +110,7 @@ def test_invalid_arguments_are_usage_errors(hf_diloco, monkeypatch, words, said)
 
 
 @pytest.mark.parametrize(("column", "size"), [(2, "7B"), (3, "70B")])
-def test_documented_layouts_are_up_to_date(hf_diloco, column, size):
+def test_plan_output_in_docs_is_up_to_date(hf_diloco, column, size):
     page = (Path(__file__).parents[2] / "docs" / "plan.md").read_text(encoding="utf-8")
     out = hf_diloco(*re.search(rf"hf-diloco (plan {size} .*)", page)[1].split())[1]
     rows = re.search(r"--:\|\n(.+?)\n\n", page, re.DOTALL)[1].splitlines()

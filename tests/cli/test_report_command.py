@@ -1,4 +1,4 @@
-"""The `hf-diloco report` command."""
+"""Tests for the `hf-diloco report` command."""
 
 import json
 import re
@@ -25,7 +25,7 @@ def test_report_is_self_contained_and_shows_every_fault(hf_diloco, tmp_path):
     assert not re.findall(r"<(?:script|link|img)[^>]*(?:src|href)=", page.rpartition("plotly.js v")[2][-200_000:])
 
 
-def test_undetected_injected_faults_are_shown(hf_diloco, tmp_path):
+def test_report_lists_injected_faults_missing_from_tape(hf_diloco, tmp_path):
     run = write_run(tmp_path / "run", 3, 100, [Fault(30, 1, steps_away=20, kills=True)])
     fault = {"kind": "fault", "time": 1.8e9 + 59.5, "learner_id": 2, "fault": "kill:gateway"}
     (run / "faults.jsonl").write_text(f"{json.dumps(fault)}\n")

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.fast
 SMALL = ("--days", 1, "--num-chips", "64,128", "--num-learners", 2)
 
 
-def test_table_shows_options_that_vary(hf_diloco, tmp_path):
+def test_results_table_has_a_row_per_configuration(hf_diloco, tmp_path):
     code, out, _ = hf_diloco(
         "simulate", *SMALL, "--methods", "data-parallel,decoupled DiLoCo", "--plot", tmp_path / "plot.html"
     )

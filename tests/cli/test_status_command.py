@@ -1,4 +1,4 @@
-"""The `hf-diloco status` command."""
+"""Tests for the `hf-diloco status` command."""
 
 import json
 import os
@@ -22,7 +22,7 @@ def run(tmp_path):
     return directory
 
 
-def test_status_matches_the_launch_display(hf_diloco, run):
+def test_status_shows_run_and_learner_progress(hf_diloco, run):
     code, out, error = hf_diloco("status", run.path)
     assert (code, error) == (0, "")
     assert out.startswith("training · step 7 of -")
@@ -88,7 +88,7 @@ def test_missing_or_invalid_status_file_is_reported(hf_diloco, run, tmp_path):
 
 
 def test_dead_syncer_is_detected_immediately(hf_diloco, run):
-    """Immediate detection works only on the syncer's machine. Other machines wait for the heartbeat timeout."""
+    """Check detection on the syncer's own machine. Other machines have to wait for the heartbeat timeout."""
     child = subprocess.Popen(["true"])
     child.wait()
     run.status.write_text(json.dumps({"state": "training", "host": socket.gethostname(), "pid": child.pid}))

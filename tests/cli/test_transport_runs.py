@@ -1,4 +1,4 @@
-"""End-to-end tests of runs that use the direct transport, alone or together with RPC."""
+"""End-to-end tests for runs in which some or all learners use the direct transport instead of RPC."""
 
 import sys
 

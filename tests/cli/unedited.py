@@ -1,4 +1,4 @@
-"""A plain Trainer script: `unedited.py STEPS`."""
+"""A plain Trainer script that does not import hf-diloco. Usage: `unedited.py STEPS`."""
 
 import os
 import sys

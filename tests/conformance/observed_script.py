@@ -44,7 +44,10 @@ def digest(model):
 
 
 def saved_digest(directory):
-    """Return the digest of a saved model. Avoids from_pretrained, which patches torch for the whole process."""
+    """Return the digest of a saved model.
+
+    This avoids `from_pretrained`, which temporarily patches torch for all threads in the process.
+    """
     weights = load_file(Path(directory) / "model.safetensors")
     return hashlib.sha256(b"".join(weights[name].numpy().tobytes() for name in sorted(weights))).hexdigest()
 
@@ -73,7 +76,7 @@ class Observer(TrainerCallback):
 
 
 class Fault(TrainerCallback):
-    """Makes learner 1 fail or stop at FAULT_STEP, after learner 0 has seen its progress."""
+    """A callback that crashes or stops learner 1 at `FAULT_STEP`, once learner 0 has observed that progress."""
 
     def __init__(self, worker, kind):
         self.worker = worker
@@ -114,7 +117,7 @@ def make_trainer(worker, *callbacks, size=48, data="list", scheduler="linear", *
 
 
 def observed(worker, *, fault=None, resume=None, stop_at_epoch=math.inf, **options):
-    """Train, save the model to the output_dir that the script configured, and return the recorded state."""
+    """Train and save the model to the script's original `output_dir`, then return the recorded training state."""
 
     class Stop(TrainerCallback):
         def on_epoch_end(self, args, state, control, **kwargs):

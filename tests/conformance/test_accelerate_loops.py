@@ -1,4 +1,4 @@
-"""Unedited Accelerate loops, run as `hf-diloco launch` runs them, on one and two ranks per learner."""
+"""Tests that run unmodified Accelerate training loops as learners with one or two ranks each."""
 
 import json
 import os
@@ -75,7 +75,7 @@ def test_no_trainer_script_matches_ddp(tmp_path):
     assert ranks.wait() == 0, ranks.tail()
     coverage = train(path, "no_trainer.py")
     assert f"{LOOP_ATTACHED} of LlamaForCausalLM. The run has 2 epochs" in (path / "learner-0.log").read_text()
-    intended("Repeated examples")  # on busy cores, a learner whose lease is late repeats some, and the run reports it
+    intended("Repeated examples")  # under CPU load, a late data assignment can cause duplicates, which the run reports
     assert examples(path) >= examples(ddp) == Counter([*range(NUM_EXAMPLES)] * NUM_EPOCHS)
     assert examples(path).total() - coverage["num_repeated"] == examples(ddp).total()
     assert_saved_the_global_model(path, "model.safetensors")

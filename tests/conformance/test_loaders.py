@@ -1,4 +1,4 @@
-"""A Trainer that builds its own dataloader trains the same examples as under DDP."""
+"""Tests that a Trainer with a custom dataloader trains on the same examples as it does under DDP."""
 
 from collections import Counter
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
 
 def own_loader(worker):
-    """Shard by rank without Accelerate, as ms-swift does."""
+    """Train with a custom `DistributedSampler` that bypasses Accelerate, as ms-swift does, and return the examples."""
     observer = Observer()
     trainer = make_trainer(worker, observer, num_train_epochs=2)
     data, args = trainer.train_dataset, trainer.args

@@ -21,7 +21,10 @@ def draw():
 
 
 def draws(worker):
-    """Seed by rank, as TRL's GRPO does, at the start and again later. DataLoader workers are seeded by Trainer."""
+    """Train and record the random numbers drawn in the training process and in the DataLoader workers.
+
+    The script sets a per-rank seed before and during training, as TRL's GRPO does. Trainer seeds the workers.
+    """
     record = {"steps": [], "workers": []}
 
     class Draws(TrainerCallback):
@@ -61,7 +64,7 @@ def frozen_digest(model):
 
 
 def unseeded(worker, *, kind, base):
-    """Create a model with frozen values that are drawn differently in each process."""
+    """Create a model whose frozen weights are randomly initialized with a different seed in each process."""
     torch.manual_seed(worker.index)
     data = make_data(48)
     if kind == "classifier":

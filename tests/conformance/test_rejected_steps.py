@@ -17,7 +17,7 @@ SIZE = 64
 
 def one_learner_diverges(worker):
     class Diverge(TrainerCallback):
-        """Learner 1 starts after the first step of learner 0, which then waits until an update has been rejected."""
+        """A callback that gives learner 1 NaN gradients and pauses learner 0 until the syncer rejects an update."""
 
         def on_pre_optimizer_step(self, args, state, control, model=None, **kwargs):
             if worker.index == 1:

@@ -13,7 +13,10 @@ ERRORS = [0.9, 0.5, 0.7, 0.8, 0.9, 1.0]  # by epoch
 
 
 def keeps_best(worker, *, patience):
-    """Train so that the second epoch is the best. Learner 1 reports a slightly worse score and saves last."""
+    """Train with scripted eval metrics that are best after the second epoch.
+
+    Learner 1 reports slightly worse metrics than learner 0 and saves its model last.
+    """
     observer, is_global = Observer(), []
 
     def compute_metrics(prediction):
@@ -50,7 +53,7 @@ def test_best_model_is_loaded_and_saved(tmp_path, patience):
 
 
 def saves_and_reloads(worker):
-    """Write a file before training, as ms-swift does, and reload the model from the configured output_dir."""
+    """Write a file to `output_dir` before training, as ms-swift does, then save the model and reload it from there."""
     out, found = worker.path / "out", []
 
     class LooksNextToCheckpoint(TrainerCallback):

@@ -99,7 +99,7 @@ def check_examples(learners, ranks, options):
 
 
 def check_rates(found, expected, options):
-    """Assert that each learning rate matches DDP's after the same number of examples, to within about one step."""
+    """Assert that the learning rate schedule matches DDP to within about one step, aligned by examples seen."""
     intended("Steps")
     step = 2 * BATCH_SIZE * options.get("gradient_accumulation_steps", 1) / options["size"]
     expected = [[0, 0], [0, PEAK_RATE], *expected]

@@ -1,8 +1,8 @@
-"""Runs one script under two DDP ranks and under two learners.
+"""Helpers for running the same script on two DDP ranks and on two DiLoCo learners.
 
-A script is a module-level function ``script(worker, **options)`` that returns what it observed, as JSON values. It
-calls ``worker.attach(trainer)`` where `hf-diloco launch` would attach the callback. Tests compare the two lists of
-records, and name each difference that they allow with ``intended``.
+A script is a module-level function ``script(worker, **options)`` that returns JSON-serializable observations. It must
+call ``worker.attach(trainer)`` at the point where `hf-diloco launch` would attach the callback. Tests compare the
+results of the two runs, and call ``intended`` to declare each expected difference.
 """
 
 import argparse
@@ -55,7 +55,7 @@ class Worker:
 
 
 def under_ddp(tmp_path, script, **options):
-    """Return the records of two ranks. Their directory is ``tmp_path/ddp``."""
+    """Run the script on two DDP ranks in ``tmp_path/ddp`` and return the result of each rank."""
     path = tmp_path / "ddp"
     process = start_script(path, "ranks", {}, script=Path(__file__), launcher=TWO_RANKS, case=_case(script, options))
     assert process.wait() == 0, process.tail()
@@ -63,9 +63,10 @@ def under_ddp(tmp_path, script, **options):
 
 
 def under_learners(tmp_path, script, *, processes=False, settings=None, **options):
-    """Return the records of two learners. Their directory is ``tmp_path/learners``, with the run in ``run``.
+    """Run the script on two learners in ``tmp_path/learners`` and return the result of each learner.
 
-    Learners are threads, which is quick. Pass ``processes=True`` to observe process-wide state, such as random draws.
+    The run directory is ``tmp_path/learners/run``. For speed, the learners run as threads by default. Pass
+    ``processes=True`` to test process-wide state, such as random number generators.
     """
     path = tmp_path / "learners"
     path.mkdir(exist_ok=True)
@@ -83,7 +84,10 @@ def under_learners(tmp_path, script, *, processes=False, settings=None, **option
 
 
 class _ThreadWorker(Worker):
-    """A learner thread. Workers are set up one at a time, because seeds and Accelerate's state are process-wide."""
+    """A learner that runs in a thread.
+
+    Workers are initialized one at a time, because seeds and Accelerate's state are shared by the whole process.
+    """
 
     def __init__(self, index, path, hub, barrier):
         super().__init__(index, path, is_learner=True)

@@ -1,4 +1,4 @@
-"""Drives the syncer's state machine one event at a time."""
+"""Helpers for driving the syncer's state machine one event at a time."""
 
 from rounds_learner import make_hello
 
@@ -22,7 +22,7 @@ def make_update(round, fragment_index, update_id, steps, anchor, held_seconds=0.
 
 
 class Syncer:
-    """A ``Rounds`` instance with a manual clock and a chainable method for each event."""
+    """A wrapper around the ``Rounds`` state machine, with a manual clock and a chainable method for each event."""
 
     def __init__(self, num_learners=0, **settings):
         settings = {"num_fragments": 2, "sync_every": 4, "expected_learners": max(num_learners, 1), **settings}
@@ -67,7 +67,7 @@ class Syncer:
         return self.send(who, ms.Goodbye(reason="", for_good=for_good))
 
     def acknowledge(self, who, fragment=None):
-        """Acknowledge the publications in flight to a learner, optionally for one fragment only."""
+        """Acknowledge all merged fragments that were sent to a learner, or only the given fragment."""
         for index, held in enumerate(self.rounds.members[who].fragments):
             if held.in_flight and fragment in (None, index):
                 self.send(who, ms.Applied(fragment_index=index, version=held.in_flight, digest=""))
@@ -99,7 +99,7 @@ def asked(syncer):
 
 
 def at_first_round(num_learners=2, **settings):
-    """Return a syncer that has requested fragment 0 from all learners at step 4, and the id of the round."""
+    """Create a syncer that has requested fragment 0 from all learners at step 4, and return it with the round id."""
     syncer = Syncer(num_learners, **settings)
     syncer.step(0, 2)
     for who in range(1, num_learners):

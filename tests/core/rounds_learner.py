@@ -1,8 +1,8 @@
 """A simulated learner that drives the real :class:`~hf_diloco.core.progress.Progress` in virtual time.
 
-It replaces learner/exchange.py and learner/leader.py, and models their background and training threads. Its model is
-symbolic: a value maps each learner process to the number of its inner steps that the value contains. Values add and
-subtract like tensors, so a step that is lost, merged twice or subtracted from the wrong value changes the result.
+It replaces learner/exchange.py and learner/leader.py, and simulates their background and training threads. Instead of
+tensors, each fragment is a dict that counts the inner steps contributed by each learner process. These dicts are added
+and subtracted like tensors, so losing a step, merging it twice or subtracting the wrong base changes the result.
 """
 
 from collections import deque
@@ -16,7 +16,7 @@ from hf_diloco.core.progress import Kind, Operation, Progress
 Value = dict[str, int]
 
 BROKEN = "broken"  # marks a value that must never be merged
-PAUSE_SECONDS = 0.005  # between boundaries without steps
+PAUSE_SECONDS = 0.005  # polling interval while the learner is not training
 WINDOW = 8  # with several ranks, the maximum number of planned operations
 
 
@@ -29,7 +29,7 @@ class Speed:
     up_seconds: float = 0.01
     down_seconds: float = 0.01
     link_jitter: float = 1.0
-    coding_seconds: float = 0.0  # to encode or decode a fragment, at most
+    coding_seconds: float = 0.0  # maximum time to encode or decode a fragment
     lag: int = 0  # step boundaries between planning and executing an operation; positive with several ranks
 
 
@@ -73,7 +73,7 @@ class Learner:
     # Background thread
 
     def in_background(self, work) -> None:
-        """Queue background work. If the work returns a callable, call it after the simulated coding time."""
+        """Queue a background task. If it returns a callback, call that after a simulated encoding or decoding delay."""
         self._work.append(work)
         while self._work and not self._is_coding:
             if (done := self._work.popleft()()) is not None:
@@ -176,7 +176,7 @@ class Learner:
         self.world.after(self.speed.step_seconds * self.world.random.uniform(1.0, self.speed.jitter), self.step)
 
     def poll(self) -> None:
-        """Process step boundaries without training, while the learner is joining, finishing or leaving."""
+        """Process pending operations without training, while the learner is joining, finishing or leaving."""
         if not self.alive or self.activity in ("train", "nothing") or self.world.now < self.frozen_until:
             return
         if self._has_ended():
@@ -217,7 +217,7 @@ class Learner:
         return self.activity in ("train", "nothing")
 
     def boundary(self, steps: int = 0) -> None:
-        """Plan new operations, and execute the operations planned ``lag`` step boundaries ago."""
+        """Plan new operations between two steps, and execute the operations that were planned ``lag`` steps ago."""
         room = WINDOW - sum(len(operations) for _, operations in self._planned) if self.speed.lag else 1 << 30
         self._planned.append((steps, self.progress.plan(room, self.world.now)))
         if len(self._planned) > self.speed.lag:
@@ -259,5 +259,5 @@ class Learner:
         self._others[index] = plus(value, {self.incarnation: self.steps}, -1)
 
     def live(self, index: int) -> Value:
-        """Return the live value of a fragment."""
+        """Return the current local value of a fragment, including the inner steps that are not merged yet."""
         return plus(self._others[index], {self.incarnation: self.steps})

@@ -76,7 +76,7 @@ class Oracle:
         self.apply(lambda now: self.rounds.handle(who, message, now), update)
 
     def apply(self, event: Callable[[float], list[Action]], update: tuple[int, ms.Update] | None = None) -> None:
-        """Apply an event and check the resulting actions. If ``update`` is given, it must be accepted."""
+        """Apply an event and check the resulting actions. If ``update`` is given, assert that it is accepted."""
         t, versions = self.rounds.outer_step, list(self.rounds.current)
         actions = event(self.now)
         assert self.rounds.wake_at is None or self.rounds.wake_at > self.now

@@ -1,7 +1,7 @@
-"""A simulated syncer with symbolic values and a disk that survives its process.
+"""A simulated syncer whose fake disk persists across restarts.
 
-A value maps each learner process to the last of its inner steps that the value contains. Merges are saved before they
-are published.
+Instead of tensors, each fragment is a dict that maps each learner process to its last merged inner step. Merges are
+saved to the fake disk before they are sent to the learners.
 """
 
 from collections.abc import Mapping
@@ -89,13 +89,13 @@ class Syncer:
         )  # fmt: skip
 
     def payload(self, publication: Publication) -> Value:
-        """Return the payload of a publication."""
+        """Return the data to send to learners: either the full fragment or the delta from its previous version."""
         index, kept = publication.fragment_index, self.fragments[publication.fragment_index]
         assert kept.version == publication.version
         return kept.value if publication.base is None else plus(kept.value, self.previous[index], -1)
 
     def merge(self, action: MergeRound, now: float) -> None:
-        """Merge a round, checking that consecutive updates from a process have no gaps or overlaps."""
+        """Merge the updates of a round, checking that no inner steps are skipped or merged twice."""
         index, updates = action.fragment_index, self.accepted.pop(action.round)
         assert [(who.learner_id, update.update_id) for who, update, _ in updates] == list(action.participants)
         before = self.fragments[index]

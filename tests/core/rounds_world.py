@@ -1,10 +1,10 @@
-"""A simulated cluster in virtual time: a syncer, learners, connections and faults.
+"""A virtual-time simulation of a cluster with a syncer, learners, connections and faults.
 
-Both protocol state machines are the real ones. Values are symbolic (see :mod:`rounds_learner`), so a lost or duplicated
-step is detected immediately, even across syncer restarts.
+The simulation runs the real syncer and learner state machines. Tensors are replaced by step counts (see
+:mod:`rounds_learner`), so a lost or duplicated step is detected immediately, even across syncer restarts.
 
-Messages keep their order, except that those without a payload may overtake the others. Messages in flight on a lost
-connection never arrive, but those already received are still applied.
+Messages are delivered in order, except that control messages may overtake messages with a payload. When a connection is
+lost, in-flight messages are dropped, but messages that were already received are still processed.
 """
 
 import heapq
@@ -31,7 +31,10 @@ NOTHING = Version(0, 0)  # the version that a Hello reports for a missing fragme
 
 
 class World:
-    """A syncer and its learners. Call the fault methods between ``run_until`` calls, or schedule them with ``at``."""
+    """A simulated cluster with one syncer and its learners.
+
+    To inject a fault, call a method such as ``crash`` between calls to ``run_until``, or schedule it with ``at``.
+    """
 
     def __init__(self, config: SyncerConfig, speeds: list[Speed], *, total_steps: int, seed: int = 0) -> None:
         self.config = config
@@ -63,7 +66,7 @@ class World:
 
     @property
     def merged_until(self) -> dict[tuple[str, int], int]:
-        """The last merged step, by process and fragment."""
+        """The last merged inner step for each pair of learner process and fragment."""
         return {(who, f): last for f, kept in enumerate(self.syncer.fragments) for who, last in kept.value.items()}
 
     # Time
@@ -88,7 +91,7 @@ class World:
 
     @property
     def quorum(self) -> int:
-        """The minimum size of a merge: K, or fewer once other learners have finished."""
+        """The number of learners required for a merge. It drops below ``min_quorum`` as learners finish."""
         trains = [who for who in self.disk.known if self.learners[who].finished_at is None]
         num_new = max(self.config.expected_learners - len(self.learners), 0)
         return max(min(self.config.min_quorum, len(trains) + num_new), 1) if self.rounds.phase == "training" else 1
@@ -114,7 +117,7 @@ class World:
         self._connect(learner)
 
     def cut(self, learner_id: int, seconds: float, *, silent: bool = False) -> None:
-        """Drop a connection for ``seconds``. If ``silent``, the syncer only notices when it times out."""
+        """Drop a connection for ``seconds``. If ``silent``, the syncer detects the disconnect only after a timeout."""
         learner = self.learners[learner_id]
         if not (learner.alive and learner.linked):
             return
@@ -311,18 +314,18 @@ class World:
         self._soon(self.random.uniform(0.0, SAVE_SECONDS), saved)
 
     def _save_last(self) -> None:
-        """Save the final values before the learners are released."""
+        """Simulate saving the final model, which must happen before the learners are allowed to exit."""
         self.disk.final = True
         self._do(self.rounds.saved)
 
     def _reset_gap_without_quorum(self) -> None:
-        """Reset the timer that measures gaps between merges if too few learners are present to merge."""
+        """Restart the timer for the interval between merges if there is no quorum, since no merge is expected then."""
         too_few = not self.rounds.present(self.now) or self.rounds.waits_for(self.now)
         if too_few or self.rounds.phase != "training":
             self._gap_since = self.now
 
     def note_step(self, learner: Learner) -> None:
-        """Record an inner step, so that gaps between merges are measured while a connected learner trains."""
+        """Update the measured interval between merges when a connected learner completes an inner step."""
         member = self.rounds.members.get(learner.learner_id)
         if member and member.present(self.now) and self.syncer.alive:
             self._note_gap()

@@ -26,13 +26,13 @@ def normal(num_values, seed=0, scale=1.0):
 
 
 def largest_of_block(values):
-    """Return the largest magnitude in each value's block of 128, in fp64."""
+    """Return, for each element, the maximum absolute value in its 128-element block, in fp64."""
     padded = torch.nn.functional.pad(values.abs().double(), (0, -len(values) % 128)).view(-1, 128)
     return padded.amax(dim=1, keepdim=True).expand(-1, 128).reshape(-1)[: len(values)]
 
 
 def largest_error(values, wire_format):
-    """Return the bound on each value's rounding error. 2^-126 covers denormals."""
+    """Return an upper bound on the rounding error of each element, including a 2^-126 margin for denormals."""
     if wire_format == "fp32":
         return torch.zeros(len(values), dtype=torch.float64)
     if wire_format == "bf16":
@@ -122,12 +122,12 @@ def test_zeros_are_encoded_as_zero_bytes(wire_format):
     assert not encode(torch.zeros(300), wire_format).any()
 
 
-def test_int2_matches_the_optimal_fixed_quantizer():
+def test_int2_error_is_below_lloyd_max_error():
     values = normal(128 * 1000)
     assert (roundtrip(values, "int2") - values).square().mean() < 0.1175  # Lloyd-Max with four levels
 
 
-def test_int2_leaves_untrained_rows_unchanged():
+def test_int2_preserves_all_zero_rows():
     update = normal(40 * 48).view(40, 48)
     update[::3] = 0
     got = roundtrip(update, "int2")
@@ -142,12 +142,12 @@ def test_int2_outlier_does_not_distort_its_block():
 
 
 @pytest.mark.parametrize("power", [0, 1, 3, 9])
-def test_int2_error_norm_is_below_block_norm(power):
+def test_int2_relative_error_is_bounded_per_block(power):
     blocks = normal(128 * 500).view(-1, 128) ** power
     assert ((roundtrip(blocks, "int2") - blocks).norm(dim=1) < 0.7 * blocks.norm(dim=1)).all()
 
 
-def test_largest_values_stay_finite():
+def test_max_float_values_do_not_overflow():
     for value in (FP32_MAX, -FP32_MAX):
         for wire_format, tolerance in (("fp32", 0), ("bf16", 2**-8), ("int8", 1e-4), ("int4", 2**-8)):
             assert roundtrip(torch.tensor([value]), wire_format).item() == pytest.approx(value, rel=tolerance)

@@ -1,4 +1,4 @@
-"""Tests for edge cases of the data ledger that the random fault tests do not cover."""
+"""Tests for edge cases in tracking which examples were trained on, complementing the randomized fault tests."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from hf_diloco.core.settings import SyncerConfig
 pytestmark = pytest.mark.fast
 
 
-def test_dataset_replaced_before_training_is_not_reported():
+def test_coverage_omits_dataset_replaced_before_training():
     ledger = DataLedger(SyncerConfig())
     for dataset in ("broken", "fixed"):
         for learner_id in (0, 1):

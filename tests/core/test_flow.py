@@ -58,7 +58,7 @@ def test_flow_control_preserves_the_sync_interval(num_fragments, lag):
 
 @settings(relaxed, max_examples=25)
 @given(worlds(), faults)
-def test_smallest_windows_do_not_stall_under_faults(world, faults):
+def test_minimum_transfer_window_does_not_stall_under_faults(world, faults):
     with patch.object(flow, "_MIN_WINDOW_BYTES", 0):
         world.rounds._flow.set_model(())
         check_world(world, faults)
@@ -78,7 +78,7 @@ def test_old_run_without_size_limit_keeps_its_layout():
     assert RunSpec.from_dict(stored).layout.num_fragments == 24
 
 
-def test_window_does_not_grow_while_all_learners_pause():
+def test_transfer_window_does_not_grow_while_learners_are_paused():
     with large_model():
         world = World(SyncerConfig(), [Speed(step_seconds=3.0)], total_steps=100)
     world.at(20, lambda: world.hang(0, 100))

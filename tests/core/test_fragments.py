@@ -78,14 +78,14 @@ def test_small_tensors_are_not_split():
     assert cut == {"wte"}
 
 
-def test_large_tensor_is_split_into_mean_sized_slices():
+def test_large_tensor_is_split_evenly_across_fragments():
     layout = FragmentLayout.build({"embed": (150_000, 8)}, 24)
     assert [[(s.first_row, s.last_row) for s in f.slices] for f in layout.fragments] == [
         [(index * 6250, (index + 1) * 6250)] for index in range(24)
     ]
 
 
-def test_tensor_slightly_above_mean_size_is_split():
+def test_tensor_slightly_larger_than_a_fragment_is_split():
     layout = FragmentLayout.build({"a": (105,), "b": (95,)}, 2)
     assert [fragment.num_parameters for fragment in layout.fragments] == [100, 100]
 
@@ -96,7 +96,7 @@ def test_adjacent_rows_form_one_slice():
     assert [(piece.name, piece.first_row, piece.last_row) for piece in last.slices] == [("d", 0, 1), ("m", 0, 4)]
 
 
-def test_long_rows_are_placed_first_if_needed():
+def test_layout_is_balanced_with_very_long_rows():
     # If sorted by size, the tensor with short rows is placed whole, and the third long row no longer fits.
     layout = FragmentLayout.build({"fine": (2000,), "a": (1, 900), "b": (1, 900), "c": (1, 900)}, 2)
     assert largest_over_mean(layout) == 1.0
@@ -158,7 +158,7 @@ def test_shapes_can_be_lists():
     assert FragmentLayout.build({"a": [4, 3]}, 2) == FragmentLayout.build({"a": (4, 3)}, 2)
 
 
-def test_fingerprint_detects_every_difference():
+def test_different_layouts_have_different_fingerprints():
     base = {"a": (4, 3), "b": (12,)}
     layouts = [
         FragmentLayout.build(base, 2),

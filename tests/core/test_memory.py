@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 
 @pytest.mark.parametrize("size", [0, 7, 300_001])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.uint8])
-def test_buffer_is_ordinary_tensor(size, dtype):
+def test_new_buffer_behaves_like_a_regular_tensor(size, dtype):
     torch.testing.assert_close(new_buffer(size, dtype).fill_(3), torch.full((size,), 3, dtype=dtype))
 
 
@@ -39,7 +39,7 @@ def test_scratch_buffers_are_64_byte_aligned():
 
 
 @pytest.mark.parametrize("is_inherited", [True, False])
-def test_buffer_can_be_hidden_from_forked_processes(is_inherited):
+def test_non_inherited_buffer_is_wiped_on_fork(is_inherited):
     buffer = new_buffer(1 << 20, is_inherited=is_inherited)
     with open("/proc/self/smaps", encoding="utf-8") as file:
         regions = re.findall(r"^(\w+)-(\w+) .*?^VmFlags:([^\n]*)", file.read(), re.M | re.S)

@@ -233,7 +233,7 @@ def test_accumulator_handles_fragments_with_multiple_chunks():
     )
 
 
-def test_accumulator_counts_weighted_updates():
+def test_accumulator_does_not_count_zero_weight_updates():
     flat = updates(0, 2, (FRAGMENT.num_parameters,))
     accumulator = MergeAccumulator(FRAGMENT, "rda")
     add(accumulator, flat[0], 2.0)
@@ -254,7 +254,7 @@ def test_accumulator_does_not_retain_or_modify_updates():
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
 @pytest.mark.parametrize("name", ["a", "embed"])
-def test_rejected_update_changes_nothing(name, bad):
+def test_non_finite_update_leaves_accumulator_unchanged(name, bad):
     good, poisoned = updates(0, 2, (FRAGMENT.num_parameters,))
     poisoned[next(piece.offset for piece in FRAGMENT.slices if piece.name == name)] = bad
     accumulator = MergeAccumulator(FRAGMENT, "rda")

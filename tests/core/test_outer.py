@@ -41,7 +41,7 @@ def test_nesterov_is_the_default():
     assert values["a"].item() == 1.0 - 0.5 * 1.5
 
 
-def test_learning_rate_of_one_yields_local_value():
+def test_outer_step_with_unit_lr_recovers_local_parameters():
     anchor = {"a": torch.tensor([1.0, 2.0, -4.0])}
     local = torch.tensor([1.25, 1.0, -3.0])
     merged = radial_directional_average([pseudogradient(anchor["a"], local)], [123.0])
@@ -50,7 +50,7 @@ def test_learning_rate_of_one_yields_local_value():
 
 
 def test_default_momentum_preserves_the_step_size():
-    """The default momentum is 1/2 for four learners."""
+    """Check the step size with four learners, for which the default momentum is 0.5."""
     value = torch.zeros(2)
     north = torch.tensor([1.0, 0.0])
     east = torch.tensor([0.0, 3.0])
@@ -135,7 +135,7 @@ def test_loading_state_copies_the_tensors():
         ),
     ],
 )
-def test_invalid_pseudogradients_change_nothing(gradients, message):
+def test_invalid_pseudogradients_leave_state_unchanged(gradients, message):
     values = {"a": torch.zeros(2), "b": torch.zeros(())}
     with pytest.raises(ValueError, match=message):
         OuterOptimizer(values, 0.7, 0.7).step(gradients)

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.fast
         ({"preset": "paper", "outer_lr": 0.5}, "rda-per-tensor"),
     ],
 )
-def test_merge_rule_is_derived_and_stored(given, rule):
+def test_merge_rule_is_inferred_and_survives_serialization(given, rule):
     config = SyncerConfig(**given)
     assert config.merge == rule
     assert config_from_dict(json.loads(json.dumps(config_to_dict(config)))) == config
@@ -57,7 +57,7 @@ def test_outer_step_size_depends_on_settings(given, num_learners, length):
 
 
 @pytest.mark.parametrize("boost", [-0.1, float("inf"), float("nan")])
-def test_invalid_boost_is_rejected(boost):
+def test_invalid_outer_boost_is_rejected(boost):
     with pytest.raises(ConfigError, match=r"outer_boost=.* is out of range"):
         SyncerConfig(outer_boost=boost)
 
@@ -73,7 +73,7 @@ def test_stored_run_keeps_its_preset_values(tmp_path):
     assert (resumed.sync_every, resumed.wire_format, resumed.outer_boost, resumed.merge) == (100, "int4", 0, "auto")
 
 
-def test_explicit_default_overrides_the_preset():
+def test_explicit_setting_overrides_the_preset():
     config = SyncerConfig(preset="low-bandwidth", wire_format="bf16")
     assert (config.sync_every, config.wire_format) == (40, "bf16")
 

@@ -11,7 +11,7 @@ from hf_diloco.core.pace import MOST_OPEN_ROUNDS, grace_seconds
 pytestmark = pytest.mark.fast
 
 
-def test_round_closes_when_all_learners_answer():
+def test_round_closes_when_all_learners_respond():
     syncer, round = at_first_round(2)
     assert not syncer.answer(0, round).got(MergeRound)
     (merge,) = syncer.answer(1, round).got(MergeRound)
@@ -89,7 +89,7 @@ def test_round_without_quorum_accepts_a_reconnected_learner():
     assert len(merge.participants) == 2
 
 
-def test_clock_advances_without_a_quorum():
+def test_outer_step_advances_without_a_quorum():
     syncer = Syncer(2, min_quorum=2)
     syncer.lose(1)
     for g in range(2, 40):
@@ -195,7 +195,7 @@ def test_request_is_repeated_after_an_unnoticed_disconnect():
     assert asked(syncer.join(1, held=tuple(syncer.rounds.current))) == [(0, (1,))]
 
 
-def test_new_incarnation_replaces_the_old_one():
+def test_restarted_learner_replaces_its_previous_process():
     syncer, round = at_first_round(2)
     syncer.join(1, incarnation="b", g=4)
     assert not asked(syncer)  # the new process has no fragments yet
@@ -220,7 +220,7 @@ def test_no_update_is_requested_during_full_download():
     assert (0, (1,)) in asked(syncer.acknowledge(1, 1))
 
 
-def test_learner_is_not_counted_before_its_first_step():
+def test_no_update_is_requested_before_first_step():
     syncer, _ = at_first_round(2)
     syncer.join(2).heal(2)
     assert not asked(syncer)
@@ -258,13 +258,13 @@ def test_slow_steps_do_not_make_a_learner_idle():
 
 def test_no_update_is_requested_until_last_merge_is_applied():
     syncer, round = at_first_round(2, max_grace_seconds=0)
-    syncer.answer(0, round).merge_all()  # 1 was late
+    syncer.answer(0, round).merge_all()  # learner 1 was late
     syncer.step(0, 8).step(1, 8)
     assert (0, (1,)) in asked(syncer) or set(syncer.rounds.open_rounds[0].asked_at) == {1}
     assert (0, (0,)) in asked(syncer.acknowledge(0, 0))
 
 
-def test_publication_lists_merged_updates_and_closed_round():
+def test_published_fragment_includes_update_ids_and_round_id():
     syncer, round = at_first_round(2)
     syncer.answer(0, round, update_id="x").answer(1, round, steps=0).merge_all()
     ((learner_ids, publication),) = syncer.got(ms.Publication)
@@ -296,7 +296,7 @@ def test_joining_learner_does_not_receive_fragment_during_merge():
     assert all(publication.fragment_index != 0 for _, publication in syncer.got(ms.Publication))
 
 
-def test_each_fragment_has_one_publication_in_flight():
+def test_next_fragment_version_is_sent_only_after_ack():
     syncer, round = at_first_round(2, max_grace_seconds=0)
     syncer.answer(0, round).merge_all().acknowledge(0)
     for g in (8, 12):  # learner 1 acknowledges nothing
@@ -380,7 +380,7 @@ def test_effective_interval_grows_when_rounds_fall_behind():
         lambda rounds: rounds.saved(0.0),
     ],
 )
-def test_invalid_messages_change_nothing(happens):
+def test_invalid_messages_are_ignored(happens):
     syncer, round = at_first_round(2)
     t = syncer.rounds.outer_step
     assert happens(syncer.rounds) == []

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 
 
 def drain(syncer, *who, steps=2):
-    """Send an update from every learner in every final round."""
+    """Complete the final rounds of a run by sending every requested update and merging it."""
     for _ in range(10):
         for fragment, round in list(syncer.rounds.open_rounds.items()):
             for learner_id in sorted(round.asked_at.keys() - round.answered):
@@ -24,7 +24,7 @@ def drain(syncer, *who, steps=2):
             syncer.acknowledge(learner_id)
 
 
-def test_run_ends_by_merging_saving_and_releasing_learners():
+def test_run_ends_with_final_merge_and_save():
     syncer = Syncer(2)
     syncer.step(0, 20, finished=True)
     assert syncer.rounds.phase == "training"
@@ -77,7 +77,7 @@ def test_finished_learner_is_never_idle():
 
 def test_run_waits_for_idle_learner_until_finish_timeout():
     syncer = Syncer(2, finish_wait_seconds=60)
-    syncer.now = 40.0  # 1 has been evaluating for 40 seconds
+    syncer.now = 40.0  # learner 1 has been evaluating for 40 seconds
     syncer.step(0, 20, finished=True)
     assert syncer.rounds.phase == "training"
     assert syncer.tick(99.0).rounds.phase == "training"
@@ -147,7 +147,7 @@ def test_run_waits_if_all_learners_die_early():
     assert asked(syncer.step(0, 4))
 
 
-def test_empty_final_rounds_end_the_run():
+def test_run_finishes_when_final_updates_are_empty():
     syncer = Syncer(1)
     syncer.step(0, 20, finished=True)
     drain(syncer, 0, steps=0)
@@ -185,7 +185,7 @@ def test_learner_joining_finished_run_gets_final_values():
     assert syncer.rounds.done(syncer.now + syncer.rounds.config.link_timeout_seconds)
 
 
-def test_syncer_stops_waiting_for_unresponsive_released_learner():
+def test_syncer_shutdown_times_out_on_unresponsive_learner():
     syncer = Syncer(1, link_timeout_seconds=10)
     syncer.step(0, 20, finished=True)
     drain(syncer, 0)
@@ -227,7 +227,7 @@ def test_recovered_learner_gets_the_final_values():
 
 
 @pytest.mark.parametrize("finished", [True, False])
-def test_syncer_waits_until_responsive_learner_has_final_values(finished):
+def test_syncer_waits_for_active_learner_to_receive_final_model(finished):
     syncer = Syncer(2, finish_wait_seconds=60)
     syncer.now = 40.0
     syncer.step(0, 20, finished=True)

@@ -81,7 +81,7 @@ def apply_event(what: int, who: int, a: int, b: int, oracle: Oracle, steps: dict
 
 
 def make_sensible(what: int, who: int, a: int, b: int, oracle: Oracle) -> tuple[int, int, int, int]:
-    """Replace most events with ones that a correct cluster would produce next."""
+    """Map a random event to one that is usually valid in the current state, so that the run makes progress."""
     if what < 34:
         open_rounds = [round for round in oracle.rounds.open_rounds.values() if round.collecting]
         waiting = [(n, who) for n, r in enumerate(open_rounds) for who in sorted(r.asked_at.keys() - r.answered)]

@@ -100,7 +100,7 @@ def test_fragments_are_merged_on_schedule(num_fragments, sync_every):
         assert sorted(due.get(g, [])) == expected, g
 
 
-def test_default_interval_merges_more_often_at_first():
+def test_default_schedule_merges_more_often_early_in_training():
     def num_due(**settings):
         due, counts = DueFragments(SyncerConfig(**settings)), []
         for step in range(1, 501):
@@ -121,7 +121,7 @@ def test_outer_step_is_the_kth_largest_global_step(min_quorum, t):
     syncer = Syncer(3, min_quorum=min_quorum)
     syncer.step(0, 3).step(1, 9).step(2, 6)
     assert syncer.rounds.outer_step == t
-    syncer.lose(1)  # the fastest is gone: t must not go back
+    syncer.lose(1)  # the fastest learner is gone, but the outer step must not decrease
     assert syncer.rounds.outer_step >= t
 
 
@@ -134,7 +134,7 @@ def test_outer_step_is_monotonic_with_fewer_than_k_learners():
     assert syncer.rounds.outer_step == 9
 
 
-def test_step_jump_opens_one_round_per_fragment():
+def test_skipping_steps_opens_one_round_per_fragment():
     syncer = Syncer(1)
     syncer.step(0, 23)
     assert [(round.fragment_index, round.outer_step) for round in syncer.rounds.open_rounds.values()] == [

@@ -17,7 +17,7 @@ def make_world(speeds, *, total_steps, seed=0, **settings):
 
 
 def steady_merges(world):
-    """Return the merges after the first two periods and before the final rounds."""
+    """Return the steady-state merges, excluding the first two sync intervals and the final rounds."""
     warm = 2 * world.config.sync_every
     return [merge for merge in world.merges if merge.phase == "training" and merge.action.version.outer_step > warm]
 
@@ -121,7 +121,7 @@ def test_slow_learner_does_not_delay_fast_learner():
 
 
 def test_slow_multi_rank_learner_is_included_in_merges():
-    """The slow learner applies merges one step late, and more merges arrive per step than it can schedule."""
+    """Simulate a slow learner that applies merges one step late and receives them faster than it can apply them."""
     world = make_world([Speed(step_seconds=0.25), Speed(step_seconds=0.5, jitter=1.1, lag=1)], total_steps=400)
     world.run(300)
     world.check_everything_merged()
@@ -217,7 +217,7 @@ def test_restarted_learner_loses_only_unmerged_steps():
     assert all(merge.learner_ids == {0, 1} for merge in merges_between(world, 75.0, 140.0))
 
 
-def test_long_evaluation_makes_a_learner_idle():
+def test_full_quorum_merges_resume_after_long_evaluation():
     world = make_world([Speed()] * 3, total_steps=200, min_quorum=3)
     world.at(60.2, lambda: world.hang(2, 50.0))
     world.run(600)
@@ -301,7 +301,7 @@ def left_at(world, learner_id):
 
 
 @pytest.mark.parametrize("num_learners", [1, 3])
-def test_leaving_learner_is_merged_immediately(num_learners):
+def test_updates_of_leaving_learner_are_merged_immediately(num_learners):
     world = make_world([Speed()] * num_learners, total_steps=200, sync_every=100, num_fragments=4)
     world.at(120.2, lambda: world.drain_and_leave(0))
     world.run_until(121.0)
@@ -310,8 +310,8 @@ def test_leaving_learner_is_merged_immediately(num_learners):
 
 
 @pytest.mark.parametrize("before", ["evaluation", "lost link"])
-def test_idle_learner_is_merged_when_it_leaves(before):
-    """A leaving learner takes no more steps, so it must be merged while still marked as idle."""
+def test_updates_of_idle_learner_are_merged_when_it_leaves(before):
+    """A learner that is leaving never becomes active again, so the syncer must merge its updates while it is idle."""
     world = make_world([Speed()] * 2, total_steps=300, sync_every=100, num_fragments=4)
     world.at(60.2, lambda: world.hang(1, 50.0) if before == "evaluation" else world.cut(1, 50.0))
     world.at(61.2, lambda: world.drain_and_leave(1))
@@ -343,7 +343,7 @@ def test_steps_trained_during_a_syncer_outage_are_merged(down_seconds):
 
 
 def test_late_reconnect_after_syncer_restart_loses_no_steps():
-    """The only learner merged before the syncer crashed reconnects after the timeout."""
+    """Check the case where the only participant in the last merges before the crash reconnects after the timeout."""
     world = make_world([Speed()] * 2, total_steps=200, num_fragments=4, sync_every=4)
     world.at(60.2, lambda: world.cut(0, 10.0))
     world.at(70.0, lambda: world.kill_syncer(0.1, late={0: 0.5, 1: 20.0}))

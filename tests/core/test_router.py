@@ -33,7 +33,7 @@ def test_messages_from_old_sessions_are_dropped(router):
     assert router.accepts(1, PUBLICATION)
 
 
-def test_request_arriving_after_its_publication_is_dropped(router):
+def test_request_for_already_merged_round_is_dropped(router):
     assert router.accepts(1, PUBLICATION)
     assert not router.accepts(COORDINATOR, ms.Ask(round=ms.RoundId(1, 7), fragment_index=1))
     assert router.accepts(COORDINATOR, ms.Ask(round=ms.RoundId(1, 8), fragment_index=1))

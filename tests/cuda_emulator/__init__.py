@@ -3,19 +3,21 @@
     python tests/cuda_emulator -m pytest tests/gpu
     python tests/cuda_emulator train.py
 
-runs Python with two emulated devices, which child processes inherit. Tensors really have the device ``cuda``, but their
-memory is host memory and operators run on the CPU. As on a GPU, mixing devices and calling ``.numpy()`` raise,
-``CUDA_VISIBLE_DEVICES`` and ``torch.cuda.set_sync_debug_mode`` work, and pinned memory is cached indefinitely.
+These commands run Python with two emulated devices, which child processes inherit. Tensors report ``cuda`` as their
+device, but they are stored in host memory and operators run on the CPU. As on a GPU, mixing devices or calling
+``.numpy()`` raises an error, ``CUDA_VISIBLE_DEVICES`` and ``torch.cuda.set_sync_debug_mode`` are supported, and pinned
+memory is cached indefinitely.
 
-The device is as late as CUDA allows: the target of a non-blocking download holds NaN until the host has waited for it.
-Races that a GPU would only sometimes expose are always reported (see ``faults.py``).
+Asynchronous work completes as late as CUDA semantics allow. For example, the destination of a non-blocking
+device-to-host copy contains NaN until the host synchronizes with it. Races that would be intermittent on a GPU are
+therefore always reported (see ``faults.py``).
 
-Gloo replaces NCCL. There are no real kernels, timings, CUDA graphs or device random numbers.
+Gloo replaces NCCL. Real kernels, timings, CUDA graphs and on-device random number generation are not emulated.
 """
 
 
 def install():
-    """Register the device. PyTorch calls this on import, through the entry point that ``build.py`` writes."""
+    """Register the emulated device. PyTorch calls this on import through an entry point created by ``build.py``."""
     from cuda_emulator import api, collectives, operators
 
     operators.install()

@@ -1,4 +1,4 @@
-"""Build the emulator if needed, then run Python with the given arguments on it."""
+"""Build the emulator if needed, then run Python with the given arguments and the emulator enabled."""
 
 import os
 import sys

@@ -47,7 +47,7 @@ def _returning(value):
 
 
 def _replace(module, **functions):
-    """Set each function through a wrapper of its own, because Dynamo requires distinct objects."""
+    """Patch functions on a module, wrapping each one separately because Dynamo requires distinct function objects."""
     for name, function in functions.items():
         setattr(module, name, (lambda call: lambda *args, **kwargs: call(*args, **kwargs))(function))
 

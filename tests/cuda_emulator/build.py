@@ -19,7 +19,7 @@ def build_directory():
 
 
 def build():
-    """Return a directory with the library. With it on ``PYTHONPATH``, importing torch installs the emulator."""
+    """Build the emulator and return its directory. If that is on ``PYTHONPATH``, importing torch loads the emulator."""
     target = build_directory()
     if target.is_dir():
         return target

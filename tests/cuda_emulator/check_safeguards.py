@@ -1,4 +1,4 @@
-"""The emulator behaves like a GPU, and removing any stream safeguard from hf-diloco fails a test of tests/gpu."""
+"""Tests that the emulator behaves like a GPU, and that tests/gpu fails if any CUDA stream safeguard is removed."""
 
 import inspect
 import sys
@@ -37,7 +37,7 @@ REMOVALS = {
 
 @pytest.fixture
 def faults(tmp_path, monkeypatch):
-    """Return a function that returns the faults so far. No device counts as used yet."""
+    """Reset the emulator's record of used devices, and yield a function that reads its fault log."""
     path = tmp_path / "faults.txt"
     path.touch()
     monkeypatch.setenv("EMULATED_CUDA_FAULTS", str(path))
@@ -63,7 +63,7 @@ def transfers_pass(faults):
     return not faults()
 
 
-def test_unchanged_code_passes(faults):
+def test_unmodified_code_passes_transfer_tests(faults):
     assert transfers_pass(faults)
 
 
@@ -79,7 +79,7 @@ def test_removed_safeguard_is_detected(name, faults, monkeypatch):
     assert not transfers_pass(faults)
 
 
-def test_devices_do_not_mix():
+def test_mixing_devices_raises():
     values = torch.ones(3, device="cuda:0")
     for other in ("cpu", "cuda:1"):
         with pytest.raises(RuntimeError, match="same device"):
@@ -88,7 +88,7 @@ def test_devices_do_not_mix():
         values.numpy()
 
 
-def test_changed_upload_source_is_reported(faults):
+def test_modifying_source_during_async_copy_is_reported(faults):
     source = torch.ones(3).pin_memory()
     source.to("cuda", non_blocking=True)
     source.zero_()

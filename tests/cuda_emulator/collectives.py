@@ -1,4 +1,4 @@
-"""Replaces NCCL with gloo on the same bytes. A collective has finished when it returns."""
+"""Emulates NCCL collectives by running them synchronously with gloo on the tensors' host memory."""
 
 import functools
 import warnings

@@ -16,6 +16,6 @@ on_host = torch.ops.cuda_emulator.on_host.default  # a CPU tensor over the same 
 
 
 def device_index(device=None):
-    """Return the index of a device, or the current one if it has none."""
+    """Return the index of a device, defaulting to the index of the current device."""
     index = device if device is None or isinstance(device, int) else torch.device(device).index
     return library.current_device() if index is None or index < 0 else index

@@ -45,7 +45,7 @@ def map_tensors(function, value):
 
 @functools.cache
 def _describe(op):
-    """Return an operator's name and the names of all its arguments, of the mutated ones and of the outputs."""
+    """Return the name of an operator and the names of its arguments, its mutated arguments and its outputs."""
     arguments = op._schema.arguments
     mutated = [one.name for one in arguments if one.alias_info and one.alias_info.is_write]
     outputs = [one.name for one in arguments if one.is_out]

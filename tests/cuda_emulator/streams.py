@@ -1,7 +1,8 @@
-"""Streams and events, as vector clocks.
+"""Emulated CUDA streams and events, implemented with vector clocks.
 
-Every operator takes one tick of its stream. A clock maps stream ids to the last tick that its owner is ordered after.
-Operators compute immediately, so the clocks only decide what the host may see and what counts as a race.
+Each operator advances its stream by one tick. The clock of a stream, an event or the host maps each stream id to the
+latest tick it has synchronized with. Operators are computed eagerly, so the clocks are only used to decide which
+results are visible to the host and to detect races.
 """
 
 import contextlib
@@ -21,7 +22,7 @@ SYNC_MESSAGE = "called a synchronizing CUDA operation"
 
 
 class Transfer(NamedTuple):
-    """A copy between the device and pinned memory that the host has not waited for."""
+    """A pending asynchronous copy between device memory and pinned host memory."""
 
     stream_id: int
     tick: int
@@ -47,7 +48,7 @@ def _advance(clock, other):
 
 
 def _complete(clock):
-    """Finish all work up to a clock."""
+    """Synchronize the host with the given vector clock, and complete the transfers that precede it."""
     with lock:
         _advance(_host_clock, clock)
         due = [one for one in transfers if one.tick <= _host_clock.get(one.stream_id, 0)]
@@ -116,7 +117,10 @@ class Event:
         _complete(self.clock)
 
     def query(self):
-        """Return False at first. By the next query, the device has done all that was queued before the first."""
+        """Return whether the event has completed.
+
+        To emulate a slow device, pending work is reported as incomplete once and then completes on the next call.
+        """
         self._check_context()
         with lock:
             if self._queued_at_query is not None:
@@ -169,7 +173,10 @@ def stream_context(stream):
 
 
 class _Block:
-    """The latest uses of a block of device memory, as (tick, call site) by stream id. It lives as long as the block."""
+    """Tracks the most recent access to a block of device memory from each stream, as a (tick, call site) pair.
+
+    This object is destroyed together with the block, which is when it checks whether the memory was freed too early.
+    """
 
     def __init__(self, owner):
         self.owner = owner
@@ -198,7 +205,7 @@ def record_stream(tensor, stream):
 
 
 def launch(stream, reads, writes):
-    """Queue an operator, report its races and return its tick."""
+    """Record an operator on a stream, report any data races, and return the operator's logical timestamp."""
     site = call_site()
     with lock:
         tick = stream.clock[stream.stream_id] = stream.clock.get(stream.stream_id, 0) + 1

@@ -1,4 +1,7 @@
-"""A virtual-time run with the real protocol, ledger and readers. The model is just a list of trained examples."""
+"""A virtual-time simulation of a run that uses the real protocol, data assignment and data readers.
+
+The model is represented by the list of examples that it was trained on.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ class Stream(IterableDataset):
 
 
 class World:
-    """A simulated syncer that also acts as its own event tape and links."""
+    """A simulated syncer that also implements the event tape and network interfaces."""
 
     def __init__(self, spec: DataSpec, **settings):
         self.spec = spec
@@ -108,7 +111,7 @@ class World:
         self.after(seconds, self.resume, rolls_back)
 
     def lose_journal(self, fragment_index, num_kept):
-        """Drop merges already included in the checkpoint, which forces a rebuild of the ledger from the whole tape."""
+        """Discard merges that are already checkpointed, so that data progress must be rebuilt from the event tape."""
         for merge in [merge for merge in self.merges() if merge.fragment_index == fragment_index][num_kept:]:
             merge.digest = "void"
         self.saved = msgspec.json.encode(DataState()), 0
@@ -184,11 +187,11 @@ class World:
         return [event for event in self.tape[first:] if isinstance(event, events.Round) and event.digest != "void"]
 
     def reads(self):
-        """Count how often a model received each (epoch, example)."""
+        """Count how many times each (epoch, example) pair was trained on, across all learners."""
         return Counter(example for learner in self.processes.values() for batch in learner.batches for example in batch)
 
     def in_global_model(self):
-        """Return the (epoch, example) pairs of the steps that are merged in every fragment."""
+        """Return the (epoch, example) pairs whose training steps have been merged into all fragments."""
         steps = Counter(
             (one.incarnation, step)
             for merge in self.merges()

@@ -30,7 +30,7 @@ def make_world(order="random", size=403, num_epochs=2, speeds=SPEEDS, **settings
 
 
 def finish(world):
-    """Run to completion, check that all data was merged, and return the actual and reported repeat counts."""
+    """Run to completion, check that all data was merged, and return the actual and reported number of duplicates."""
     world.run()
     expected = set(product(range(world.spec.num_epochs), range(world.spec.epoch_size)))
     (coverage,) = world.data.coverage()
@@ -54,7 +54,7 @@ def test_faster_learners_get_more_data_without_waiting(order, min_quorum):
 
 
 @ORDERS
-def test_syncer_outage_causes_no_repeats(order):
+def test_syncer_outage_does_not_duplicate_examples(order):
     world = make_world(order, size=1200, num_epochs=1, speeds=(0.25, 0.25))
     world.after(5, world.crash, 12)
     repeated, reported = finish(world)
@@ -116,7 +116,7 @@ def test_all_examples_are_read_despite_many_random_faults():
         check_random_faults(seed)
 
 
-def test_rollback_retrains_discarded_data():
+def test_discarded_examples_are_retrained_after_rollback():
     world = make_world()
     world.after(5, world.checkpoint)
     world.after(15, world.crash, 1, False, True)
@@ -138,7 +138,7 @@ def test_data_lost_by_a_shard_is_retrained(order):
     assert repeated == pytest.approx(12 * 7 * BATCH, abs=3 * SYNC_EVERY * BATCH)
 
 
-def test_distant_gap_in_stream_is_read_at_epoch_end(monkeypatch):
+def test_examples_beyond_rewind_limit_are_read_at_epoch_end(monkeypatch):
     monkeypatch.setattr(data_ledger, "_MAX_REWIND", 10)
     world = make_world("stream", speeds=(0.25, 0.25))
     world.after(3, world.kill, 1)
@@ -148,11 +148,11 @@ def test_distant_gap_in_stream_is_read_at_epoch_end(monkeypatch):
 
 
 @pytest.mark.parametrize("size", [1, 2, 9])
-def test_tiny_dataset_is_covered_without_repeats(size):
+def test_tiny_dataset_is_read_without_duplicates(size):
     assert finish(make_world(size=size)) == (0, 0)
 
 
-def test_overwrite_mode_repeats_no_data():
+def test_overwrite_mode_does_not_duplicate_examples():
     world = make_world(on_arrival="overwrite")
     world.run()
     assert world.reads().total() == len(world.reads()) == world.data.coverage()[0].num_trained == 806
@@ -177,7 +177,7 @@ def test_step_based_run_covers_each_epoch_before_repeating(order):
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_private_dataset_resumes_or_is_reported_unread(returns):
+def test_per_learner_dataset_is_resumed_or_reported_as_unread(returns):
     world = make_world(size=100, num_epochs=1, speeds=(0.25,))
     world.start(1, 0.5, dataset="other")
     world.after(6, world.kill, 1)
@@ -233,7 +233,7 @@ def test_permutation_is_complete_and_shuffles_sorted_data(size):
     assert sum(index < size / 2 for index in first[:200]) == pytest.approx(100, abs=25)
 
 
-def test_dataset_is_recognized_by_its_earlier_fingerprint():
+def test_dataset_is_recognized_by_its_legacy_fingerprint():
     world = make_world(size=9)
     world.run()
     renamed = hello("again", world.spec._replace(dataset="new", alias=world.spec.dataset))

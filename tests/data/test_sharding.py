@@ -1,4 +1,4 @@
-"""Static shards are disjoint, complete and usable as ordinary datasets."""
+"""Tests that static dataset shards are disjoint, cover all examples and behave like regular datasets."""
 
 import logging
 import pickle
@@ -32,7 +32,7 @@ def _no_environment(monkeypatch):
 
 
 class Stream(torch.utils.data.IterableDataset):
-    """Splits itself across DataLoader workers, as PyTorch requires."""
+    """An iterable dataset that splits its examples across DataLoader workers, as PyTorch requires."""
 
     def __iter__(self):
         worker = torch.utils.data.get_worker_info()
@@ -79,7 +79,7 @@ def test_dataloader_workers_read_each_example_once(kind):
 
 @given(size=st.integers(1, 60), num_shards=st.integers(1, 60))
 @settings(max_examples=60)
-def test_shards_are_balanced_or_rejected(size, num_shards):
+def test_shards_are_balanced_and_too_small_datasets_raise(size, num_shards):
     for whole in (list(range(size)), datasets.Dataset.from_dict({"x": list(range(size))})):
         if size < num_shards:
             with pytest.raises(ConfigError, match=f"{size} examples, fewer than num_shards={num_shards}.*Lower num_sh"):
@@ -147,7 +147,7 @@ def read_in_workers(stream, num_workers):
 @given(data=st.data(), num_learners=st.integers(2, 5))
 @settings(max_examples=60)
 def test_shards_of_any_pipeline_are_disjoint_and_complete(data, num_learners):
-    """Each learner has its own epoch, shuffle seed, number of ranks and number of workers."""
+    """Check sharding when the epoch, shuffle seed, number of ranks and number of workers differ across learners."""
     whole = draw_pipeline(data.draw)
     expected, read = values(whole), []
     for learner_id in range(num_learners):
@@ -220,7 +220,7 @@ def test_infinite_stream_is_read_lazily():
     assert sorted(chain(*(values(shard.take(5)) for shard in shards))) == list(range(10))
 
 
-def test_by_files_assigns_whole_files_or_raises():
+def test_sharding_by_files_assigns_whole_files():
     whole = stream_of([range(start, start + 10) for start in range(0, 60, 10)])
     shards = [values(shard_dataset(whole, num_shards=3, shard=one, by_files=True)) for one in range(3)]
     assert sorted(chain(*shards)) == list(range(60))

@@ -1,4 +1,4 @@
-"""Token counts of real models."""
+"""Tests for counting the tokens processed by Transformers models."""
 
 import pytest
 import torch
@@ -36,7 +36,7 @@ def count(model, *args, **inputs):
     return counter.take()
 
 
-def test_mask_excludes_padding(llama):
+def test_padding_tokens_are_not_counted(llama):
     assert count(llama, input_ids=IDS, attention_mask=MASK) == 7
     assert count(llama, input_ids=IDS, attention_mask=MASK.bool()) == 7
 
@@ -49,7 +49,7 @@ def test_all_positions_are_counted_without_mask(llama):
     assert count(llama, inputs_embeds=torch.randn(3, 4, 16)) == 12
 
 
-def test_encoder_decoder_counts_labels():
+def test_labels_are_counted_for_encoder_decoder_models():
     config = T5Config(vocab_size=64, d_model=16, d_kv=8, d_ff=32, num_layers=1, num_heads=2, decoder_start_token_id=0)
     model = T5ForConditionalGeneration(config).train()
     labels = torch.tensor([[1, 2, -100], [3, -100, -100], [4, 5, 6]])
@@ -57,7 +57,7 @@ def test_encoder_decoder_counts_labels():
     assert count(model, input_ids=IDS, attention_mask=MASK, decoder_input_ids=IDS[:, :2]) == 7 + 6
 
 
-def test_classifier_ignores_labels():
+def test_classification_labels_are_not_counted():
     model = BertForSequenceClassification(BertConfig(vocab_size=64, max_position_embeddings=32, **SMALL)).train()
     assert count(model, input_ids=IDS, attention_mask=MASK, labels=torch.tensor([0, 1, 1])) == 7
 

@@ -10,7 +10,7 @@ from processes import Run
 
 @pytest.fixture
 def start_run(tmp_path: Path) -> Iterator[Any]:
-    """Start syncers with the given settings, and kill the remaining processes after the test."""
+    """Yield a function that starts a syncer with the given settings, and kill any leftover processes after the test."""
     runs: list[Run] = []
 
     def start(name: str = "main", **settings: Any) -> Run:

@@ -1,4 +1,4 @@
-"""Real syncers and learners for the tests."""
+"""Helpers for running syncers and learners as subprocesses in tests."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--np
 
 
 class Run:
-    """A syncer and its learners in ``path``."""
+    """A syncer process and its learner processes, which write their files to ``path``."""
 
     def __init__(self, path: Path, *, script: Path = SCRIPT, syncer: Sequence[str] = SYNCER, **settings: Any) -> None:
         self.path, self._script = path, script
@@ -44,7 +44,7 @@ class Run:
         return json.loads(path.read_text()) if path.exists() else {}
 
     def accounts(self) -> dict[int, dict[str, Any]]:
-        """Return the syncer's status row for each started learner."""
+        """Return the entry of each started learner from the syncer's status file."""
         rows = {row["learner_id"]: row for row in self.status()["learners"]}
         assert rows.keys() == self.learners.keys()
         return rows
@@ -85,7 +85,7 @@ class Run:
         return json.loads((self.path / f"learner-{learner_id}.json").read_text())
 
     def wait_for_rounds(self, count: int, where: Callable[[dict[str, Any]], bool], what: str, since: int = 0) -> None:
-        """Wait until ``where`` holds for ``count`` rounds on the tape, starting at round ``since``."""
+        """Wait until ``count`` rounds on the event tape satisfy ``where``, skipping the first ``since`` rounds."""
         wait_until(lambda: self.alive() and sum(map(where, self.rounds()[since:])) >= count, what)
 
     def alive(self) -> bool:
@@ -96,7 +96,7 @@ class Run:
         return True
 
     def end(self) -> None:
-        """Kill the remaining syncers and learners. Their children must exit on their own."""
+        """Kill the remaining syncer and learner processes. Their child processes are expected to exit on their own."""
         for process in self._all:
             process.kill()
 
@@ -110,7 +110,7 @@ def start_script(
     launcher: Sequence[object] = (),
     **options: Any,
 ) -> Process:
-    """Start ``script``, optionally through a launcher, with ``path/name.json`` as its ``--result``."""
+    """Start ``script`` with ``--result`` set to ``<path>/<name>.json``, optionally through a launcher."""
     path.mkdir(parents=True, exist_ok=True)
     flags = [text for key, value in options.items() for text in (f"--{key}", str(value))]
     command = [*(launcher or [sys.executable]), str(script), "--output_dir", str(path / "out")]

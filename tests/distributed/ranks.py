@@ -1,7 +1,7 @@
-"""``python ranks.py NUM_RANKS SCRIPT...``: a learner of several processes, as `torchrun --standalone` would start it.
+"""A fast replacement for `torchrun --standalone`. Usage: ``python ranks.py NUM_RANKS SCRIPT...``.
 
-The ranks are forks of this process, which has torch loaded already (see ``tests/preloaded.py``). If one of them fails,
-the others are killed.
+The ranks are forked from this process, which has already imported torch (see ``tests/preloaded.py``). If one rank
+fails, the remaining ranks are killed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Accelerate loops in separate processes."""
+"""Tests that run Accelerate training loops as learners in separate processes."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ def flat(values: dict[str, torch.Tensor]) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("kind", ["fsdp2", "zero2"])
-def test_two_rank_learner_equals_plain_loop(start_run: Any, tmp_path: Path, kind: str) -> None:
-    """Covers Accelerate loops only; see test_ranks.py for Trainer, DDP and ZeRO-3."""
+def test_two_rank_learner_matches_plain_loop(start_run: Any, tmp_path: Path, kind: str) -> None:
+    """This test covers Accelerate loops only. See test_ranks.py for Trainer, DDP and ZeRO-3."""
     if kind == "zero2":
         pytest.importorskip("deepspeed", reason="DeepSpeed is not installed: pip install -e '.[dev-long]'")
     options = {"launcher": TWO_RANKS, "max_steps": STEPS, "kind": kind}

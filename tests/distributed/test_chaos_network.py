@@ -1,4 +1,4 @@
-"""A learner on a real network (veth, nftables, tbf) with a firewall, a partition and low bandwidth."""
+"""Tests for a learner on a Linux virtual network (veth, nftables, tbf) with a firewall, partitions and rate limits."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ table inet cut {
 
 
 class Network:
-    """A network namespace with one link to the host, whose address is ``host``."""
+    """A network namespace with a single link to the host. The ``host`` attribute is the host's IP address."""
 
     def __init__(self) -> None:
         name = uuid.uuid4().hex[:6]

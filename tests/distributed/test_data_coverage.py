@@ -20,7 +20,7 @@ SETTINGS = {"script": SCRIPT, "expected_learners": 2, "num_fragments": 2, "sync_
 
 
 def finish(run, *learners):
-    """Check that both epochs are complete, and return the actual and reported repeat counts."""
+    """Check that both epochs are complete, and return the actual and reported number of duplicate examples."""
     for process in (*learners, run.syncer):
         assert process.wait() == 0, process.tail()
     reads = Counter(number for path in run.path.glob("*.read") for number in path.read_text().split())
@@ -31,7 +31,7 @@ def finish(run, *learners):
 
 
 @pytest.mark.parametrize("kind", ["table", "stream"])
-def test_mixed_learners_share_epochs(start_run, kind):
+def test_heterogeneous_learners_read_each_example_once_per_epoch(start_run, kind):
     run = start_run(**SETTINGS | {"sync_every": 16, "link_timeout_seconds": 60})  # no step is discarded
     first = run.start_learner(0, launcher=TWO_RANKS, kind=kind, accumulation=7, step_seconds=0.02)
     second = run.start_learner(1, kind=kind, num_workers=2, accumulation=2, step_seconds=0.02)

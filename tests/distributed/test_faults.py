@@ -1,4 +1,4 @@
-"""Training continues while learners are suspended, hang or are killed, and returning learners are merged again."""
+"""Tests that training continues when learners are suspended, hang or are killed, and that they can rejoin."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ SLACK_SECONDS = 5.0  # several processes on few cores
 
 
 def lives(line: dict[str, Any]) -> dict[int, str]:
-    """Return the incarnation of each participant of a round."""
+    """Map each learner in a round to its incarnation, the unique id of the process that sent the update."""
     return {who["learner_id"]: who["update_id"].partition("/")[0] for who in line["participants"]}
 
 
 def joins(run: Run, learner_id: int) -> list[str]:
-    """Return the incarnations of a learner."""
+    """Return the unique ids of all processes that have joined as this learner, in order."""
     lines = [line for line in run.tape() if line["kind"] == "join" and line["learner_id"] == learner_id]
     return list(dict.fromkeys(line["incarnation"] for line in lines))
 
 
 def until_merged(run: Run, learner_id: int, num_lives: int = 1, count: int = 3) -> str:
-    """Wait until this incarnation of a learner has taken part in more rounds."""
+    """Wait until the learner's ``num_lives``-th process has been in ``count`` more rounds, and return its id."""
     life = wait_until(lambda: run.alive() and joins(run, learner_id)[num_lives - 1 :], f"learner {learner_id} to join")
     start = len(run.rounds())
     run.wait_for_rounds(
@@ -46,7 +46,7 @@ def until_merged(run: Run, learner_id: int, num_lives: int = 1, count: int = 3) 
 
 
 def gaps(run: Run, first: float, last: float) -> list[float]:
-    """Return the intervals between merges within a time range of the tape."""
+    """Return the intervals between consecutive merges on the event tape within the given time range."""
     times = [line["seconds"] for line in run.rounds() if first <= line["seconds"] <= last]
     return [later - earlier for earlier, later in itertools.pairwise([first, *times])]
 
@@ -74,9 +74,10 @@ def stop_all(run: Run) -> None:
 
 
 def test_learner_recovers_from_suspend_and_kill(start_run: Any) -> None:
-    """A learner misses versions and resumes from its checkpoint. Every version that it holds equals the published one.
+    """Check that a learner recovers after being suspended, and resumes from its checkpoint after being killed.
 
-    This uses int4, which rounds most. tests/whole covers the other wire formats.
+    Every fragment version that the learner applies must match the version published by the syncer. This test uses int4
+    because of its large rounding error. The other wire formats are covered in tests/whole.
     """
     run = start_run(expected_learners=2, wire_format="int4", link_timeout_seconds=LINK_TIMEOUT_SECONDS, **SETTINGS)
     for learner_id in (0, 1):
@@ -104,7 +105,7 @@ def test_learner_recovers_from_suspend_and_kill(start_run: Any) -> None:
 
 
 def has_missed_a_version(tape: Sequence[dict[str, Any]]) -> bool:
-    """Check that the first incarnation of learner 1 continued after missing a version."""
+    """Return whether learner 1 skipped a version of a fragment and then applied a later one."""
     made: dict[int, list[list[int]]] = {}
     applied: dict[int, list[list[int]]] = {}
     for line in tape:
@@ -120,7 +121,7 @@ def has_missed_a_version(tape: Sequence[dict[str, Any]]) -> bool:
 
 
 def check_healed(tape: Sequence[dict[str, Any]], life: str) -> None:
-    """Check that this incarnation of learner 1 received all global parameters before its first merge."""
+    """Check that the given process of learner 1 received all global parameters before its first merge."""
     joined_at = next(number for number, line in enumerate(tape) if line.get("incarnation") == life)
     merged_at = next(
         number for number, line in enumerate(tape) if line["kind"] == "round" and life in lives(line).values()
@@ -162,9 +163,10 @@ def test_run_survives_kill_while_another_learner_joins(start_run: Any) -> None:
 
 @pytest.mark.long
 def test_stalled_learners_do_not_block_others(start_run: Any) -> None:
-    """A stalled learner delays merges by at most the grace window until it is dropped, and no tokens are lost.
+    """Check that a stalled learner delays each merge by at most the grace window, and that no tokens are lost.
 
-    One learner is suspended. The other hangs with its connection up, as in a stuck collective or a long evaluation.
+    One learner is suspended. Another one hangs while staying connected, as it would in a stuck collective or a long
+    evaluation. The delays stop once the syncer drops the stalled learner.
     """
     grace = 4.0
     run = start_run(expected_learners=3, max_grace_seconds=grace, **SETTINGS)

@@ -1,6 +1,6 @@
-"""Two learners train a model. The export loads with its public class and is bitwise equal to the syncer's state.
+"""Tests that a model trained by two learners is exported in a loadable format and matches the syncer's state exactly.
 
-This covers one full model and one adapter. test_kinds_of_models.py covers other architectures in process.
+These tests cover one full model and one adapter. Other architectures are tested in-process in test_kinds_of_models.py.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def train(start_run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> An
 
 
 def check_learners(run: Run, saved: SavedRun, kind: str, num_processes: dict[int, int]) -> None:
-    """Check that both learners were merged, have the global parameters and counted their tokens correctly."""
+    """Check that both learners took part in merges, ended with the global parameters and counted tokens correctly."""
     values = saved.tensors()
     for learner_id in (0, 1):
         merged = [line for line in run.rounds() if learner_id in (who["learner_id"] for who in line["participants"])]
@@ -87,7 +87,7 @@ def test_full_model_trains_and_exports(train: Any) -> None:
 
 
 def test_adapter_trains_and_exports(train: Any, tmp_path: Path) -> None:
-    """The exported adapter loads with PEFT, and nothing else was sent. The second learner has two ranks."""
+    """Check that only the adapter is transferred and that its export loads with PEFT. One learner has two ranks."""
     model_kinds.save_base(tmp_path / "base")
     run, saved = train("lora-sft", num_processes=2, base=tmp_path / "base")
     model = peft.AutoPeftModelForCausalLM.from_pretrained(run.directory / "model")
@@ -104,7 +104,7 @@ def test_adapter_trains_and_exports(train: Any, tmp_path: Path) -> None:
 
 
 def check_bytes(run: Run, saved: SavedRun) -> None:
-    """Check the exact number of bytes in the updates and publications."""
+    """Check the exact number of bytes sent from the learners to the syncer and back."""
     sizes = [fragment.num_parameters for fragment in saved.run_spec.layout.fragments]
     assert sum(sizes) == sum(value.numel() for value in saved.tensors().values())
     tape, status = run.tape(), run.status()

@@ -1,4 +1,7 @@
-"""On SIGTERM to any of its processes, a learner drains, leaves, saves and exits with 0, leaking nothing."""
+"""Tests for graceful shutdown when any process of a learner receives SIGTERM.
+
+The learner must send its remaining updates, leave the run, save a checkpoint and exit with code 0 without leaks.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ ACCELERATE = [sys.executable, "-m", "accelerate.commands.launch", "--quiet", "--
 ACCELERATE += ["--num_machines", "1", "--mixed_precision", "no", "--dynamo_backend", "no", "--cpu"]
 GUARD = [sys.executable, "-m", "hf_diloco.cli.main", "guard"]
 CONTAINER = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
-LIMIT_SECONDS = 30.0  # from the signal to the end
+LIMIT_SECONDS = 30.0  # maximum time from the signal until the process exits
 SETTINGS = {"num_fragments": 4, "sync_every": 4}
 
 needs_namespaces = pytest.mark.skipif(
@@ -33,7 +36,7 @@ needs_namespaces = pytest.mark.skipif(
 
 
 class Preempted:
-    """A learner script in its own process group."""
+    """A learner that runs in its own process group, so that tests can send it signals."""
 
     def __init__(self, run: Run, prefix: list[str] = PYTHON, learner_id: int = 0, **options: Any) -> None:
         self.run, self.learner_id = run, learner_id
@@ -52,14 +55,14 @@ class Preempted:
         wait_until(merged, f"merges of learner {self.learner_id}")
 
     def trainer(self) -> psutil.Process:
-        """Return the training process, as seen from outside its container."""
+        """Find the training process in the learner's process tree. This also works if it runs in a container."""
         for process in (psutil.Process(self.process.pid), *psutil.Process(self.process.pid).children(recursive=True)):
             if process.cmdline()[1:2] in ([str(SCRIPT)], ["-u"]) and "launch" not in process.cmdline():
                 return process
         raise AssertionError(f"no learner is training:\n{self.process.tail()}")
 
     def check_end(self, since: float) -> None:
-        """Check that the learner left, saved its current step, skipped the rest of the script and leaked nothing."""
+        """Check that the learner left the run, saved a checkpoint and exited without leaks or post-training code."""
         self.check_nothing_left()
         assert time.monotonic() - since < LIMIT_SECONDS
         text = self.process.tail(20000)
@@ -113,9 +116,10 @@ def session_of(process: psutil.Process) -> int | None:
 
 @pytest.mark.long
 def test_sigterm_to_any_process_exits_cleanly(start_run: Any) -> None:
-    """Signal the trainer, then `accelerate launch`, then a process group with DataLoader workers.
+    """Send SIGTERM to the training process, to `accelerate launch`, and to a process group with DataLoader workers.
 
-    The third learner always waits for its workers, so it needs them until the end. The others keep training.
+    Each signal targets a different learner, while the remaining learners keep training. The third learner is
+    bottlenecked on data loading, so its workers must stay alive until it exits.
     """
     run = start_run(expected_learners=3, **SETTINGS)
     alone, launched = Preempted(run), Preempted(run, ACCELERATE, learner_id=1)
@@ -176,7 +180,7 @@ def test_sigterm_before_start_exits_without_checkpoint(start_run: Any) -> None:
 
 @pytest.mark.long
 def test_sigterm_interrupts_wait_for_final_merge(start_run: Any) -> None:
-    """The learner has finished its steps, and the other one is far behind."""
+    """Send SIGTERM to a learner that has finished training and is waiting for a much slower learner."""
     run = start_run(expected_learners=2, total_steps=200, **SETTINGS)
     learner = Preempted(run, max_steps=200, step_seconds=0.01)
     other = Preempted(run, learner_id=1, max_steps=200, step_seconds=1.5)
@@ -195,7 +199,7 @@ def test_sigterm_interrupts_wait_for_final_merge(start_run: Any) -> None:
 
 @pytest.mark.long
 def test_second_sigterm_exits_immediately(start_run: Any) -> None:
-    """The first signal would take effect at the end of a step, which takes a minute."""
+    """Use one-minute steps, so that the graceful shutdown from the first signal is still pending at the second."""
     learner = Preempted(start_run(**SETTINGS), step_seconds=60)
     wait_until(lambda: "first step" in learner.process.tail(), "the first step")
     learner.process.signal(signal.SIGTERM)

@@ -84,8 +84,8 @@ def test_learners_with_different_layouts_train_together(start_run: Any) -> None:
 
 @pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # PEFT's
 @pytest.mark.parametrize("kind", ["compile", "lora", "zero3"])
-def test_one_learner_equals_plain_training(start_run: Any, tmp_path: Path, kind: str) -> None:
-    """Covers Trainer only; see test_accelerate_processes.py for FSDP2 and ZeRO-2."""
+def test_single_learner_matches_plain_training(start_run: Any, tmp_path: Path, kind: str) -> None:
+    """This test covers Trainer only. See test_accelerate_processes.py for FSDP2 and ZeRO-2."""
     skip_without_deepspeed(kind)
     options = {"kind": kind, "max_steps": 60, "hidden_size": 32, "batch_size": 2}
     launcher = LAUNCHERS.get(kind, TWO_RANKS)
@@ -126,7 +126,10 @@ CHECKPOINT = {
 
 @pytest.mark.parametrize(("kind", "victim"), [("ddp", 0), ("fsdp2", 0), ("zero3", 1)])
 def test_learner_recovers_from_rank_failure_and_preemption(start_run: Any, kind: str, victim: int) -> None:
-    """A dead rank stops only its learner. After a restart, all ranks resume from the checkpoint and leave together."""
+    """Check that a rank failure stops only the learner that the rank belongs to.
+
+    After a restart, all ranks must resume from the checkpoint and then exit together when preempted.
+    """
     skip_without_deepspeed(kind)
     run = start_run(script=SCRIPT, expected_learners=2, num_fragments=4, sync_every=4, link_timeout_seconds=5)
     run.start_learner(0, kind="plain", max_steps=100_000, step_seconds=0.3)
@@ -158,7 +161,7 @@ def test_learner_recovers_from_rank_failure_and_preemption(start_run: Any, kind:
 
 
 def until_merged(run: Run, num_lives: int) -> None:
-    """Wait until this incarnation of learner 1 takes part in a round."""
+    """Wait until the given process of learner 1 takes part in a round."""
 
     def life() -> list[str]:
         joins = [line for line in run.tape() if line["kind"] == "join" and line["learner_id"] == 1]
@@ -184,7 +187,7 @@ def moments(run: Run, name: str, rank: int) -> list[dict[str, Any]]:
 
 
 def check_resumed(run: Run, learner: Process) -> None:
-    """Check that both ranks resumed the optimizer state of the last complete checkpoint, without a warm-up."""
+    """Check that both ranks restored the optimizer state from the last complete checkpoint and skipped the warm-up."""
     log = learner.tail(1 << 20)
     assert "resuming with the restored optimizer state" in log
     assert "is warmed up" not in log

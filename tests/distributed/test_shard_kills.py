@@ -1,4 +1,4 @@
-"""A sharded syncer of real processes survives SIGKILL of a shard, of the coordinator and of everything."""
+"""Tests that a run with a sharded syncer recovers when a shard, the coordinator or all processes are killed."""
 
 from __future__ import annotations
 

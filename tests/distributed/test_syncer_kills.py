@@ -1,4 +1,4 @@
-"""Learners keep training while the syncer is killed at random times and resumed from its run directory."""
+"""Tests that learners keep training while the syncer is killed at random times and resumed from its run directory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from processes import Run
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
 SETTINGS = {"num_fragments": 6, "sync_every": 6, "wire_format": "bf16", "checkpoint_every_seconds": 3}
-REJOIN_SECONDS = 30.0  # from the new syncer listening to its first merge
+REJOIN_SECONDS = 30.0  # maximum time from when the new syncer starts listening until its first merge
 
 
 Version = tuple[int, int]
@@ -53,7 +53,10 @@ def kill_and_restart(run: Run) -> None:
 
 
 def check_kills(run: Run, num_kills: int) -> None:
-    """Check that no counter decreases and no merge is discarded, and that these checks can fail."""
+    """Check that steps and versions never decrease and that no merges are lost across syncer restarts.
+
+    The checks are also run on tampered logs, to verify that they detect violations.
+    """
     tape, logs = run.tape(), [log_of(run, learner_id) for learner_id in (0, 1)]
     recovered = [number for number, line in enumerate(tape) if line["kind"] == "recovered"]
     assert len(recovered) >= max(1, num_kills - 1)  # one may have been killed before it had recovered
@@ -109,7 +112,7 @@ def check_chain(tape: Tape, applied: set[tuple[int, Version]]) -> None:
 
 
 def test_run_survives_five_syncer_kills(start_run: Any) -> None:
-    """Uses real processes; see tests/whole for many more kills with in-process syncers."""
+    """This test uses real processes. See tests/whole for tests that kill an in-process syncer many more times."""
     run = start_run(expected_learners=2, **SETTINGS)
     for learner_id in (0, 1):
         run.start_learner(learner_id, step_seconds=0.1, max_steps=100_000)

@@ -1,4 +1,4 @@
-"""Over real links, one learner equals plain training and ends with the parameters that the syncer saved."""
+"""Tests that a single learner over a real connection matches plain training and ends with the syncer's parameters."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def flat(values: dict[str, torch.Tensor]) -> torch.Tensor:
     return torch.cat([values[name].flatten().double() for name in sorted(values)])
 
 
-def test_one_learner_equals_plain_training(start_run: Any, tmp_path: Path) -> None:
+def test_single_learner_matches_plain_training(start_run: Any, tmp_path: Path) -> None:
     options = {"max_steps": 120, "hidden_size": 32, "learning_rate": 1e-3}
     plain = start_script(tmp_path, "plain", {}, data_seed=0, **options)
     run = start_run(num_fragments=6, sync_every=24, outer_lr=1.0, outer_momentum=0.0, wire_format="fp32")

@@ -35,7 +35,7 @@ class Model(torch.nn.Module):
 
 
 class SizedStream(torch.utils.data.IterableDataset):
-    """A stream with a length, which Trainer needs to count epochs."""
+    """An iterable dataset that defines `__len__`, which Trainer needs to count epochs."""
 
     def __init__(self, table: datasets.Dataset) -> None:
         self.stream = table.to_iterable_dataset(num_shards=4)

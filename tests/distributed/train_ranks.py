@@ -35,7 +35,7 @@ def network_of(kind: str, hidden_size: int) -> torch.nn.Module:
 
 
 class Diary(TrainerCallback):
-    """Records the parameters and learning rate after each step and its merges."""
+    """A callback that logs a digest of the parameters and the learning rate at the end of each step."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("w")
@@ -170,7 +170,7 @@ def main() -> None:
 
 
 def end_of_ranks(code: int = 0) -> None:
-    """Exit on all ranks without cleanup, because FSDP2 on gloo may abort during cleanup."""
+    """Exit on all ranks without running cleanup handlers, because FSDP2 on gloo may abort during teardown."""
     dist.barrier()
     sys.stdout.flush()
     sys.stderr.flush()

@@ -1,4 +1,4 @@
-"""A minimal Trainer script: a tiny Llama on the bytes of Python sources."""
+"""A minimal Trainer script that trains a tiny byte-level Llama on Python source code."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hf_diloco.core.codec import digest
 
 
 class Pace(TrainerCallback):
-    """Sets a minimum step time, so that several learners do not compete for two cores."""
+    """A callback that enforces a minimum step time, so that learners do not compete for CPU cores."""
 
     def __init__(self, seconds: float, hang_while: Path | None = None) -> None:
         self._seconds, self._hang_while = seconds, hang_while

@@ -1,4 +1,4 @@
-"""Tests for all unedited example scripts. They are too slow for CI; run them with `make test-scripts`."""
+"""Tests for all unmodified training scripts. They are too slow for CI, so run them with `make test-scripts`."""
 
 import pytest
 from unedited import OUTPUTS, check_survives_a_kill

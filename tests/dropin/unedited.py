@@ -1,4 +1,4 @@
-"""Runs unedited training programs with Hub models as two learners, and loads the results as their users would."""
+"""Helpers that run unmodified training scripts on Hub models with two learners and load the resulting models."""
 
 import json
 import sys
@@ -96,7 +96,10 @@ def launched(kind, directory, environment, *options):
 
 
 def kill_a_learner(process, directory):
-    """Kill the first learner to save a checkpoint and return its id. Pauses the other so the run cannot end early."""
+    """Kill the first learner that saves a checkpoint and return its id.
+
+    The other learner is paused in the meantime, so that the run cannot finish early.
+    """
 
     def until(condition, what):
         found = wait_until(lambda: condition() or not process.running(), what, DEADLINE_SECONDS)

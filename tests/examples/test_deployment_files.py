@@ -1,4 +1,4 @@
-"""The cluster and Accelerate files in examples/ are valid, and call only commands that exist."""
+"""Tests that the cluster and Accelerate configs in examples/ are valid and only use commands that exist."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def name_of(path: Path) -> str:
 
 
 def words_of_lines(text: str) -> Iterator[list[str]]:
-    """Yield the words of each simple command in a shell script."""
+    """Yield each command in a shell script as a list of arguments."""
     for line in text.replace("\\\n", " ").splitlines():
         lexer = shlex.shlex(line.replace("$(", " ; ").strip(), posix=True, punctuation_chars=True)
         lexer.whitespace_split = True
@@ -53,7 +53,7 @@ def words_of_lines(text: str) -> Iterator[list[str]]:
 
 
 def words_of_yaml(value: Any) -> Iterator[list[str]]:
-    """Yield each list of words and each shell command in a YAML document."""
+    """Yield the argument lists and shell commands found in a YAML document."""
     if isinstance(value, dict):
         for item in value.values():
             yield from words_of_yaml(item)

@@ -107,7 +107,7 @@ def assert_trained_all_epochs(directory):
         assert_same_weights(result, status.with_name("model"))
         seen += json.loads((result / "seen.json").read_text())
     assert min(map(seen.count, range(NUM_EXAMPLES))) >= NUM_EPOCHS
-    # On busy cores, a learner whose lease is late repeats some data. The run must report exactly that.
+    # Under CPU load, a late data assignment can cause duplicate examples. The run must report their exact number.
     (coverage,) = json.loads(status.read_text())["coverage"]
     assert coverage["num_trained"] == NUM_EXAMPLES * NUM_EPOCHS == len(seen) - coverage["num_repeated"]
     return status.parent
@@ -129,7 +129,7 @@ def test_snippet_trains_all_epochs(tmp_path, page, setup, marker):
 
 
 @pytest.mark.parametrize("marker", ["--epochs 3", "--accelerate-config job.yaml"])
-def test_command_trains_an_unedited_loop(tmp_path, marker):
+def test_readme_command_trains_an_unmodified_loop(tmp_path, marker):
     write_script(tmp_path, LOOP_SETUP, first_block("README.md", ".attach(accelerator)"), keeps=" ")
     (tmp_path / "job.yaml").write_text(first_block("README.md", "diloco_config:"))
     run(first_block("README.md", marker).replace("launch", "launch --heartbeat-timeout-seconds 120"), tmp_path)

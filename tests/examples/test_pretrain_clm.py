@@ -1,4 +1,4 @@
-"""examples/pretrain_clm.py without a syncer."""
+"""Tests for running examples/pretrain_clm.py without a syncer."""
 
 import json
 import os
@@ -31,7 +31,7 @@ def test_example_trains_and_continues_from_saved_model(tmp_path):
     printed = run(tmp_path, "--output_dir", "first", "--max_steps", "20", "--logging_steps", "5", *short)
     assert "perplexity" in printed
     metrics = json.loads((tmp_path / "first" / "all_results.json").read_text())
-    assert metrics["eval_loss"] < 4.5  # 5.5 before
+    assert metrics["eval_loss"] < 4.5  # the initial loss is 5.5
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "first")
     text = "def f(x):\n\treturn 'é' + x  # 雪\n"
     tokens = tokenizer(text)["input_ids"]

@@ -1,4 +1,4 @@
-"""examples/sft_lora.py with two learners."""
+"""Tests for running examples/sft_lora.py with two learners."""
 
 from __future__ import annotations
 

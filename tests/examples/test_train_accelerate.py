@@ -1,4 +1,4 @@
-"""examples/train_accelerate.py: as a plain script, and as two learners of a run."""
+"""Tests for running examples/train_accelerate.py standalone and with two learners."""
 
 import json
 import os
@@ -32,7 +32,7 @@ def test_example_trains_without_a_syncer(tmp_path):
     assert printed.count("'learning_rate'") == 4
     results = json.loads((tmp_path / "out" / "all_results.json").read_text())
     assert results.keys() == {"eval_loss", "perplexity"}
-    assert results["eval_loss"] < 4.8  # 5.5 before
+    assert results["eval_loss"] < 4.8  # the initial loss is 5.5
     assert (tmp_path / "out" / "model.safetensors").is_file()
 
 

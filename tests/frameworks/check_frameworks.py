@@ -1,4 +1,4 @@
-"""Fine-tuning frameworks under `hf-diloco launch`, unedited. Run with `make test-frameworks`."""
+"""Tests that run unmodified fine-tuning frameworks with `hf-diloco launch`. Run them with `make test-frameworks`."""
 
 import json
 import os
@@ -68,7 +68,7 @@ class Project:
         return set(self.path.glob(f"seen-{learner_id}-*"))
 
     def wait_for_training(self, learner_id, earlier=frozenset()):
-        """Wait until a new process of this learner has trained ten batches, and return its record."""
+        """Wait until a new process of this learner has trained on ten batches, and return the path of its batch log."""
 
         def find():
             assert self.process.poll() is None, self.output()

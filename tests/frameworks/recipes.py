@@ -1,4 +1,4 @@
-"""Installation and LoRA configuration of each fine-tuning framework, for a CPU."""
+"""Installation steps and CPU-only LoRA configurations for each fine-tuning framework."""
 
 import json
 import os
@@ -20,7 +20,10 @@ NO_TELEMETRY = {
 
 @dataclass(frozen=True)
 class Recipe:
-    """`train` and `export` run in a directory with `model/`, `data.jsonl` and `train.yaml`."""
+    """Describes how to install and run a fine-tuning framework.
+
+    The `train` and `export` commands run in a directory that contains `model/`, `data.jsonl` and `train.yaml`.
+    """
 
     package: str
     version: str
@@ -86,7 +89,10 @@ RECIPES = {
 
 
 def install(recipe):
-    """Create the framework's environment if needed and return its `bin` directory. Environments share one PyTorch."""
+    """Create the framework's virtual environment if needed and return its `bin` directory.
+
+    All environments share a single PyTorch installation.
+    """
     torch = _environment("torch", TORCH)
     return _environment(recipe.package, f"{recipe.package}=={recipe.version}", "-e", str(PROJECT), base=torch) / "bin"
 

@@ -29,7 +29,7 @@ def device_faults(tmp_path, monkeypatch):
 
 @pytest.fixture
 def one_device(monkeypatch):
-    """Keep Trainer from spreading the model over all devices with ``nn.DataParallel``."""
+    """Prevent Trainer from wrapping the model in ``nn.DataParallel`` when multiple devices are visible."""
     monkeypatch.setattr(TrainingArguments, "n_gpu", property(lambda self: 1))
 
 

@@ -1,4 +1,4 @@
-"""An unedited script that fine-tunes a Hub model to classify text as a Python docstring or error message."""
+"""A plain training script that fine-tunes a Hub model to classify text as a Python docstring or an error message."""
 
 import errno
 import inspect

@@ -1,4 +1,4 @@
-"""Records where a thread waits for the device, on a GPU or on the emulator."""
+"""A helper that records host-device synchronizations, on a GPU or on the emulator."""
 
 import contextlib
 import sys

@@ -1,4 +1,4 @@
-"""`hf-diloco launch` fine-tunes a Hub model on the device with two learners, one of which is killed."""
+"""Tests for fine-tuning a Hub model on a GPU with `hf-diloco launch` while one of two learners is killed."""
 
 import contextlib
 import sys

@@ -16,7 +16,7 @@ RANKS = Path(__file__).parents[1] / "distributed" / "ranks.py"
 
 
 @pytest.mark.parametrize("name", LAYOUTS)
-def test_learner_equals_plain_training(tmp_path, name):
+def test_single_learner_matches_plain_training(tmp_path, name):
     layout = LAYOUTS[name]
     assert torch.cuda.device_count() >= layout.num_ranks, f"this layout needs {layout.num_ranks} devices"
     launcher = [RANKS, layout.num_ranks] if layout.num_ranks > 1 else []

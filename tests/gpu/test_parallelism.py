@@ -1,4 +1,4 @@
-"""Tensor- and expert-parallel learners in real runs: mixed layouts, data distribution, export and preemption."""
+"""Tests for tensor- and expert-parallel learners, covering mixed layouts, data distribution, export and preemption."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""Trainers on the device, with a syncer in this process."""
+"""Tests for training with Trainer on a GPU, using an in-process syncer."""
 
 import re
 import shlex
@@ -66,7 +66,10 @@ def test_large_fragments_are_read_one_at_a_time(run, monkeypatch):
 
 
 class SteadyState(TrainerCallback):
-    """Records the device synchronization count at each log with new merges, and stops training after two such logs."""
+    """A callback that counts device synchronizations between merges.
+
+    It records the count at each logging step that follows a new merge, and stops training after two such steps.
+    """
 
     def __init__(self, waits):
         self.marks = []
@@ -97,7 +100,7 @@ def test_training_steps_do_not_synchronize_device(run, on_arrival):
 
 @pytest.mark.fast
 @pytest.mark.usefixtures("one_device")
-def test_join_keeps_no_model_copy_in_pinned_memory(run):
+def test_joining_does_not_retain_pinned_copy_of_model(run):
     def pinned_bytes():
         torch.cuda.synchronize()
         return torch.cuda.host_memory_stats()["active_bytes.current"]
@@ -140,7 +143,7 @@ def test_commands_suggested_by_multi_gpu_error_work(tmp_path):
 
 @pytest.mark.fast
 @pytest.mark.usefixtures("one_device")
-def test_sigterm_merges_last_step(run):
+def test_last_step_is_merged_after_sigterm(run):
     class Preempt(TrainerCallback):
         def on_optimizer_step(self, args, state, control, **kwargs):
             if state.global_step == 4:  # the first step of the second epoch

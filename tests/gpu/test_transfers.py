@@ -29,7 +29,7 @@ def in_new_thread(function):
 
 @pytest.mark.filterwarnings("ignore:.*trainable tensors are bfloat16")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_fragments_match_cpu(dtype):
+def test_fragment_operations_match_cpu(dtype):
     parameters = ModelParameters(make_model().to(DEVICE, dtype))
     expected = ModelParameters(make_model().to(dtype))
     generator = torch.Generator().manual_seed(0)
@@ -129,7 +129,7 @@ def test_doctor_checks_each_device(capsys, monkeypatch):
     assert all(line.startswith("ok") and "applied a fragment correctly" in line for line in lines)
 
 
-def test_doctor_reports_wrong_values(monkeypatch):
+def test_doctor_reports_mismatch_between_device_and_cpu(monkeypatch):
     monkeypatch.setattr(
         "hf_diloco.model.parameters.upload", lambda part, device: part.to(device) + (device.type != "cpu")
     )

@@ -1,6 +1,7 @@
-"""``train_layouts.py LAYOUT DIRECTORY``: one rank that trains plainly, and then as the only learner of several runs.
+"""A script that trains a baseline without DiLoCo, then repeats the training as the only learner of several runs.
 
-The runs end in different ways, and at every position relative to an epoch boundary. Each rank writes its results.
+Usage, on each rank: ``train_layouts.py LAYOUT DIRECTORY``. The runs use different stopping conditions, and stop at
+every possible offset from an epoch boundary. Each rank writes its own results.
 """
 
 import contextlib
@@ -38,7 +39,7 @@ ZERO3 = {
 
 
 class Layout:
-    """How a learner spreads the model over its ranks."""
+    """Describes how a learner partitions the model across its ranks."""
 
     def __init__(self, num_ranks, make_model=make_model, num_replicas=None, has_loop=False, **arguments):
         self.num_ranks = num_ranks
@@ -137,7 +138,7 @@ def train_with_trainer(layout, directory, max_steps, *callbacks):
 
 
 def train_with_loop(layout, last_step, after_step, *, leaves=False, **options):
-    """Train in an Accelerate loop, which is a learner if ``options`` has a plugin."""
+    """Train with an Accelerate loop. The loop runs as a learner if ``options`` contains a plugin."""
     model = layout.make_model()
     accelerator = Accelerator(parallelism_config=ParallelismConfig(tp_size=model.tp_size) if model.tp_size else None)
     optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE, foreach=False)  # for a mix with DTensors
@@ -158,7 +159,7 @@ def train_with_loop(layout, last_step, after_step, *, leaves=False, **options):
 
 
 def train_plainly(layout, directory):
-    """Return the parameters after each step for every stopping condition."""
+    """Train a baseline without DiLoCo, and return its parameters after each step, keyed by stopping condition."""
     history = History()
     train_with_trainer(layout, directory, max(LAST_STEPS), history)
     looped = {}

@@ -1,4 +1,4 @@
-"""``train_once.py DIRECTORY``: train for two steps as a learner, with the syncer in a thread on rank 0."""
+"""Train a learner for two steps, with the syncer in a thread on rank 0. Usage: ``train_once.py DIRECTORY``."""
 
 import os
 import sys

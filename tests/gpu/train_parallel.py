@@ -1,4 +1,4 @@
-"""A Trainer script that loads a model with ``DistributedConfig``, and saves what each rank trained on."""
+"""A Trainer script that loads a model with ``DistributedConfig`` and records the examples seen by each rank."""
 
 import argparse
 import json

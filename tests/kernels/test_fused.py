@@ -60,7 +60,7 @@ def normal(size, seed):
 
 
 def awkward(size, seed):
-    """Return finite values with zeros, ties and a random magnitude, up to the limits of fp32."""
+    """Generate finite edge-case inputs, including zeros, rounding ties and magnitudes near the limits of fp32."""
     random = np.random.default_rng(seed)
     values = random.standard_normal(size) if seed % 3 else random.integers(-254, 255, size) / 256
     values *= 2.0 ** random.choice([-140, -120, -20, -10, 0, 60, 127.5]) * (
@@ -79,7 +79,7 @@ def fragment_of(shapes):
 
 
 def assert_identical(found, expected):
-    """Compare bit by bit, except for the payload of a NaN."""
+    """Assert that two tensors are bitwise identical, treating all NaNs as equal."""
     assert torch.equal(found.isnan(), expected.isnan())
     assert torch.equal(found[~found.isnan()].view(torch.int32), expected[~expected.isnan()].view(torch.int32))
 
@@ -121,7 +121,7 @@ def test_non_finite_values_are_preserved_or_rejected(wire_format, bad, position)
 @every_format
 @settings(max_examples=30)
 @given(sizes, seeds, st.booleans(), st.booleans())
-def test_advance_matches_reference(wire_format, size, seed, has_own, corrects):
+def test_advance_kernel_matches_reference(wire_format, size, seed, has_own, corrects):
     own = encoded(normal(size, seed), wire_format) if has_own else None
     arguments = normal(size, seed + 1), encoded(awkward(size, seed), wire_format), own
     found, expected = torch.zeros(2, 2, size)

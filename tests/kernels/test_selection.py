@@ -24,7 +24,7 @@ pytestmark = pytest.mark.fast
         ("never", MIN_FUSED_VALUES, "tensor"),
     ],
 )
-def test_implementation_depends_on_mode_and_size(monkeypatch, mode, size, name):
+def test_kernel_selection_depends_on_mode_and_size(monkeypatch, mode, size, name):
     monkeypatch.setenv("HF_DILOCO_KERNELS", mode)
     assert arithmetic_for("syncer", size).name == name
 
@@ -71,7 +71,7 @@ def test_invalid_environment_variables_are_rejected(monkeypatch, name, value):
         arithmetic_for("syncer", 1)
 
 
-def test_pool_runs_tasks_concurrently_and_in_order():
+def test_pool_runs_tasks_concurrently_and_preserves_order():
     together = threading.Barrier(3, timeout=60)
     assert list(Pool(3).map(lambda item: (together.wait(), item)[1], range(6))) == list(range(6))
 

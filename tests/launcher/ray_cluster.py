@@ -1,4 +1,7 @@
-"""Real Ray nodes, each with its own network, process table and disk. No node has a route out of the cluster."""
+"""Helpers for running a local Ray cluster with no external network access.
+
+Each node has its own network namespace, process table and disk.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ cli.main()
 
 
 class Node:
-    """A simulated machine. Its `disk` directory is mounted at `home`, which has the same path on every node."""
+    """A simulated machine. Its `disk` directory is mounted at `home`, a path that is the same on every node."""
 
     def __init__(self, number: int, root: Path, home: Path) -> None:
         self.address = f"10.77.0.{number}"
@@ -142,7 +145,7 @@ class Cluster:
         assert condition(), self.output
 
     def merges_on(self, *nodes: Node, seconds: float = DEADLINE_SECONDS) -> None:
-        """Wait until the merged token count of a learner increases on each of the given nodes."""
+        """Wait until new tokens have been merged from a learner on each of the given nodes."""
         first = {}
 
         def has_merged(node):

@@ -1,4 +1,4 @@
-"""A plain Trainer script: `ray_finetune.py MODEL PAUSE_FILE`. It pauses at step 16 while the file exists."""
+"""A Trainer script that pauses at step 16 while `PAUSE_FILE` exists. Usage: `ray_finetune.py MODEL PAUSE_FILE`."""
 
 import os
 import sys

@@ -76,7 +76,7 @@ def test_multi_node_learner_waits_for_all_nodes(cluster):
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_learners_get_distinct_gpus_and_exit_with_the_driver(cluster, number):
-    """The GPUs are only logical Ray resources, and none is left for the third learner."""
+    """Start three learners on a node with two logical Ray GPUs, so that the third learner cannot be scheduled."""
     head = cluster.add_node(num_cpus=3, num_gpus=2)
     (cluster.project / "idle.py").write_text("import time; time.sleep(1000)")
     cluster.launch("--num-learners", 3, "--gpus-per-learner", 1, "--env", "NOTE=a b", "--no-attach", "-m", "idle")

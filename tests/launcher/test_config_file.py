@@ -1,4 +1,4 @@
-"""The diloco_config section of an Accelerate config file."""
+"""Tests for the `diloco_config` section of an Accelerate config file."""
 
 import json
 

@@ -29,7 +29,7 @@ def fake_torch(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("kind", "variable"), [("cuda", "CUDA_VISIBLE_DEVICES"), ("xpu", "ZE_AFFINITY_MASK")])
-def test_devices_are_found_without_device_files(fake_torch, monkeypatch, kind, variable):
+def test_devices_are_detected_through_torch(fake_torch, monkeypatch, kind, variable):
     fake_torch(TORCH.format(kind=kind, count=2))
     monkeypatch.setenv(variable, "3,5")
     launchers = plan_launchers(3, [], None, devices.names_of_gpus())

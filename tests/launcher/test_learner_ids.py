@@ -1,4 +1,4 @@
-"""Assigned learner ids are unique and stable."""
+"""Tests that automatically assigned learner ids are unique and stable."""
 
 from concurrent.futures import ThreadPoolExecutor
 

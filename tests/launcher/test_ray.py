@@ -1,4 +1,4 @@
-"""The Ray backend. `make test-ray` also runs the longer tests in ray_scenarios.py."""
+"""Tests for the Ray backend. `make test-ray` also runs the longer tests in ray_scenarios.py."""
 
 import signal
 from pathlib import Path
@@ -49,7 +49,7 @@ def test_impossible_resource_requests_are_rejected():
 @pytest.mark.distributed
 @pytest.mark.long
 @pytest.mark.alone
-def test_node_is_replaced_and_ctrl_c_cleans_up(cluster):
+def test_run_survives_node_replacement_and_stops_on_ctrl_c(cluster):
     head, doomed = cluster.add_node(), cluster.add_node()
     note = "import pathlib, socket; pathlib.Path(socket.gethostname()).write_text('from a learner')\n"
     (cluster.project / "train.py").write_text(note + TRAIN.read_text())

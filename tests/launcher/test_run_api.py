@@ -1,4 +1,4 @@
-"""The Python API."""
+"""Tests for launching and controlling runs from Python."""
 
 import json
 from pathlib import Path

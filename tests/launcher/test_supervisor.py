@@ -19,7 +19,10 @@ pytestmark = pytest.mark.fast
 
 
 class Scripted:
-    """A fake process that has exited with `code`, or exits with the result of `on_stop` when stopped."""
+    """A fake process with a scripted exit code.
+
+    If `code` is `None`, the process runs until it is stopped and then exits with the return value of `on_stop`.
+    """
 
     grace_seconds = 1.0
 
@@ -51,7 +54,10 @@ class Scripted:
 
 @pytest.fixture
 def launch(tmp_path, monkeypatch, capsys):
-    """Launch in a directory that contains an old model. Simulates a user stop if no process has an exit code."""
+    """Return a function that runs `launch` with fake processes in a run directory that already contains a model.
+
+    If no process is given an exit code, the function simulates the user stopping the run.
+    """
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "500")
     for name in ("POLL_SECONDS", "_DISCONNECT_SECONDS", "_SHARD_EXIT_SECONDS"):

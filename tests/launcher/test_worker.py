@@ -1,4 +1,4 @@
-"""Restart decisions and their messages."""
+"""Tests for the learner restart policy and the messages that it prints."""
 
 import os
 import sys
@@ -12,7 +12,7 @@ from hf_diloco.processes.target import NOT_ATTACHABLE
 
 
 @pytest.mark.fast
-def test_restart_delays_grow_to_the_limit():
+def test_restart_delay_grows_exponentially_up_to_a_maximum():
     policy = RestartPolicy(9)
     assert [policy.delay(was_merged=False) for _ in range(11)] == [0, 1, 2, 4, 8, 16, 32, 60, 60, None, None]
     assert RestartPolicy(0).delay(was_merged=True) is None
@@ -66,6 +66,6 @@ def test_repeated_error_stops_restarts_and_shows_traceback(tmp_path):
 
 
 @pytest.mark.distributed
-def test_unattachable_script_is_not_restarted(tmp_path):
+def test_script_without_trainer_is_not_restarted(tmp_path):
     (message,) = supervise(f"print('no Trainer'); exit({NOT_ATTACHABLE})", tmp_path / "log", 10)
     assert message.endswith("  | no Trainer")

@@ -1,9 +1,9 @@
-"""One rank of a learner, which must train, read and write exactly as a single process does in each given layout.
+"""Worker script that checks that a multi-rank learner matches a single process in each given parallel layout.
 
     python learner_of_ranks.py STORE RANK WORLD_SIZE KIND...
 
-All ranks train on the same batch, so that averaging gradients is exact. After each stage, rank 0 compares all fragments
-bitwise with those of the single process.
+All ranks train on the same batch, so that gradient averaging is exact. After each stage (training, reading or writing
+parameters), rank 0 checks that all fragments are bitwise identical to those of the single process.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ScaledNorm(nn.Module):
 
 
 def llama() -> nn.Module:
-    """Create a Llama with uneven shards, a one-row tensor that leaves a rank empty, and a frozen layer."""
+    """Create a Llama with sharding edge cases: uneven shards, a single-row tensor and a frozen layer."""
     torch.manual_seed(0)
     config = LlamaConfig(
         vocab_size=37, hidden_size=9, intermediate_size=15, num_hidden_layers=2, num_attention_heads=3,
@@ -64,7 +64,10 @@ def llama() -> nn.Module:
 
 
 class Chain(nn.Module):
-    """A sequential model. With Llama's attention, ZeRO-3 sums gradients in a different order and rounds differently."""
+    """A simple feed-forward model for the ZeRO-3 tests.
+
+    Llama cannot be compared bitwise under ZeRO-3, because its attention gradients are summed in a different order.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -89,7 +92,7 @@ def lora(dtype: torch.dtype = torch.float32) -> nn.Module:
 
 
 class Trained:
-    """A model under training, together with its parameters."""
+    """Bundles a model with its optimizer, its ``ModelParameters`` and its fragment layout."""
 
     def __init__(self, model: nn.Module, group: dist.ProcessGroup | None, kind: str) -> None:
         self.model, self.engine = model, "zero" in kind
@@ -158,7 +161,8 @@ def stages(trained: Trained) -> Iterator[str]:
             trained.parameters.write_(fragment, part)
             assert trained.parameters.holds(fragment, value)
     zeros = [torch.zeros(fragment.num_parameters) for fragment in trained.layout.fragments]
-    assert not all(map(trained.parameters.holds, trained.layout.fragments, zeros))  # a rank may hold nothing of some
+    # a rank may own no rows of some fragments
+    assert not all(map(trained.parameters.holds, trained.layout.fragments, zeros))
     yield "after writing"
     trained.train()
     trained.train()
@@ -189,7 +193,7 @@ def sharded(model: nn.Module, mesh_shape: tuple[int, ...], **settings) -> nn.Mod
 
 
 def accelerated(model: nn.Module) -> nn.Module:
-    """Apply FSDP2 through Accelerate, with separate embedding and head units and activation checkpointing."""
+    """Wrap the model in FSDP2 via Accelerate, with activation checkpointing and separate embedding and head units."""
     from accelerate import Accelerator, PartialState
     from accelerate.utils import DistributedType, FullyShardedDataParallelPlugin
 
@@ -273,7 +277,7 @@ def compare(kind: str, group: dist.ProcessGroup) -> None:
 
 
 def compare_with_masters(stage: int, group: dist.ProcessGroup) -> None:
-    """Check that writes update DeepSpeed's fp32 master weights exactly and its bf16 weights with one rounding."""
+    """Check that writes set DeepSpeed's fp32 master weights exactly and round the bf16 weights only once."""
     from deepspeed.runtime.zero import GatheredParameters
 
     trained = Trained(zero(Chain(), stage, bf16=True), group, "zero")

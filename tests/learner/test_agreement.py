@@ -1,4 +1,4 @@
-"""Agreement between the ranks of a learner, which are threads with real gloo groups."""
+"""Tests for coordination between the ranks of a learner. The ranks run as threads with real gloo process groups."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def on_all_ranks(run: Callable[[SeveralRanks], Any], num_ranks: int = 3, held: A
 
 
 def boundaries(ranks: SeveralRanks, plans: Iterator[list[Operation]], count: int) -> list[list[tuple[Any, ...]]]:
-    """Run ``count`` boundaries with rank 0's plans, and return the operations executed at each."""
+    """Simulate ``count`` steps in which rank 0 broadcasts ``plans``, and return the operations run at each step."""
     executed = []
     for _ in range(count):
         operations = next(plans, [])[: ranks.room] if ranks.rank == 0 else []
@@ -101,7 +101,7 @@ def test_ranks_execute_operations_in_lockstep() -> None:
     assert order[6] == (Kind.CUT, 1)
 
 
-def test_payload_is_sent_before_the_next_boundary() -> None:
+def test_planned_payload_is_sent_before_later_broadcasts() -> None:
     def run(ranks: SeveralRanks) -> Any:
         ranks.agree(Plan(operations=[] if ranks.rank else [Operation(Kind.ADD, 2, 4, payload(2, 1.0))]))
         shared = ranks.share_fragment(2, payload(2, 0.0 if ranks.rank else 2.0))  # follows the announced payload
@@ -110,7 +110,7 @@ def test_payload_is_sent_before_the_next_boundary() -> None:
     assert on_all_ranks(run) == [(2.0 * SIZES[2], [[], [(Kind.ADD, 2, 4, float(SIZES[2]))]])] * 3
 
 
-def test_planned_operations_are_limited_by_the_window() -> None:
+def test_pending_operations_do_not_exceed_window_size() -> None:
     def run(ranks: SeveralRanks) -> Any:
         rooms, done = [], []
         waiting = [Operation(Kind.ADD, 0, step, payload(0, 1.0)) for step in range(1, 31)]
@@ -124,7 +124,7 @@ def test_planned_operations_are_limited_by_the_window() -> None:
     assert on_all_ranks(run) == [list(range(1, 31))] * 3
 
 
-def test_header_sums_tokens_and_shares_decision() -> None:
+def test_ranks_agree_on_token_count_and_stop_decision() -> None:
     def run(ranks: SeveralRanks) -> Any:
         first = ranks.agree(Plan(tokens=10 + ranks.rank, interrupted=ranks.rank == 2))
         assert (first.tokens, first.interrupted, first.word) == (0, False, Word.GO_ON)
@@ -156,13 +156,13 @@ def test_exited_rank_raises_diloco_error() -> None:
     assert on_all_ranks(run, num_ranks=2) == ["told", "gone"]
 
 
-def test_single_rank_agrees_immediately() -> None:
+def test_single_rank_returns_plan_unchanged() -> None:
     plan = Plan(word=Word.STOP, operations=[Operation(Kind.CUT, 1)], steps=1, tokens=5)
     assert OneRank().agree(plan) is plan
 
 
 @pytest.mark.parametrize("who", [set(), {0}, {2}, {0, 1, 2}])
-def test_any_is_true_if_one_rank_is_true(who: set[int]) -> None:
+def test_any_computes_logical_or_across_ranks(who: set[int]) -> None:
     assert on_all_ranks(lambda ranks: ranks.any(ranks.rank in who)) == [bool(who)] * 3
     assert OneRank().any(bool(who)) == bool(who)
 

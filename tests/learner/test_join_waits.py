@@ -1,4 +1,4 @@
-"""Deadlines and back-pressure of a joining learner, on a fake clock."""
+"""Tests for timeouts and backpressure while a learner joins a run, using a fake clock."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -47,7 +47,7 @@ def test_join_times_out_if_syncer_exits(clock, exchange, saw_the_end, was_admitt
         patience.check()
 
 
-def test_upload_waits_for_network(clock, exchange):
+def test_upload_waits_for_send_queue_to_drain(clock, exchange):
     exchange.queued_bytes.side_effect = [1 << 30, 1 << 30, 0]
     clock.sleep.side_effect = lambda _: exchange.send.assert_not_called()
     joining.Upload(0, exchange, lambda: False).send(ms.Supplied(), torch.empty(0))
@@ -55,7 +55,7 @@ def test_upload_waits_for_network(clock, exchange):
 
 
 @pytest.mark.parametrize("change", [{"linked": False}, {"num_connections": 2}, {"interrupted": True}])
-def test_interrupted_upload_is_not_completed(clock, exchange, change):
+def test_interrupted_upload_sends_no_further_messages(clock, exchange, change):
     exchange.queued_bytes.return_value = 1 << 30
     clock.sleep.side_effect = lambda _: vars(exchange.progress).update(change)
     upload = joining.Upload(0, exchange, lambda: hasattr(exchange.progress, "interrupted"))

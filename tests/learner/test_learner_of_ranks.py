@@ -1,4 +1,4 @@
-"""Learners with several ranks read and write the same values as a single process, in every layout."""
+"""Tests that multi-rank learners read and write the same parameters as a single process in every parallel layout."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""An optimizer that undoes merges is detected, without false alarms."""
+"""Tests for detecting optimizers that overwrite merged weights, without false positives."""
 
 import pytest
 import torch
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.fast
 
 
 class WritesBack(torch.optim.AdamW):
-    """Trains private fp32 copies and writes them back, as optimizers for bf16 weights do."""
+    """An optimizer that keeps fp32 master weights and copies them to the model on each step, as bf16 optimizers do."""
 
     def __init__(self, parameters):
         self.live = list(parameters)
@@ -68,7 +68,7 @@ class Learner:
 
 
 def merges_are_undone(make_optimizer, *, every, dtype=torch.float32, steps=100):
-    """Train two learners, averaging one fragment at a time between them."""
+    """Train two learners with periodic fragment averaging, and return whether an overwritten merge was detected."""
     learners = [Learner(make_optimizer, number, dtype) for number in range(2)]
     fragments = FragmentLayout.build(learners[0].parameters.shapes, 3).fragments
     for step in range(steps):
@@ -89,7 +89,7 @@ def merges_are_undone(make_optimizer, *, every, dtype=torch.float32, steps=100):
 
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 def test_standard_optimizer_is_not_flagged(kind):
-    """Merging at every step is the hardest case, because each merge changes the weights no more than a step does."""
+    """Merge at every step, the case most prone to false positives because merges are then as small as inner steps."""
     assert not merges_are_undone(OPTIMIZERS[kind], every=1)
 
 

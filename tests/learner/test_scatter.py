@@ -1,4 +1,7 @@
-"""Each update crosses the network once per node. The ranks are threads, and each node is a directory."""
+"""Tests that each update is sent over the network only once per node.
+
+Ranks are simulated with threads, and nodes with separate directories.
+"""
 
 import datetime
 import threading

@@ -1,4 +1,4 @@
-"""Detection of optimizer state, and the warm-up of optimizers without it."""
+"""Tests for detecting missing optimizer state and warming up the learning rate in that case."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KINDS: dict[str, Callable[..., torch.optim.Optimizer]] = {
 
 
 class Trained:
-    """A small model and its optimizer; ``step`` trains it."""
+    """A small model and its optimizer, with a ``step`` method that runs one training step."""
 
     def __init__(self, make: Callable[..., torch.optim.Optimizer]) -> None:
         self.model = nn.Linear(4, 2)
@@ -59,7 +59,7 @@ def test_state_of_custom_optimizer_is_detected() -> None:
     assert not has_learned(None)
 
 
-def test_warm_up_reaches_scheduled_rate() -> None:
+def test_warm_up_reaches_scheduled_learning_rate() -> None:
     trained = Trained(lambda params: torch.optim.Adam(params, lr=1.0, betas=(0.5, 0.75)))
     # each rate derives from the previous one
     scheduler = torch.optim.lr_scheduler.ExponentialLR(trained.optimizer, 0.5)

@@ -1,4 +1,4 @@
-"""Synthetic data and argument parsing of the scripts in this directory, none of which imports hf-diloco."""
+"""Synthetic data and argument parsing shared by the scripts in this directory, none of which imports hf-diloco."""
 
 import os
 
@@ -18,7 +18,7 @@ def parse(kind):
 
 
 def train_only(model, *modules):
-    """Freeze the rest of the model, so that two learners and a syncer fit on a small machine."""
+    """Freeze all parameters except those in ``modules``, so that two learners and a syncer fit on a small machine."""
     model.requires_grad_(False)
     for module in modules:
         module.requires_grad_(True)

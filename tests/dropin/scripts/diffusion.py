@@ -1,4 +1,4 @@
-"""A denoiser in the style of diffusers' training examples: a frozen encoder, EMA or LoRA, and rotating checkpoints."""
+"""A diffusers-style training script with a frozen encoder, EMA or LoRA, and checkpoint rotation."""
 
 import argparse
 import math

@@ -1,4 +1,4 @@
-"""A language model in the style of Transformers' no_trainer examples, with step checkpoints and evaluation."""
+"""A language modeling script based on the Transformers `no_trainer` examples, with checkpointing and evaluation."""
 
 import argparse
 import math

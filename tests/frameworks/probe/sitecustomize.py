@@ -1,6 +1,6 @@
 """Records the tokens that each learner process trains on, without any change to the framework.
 
-A process that has trained ten batches waits while the file `pause` exists.
+After ten batches, each process blocks for as long as a file named `pause` exists, so that tests can interrupt it.
 """
 
 import itertools
