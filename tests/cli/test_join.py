@@ -47,7 +47,7 @@ def printed(process, pattern):
 
 
 def start_syncer(start):
-    """Start a syncer and return its process and the arguments of the join command it prints, minus the script name."""
+    """Start a syncer, and return its process and the arguments of the `hf-diloco join` command that it prints."""
     syncer = start("syncer", "--listen", "127.0.0.1:0", "--run-dir", "my run", "--num-fragments", 4)
     return syncer, shlex.split(printed(syncer, r"hf-diloco (join .*) train\.py"))
 

@@ -1,4 +1,4 @@
-"""Validation of messages from the network."""
+"""Tests for validating messages received from the network."""
 
 import json
 import math

@@ -343,7 +343,7 @@ def test_steps_trained_during_a_syncer_outage_are_merged(down_seconds):
 
 
 def test_late_reconnect_after_syncer_restart_loses_no_steps():
-    """Check the case where the only participant in the last merges before the crash reconnects after the timeout."""
+    """Check the case where only one learner was being merged before the crash, and it reconnects after the timeout."""
     world = make_world([Speed()] * 2, total_steps=200, num_fragments=4, sync_every=4)
     world.at(60.2, lambda: world.cut(0, 10.0))
     world.at(70.0, lambda: world.kill_syncer(0.1, late={0: 0.5, 1: 20.0}))

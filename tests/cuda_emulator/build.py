@@ -19,7 +19,7 @@ def build_directory():
 
 
 def build():
-    """Build the emulator and return its directory. If that is on ``PYTHONPATH``, importing torch loads the emulator."""
+    """Build the emulator and return the directory to add to ``PYTHONPATH`` so that importing torch loads it."""
     target = build_directory()
     if target.is_dir():
         return target

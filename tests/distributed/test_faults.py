@@ -36,7 +36,10 @@ def joins(run: Run, learner_id: int) -> list[str]:
 
 
 def until_merged(run: Run, learner_id: int, num_lives: int = 1, count: int = 3) -> str:
-    """Wait until the learner's ``num_lives``-th process has been in ``count`` more rounds, and return its id."""
+    """Wait until a learner has joined ``num_lives`` times and taken part in ``count`` more rounds.
+
+    Returns the unique id of the learner process that joined.
+    """
     life = wait_until(lambda: run.alive() and joins(run, learner_id)[num_lives - 1 :], f"learner {learner_id} to join")
     start = len(run.rounds())
     run.wait_for_rounds(

@@ -62,7 +62,7 @@ class Preempted:
         raise AssertionError(f"no learner is training:\n{self.process.tail()}")
 
     def check_end(self, since: float) -> None:
-        """Check that the learner left the run, saved a checkpoint and exited without leaks or post-training code."""
+        """Check that the learner left, saved a checkpoint, skipped the rest of the script and leaked nothing."""
         self.check_nothing_left()
         assert time.monotonic() - since < LIMIT_SECONDS
         text = self.process.tail(20000)
@@ -199,7 +199,7 @@ def test_sigterm_interrupts_wait_for_final_merge(start_run: Any) -> None:
 
 @pytest.mark.long
 def test_second_sigterm_exits_immediately(start_run: Any) -> None:
-    """Use one-minute steps, so that the graceful shutdown from the first signal is still pending at the second."""
+    """Each step takes a minute, so the second signal arrives before the graceful shutdown can begin."""
     learner = Preempted(start_run(**SETTINGS), step_seconds=60)
     wait_until(lambda: "first step" in learner.process.tail(), "the first step")
     learner.process.signal(signal.SIGTERM)
