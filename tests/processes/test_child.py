@@ -65,3 +65,12 @@ def test_log_is_complete_after_exit(tmp_path):
     assert len(text) == 6 + 10_000_001 + 5
     assert "bytes of output are lost" not in text
     child.stop()
+
+
+@pytest.mark.distributed
+def test_child_starts_without_os_memfd_create(monkeypatch, tmp_path):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    child = python("print('started')", tmp_path)
+    assert child.wait(60)
+    assert (tmp_path / "log").read_text() == "started\n"
+    child.stop()

@@ -16,6 +16,7 @@ import psutil
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes import lifecycle
+from hf_diloco.processes.memory_file import create_memory_file
 from hf_diloco.processes.output import LogTail, size_of
 
 KILLED = 128 + signal.SIGKILL
@@ -77,7 +78,7 @@ class Child:
         self.log = log
         self.grace_seconds = grace_seconds
         self._command = command
-        descriptor = os.memfd_create("lifecycle")
+        descriptor = create_memory_file("lifecycle")
         weakref.finalize(self, os.close, descriptor)
         self._events = f"/proc/{os.getpid()}/fd/{descriptor}"
         self._environment = {**environment, lifecycle.VARIABLE: self._events}

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_diloco.processes import lifecycle
+from hf_diloco.processes.memory_file import create_memory_file
 
 _PR_SET_CHILD_SUBREAPER = 36
 _TICK_SECONDS = 0.1
@@ -214,7 +215,7 @@ def _open_lifecycle_file() -> str:
     try:
         descriptor = os.open(os.environ.get(lifecycle.VARIABLE, ""), os.O_RDWR)
     except OSError:
-        descriptor = os.memfd_create("lifecycle")
+        descriptor = create_memory_file("lifecycle")
     return f"/proc/{os.getpid()}/fd/{descriptor}"
 
 

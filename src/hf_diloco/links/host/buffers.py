@@ -6,7 +6,6 @@ outlive these processes or fill up /dev/shm.
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import itertools
 import math
@@ -22,6 +21,7 @@ from torch import Tensor
 
 from hf_diloco.core import memory
 from hf_diloco.errors import MessageError
+from hf_diloco.processes.memory_file import create_memory_file
 
 PIECE_BYTES = 8 << 20  # the part of a payload that one RPC call carries
 WINDOW = 4  # pieces in flight per direction
@@ -33,10 +33,7 @@ LEARNER_MAX_FREE_BYTES = 64 << 20  # a burst of large fragments must not stay in
 _GRAIN_BYTES = 1 << 16
 _MAX_FREE = 8  # the maximum number of open rounds
 
-# Portable Python builds (conda-forge, older uv) lack os.memfd_create and these constants of the Linux ABI.
-_LIBC = ctypes.CDLL(None, use_errno=True)
-_MFD_CLOEXEC = 1
-_MFD_ALLOW_SEALING = 2
+# Portable Python builds (conda-forge, older uv) lack these constants of the Linux ABI.
 _F_ADD_SEALS = 1033
 _F_GET_SEALS = 1034
 _F_SEAL_SHRINK = 2
@@ -47,14 +44,6 @@ class Borrower(Protocol):
     """Interface of a channel that can send shared-memory buffers to another process."""
 
     def post(self, message: dict[str, Any], *, buffer: Buffer | None = None) -> bool: ...
-
-
-def _create_memory_file() -> int:
-    fd: int = _LIBC.memfd_create(b"hf-diloco", _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
-    if fd < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
-    return fd
 
 
 def map_region(fd: int, size: int) -> Tensor:
@@ -81,7 +70,7 @@ class Buffer:
         self.number = number
         self.size = size
         self.holds = 1  # reference count
-        self.fd = _create_memory_file()
+        self.fd = create_memory_file("hf-diloco")
         try:
             os.ftruncate(self.fd, size)
             fcntl.fcntl(self.fd, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW)
