@@ -7,7 +7,8 @@ learner encodes one update, then decodes and verifies the result and computes it
 disk are not included. Each commit runs in its own process, and they take turns, so that both see the same machine load.
 Figures are medians of elapsed time, and need two idle cores. The copy runs on one thread.
 
-The lower bound is the memory traffic of reading each input once and writing each output once.
+The lower bound is the memory traffic of reading each input once and writing each output once. The speed-up of
+independent single-threaded processes, each with its own merge, shows how much the machine gains from more cores.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def main() -> None:
     parser.add_argument("--wire-format", nargs="+", default=["bf16", "int4", "int2"])
     parser.add_argument("--merge", default="auto", help="the merge rule")
     parser.add_argument("--threads", type=int, default=2, help="the thread count to compare with one thread")
-    parser.add_argument("--merges", type=int, default=5)
+    parser.add_argument("--merges", type=int, default=21)
     parser.add_argument("--against", metavar="COMMIT", help="also measure this commit")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -75,6 +76,8 @@ def main() -> None:
                 f"learner {seconds['learner'] / copy:.1f} copies",
                 flush=True,
             )
+        current = results["current"]
+        print(f"{options.threads} independent processes: {current['merge'] / current['independent']:.2f} times as fast")
 
 
 def measure(options: argparse.Namespace) -> Iterator[tuple[str, dict[str, dict[str, float]]]]:
@@ -84,15 +87,25 @@ def measure(options: argparse.Namespace) -> Iterator[tuple[str, dict[str, dict[s
         start = partial(subprocess.Popen, command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         trees = stack.enter_context(environments(options.against))
         workers = {name: stack.enter_context(start(env=environment)) for name, environment in trees.items()}
+        others = [stack.enter_context(start(env=trees["current"])) for _ in range(options.threads - 1)]
         for wire_format in options.wire_format:
             samples = defaultdict(list)
             for _ in range(1 + options.merges):  # the first merge allocates buffers and compiles kernels
                 for name, worker in workers.items():
-                    print(wire_format, file=worker.stdin, flush=True)
-                    if not (line := worker.stdout.readline()):
-                        raise SystemExit(f"The process that measures {name} failed.")
-                    samples[name].append(json.loads(line))
+                    samples[name].append(request([worker], wire_format, "threaded copy merge learner")[0])
+                merges = request([workers["current"], *others], wire_format, "merge")
+                samples["current"][-1]["independent"] = 1 / sum(1 / seconds["merge"] for seconds in merges)
             yield wire_format, {name: medians(rows[1:]) for name, rows in samples.items()}
+
+
+def request(workers: list[subprocess.Popen[str]], wire_format: str, actions: str) -> list[dict[str, float]]:
+    """Run the actions in all workers at the same time, and return each worker's seconds by action."""
+    for worker in workers:
+        print(wire_format, actions, file=worker.stdin, flush=True)
+    lines = [worker.stdout.readline() for worker in workers]
+    if not all(lines):
+        raise SystemExit("A worker process failed.")
+    return [json.loads(line) for line in lines]
 
 
 def medians(rows: list[dict[str, float]]) -> dict[str, float]:
@@ -107,17 +120,16 @@ def layout_of(options: argparse.Namespace) -> FragmentLayout:
 
 
 def serve(options: argparse.Namespace) -> None:
-    """Print one measurement for each wire format on standard input."""
+    """For each line of standard input, which names a wire format and actions, print the seconds by action."""
     os.environ["HF_DILOCO_LEARNER_THREADS"] = "1"
-    current = None
-    for wire_format in map(str.strip, sys.stdin):
-        if wire_format != current:
-            current = wire_format
+    work = None
+    for wire_format, *actions in map(str.split, sys.stdin):
+        if work is None or wire_format != work.wire_format:
             work = Work(options, wire_format)
-        work.set_threads(options.threads)
-        seconds = {"threaded": elapsed(work.merge)}
-        work.set_threads(1)
-        seconds |= {name: elapsed(getattr(work, name)) for name in ("copy", "merge", "learner")}
+        seconds = {}
+        for action in actions:
+            work.set_threads(options.threads if action == "threaded" else 1)
+            seconds[action] = elapsed(work.merge if action == "threaded" else getattr(work, action))
         print(json.dumps(seconds | {"add": work.add_seconds}), flush=True)
 
 

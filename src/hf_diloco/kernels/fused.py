@@ -75,13 +75,14 @@ class _Rows(NamedTuple):
     ends: NDArray[np.int64]  # relative to the span
     task_rows: NDArray[np.int64]  # the first row of each task, and then the last row
 
-    @classmethod
-    def of(cls, fragment: Fragment, span: _Span) -> _Rows:
+    @staticmethod
+    @functools.lru_cache(maxsize=16)
+    def of(fragment: Fragment, span: _Span) -> _Rows:
         ends = _row_ends(fragment)
         blocks = np.append(np.arange(0, span.num_blocks, _ROW_TASK_BLOCKS), span.num_blocks)
         rows = ends.searchsorted(span.start + blocks * BLOCK_VALUES, side="right").astype(np.int64)
         visited = slice(rows[0], rows[-1] + 1)
-        return cls(visited, span.num_blocks, ends[visited] - span.start, rows - rows[0])
+        return _Rows(visited, span.num_blocks, ends[visited] - span.start, rows - rows[0])
 
     def run(self, pool: Pool, kernel: Kernel, *arguments: Any) -> None:
         """Call a kernel on each thread with ``arguments``, followed by the fields of ``blockwise.RowTasks``."""
@@ -214,7 +215,7 @@ class FusedArithmetic(Arithmetic):
         """Orthogonalize in place, like :func:`~hf_diloco.core.orthogonalize.orthogonalize_`."""
         assert step.is_contiguous()
         assert step.dtype == torch.float32
-        batches = orthogonalize.batches(step, fragment, _TASK_VALUES, _MIN_TASK_BLOCKS)
+        batches = [*orthogonalize.batches(step, fragment, _TASK_VALUES, _MIN_TASK_BLOCKS)]
         with orthogonalize.single_thread():
             for _ in self._pool.map(functools.partial(_equalize_, wire_format=wire_format), batches):
                 pass

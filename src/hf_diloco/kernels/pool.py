@@ -6,7 +6,7 @@ import os
 import queue
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import TypeVar
@@ -27,8 +27,12 @@ class Pool:
         self._forget_threads()
         os.register_at_fork(after_in_child=self._forget_threads)
 
-    def map(self, function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:
+    def map(self, function: Callable[[Item], Result], items: Sequence[Item]) -> Iterator[Result]:
         """Apply ``function`` in parallel and yield the results in order. Closing the iterator cancels pending tasks."""
+        num_helpers = self._start_threads(min(self.num_threads, len(items)) - 1)
+        if num_helpers < 1:
+            yield from map(function, items)
+            return
         tasks: list[tuple[Future[Result], Item]] = [(Future(), item) for item in items]
         pending = deque(tasks)
 
@@ -44,7 +48,7 @@ class Pool:
                     future.set_exception(error)
             return True
 
-        for _ in range(self._start_threads(min(self.num_threads, len(tasks)) - 1)):
+        for _ in range(num_helpers):
             self._jobs.put(run_next)
         try:
             for future, _ in tasks:
@@ -52,7 +56,8 @@ class Pool:
                     pass
                 yield future.result()
         finally:
-            wait([future for future, _ in tasks if not future.cancel()])
+            if running := [future for future, _ in tasks if not (future.done() or future.cancel())]:
+                wait(running)
 
     def _forget_threads(self) -> None:
         self._jobs: queue.SimpleQueue[Callable[[], bool]] = queue.SimpleQueue()
