@@ -39,7 +39,7 @@ def test_run_ends_with_final_merge_and_save():
     assert syncer.lose(1, for_good=True).rounds.done(syncer.now)
 
 
-def test_learners_are_released_only_after_saving():
+def test_learners_are_released_only_after_syncer_saves_final_model():
     syncer = Syncer(1)
     syncer.step(0, 20, finished=True)
     released = []
@@ -172,7 +172,7 @@ def finished_run():
     return syncer.save().lose(0, for_good=True)
 
 
-def test_learner_joining_finished_run_gets_final_values():
+def test_learner_that_joins_after_run_ends_receives_final_parameters():
     syncer = finished_run()
     assert syncer.rounds.done(syncer.now)
     syncer.join(4)

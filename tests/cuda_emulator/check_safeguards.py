@@ -55,9 +55,9 @@ def functions_of(namespace):
 
 def transfers_pass(faults):
     try:
-        test_transfers.test_read_and_apply_do_not_wait()
-        test_transfers.test_download_is_intact()
-        test_transfers.test_loss_arrives_late()
+        test_transfers.test_reading_and_updating_fragment_does_not_block_host()
+        test_transfers.test_async_copy_to_host_returns_correct_value()
+        test_transfers.test_loss_is_copied_to_host_without_blocking()
     except AssertionError:
         return False
     return not faults()

@@ -42,7 +42,7 @@ def test_fragment_operations_match_cpu(dtype):
             assert parameters.holds(fragment, expected.read(fragment).result())
 
 
-def test_read_and_apply_do_not_wait():
+def test_reading_and_updating_fragment_does_not_block_host():
     parameters = ModelParameters(make_model().to(DEVICE))
     (fragment,) = FragmentLayout.build(parameters.shapes, 1).fragments
     expected = ModelParameters(make_model()).read(fragment).result()
@@ -72,7 +72,7 @@ def test_read_succeeds_when_device_is_out_of_memory(monkeypatch):
     assert torch.equal(snapshot.result(), expected)
 
 
-def test_download_is_intact():
+def test_async_copy_to_host_returns_correct_value():
     one = torch.ones((), device=DEVICE)
     with host_waits() as waits:
         download = Download(one + 1)
@@ -80,7 +80,7 @@ def test_download_is_intact():
     assert in_new_thread(download.result) == 2
 
 
-def test_loss_arrives_late():
+def test_loss_is_copied_to_host_without_blocking():
     loss = LateLoss()
     values = torch.tensor([1.0, 2.0, float("nan")], device=DEVICE)
     with host_waits() as waits:

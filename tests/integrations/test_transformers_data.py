@@ -77,7 +77,7 @@ def test_stream_shard_resumes_from_saved_position(files, tmp_path, scripted):
 @pytest.mark.long  # importing TRL is slow
 @pytest.mark.filterwarnings("default")  # TRL's own
 @pytest.mark.parametrize(("kind", "packing"), [("table", False), ("table", True), ("stream", False)])
-def test_sft_trainer_prepares_and_reads_a_shard(files, tmp_path, scripted, kind, packing):
+def test_sft_trainer_trains_on_its_own_dataset_shard(files, tmp_path, scripted, kind, packing):
     from trl import SFTConfig, SFTTrainer
 
     vocabulary = {"<pad>": 0, "<unk>": 1, "<eos>": 2, **{f"w{number}": number + 3 for number in range(ROWS)}}

@@ -28,7 +28,8 @@ from hf_diloco.core.memory import new_buffer, new_scratch
 from hf_diloco.core.settings import WIRE_FORMATS
 from hf_diloco.errors import ConfigError, MessageError
 
-Slabs = Callable[[], Iterable[Tensor]]  # each call iterates over a flat vector, slab by slab
+# A function that returns an iterator over the slabs (cache-sized slices) of a flat vector.
+Slabs = Callable[[], Iterable[Tensor]]
 
 BLOCK_VALUES = 128  # values that share a step or scale
 _SLAB = 4096 * BLOCK_VALUES  # values processed at a time, so that temporaries stay in cache
@@ -42,7 +43,7 @@ NOT_FINITE = "int8, int4 and int2 cannot carry NaN or infinity; has the training
 
 @dataclass(frozen=True, eq=False)
 class Encoded:
-    """An encoded vector that has not been validated yet. Calling it returns an iterator over decoded chunks."""
+    """An encoded vector that has not been validated yet. Call it to iterate over its decoded :func:`slabs`."""
 
     data: Tensor
     wire_format: str
@@ -103,7 +104,7 @@ def as_exact_bf16(tensor: Tensor) -> Tensor | None:
 
 
 def encode_slab(values: Tensor, wire_format: str, out: Tensor) -> None:
-    """Encode one chunk from :func:`slabs` into ``out``, the corresponding view from :func:`encoded_slabs`."""
+    """Encode one slab (a cache-sized slice of a vector) into ``out``, the matching view from :func:`encoded_slabs`."""
     if wire_format in _ROW_BYTES:
         {"int8": _encode_int8, "int4": _encode_int4, "int2": _encode_int2}[wire_format](_blocks(values), out)
     else:
@@ -111,7 +112,7 @@ def encode_slab(values: Tensor, wire_format: str, out: Tensor) -> None:
 
 
 def decode_slab(encoded: Tensor, wire_format: str, out: Tensor) -> Tensor:
-    """Decode one chunk from :func:`encoded_slabs` into the fp32 vector ``out`` and return ``out``."""
+    """Decode one slab (a cache-sized slice from :func:`encoded_slabs`) into the fp32 vector ``out`` and return it."""
     if wire_format in _ROW_BYTES:
         _write(out, encoded, {"int8": _decode_int8, "int4": _decode_int4, "int2": _decode_int2}[wire_format])
         return out
@@ -133,7 +134,7 @@ def decode(data: Tensor, wire_format: str, shape: Sequence[int]) -> Tensor:
 
 
 def decoded_slabs(data: Tensor, wire_format: str, num_values: int, *, out: Tensor | None = None) -> Iterator[Tensor]:
-    """Decode a vector chunk by chunk. Unless ``out`` is given, all yielded chunks share the same buffer."""
+    """Decode a vector in cache-sized slices (slabs). Unless ``out`` is given, all slabs share the same buffer."""
     check_encoded(data, wire_format, num_values)
     if not data.is_contiguous() or data.storage_offset() % 4:  # required for a view as another dtype
         data = data.clone(memory_format=torch.contiguous_format)
@@ -181,7 +182,7 @@ def encoded_slabs(data: Tensor, wire_format: str) -> Iterator[Tensor]:
 
 
 def new_slab(beside: Tensor) -> Tensor:
-    """Allocate an fp32 scratch buffer for one chunk on the device of ``beside``. Reuse it to avoid page faults."""
+    """Allocate an fp32 scratch buffer for one slab on the same device as ``beside``. Reuse it to avoid page faults."""
     return new_scratch(_SLAB, beside.device)
 
 

@@ -287,7 +287,10 @@ class DataLedger:
 
 
 def _first(count: int, free: Sequence[Span], data: DatasetState, step_size: int) -> Spans:
-    """Return the first ``count`` unassigned examples, rounded up to whole steps within each epoch."""
+    """Return index ranges that cover the first ``count`` examples in ``free``.
+
+    The last range is extended to a multiple of ``step_size`` examples, but not past the end of its epoch or free range.
+    """
     spans = SpanSet()
     for start, stop in free:
         while count > 0 and start < stop:

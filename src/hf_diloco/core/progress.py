@@ -336,9 +336,15 @@ class Progress:
         return [self.report(), *([ms.Leaving(reason=reason)] if reason else [])]
 
     def plan(self, room: int, now: float, max_cuts: int | None = None) -> list[Operation]:
-        """Return up to ``room`` operations to run at this step boundary, applying global updates before any reads.
+        """Return the operations to run at this step boundary.
 
-        At most ``max_cuts`` update requests from the syncer are answered, starting with the oldest.
+        A pending global update is always applied to a fragment before the fragment is copied for sending.
+
+        Args:
+            room: The maximum number of operations to return.
+            now: Seconds on a monotonic clock.
+            max_cuts: The maximum number of fragments to copy in order to send their pseudogradients to the syncer. The
+                oldest requests are answered first. If ``None``, there is no limit.
         """
         if not room or self._is_resetting:
             return []
@@ -349,10 +355,10 @@ class Progress:
             is_decoding = any(fragment.arrival is not None and not fragment.has_arrived for fragment in self.fragments)
             return [] if is_decoding else [self._plan_reset()]
         planned: list[Operation] = []
-        # The previous update may still be encoding, and may already answer a request.
+        # Skip fragments whose previous pseudogradient is still being encoded, as it may already answer the request.
         requests = sorted((one.ask[1], one.index) for one in self.fragments if one.ask is not None and one.cut is None)
         answered = {index for _, index in requests[:max_cuts]}
-        # Requested fragments come first: a round waits for them, and there may not be room for everything.
+        # Plan requested fragments first, because the syncer is waiting for them and the plan's size is limited.
         for fragment in sorted(self.fragments, key=lambda fragment: fragment.ask is None):
             if fragment.has_arrived and len(planned) < room:
                 planned.append(self._apply(fragment))

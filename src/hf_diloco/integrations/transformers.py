@@ -132,7 +132,7 @@ class DiLoCoCallback(TrainerCallback):
         optimizer: Any = None,
         **kwargs: Any,
     ) -> None:
-        """Send and apply the fragments that are due."""
+        """Send local updates to the syncer and apply any global updates that have arrived."""
         if adapter := self._adapter(state):
             adapter.after_step(was_skipped=getattr(optimizer, "step_was_skipped", False))
 
@@ -171,7 +171,7 @@ class DiLoCoCallback(TrainerCallback):
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Leave the run."""
+        """Disconnect from the syncer, and exit if the learner is being preempted."""
         if adapter := self._adapter(state):
             adapter.end()
 

@@ -35,7 +35,9 @@ _CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 
 
 def arithmetic_for(role: Role, num_values: int) -> Arithmetic:
-    """Return the fastest implementation for fragments of this size that ``HF_DILOCO_KERNELS`` allows.
+    """Return the compiled kernels or the PyTorch implementation, depending on the fragment size.
+
+    ``HF_DILOCO_KERNELS=always`` or ``never`` overrides the choice. PyTorch is used if the kernels fail to load.
 
     Raises:
         ConfigError: An environment variable has an invalid value.
@@ -55,7 +57,7 @@ def check_environment() -> None:
 
 
 def recorded_arithmetic(name: str) -> Arithmetic:
-    """Return the implementation recorded on an event tape. Raises ``UnsupportedError`` if it is unavailable."""
+    """Look up an ``Arithmetic`` by the name stored in an event tape. Raises ``UnsupportedError`` if unavailable."""
     if name == Arithmetic.name:
         return Arithmetic()
     if (error := _load_error()) is not None:
@@ -67,10 +69,10 @@ def recorded_arithmetic(name: str) -> Arithmetic:
 
 
 def num_threads(role: Role) -> int:
-    """Return the number of kernel threads. It does not depend on ``OMP_NUM_THREADS``, which torchrun sets to 1.
+    """Return the number of threads for the kernels. ``OMP_NUM_THREADS`` is ignored, because torchrun sets it to 1.
 
     Raises:
-        ConfigError: The role's environment variable is not a positive integer.
+        ConfigError: ``HF_DILOCO_SYNCER_THREADS`` or ``HF_DILOCO_LEARNER_THREADS`` is not a positive integer.
     """
     variable = _THREAD_VARIABLES[role]
     if not (given := os.environ.get(variable)):

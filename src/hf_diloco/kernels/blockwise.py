@@ -1,8 +1,8 @@
 """Single-pass kernels over flat vectors, processed in blocks of 128 values.
 
-An encoded vector is an array of bytes. The row-wise kernels run for every update and are short, so dispatching their
-tasks from Python would make threads wait for the GIL. Instead, each thread calls the kernel once, and the kernel takes
-tasks from a shared counter.
+Encoded vectors are passed as byte arrays. The row-wise kernels run for every update and finish quickly, so dispatching
+their tasks from Python would make threads wait for the GIL. Instead, each thread calls the kernel once, and the kernel
+selects its next task by incrementing a shared counter.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ def advance(
     wire_format: str,
     own_format: str | None,
 ) -> None:
-    """Write ``value = anchor + difference`` and ``correction = value - anchor + own``."""
+    """Add ``difference`` to the previous global parameters (``anchor``) and write the result to ``value``.
+
+    If ``correction`` is given, it is set to ``value - anchor`` plus this learner's merged pseudogradient (``own``).
+    """
     for block in k.range(0, num_blocks):
         old = _load(anchor, block)
         new = old + decode_block(k, wire_format, difference, block)
@@ -50,7 +53,7 @@ def advance(
 
 
 class RowTasks(NamedTuple):
-    """Describes how a row-wise kernel is split into tasks. The last row extends beyond the last block."""
+    """Describes how a row-wise kernel is split into tasks. ``row_ends`` includes a dummy row for the final padding."""
 
     num_blocks: Value
     counter: Array
@@ -59,7 +62,7 @@ class RowTasks(NamedTuple):
     row_ends: Array
 
     def claim(self, k: Builder, row: Variable) -> Iterator[tuple[Value, Iterator[Value]]]:
-        """Claim tasks from the shared counter, yielding each task's index and block iterator. Updates ``row``."""
+        """Claim tasks until none remain, yielding each task's index and blocks. Resets ``row`` for each task."""
         task = Variable(self.counter.increment())
         with k.repeat_while(lambda: task.value * self.task_blocks < self.num_blocks):
             row.value = self.first_rows.load(task.value)
@@ -68,7 +71,7 @@ class RowTasks(NamedTuple):
             task.value = self.counter.increment()
 
     def parts(self, k: Builder, block: Value, row: Variable) -> Iterator[tuple[Value, Value, Value]]:
-        """Yield the start and stop of each row within a block, and whether the row ends there. Advances ``row``."""
+        """Split a block at row boundaries, yielding ``(start, stop, ends_row)`` for each part and advancing ``row``."""
         start = Variable(k.constant(0))
         with k.repeat_while(lambda: start.value < BLOCK_VALUES):
             end = self.row_ends.load(row.value) - block * BLOCK_VALUES
@@ -80,7 +83,7 @@ class RowTasks(NamedTuple):
 
 @Kernel
 def sum_squares(k: Builder, data: Array, wire_format: str, out: Array, unfinished: Array, *row_tasks: Any) -> None:
-    """Write each row's sum of squares in fp64. Partial sums of rows that span tasks are written to ``unfinished``."""
+    """Write each row's fp64 sum of squares to ``out``. If a task ends mid-row, its partial sum is in ``unfinished``."""
     tasks = RowTasks(*row_tasks)
     zero = k.constant(0, F64, _SUM_LANES)
     total = Variable(zero)
@@ -116,7 +119,7 @@ def sum_squares(k: Builder, data: Array, wire_format: str, out: Array, unfinishe
 def combine(
     k: Builder, data: Array, total: Array, wire_format: str, operation: str, factors: Array, *row_tasks: Any
 ) -> None:
-    """Accumulate ``data`` into ``total`` with one factor per row. ``operation`` is "set", "add" or "lerp"."""
+    """Update ``total`` from ``data``, scaled by one factor per row. ``operation`` is "set", "add" or "lerp"."""
     tasks = RowTasks(*row_tasks)
     row = Variable(k.constant(0))
     scratch = k.scratch(BLOCK_VALUES + _LANES)
@@ -145,7 +148,10 @@ def combine(
 
 @Kernel
 def update_momentum(k: Builder, num_blocks: Value, delta: Array, buffer: Array, momentum: Value, out: Array) -> None:
-    """Set ``b = μ b + Δ``, and write the sums of squares of ``Δ`` and of ``Δ + μ b``, in fp64."""
+    """Update the momentum buffer in place, and write two squared norms to ``out`` in fp64.
+
+    These are the squared norms of ``delta`` and of the Nesterov step, ``delta + momentum * buffer``.
+    """
     own, both = (Variable(k.constant(0, F64, _SUM_LANES)) for _ in range(2))
     for at in k.range(0, num_blocks * BLOCK_VALUES, _SUM_LANES):
         step = delta.load(at, _SUM_LANES)
@@ -170,7 +176,10 @@ def step_and_publish(
     delta_factor: Value,
     buffer_factor: Value,
 ) -> None:
-    """Add the scaled ``delta`` and ``buffer`` to ``value``, encode ``value - published`` and update ``published``."""
+    """Apply the outer optimizer step to ``value``, and encode ``value - published`` into ``difference``.
+
+    The decoded difference is then added to ``published``, so that it matches the parameters that learners will compute.
+    """
     for block in k.range(0, num_blocks):
         moved = _load(delta, block).multiply_add(delta_factor, _load(value, block))
         if buffer is not None:

@@ -1,12 +1,12 @@
-"""Compiles Python functions on fixed-width vectors to machine code, through llvmlite.
+"""Compiles Python functions on fixed-width vectors to machine code, using llvmlite.
 
-A :class:`Kernel` runs its function once for each combination of argument types. Operations on a :class:`Value` then
-emit instructions instead of computing. Python loops and conditions are resolved at compile time, and the methods of
-:class:`Builder` emit the control flow of the machine code.
+A :class:`Kernel` traces its function once for each combination of argument types. During tracing, operations on a
+:class:`Value` emit instructions instead of computing a result. Python loops and conditions are resolved at compile
+time, so use the methods of :class:`Builder` for control flow at run time.
 
-Every vector width and order of summation is explicit, and LLVM may not reorder floating-point operations, so results do
-not depend on how it optimizes. A kernel compiles in tens of milliseconds, so no disk cache is needed. Kernels run
-without the GIL and do not check bounds: their callers do.
+Vector widths and summation orders are explicit, and LLVM may not reorder floating-point operations, so optimization
+does not change the results. A kernel compiles in tens of milliseconds, so no disk cache is needed. Kernels run without
+the GIL and do not check bounds, so callers must validate array sizes.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Value:
         raise TypeError("a kernel's value is unknown while it compiles; use Builder.when or Value.where")
 
     def __getitem__(self, lanes: slice | Sequence[int]) -> Value:
-        """Select lanes, in any order."""
+        """Return a vector of the lanes at the given indices."""
         return self.shuffle(self, range(self.width)[lanes] if isinstance(lanes, slice) else lanes)
 
     def shuffle(self, other: Value, lanes: Sequence[int]) -> Value:
@@ -125,7 +125,7 @@ class Value:
         return self.where(self < bound, bound)
 
     def to(self, dtype: ir.Type) -> Value:
-        """Cast each lane to ``dtype``. Narrowing an integer drops its high bits, and true becomes 1."""
+        """Cast each lane to ``dtype``. Integers are truncated when narrowed, and booleans are converted to 0 or 1."""
         widens = _num_bits(dtype) > _num_bits(self.dtype)
         name = {
             (True, True): "fpext" if widens else "fptrunc",
@@ -208,7 +208,7 @@ class Array(NamedTuple):
         return Value(self.builder, self.builder.atomic_rmw("add", self.pointer, self.dtype(1), "monotonic"))
 
     def prefetch(self, index: Value | int) -> None:
-        """Start loading a cache line. The index may be out of bounds."""
+        """Prefetch the cache line that contains ``index``. An out-of-bounds index is safe."""
         _call(self.builder, "llvm.prefetch.p0", ir.VoidType(), [self.at(index, I8).pointer, I32(0), I32(2), I32(1)])
 
 
@@ -286,7 +286,7 @@ class Builder:
 
 
 class Kernel:
-    """A decorator that JIT-compiles a function. Its first parameter is a :class:`Builder`; callers pass the rest.
+    """A decorator that JIT-compiles a function, which receives a :class:`Builder` followed by the caller's arguments.
 
     A NumPy array is passed as an :class:`Array`, an ``int`` as an int64 :class:`Value` and a ``float`` as an fp32
     value. Any other argument is a compile-time constant that selects a variant of the kernel. A call returns whether
@@ -298,7 +298,7 @@ class Kernel:
         self._variants: dict[tuple[Any, ...], Callable[..., bool]] = {}
 
     def __call__(self, *arguments: Any) -> bool:
-        """Run the kernel, after compiling it if these argument types are new."""
+        """Run the kernel, compiling it on the first call with these argument types."""
         kinds: list[Any] = []
         passed: list[float] = []
         for argument in arguments:

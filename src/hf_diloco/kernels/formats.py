@@ -61,7 +61,7 @@ def encode_block(k: Builder, wire_format: str, data: Array, block: Value, values
 
 @functools.cache
 def torch_sum_width() -> int | None:
-    """Return the vector width at which :func:`_sum` matches PyTorch's rounding on this processor, or None."""
+    """Detect the SIMD width of ``torch.sum`` on this CPU, so that kernels can round identically. None if unknown."""
     blocks = torch.arange(1, 1 + 64 * BLOCK_VALUES, dtype=torch.float32, device="cpu").sin().view(64, BLOCK_VALUES)
     for width in (8, 4, 16):
         sums = blocks.view(len(blocks), -1, 4, width)
@@ -73,7 +73,7 @@ def torch_sum_width() -> int | None:
 
 
 def _sum(values: Value) -> Value:
-    """Sum a block in PyTorch's order: into four vectors, then into one vector, then lane by lane."""
+    """Sum a block in the same order as ``torch.sum``, so that the result is bitwise identical."""
     width = torch_sum_width() or 8
     for size in (4 * width, width, 1):
         values = functools.reduce(Value.__add__, (values[at : at + size] for at in range(0, values.width, size)))
@@ -81,7 +81,7 @@ def _sum(values: Value) -> Value:
 
 
 def _write_magnitudes(data: Array, sizes: Value, largest: Value) -> Value:
-    """Write the two magnitudes of an int2 block, and return a mask of the values that use the large magnitude."""
+    """Compute and store the small and large magnitudes of an int2 block. Return a mask of the large values."""
     sizes /= largest.where(largest > 0, 1)
     total = _sum(sizes)
     has_no_zero = sizes.view(I32).fold(Value.at_most) > 0
@@ -115,7 +115,7 @@ def _read_scale(k: Builder, data: Array, largest: float) -> Value:
 
 
 def _write_scale(data: Array, scale: Value) -> Value:
-    """Write a scale as bf16 and return it as a divisor, with 1 in place of 0."""
+    """Store a quantization scale as bf16 and return the rounded scale, or 1 if it is zero to avoid division by zero."""
     rounded = _to_bf16(scale.at_most(BF16_MAX))
     data.at(0, I16).store(0, rounded)
     divisor = _from_bf16(rounded)
@@ -123,7 +123,7 @@ def _write_scale(data: Array, scale: Value) -> Value:
 
 
 def _codes(data: Array, num_bits: int) -> Value:
-    """Unpack the codes of a block into int32 lanes, with each code in the highest bits."""
+    """Unpack a block's quantized values into int32 lanes, placing each value in the most significant bits."""
     per_word = 32 // num_bits
     shifts = [32 - num_bits * (1 + lane) for lane in range(per_word)]
     parts = [data.at(0, I32).load(word) << shifts for word in range(BLOCK_VALUES // per_word)]
@@ -133,7 +133,7 @@ def _codes(data: Array, num_bits: int) -> Value:
 
 
 def _packed(codes: Value, num_bits: int) -> Value:
-    """Pack codes into bytes, with the first code in the lowest bits."""
+    """Pack quantized values of ``num_bits`` bits into bytes, starting from the least significant bits."""
     packed = codes.to(I8)
     while num_bits < 8:
         pairs = packed.view(I16)

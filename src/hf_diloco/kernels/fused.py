@@ -1,7 +1,7 @@
-"""Runs the kernels on fragments: checks their operands, and divides the work between threads.
+"""Runs the compiled kernels on fragments, validating their operands and splitting the work across threads.
 
-The division depends only on the fragment, and partial sums are added in order, so results do not depend on the number
-of threads.
+The split depends only on the fragment, and partial sums are added in a fixed order, so results do not depend on the
+number of threads.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _Result = TypeVar("_Result")
 
 
 class _Span(NamedTuple):
-    """A range of a vector that starts at a block boundary."""
+    """An index range within a flat vector. ``start`` is a multiple of the block size."""
 
     start: int
     stop: int
@@ -68,7 +68,7 @@ class _Operand:
 
 
 class _Rows(NamedTuple):
-    """The fragment rows that a kernel processes for one span, including the row after the span's last block."""
+    """The rows of a fragment that overlap an index range, plus the next row, which kernels may also access."""
 
     visited: slice
     num_blocks: int
@@ -85,7 +85,7 @@ class _Rows(NamedTuple):
         return _Rows(visited, span.num_blocks, ends[visited] - span.start, rows - rows[0])
 
     def run(self, pool: Pool, kernel: Kernel, *arguments: Any) -> None:
-        """Call a kernel on each thread with ``arguments``, followed by the fields of ``blockwise.RowTasks``."""
+        """Run a kernel on the thread pool, passing ``arguments`` followed by the fields of ``blockwise.RowTasks``."""
         arguments += (self.num_blocks, np.zeros(1, np.int64), _ROW_TASK_BLOCKS, self.task_rows, self.ends)
         for is_valid in pool.map(lambda _: kernel(*arguments), range(min(pool.num_threads, len(self.task_rows) - 1))):
             _check(is_valid)
@@ -93,7 +93,10 @@ class _Rows(NamedTuple):
 
 @functools.lru_cache(maxsize=16)
 def _row_ends(fragment: Fragment) -> NDArray[np.int64]:
-    """Return the end offset of each row, plus an extra row that covers the padding of the last block."""
+    """Return the offset at which each tensor row ends in the flattened fragment.
+
+    A dummy row is appended, so that the zero padding at the end of the last block also belongs to a row.
+    """
     counts = [count_rows(piece.shape) for piece in fragment.slices]
     widths = [piece.num_parameters // count for piece, count in zip(fragment.slices, counts, strict=True)]
     return np.cumsum(np.repeat([*widths, 2 * BLOCK_VALUES], [*counts, 1]), dtype=np.int64)
@@ -102,7 +105,7 @@ def _row_ends(fragment: Fragment) -> NDArray[np.int64]:
 class FusedArithmetic(Arithmetic):
     """An ``Arithmetic`` implementation that runs compiled, multi-threaded kernels on CPU tensors.
 
-    Learner-side methods match the reference exactly. Syncer-side methods differ from it by rounding.
+    The methods used by learners match the PyTorch implementation bitwise. The syncer's methods may round differently.
     """
 
     name = "fused-1"
@@ -162,7 +165,7 @@ class FusedArithmetic(Arithmetic):
         return _FusedAccumulator(self, fragment, merge, room)
 
     def combine(self, fragment: Fragment, total: Tensor, update: Slabs, operation: Operation, factors: PerRow) -> None:
-        """Accumulate ``update`` into ``total`` in place, using one factor per row."""
+        """Accumulate ``update`` into ``total`` in place, weighting each row by its entry in ``factors``."""
         size = fragment.num_parameters
         encoded = _as_encoded(update, size)
         padded = np.zeros(len(_row_ends(fragment)), dtype=np.float32)
@@ -229,7 +232,7 @@ class FusedArithmetic(Arithmetic):
     def _map(
         self, run: Callable[..., _Result], num_values: int, operands: Sequence[_Operand | None], span_values: int = 0
     ) -> Iterator[_Result]:
-        """Call ``run`` in parallel on each span of the operands. A partial last block is copied and zero-padded."""
+        """Split the operands into ranges and call ``run`` on them in parallel. A partial last block is zero-padded."""
         num_whole = num_values - num_values % BLOCK_VALUES
         step = span_values or _TASK_VALUES
         spans = [_Span(start, min(start + step, num_whole)) for start in range(0, num_whole, step)]
@@ -274,7 +277,7 @@ class _FusedAccumulator(MergeAccumulator):
 
 
 def _equalize_(blocks: Tensor, wire_format: str) -> None:
-    """Orthogonalize a view of shape (blocks, rows, columns). Incomplete tiles fall back to PyTorch."""
+    """Orthogonalize a batch of matrices in place, using PyTorch for any part that does not fill a 32 x 32 tile."""
     num_blocks, height, length = blocks.shape
     if height != BLOCK_ROWS:
         orthogonalize.equalize_(blocks, wire_format)
@@ -310,7 +313,7 @@ def _padded(array: NDArray[Any], size: int) -> NDArray[Any]:
 
 
 def _digest(vector: Tensor, finished: Iterator[_Span]) -> str:
-    """Compute a vector's digest incrementally, hashing each finished span while it is still in the CPU cache."""
+    """Compute a vector's checksum, hashing each range as soon as it is written, while it is still in the CPU cache."""
     hashed = xxhash.xxh3_128()
     values = vector.numpy()
     for span in finished:

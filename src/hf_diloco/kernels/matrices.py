@@ -1,8 +1,8 @@
-"""Kernels for the two matrix products of orthogonalization.
+"""Kernels for the two matrix multiplications that are used to orthogonalize an update.
 
-Each takes a row-major matrix, its row stride, its layout, the number of blocks and the number of tiles per block. A
-block is 32 rows of a "wide" matrix or 32 columns of a "tall" one. It is processed in square tiles, which are copied
-first: with the usual strides, the rows of a tile would compete for the same cache sets.
+Both kernels take a row-major matrix, its row stride, its layout, the number of blocks and the number of tiles per
+block. A block is 32 rows of a "wide" matrix or 32 columns of a "tall" matrix, and is processed in square tiles. Each
+tile is first copied to a contiguous buffer, because with typical strides its rows would map to the same cache sets.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def add_gram(
 def mix(
     k: Builder, matrix: Array, stride: Value, layout: str, num_blocks: Value, num_tiles: Value, mixing: Array
 ) -> None:
-    """Multiply each block in place by its symmetric matrix in ``mixing``, of shape (blocks, 32, 32)."""
+    """Multiply each block in place by the corresponding symmetric matrix in ``mixing``, of shape (blocks, 32, 32)."""
     tile = k.scratch(SIDE * SIDE)
     for block, source, upcoming in _tiles(k, matrix, stride, layout, num_blocks, num_tiles):
         _copy(k, source, stride, tile)

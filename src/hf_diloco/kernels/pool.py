@@ -16,10 +16,10 @@ Result = TypeVar("Result")
 
 
 class Pool:
-    """Runs tasks on ``num_threads`` threads, including the caller's. The others start when they are first needed.
+    """A pool of ``num_threads`` threads, one of which is the calling thread. Worker threads are started lazily.
 
-    Unlike ``ThreadPoolExecutor``, it keeps working in a forked child and while the interpreter exits, when a learner
-    may still send its last updates.
+    Unlike ``ThreadPoolExecutor``, this pool still works after a fork and during interpreter shutdown, when a learner
+    may need to send its last updates.
     """
 
     def __init__(self, num_threads: int) -> None:

@@ -56,7 +56,8 @@ class Launcher:
     Args:
         config_file: The learner's Accelerate config file, if it has one.
         num_processes: Number of ranks.
-        one_process_kind: Whether Accelerate would start a single process for the file's `distributed_type`.
+        one_process_kind: Whether the config's `distributed_type` is `NO` or `MULTI_CPU`. Accelerate ignores
+            `num_processes` for these types and starts a single process, unless `--multi_gpu` is passed.
         gpus: The ids of the learner's GPUs. Empty if it trains on the CPU.
     """
 

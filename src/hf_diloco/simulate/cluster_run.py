@@ -121,7 +121,7 @@ class ClusterRun:
         self._stop(learner, self._cluster.grow_seconds)
 
     def _stop(self, learner: int, seconds: float) -> None:
-        """Pause a learner after its current step, for ``seconds`` if it is elastic, or else for the restart time."""
+        """Schedule a pause after the learner's current step. It lasts ``seconds``, or a full restart if not elastic."""
         unit = 0 if self._stop_together else learner
         if not self._is_working[unit]:
             return
@@ -186,7 +186,7 @@ class ClusterRun:
         self._totals_per_second = self._totals(self._rates)
 
     def _totals(self, steps: Numbers) -> tuple[float, float, float]:
-        """Return the useful hardware time, the uptime and the total steps of all slices, given each learner's steps."""
+        """Convert per-learner step counts into useful hardware time, uptime and steps summed over all slices."""
         return (
             float((steps * self._step_seconds) @ self._up),
             float((steps * self._pace).max()),

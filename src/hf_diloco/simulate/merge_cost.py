@@ -53,7 +53,7 @@ class SyncerCpu:
 
     @property
     def cores(self) -> int:
-        """The number of cores."""
+        """The number of CPU cores, which defaults to the number available on this machine."""
         return self.num_cores or kernels.num_cores()
 
     def cost(self, wire_format: str, *, orthogonalizes: bool) -> MergeCost:

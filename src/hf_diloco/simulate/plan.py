@@ -67,7 +67,7 @@ SPOT = Machines(up_seconds=2.2 * 3600, away_seconds=1.8 * 3600)
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
-    """The hardware available to a run. Bandwidths are the lower of upload and download, in Mbit/s per host."""
+    """The hardware available to a run. Each bandwidth is a host's upload or download Mbit/s, whichever is lower."""
 
     num_learners: int
     step_seconds: float
@@ -97,7 +97,7 @@ class Site:
 
 
 class CpuSeconds(NamedTuple):
-    """The processing time of one fragment merge, in elapsed seconds."""
+    """The wall-clock time in seconds that the syncer and a learner spend on one fragment merge."""
 
     merging: float  # on its syncer shard
     transfer: float  # on that shard, if the connections are spread over all cores
@@ -188,7 +188,7 @@ class Needs:
 
     @property
     def paused_learner_memory(self) -> int:
-        """The peak extra host memory on rank 0 while training is paused and the flow control window is full."""
+        """The peak extra host memory on rank 0 while training is paused and incoming updates accumulate."""
         return self._learner_memory(self._window)
 
     def _learner_memory(self, num_in_transit: int) -> int:
@@ -240,7 +240,7 @@ class Needs:
         return 1 / (self.shard_fraction * self.cpu_seconds(site.syncer_cpu).syncer)
 
     def early_merges(self, site: Site) -> list[float]:
-        """Return the number of fragment merges at each early step, while the merge interval is still shorter than H."""
+        """Return the number of fragment merges per step at the start of a run, until the merge interval reaches H."""
         due = DueFragments(self._resolved)
         limit = self._max_merges_per_step(site)
         counts: list[float] = []
@@ -251,7 +251,7 @@ class Needs:
             counts.append(min(self._num_fragments / due.interval, limit))
 
     def num_merges(self, site: Site, num_steps: int) -> float:
-        """Return the total number of fragment merges in a run, including early and final merges."""
+        """Return the total number of fragment merges in a run, including the extra merges at its start and end."""
         early = self.early_merges(site)[: num_steps - 1]
         steady = min(self._num_fragments / self.config.sync_every, self._max_merges_per_step(site))
         return sum(early) + (num_steps - 1 - len(early)) * steady + self._num_fragments
@@ -291,14 +291,14 @@ class Needs:
         return self.shard_fraction * ((num_kept + 1) * self.checkpoint + journals + last_merges)
 
     def disk(self, step_seconds: float, early_merges: Sequence[float] = (), *, finishes: bool = False) -> float:
-        """Estimate the coordinator's peak disk use, including the final full checkpoint and exported model.
+        """Estimate the peak disk use of syncer shard 0, including the final full checkpoint and the exported model.
 
         Args:
             step_seconds: The duration of a step.
-            early_merges: The result of `early_merges`.
-            finishes: Whether to assume that the run finishes without being stopped. This needs less space, because the
-                final checkpoint stores the parameters only once. In addition, a run with several shards that is
-                stopped and resumed keeps the full checkpoint that it resumed from.
+            early_merges: The number of merges per step at the start of the run, as returned by `early_merges`.
+            finishes: Whether to assume that the run finishes without being stopped. Such a run needs less space,
+                because its final checkpoint stores the parameters only once, and because it does not have to keep
+                the full checkpoint that a sharded run resumes from.
         """
         own = self.shard_fraction * self.checkpoint
         if finishes:
@@ -353,7 +353,7 @@ def recommended(
         return Needs(shapes, SyncerConfig(**{**chosen, **given}), site.num_learners, num_ranks)
 
     def fit(num_shards: int) -> tuple[Needs, float, float]:
-        """Choose a wire format for ``num_shards`` shards, and return its requirements, network load and CPU load."""
+        """Choose a wire format for ``num_shards`` shards, and return the ``Needs``, network load and CPU load."""
         candidates = []
         for wire_format in _FORMATS:
             needs = needs_with(syncer_shards=num_shards, wire_format=wire_format)

@@ -21,7 +21,7 @@ from hf_diloco.syncer.merging import CheckedUpdate
 
 @dataclass(eq=False)
 class Cut:
-    """A merged learner update, as recorded on the tape."""
+    """An update that a learner contributed to a merge, as recorded on the event tape."""
 
     learner_id: int
     round: RoundId
@@ -223,7 +223,7 @@ class Recording:
         self.is_complete = not event.stopped
 
     def _order_operations(self) -> None:
-        """Order each process's operations so that every update directly follows the version it was based on."""
+        """Order each learner's operations so that it applies a global version before sending updates based on it."""
         final = {merge.fragment_index: merge.version for merge in self.merges}
         for process in self._by_incarnation.values():
             for arrivals, cuts in zip(process.arrivals, process.cuts, strict=True):

@@ -103,7 +103,7 @@ class Replay:
 
     @cached_property
     def state(self) -> GlobalState:
-        """The global model state. With a simulated tape, it is only available after the first learner has joined."""
+        """The global model state. When replaying a simulated run, it is unavailable until the first learner joins."""
         assert self._recording.layout is not None
         return GlobalState(self._recording.layout, self._recording.config, self._recording.incarnation)
 
@@ -288,7 +288,7 @@ class Replay:
                 self._serve(learner)
 
     def _serve(self, learner: _Learner) -> None:
-        """Ask the learner to perform the operations recorded for its current step, or to train until the next one."""
+        """Ask a paused learner to replay its operations for this step, or to train until the next recorded one."""
         waiting = [(index, operations[0]) for index, operations in enumerate(learner.recorded.operations) if operations]
         next_step = min((operation.at_step for _, operation in waiting), default=None)
         if next_step is not None and next_step < learner.steps:

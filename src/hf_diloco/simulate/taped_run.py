@@ -1,4 +1,4 @@
-"""Simulates a cluster with the full protocol and writes its event tape."""
+"""Simulates a cluster that runs the real synchronization protocol, and writes the resulting event tape."""
 
 from __future__ import annotations
 

@@ -142,7 +142,7 @@ class VirtualRun:
         self.after(away_seconds, lambda: self._restart(dead))
 
     def cut(self, learner_id: int, seconds: float) -> None:
-        """Disconnect a learner for ``seconds`` while it keeps training. Both sides detect this immediately."""
+        """Disconnect a learner for ``seconds`` while it keeps training. The learner and syncer both notice at once."""
         self._cut_until[learner_id] = max(self.now + seconds, self._cut_until[learner_id])
         self._disconnect(self._learners[learner_id], "cut off")
         self.after(seconds, lambda: self._connect(learner_id))
@@ -336,7 +336,7 @@ class VirtualLearner:
             self._send_to_syncer(action)
 
     def _idle(self) -> None:
-        """Process pending work while the learner is not training."""
+        """Process the syncer's messages before training starts or after it ends, and start training once ready."""
         progress = self._progress
         while progress.has_work:
             self._boundary(steps=0, tokens=0)

@@ -24,7 +24,10 @@ class EventPump:
         self._deferred: deque[LinkEvent] = deque()
 
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
-        """Return the next learner event, or ``None`` after a timeout or after handling a shard event."""
+        """Return the next event from a learner, waiting for one network event if none is queued.
+
+        Returns ``None`` on timeout, or if the event came from a syncer shard and was passed to ``self.shards``.
+        """
         return self._deferred.popleft() if self._deferred else self._receive(timeout_seconds)
 
     def wait(self, is_done: Callable[[], bool]) -> None:

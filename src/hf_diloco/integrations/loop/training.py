@@ -133,7 +133,10 @@ class AttachedTraining:
 
     @property
     def can_restart(self) -> bool:
-        """Whether it is safe to rejoin the run, i.e. the run is past step 0 and this learner has not trained yet."""
+        """Whether the learner can still disconnect, load a checkpoint and join the run again.
+
+        This is only allowed if it joined a run that was already past step 0, and has not taken a training step since.
+        """
         return not self._has_stepped and self._session.member.learner.global_step > 0
 
     @property

@@ -38,7 +38,7 @@ _DATA = "hf-diloco data"  # in trainer_state.json
 
 
 class TrainerAdapter:
-    """Implements the ``DiLoCoCallback`` events for one Trainer, and patches the Trainer where no event exists.
+    """Handles the ``DiLoCoCallback`` events of one Trainer, and patches Trainer methods that have no callback hook.
 
     Only weak references to the Trainer and the callback are kept, so that deleting the Trainer closes its connection.
 
@@ -126,7 +126,7 @@ class TrainerAdapter:
         self._outputs = Outputs.begin(trainer)
 
     def after_step(self, *, was_skipped: bool) -> None:
-        """Send and apply the fragments that are due, before Trainer saves or evaluates this step."""
+        """Exchange pending updates with the syncer, before Trainer saves a checkpoint or evaluates at this step."""
         member, state, control = self.member, self.trainer.state, self.trainer.control
         if member is None or member.has_ended:
             return
@@ -178,7 +178,7 @@ class TrainerAdapter:
             state.log_history[-1].update(added)  # Trainer has already copied the logs
 
     def end(self) -> None:
-        """Leave the run and enable copying to the shared ``output_dir``. Exits if the learner is being preempted."""
+        """Leave the run and allow results to be copied to the shared ``output_dir``. If preempted, exit instead."""
         member = self.member
         if member is None:
             return
@@ -249,7 +249,7 @@ class TrainerAdapter:
         self._has_loaded_best = True
 
     def _end_loop(self, member: Membership) -> None:
-        """Send the unmerged steps after Trainer's last optimizer step. Idempotent."""
+        """Send the remaining local progress to the syncer after Trainer's last optimizer step. Idempotent."""
         trainer = self.trainer
         is_training = not (member.stop_requested or member.has_ended)
         if is_training and trainer.control.should_training_stop:
@@ -279,7 +279,7 @@ class TrainerAdapter:
             reseed(dataloader, data_seed(seed, self._plugin.learner_id, _first_step(state)))
 
     def _exit_preempted(self, member: Membership, *, after: TrainerCallback | None) -> NoReturn:
-        """Send the unmerged steps, save a checkpoint, call ``on_train_end`` on the remaining callbacks, and exit."""
+        """Handle preemption: send the remaining progress, save a checkpoint, fire ``on_train_end`` and exit."""
         trainer = self.trainer
         member.drain()
         if self._saved_at != trainer.state.global_step:
@@ -291,7 +291,7 @@ class TrainerAdapter:
 
 
 def put_first(trainer: Trainer, callback: TrainerCallback) -> None:
-    """Insert a callback directly after ``DefaultFlowCallback``, so that logging callbacks receive its metrics."""
+    """Insert a callback right after ``DefaultFlowCallback``, so that it can add metrics before they are logged."""
     handler = trainer.callback_handler
     others = [one for one in handler.callbacks if one is not callback]
     place = 1 if others and isinstance(others[0], DefaultFlowCallback) else 0

@@ -22,7 +22,7 @@ _PROGRESS = "hf-diloco data progress"  # in trainer_state.json, for a new run th
 
 
 def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
-    """Build a ``Source`` for the training data of a Trainer at the start of ``train()``.
+    """Wrap a Trainer's training data in a ``Source`` at the start of ``train()``, so that it can be distributed.
 
     Raises:
         NotDistributableError: The Trainer's data loading cannot be distributed across learners.
@@ -43,7 +43,7 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
 
 
 def _position_of(state: TrainerState, source: Source) -> int:
-    """Compute the data position of a checkpoint saved without hf-diloco, possibly with another batch size."""
+    """Return the number of examples consumed by a checkpoint from plain training, whose batch size may differ."""
     size = source.spec.epoch_size
     if size is None or not state.epoch:
         return source.spec.position_after(state.global_step)
@@ -124,7 +124,7 @@ class TrainerData:
         feed = self._feed
         progress = feed.progress
         cast(dict[str, Any], state.stateful_callbacks)[_PROGRESS] = {"position": progress}
-        if feed.next_epoch > self._epoch:  # keeps Trainer's short last step and set_epoch calls between epochs
+        if feed.next_epoch > self._epoch:  # so that Trainer still ends epochs with a short step and calls set_epoch
             self._epoch = feed.next_epoch
             control.should_epoch_stop = control.should_epoch_stop or self._ends_epochs
         if self._member.is_by_epochs:
@@ -152,7 +152,7 @@ class TrainerData:
             inputs.append(batch.inputs)
         inputs, num_items = original(iter(inputs), len(inputs), *args, **kwargs)
         self._num_batches = len(inputs)
-        # Fillers come first: only the last backward pass of a step reduces the gradients across ranks.
+        # Put the padding first, because only the last backward pass of a step reduces the gradients across ranks.
         return [_empty_like(inputs[0]) for _ in range(num_batches - len(inputs))] + inputs, num_items
 
     def _training_step(self, original: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:

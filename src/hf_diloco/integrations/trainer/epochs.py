@@ -36,7 +36,7 @@ class RunEpochs:
         ]
 
     def after_step(self) -> None:
-        """Update ``state.epoch``, capped at the end of the current epoch until ``on_epoch_end`` is sent."""
+        """Update ``state.epoch``, without advancing it past an epoch whose ``on_epoch_end`` has not fired yet."""
         state = self._trainer.state
         if self._spec.epoch_size is None:  # for a stream without a length, only Trainer knows the fraction
             self._epoch = max(self._epoch, min(state.epoch or 0, self._progress.epoch + 1))

@@ -1,4 +1,4 @@
-"""Evaluates the global model with a Trainer, so that the best checkpoint is selected among global models."""
+"""Runs a Trainer's evaluation on the global parameters, so that the best checkpoint is not a learner's local model."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class Evaluations:
 
     @property
     def best_score(self) -> float | None:
-        """The score of the best checkpoint (lower is better), or None if it is not a global model."""
+        """The score of the best checkpoint (lower is better), or None if there is none or it has local parameters."""
         metric = self._trainer.state.best_metric
         return _score(self._trainer.args, metric) if metric is not None and self._is_best_global else None
 
     def log_save_evaluate(self, member: Membership, original: Callable[[], Any]) -> None:
-        """Call ``_maybe_log_save_evaluate``, with the global parameters loaded if the best checkpoint is tracked."""
+        """Call ``_maybe_log_save_evaluate``, swapping in the global parameters if Trainer selects a best model."""
         trainer = self._trainer
         if not (trainer.control.should_evaluate and _keeps_best(trainer.args)):
             original()

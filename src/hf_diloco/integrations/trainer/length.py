@@ -1,4 +1,4 @@
-"""Applies ``--epochs`` to a Trainer."""
+"""Applies the ``--epochs`` command-line option to a Trainer."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ class RecentLoss:
         return self.value
 
     def close(self) -> None:
-        """Stop observing the Trainer."""
+        """Remove the ``training_step`` override that records the loss."""
         if self._override is not None:
             self._override.remove()
 
