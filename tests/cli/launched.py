@@ -21,6 +21,8 @@ if "--one-life" in sys.argv:
     while mark.exists():  # the restarted process never reaches training
         time.sleep(1)
     mark.touch()
+if "--mixed" in sys.argv:  # unless the test run selects one transport for all processes
+    os.environ.setdefault("HF_DILOCO_TRANSPORT", ("rpc", "direct")[int(os.environ["HF_DILOCO_LEARNER_ID"]) % 2])
 
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments

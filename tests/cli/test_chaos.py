@@ -34,13 +34,16 @@ def test_run_survives_every_fault_kind(tmp_path: Path) -> None:
 def test_sharded_run_survives_kills(tmp_path: Path) -> None:
     """Kill a syncer shard, then the syncer, then all processes, and check that the run recovers each time.
 
-    The seed is chosen so that every fault has a running process to target, even while another one is restarting.
+    One learner uses RPC, and the other the direct transport. The seed is chosen so that every fault has a
+    running process to target, even while another one is restarting.
     """
     kinds = ["kill:shard", "kill:syncer", "kill:everything"]
     settings = ("--num-learners", 2, "--syncer-shards", 2, "--num-fragments", 4, "--checkpoint-every-seconds", 3)
     faults = ("--kinds", ",".join(kinds), "--minutes", 0.4, "--every-seconds", 6, "--seed", 131, "--no-compare")
     command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", tmp_path / "chaos", *settings, *faults]
-    process = Process([*command, TRAIN, "--slow", "--steps", 600], tmp_path / "output.txt", directory=tmp_path)
+    process = Process(
+        [*command, TRAIN, "--slow", "--mixed", "--steps", 600], tmp_path / "output.txt", directory=tmp_path
+    )
     assert process.wait() == 0, process.tail(20_000)
     report = json.loads((tmp_path / "chaos" / "report.json").read_text())
     assert report["problems"] == []
