@@ -15,7 +15,7 @@ from hf_diloco.core.data_records import DataSpec
 from hf_diloco.data.fingerprint import seeded, stream_fingerprint, table_fingerprint
 from hf_diloco.data.readers import Source, with_batches
 from hf_diloco.data.sampler_order import NUM_COMPARED, SamplerOrder, first_items, read_batches, uniform_size
-from hf_diloco.data.samplers import copy_for_epoch, seed_of
+from hf_diloco.data.samplers import copy_for_epoch, seed_of, wraps_iterator
 from hf_diloco.errors import ConfigError
 
 
@@ -52,6 +52,9 @@ def sampler_source(
     try:
         order = SamplerOrder(sampler=sampler, num_batches=len(sampler), is_per_rank=is_per_rank)
     except TypeError:
+        # Reseeding could not give such a sampler different batches in each learner.
+        if not wraps_iterator(sampler) and not _depends_on_seed(sampler):
+            return batch_stream_source(loader, batches_per_step)
         raise NotDistributableError(f"the sampler {name} has no length") from None
     seed = seed_of(sampler)
     if not (batches := order.batches(seed, 0)):
@@ -124,6 +127,15 @@ def _is_reproducible(order: SamplerOrder, start: list[Any]) -> bool:
         read_batches(sampler, order.num_batches + 1)
     with seeded(0):
         return read_batches(copy_for_epoch(sampler, 0, 0), len(start)) == start
+
+
+def _depends_on_seed(sampler: Any) -> bool:
+    """Return whether the sampler's first batches change with its seed."""
+    starts = []
+    for seed in (0, 1):
+        with seeded(seed):
+            starts.append(read_batches(copy_for_epoch(sampler, seed, 0), NUM_COMPARED))
+    return starts[0] != starts[1]
 
 
 def _num_repeats(batches: list[Any]) -> int:

@@ -59,6 +59,12 @@ def copy_for_epoch(sampler: Any, seed: int, epoch: int) -> Any:
     return sampler
 
 
+def wraps_iterator(sampler: Any) -> bool:
+    """Return whether a sampler is or contains an iterator, in which case reading a copy would consume its items."""
+    attributes = (value for one in _walk(sampler) for value in vars(one).values())
+    return any(isinstance(value, Iterator) for value in (sampler, *attributes))
+
+
 def _walk(sampler: Any) -> Iterator[Any]:
     """Yield a sampler and the samplers that it wraps, innermost first."""
     if not hasattr(sampler, "__dict__"):
