@@ -17,7 +17,7 @@ from two_ways import SETTINGS, intended
 from hf_diloco.integrations import runner
 from hf_diloco.processes.target import LOOP_ATTACHED, RUNNER
 
-pytestmark = pytest.mark.distributed
+pytestmark = [pytest.mark.conformance, pytest.mark.distributed]
 
 SCRIPTS = Path(__file__).parents[1] / "dropin" / "scripts"
 NUM_EXAMPLES, NUM_EPOCHS = 192, 2

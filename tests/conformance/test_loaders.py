@@ -8,7 +8,7 @@ from observed_script import BATCH_SIZE, Observer, make_trainer
 from torch.utils.data import DataLoader, DistributedSampler
 from two_ways import under_ddp, under_learners
 
-pytestmark = [pytest.mark.distributed, pytest.mark.long]
+pytestmark = [pytest.mark.conformance, pytest.mark.distributed, pytest.mark.long]
 
 
 def own_loader(worker):

@@ -11,7 +11,7 @@ from transformers import LlamaForCausalLM, LlamaForSequenceClassification, Train
 from transformers import default_data_collator as collate
 from two_ways import intended, under_ddp, under_learners
 
-pytestmark = pytest.mark.distributed
+pytestmark = [pytest.mark.conformance, pytest.mark.distributed]
 
 SETTINGS = {"min_quorum": 2}
 

@@ -10,7 +10,11 @@ from two_ways import intended, under_learners
 
 from hf_diloco.syncer.disk.tape import read_tape
 
-pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")]
+pytestmark = [
+    pytest.mark.conformance,
+    pytest.mark.fast,
+    pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning"),
+]
 
 SIZE = 64
 

@@ -7,7 +7,11 @@ from observed_script import Observer, adapter, digest, make_model, make_trainer,
 from transformers import EarlyStoppingCallback, TrainerCallback
 from two_ways import intended, under_ddp, under_learners
 
-pytestmark = [pytest.mark.distributed, pytest.mark.filterwarnings("ignore:training ended early at this learner")]
+pytestmark = [
+    pytest.mark.conformance,
+    pytest.mark.distributed,
+    pytest.mark.filterwarnings("ignore:training ended early at this learner"),
+]
 
 ERRORS = [0.9, 0.5, 0.7, 0.8, 0.9, 1.0]  # by epoch
 

@@ -11,7 +11,11 @@ from two_ways import intended, under_ddp, under_learners
 
 from hf_diloco.integrations.shared.results import RECORD
 
-pytestmark = [pytest.mark.distributed, pytest.mark.filterwarnings("ignore:training ended early at this learner")]
+pytestmark = [
+    pytest.mark.conformance,
+    pytest.mark.distributed,
+    pytest.mark.filterwarnings("ignore:training ended early at this learner"),
+]
 
 UNTRAINED_LOSS = math.log(96)
 SETTINGS = {

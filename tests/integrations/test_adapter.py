@@ -81,6 +81,7 @@ def test_trained_model_can_be_copied_and_pickled(tmp_path, scripted):
 
 
 @pytest.mark.parametrize("names", [[""], ["a_", "b_"]])
+@pytest.mark.conformance
 def test_global_loss_ignores_other_loss_metrics(tmp_path, scripted, names):
     found = []
 
@@ -97,6 +98,7 @@ def test_global_loss_ignores_other_loss_metrics(tmp_path, scripted, names):
     assert found == [sum(logged[f"eval_global_{name}loss"] for name in names) / len(names)]
 
 
+@pytest.mark.conformance
 def test_early_stopping_does_not_trigger_without_new_merges(tmp_path, scripted):
     """The global model only changes with a merge, so an unchanged metric must not count toward the patience."""
     scripted.has_peers = True
@@ -116,6 +118,7 @@ def test_resaving_does_not_overwrite_best_checkpoint(tmp_path, scripted):
 
 @pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # PEFT's
 @pytest.mark.parametrize("prunes", [False, True])
+@pytest.mark.conformance
 def test_adalora_pruning_is_rejected_at_first_step(tmp_path, scripted, prunes):
     class Allocate(TrainerCallback):
         def on_optimizer_step(self, args, state, control, model=None, **kwargs):

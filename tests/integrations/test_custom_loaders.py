@@ -20,7 +20,7 @@ from hf_diloco.data.sampler_order import order_digest
 from hf_diloco.data.samplers import reseed
 from hf_diloco.data.sources import NotDistributableError, source_of
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 
 SIZE = 42
 ROWS = [{"input_ids": torch.tensor([number])} for number in range(SIZE)]
@@ -200,6 +200,30 @@ def test_learners_get_different_batches_if_sampler_has_no_length(run, caplog):
     run.train(*trainers)
     assert "not distributed, because the sampler Endless has no length" in caplog.text
     assert set(Counter(tuple(batch) for trainer in trainers for batch in batches(trainer)).values()) == {1}
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_unshuffled_sampler_without_length_is_distributed(run, is_prepared):
+    class InOrder:
+        def __iter__(self):
+            return ([first % SIZE, first // SIZE] for first in itertools.count())
+
+    def make(prepare):
+        loader = DataLoader(ROWS, batch_sampler=InOrder())
+        return prepare(loader) if is_prepared else loader
+
+    run = run(expected_learners=2, min_quorum=2)
+    trainers = [with_loader(run, who, make, max_steps=6) for who in (0, 1)]
+    run.train(*trainers)
+    assert set(Counter(tuple(batch) for trainer in trainers for batch in batches(trainer)).values()) == {1}
+    assert not run.lines("warning")
+
+
+def test_sampler_that_is_an_iterator_is_not_consumed():
+    indices = itertools.cycle(range(SIZE))
+    with pytest.raises(NotDistributableError, match="has no length"):
+        describe(DataLoader(ROWS, 4, sampler=indices))
+    assert next(indices) == 0
 
 
 def test_reseeding_is_idempotent_and_preserves_manual_sharding():

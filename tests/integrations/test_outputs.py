@@ -128,6 +128,7 @@ def test_replay_does_not_access_original_outputs(tmp_path, scripted, monkeypatch
 @pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("place", ["out", "out/final", "elsewhere"])
 @pytest.mark.parametrize("method", ["save_model", "save_pretrained"])
+@pytest.mark.conformance
 def test_local_model_never_overwrites_global_model(tmp_path, scripted, method, place):
     early = make_trainer(tmp_path, DiLoCoCallback(plugin(0)), StopsEarly())
     last = make_trainer(tmp_path, DiLoCoCallback(plugin(1)))
@@ -150,6 +151,7 @@ def test_second_training_run_overwrites_saved_model(tmp_path, scripted):
         assert_same(weights(tmp_path / "out"), trainer.model.state_dict())
 
 
+@pytest.mark.conformance
 def test_editing_index_file_preserves_model_shards(tmp_path, scripted):
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
     trainer.train()

@@ -11,7 +11,7 @@ from hf_diloco import DiLoCoCallback
 from hf_diloco.errors import ConfigError
 from hf_diloco.syncer.disk.saved_run import latest_run
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 
 
 def with_epochs(run, learner_id, data, epochs):

@@ -118,6 +118,7 @@ def test_optimizer_use_before_trainer_is_allowed(start):
         ("", ["accelerate-launch", "--num_processes", "2", "train.py"], "passes --num_processes to"),
     ],
 )
+@pytest.mark.conformance
 def test_unsupported_script_is_rejected(start, body, words, remedy):
     code, log = start(body, words)
     assert code == NOT_ATTACHABLE, log
@@ -125,6 +126,7 @@ def test_unsupported_script_is_rejected(start, body, words, remedy):
     assert "joined for" not in log
 
 
+@pytest.mark.conformance
 def test_conditional_second_stage_is_rejected_at_runtime(start):
     code, log = start(TWO_STAGES.format("if '--one' in sys.argv: sys.exit()"))
     assert code == NOT_ATTACHABLE, log

@@ -72,6 +72,7 @@ def test_schedule_length_mismatch_warns(tmp_path, scripted, run_steps, options, 
         milestones=[4],
     ),
 ])  # fmt: skip
+@pytest.mark.conformance
 def test_torch_schedulers_can_skip_steps(make):
     def rates(steps):
         optimizer = torch.optim.AdamW([nn.Parameter(torch.zeros(1))], lr=1e-3)

@@ -40,6 +40,7 @@ def test_latest_results_are_copied_once(tmp_path, monkeypatch):
     assert copied == results | {"out/learner-1/log": "1"}
 
 
+@pytest.mark.conformance
 def test_global_model_is_preferred_over_newer_local_model(tmp_path):
     found = []
     for learner_id, (text, written_at) in enumerate([("global", 1), ("local", 2)]):

@@ -28,6 +28,7 @@ def uploaded(root, run_dir):
     return {name for name in names if not excludes.match_file(name)}
 
 
+@pytest.mark.conformance
 def test_secrets_of_other_runs_are_not_uploaded(tmp_path):
     root = tmp_path / "project"
     for name in ("exp/b", "exp/a", "a/b/c/[x] *", "runs/old", "../elsewhere/run"):

@@ -1,6 +1,7 @@
 """Tests for Trainers in child processes: stopping, failures, launchers and `main_process_first`."""
 
 import os
+import re
 import signal
 import sys
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ from hf_diloco.integrations.shared import joined
 from hf_diloco.processes.child import Child
 from hf_diloco.processes.target import NUM_RANKS, RUNNER
 
-pytestmark = pytest.mark.distributed
+pytestmark = [pytest.mark.conformance, pytest.mark.distributed]
 
 PARENT = """
 import pathlib, subprocess, sys, time
@@ -30,15 +31,11 @@ signal.sigwait([signal.SIGTERM])
 print("saved below", "its parent" if os.getppid() == parent else "the guard")
 """
 BLOCK = """
-import contextlib, os, pathlib, time
-from hf_diloco.integrations.autoattach import turns
+import time
+from accelerate import PartialState
 
-class Arguments:
-    local_process_index = 0
-    main_process_first = lambda self: contextlib.nullcontext()
-
-turns._patch(Arguments, "main_process_first")
-with Arguments().main_process_first(), Arguments().main_process_first():
+state = PartialState(cpu=True)
+with state.main_process_first(), state.local_main_process_first():
     print("inside", flush=True)
     time.sleep(600)
 """
@@ -63,8 +60,8 @@ def start(tmp_path):
         assert child.wait(60)
 
 
-def printed(child, text):
-    wait_until(lambda: text in child.log.read_text(), repr(text))
+def printed(child, pattern):
+    wait_until(lambda: re.search(pattern, child.log.read_text()), repr(pattern))
 
 
 @pytest.mark.parametrize(("ending", "code"), [("", 0), ("raise OSError('disk full')", 1)])
@@ -110,10 +107,10 @@ def test_failure_is_classified_by_type(start, failure, code, is_external):
 
 def test_main_process_first_lock_is_released_on_kill(start, tmp_path):
     environment = {"HF_DILOCO_SYNCER": "localhost:1", "TMPDIR": str(tmp_path)}
-    first = start(BLOCK, **environment)
-    printed(first, "inside")
-    second = start(BLOCK, **environment)
-    printed(second, "waiting for another learner")
+    learners = [start(BLOCK, **environment) for _ in range(2)]
+    for learner in learners:
+        printed(learner, "inside|waiting for another learner")
+    second, first = sorted(learners, key=lambda learner: "inside" in learner.log.read_text())
     assert "inside" not in second.log.read_text()
     first.processes()[0].kill()
     printed(second, "inside")
