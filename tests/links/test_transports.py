@@ -4,6 +4,7 @@ import contextlib
 import socket
 import threading
 from contextlib import closing
+from unittest import mock
 
 import pytest
 import torch.distributed.rpc
@@ -16,7 +17,7 @@ from hf_diloco.errors import ConfigError, LearnerRefusedError, MessageError, Uns
 from hf_diloco.links import transports
 from hf_diloco.links.base import LinkDown, LinkUp, Received
 from hf_diloco.links.learner_end import NetworkLearnerLink
-from hf_diloco.links.port import handshake, speed_test
+from hf_diloco.links.port import handshake, listener, speed_test
 from hf_diloco.links.port.caller import Caller
 from hf_diloco.links.port.stream import shut_down
 from hf_diloco.links.port.token import Token
@@ -104,6 +105,17 @@ def test_auto_transport_falls_back_if_self_test_fails(stack, monkeypatch, caplog
     check_round_trip(syncer, connect(stack, syncer, "auto" if side is dialer else "direct"))
     assert fallbacks(caplog) == ["Using the direct transport: The self-test failed."]
     assert descendants("hf_diloco.links") == []
+
+
+def test_listener_keeps_full_size_thread_stacks():
+    """On Python 3.12 and later, deeply nested JSON overflows a small stack before it reaches the recursion limit."""
+    with (
+        mock.patch.object(listener, "helper", **{"begin.return_value": (None, 0)}),
+        mock.patch.object(listener, "_Listener"),
+        mock.patch.object(threading, "stack_size") as stack_size,
+    ):
+        listener.main()
+    stack_size.assert_not_called()
 
 
 def test_transport_is_set_by_argument_or_environment(monkeypatch):

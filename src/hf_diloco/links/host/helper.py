@@ -29,7 +29,7 @@ from hf_diloco.links.host.loop import Loop
 logger = logging.getLogger(__name__)
 
 PARENT_POLL_SECONDS = 0.2
-_THREAD_STACK_BYTES = 8 << 20
+_THREAD_STACK_BYTES = 8 << 20  # with less, deeply nested JSON can overflow the stack on Python 3.12 and later
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 

@@ -201,7 +201,6 @@ class _Listener:
 def main() -> None:
     """Entry point of the listener process."""
     sock, parent = helper.begin("door")  # the name by which `hf-diloco chaos` finds it
-    threading.stack_size(256 << 10)  # each relayed connection takes several threads
     helper.watch_parent(parent)
     _Listener(sock).run()
 
