@@ -1,6 +1,8 @@
 """Tests for transport selection and for failures of individual streams."""
 
 import contextlib
+import queue
+import signal
 import socket
 import threading
 from contextlib import closing
@@ -17,12 +19,13 @@ from hf_diloco.errors import ConfigError, LearnerRefusedError, MessageError, Uns
 from hf_diloco.links import transports
 from hf_diloco.links.base import LinkDown, LinkUp, Received
 from hf_diloco.links.learner_end import NetworkLearnerLink
+from hf_diloco.links.peers import Peers
 from hf_diloco.links.port import handshake, listener, speed_test
 from hf_diloco.links.port.caller import Caller
 from hf_diloco.links.port.stream import shut_down
 from hf_diloco.links.port.token import Token
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
-from hf_diloco.links.torch_rpc import dialer, service
+from hf_diloco.links.torch_rpc import FORK_SERVER, dialer, service
 
 pytestmark = pytest.mark.distributed
 
@@ -116,6 +119,49 @@ def test_listener_keeps_full_size_thread_stacks():
     ):
         listener.main()
     stack_size.assert_not_called()
+
+
+@pytest.fixture
+def fork_servers(monkeypatch):
+    """Replace the fork servers by mocks, and return a queue of the mocks and their message callbacks."""
+    started = queue.SimpleQueue()
+
+    def start(loop, module, _arguments, on_message, on_closed):
+        process = mock.Mock(**{"silent_for.return_value": 0.0, "end.return_value": -signal.SIGKILL})
+        if module == FORK_SERVER:
+            process.kill.side_effect = lambda: loop.call_soon(lambda: on_closed(""))
+            started.put((process, on_message))
+        return process
+
+    for side in (dialer, service):
+        monkeypatch.setattr(side, "Helper", start)
+    return started
+
+
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+def test_syncer_refuses_rpc_until_a_new_fork_server_works(stack, fork_servers, monkeypatch, caplog, fault):
+    monkeypatch.setattr(service, "_RETEST_SECONDS", 0.0)
+    ready = {"op": "ready", "no_sandbox": None}
+    rpc = service.RpcService(Peers(), mock.Mock(), {"timeout": 60.0}, mock.Mock())
+    rpc._on_fork_server_message(ready)
+    rpc.start()
+    stack.callback(rpc.close, "")
+    fork_servers.get(timeout=DEADLINE_SECONDS)[0].kill()
+    replacement, report = fork_servers.get(timeout=DEADLINE_SECONDS)
+    assert rpc._admit(1, {}, "here") == transports.Ending("the syncer is not ready")
+    if fault == "fails":
+        report({"op": "unsupported", "text": "The self-test failed."})
+    else:
+        replacement.silent_for.return_value = 1e6
+        rpc._loop.call_soon(rpc._tick)
+    _, report = fork_servers.get(timeout=DEADLINE_SECONDS)
+    cause = {"fails": "The self-test failed.", "hangs": "did not start within"}[fault]
+    assert cause in caplog.text
+    refusal = rpc._admit(1, {}, "here")
+    assert refusal.kind == "no_rpc"
+    assert cause in refusal.reason
+    report(ready)
+    assert "malformed" in rpc._admit(1, {}, "here").reason
 
 
 def test_transport_is_set_by_argument_or_environment(monkeypatch):

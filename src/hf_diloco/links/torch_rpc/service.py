@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import signal
 import socket
 import time
 from collections.abc import Callable
@@ -20,14 +21,15 @@ from hf_diloco.links.host.loop import Loop, tick_seconds
 from hf_diloco.links.peers import Peer, Peers
 from hf_diloco.links.port import handshake
 from hf_diloco.links.port.acceptor import Route
-from hf_diloco.links.torch_rpc import FORK_SERVER, SERVER_ROLE
+from hf_diloco.links.torch_rpc import FORK_SERVER, SERVER_ROLE, START_SECONDS
 from hf_diloco.links.transports import Arrival, Document, Ending
 
 logger = logging.getLogger(__name__)
 
-_START_SECONDS = 120.0  # includes importing torch from a cold network disk
 _EXIT_GRACE_SECONDS = 0.5  # for the last messages of a server process
 _RESTART_SECONDS = 0.2
+_RETEST_SECONDS = 30.0  # after RPC has failed to start, since each attempt imports torch
+_START_TIMED_OUT = f"The RPC server process did not start within {START_SECONDS:g} s."
 
 
 @dataclass
@@ -58,7 +60,7 @@ class RpcService:
         self._timeout: float = settings["timeout"]
         self._adopt = adopt
         self._servers: dict[Peer, _Server] = {}  # until their processes have exited
-        self._problem: str | None = None
+        self._problem: str | None = None  # why RPC does not work, until a fork server is ready
         self._is_ready = self._has_been_ready = self._is_closed = False
         self._loop = Loop()
         self._pool = BufferPool()
@@ -70,11 +72,12 @@ class RpcService:
         self._loop.every(tick_seconds(self._timeout), self._tick)
         self._loop.start("hf-diloco-links")
         with self._changed:
-            if not self._changed.wait_for(lambda: self._has_been_ready or self._problem, _START_SECONDS):
-                self._problem = f"The RPC server process did not start within {_START_SECONDS:g} s."
-        if self._problem:
+            if not self._changed.wait_for(lambda: self._has_been_ready or self._problem, START_SECONDS):
+                self._problem = _START_TIMED_OUT
+            problem = self._problem
+        if problem:
             self.close("the syncer is not ready")
-            raise UnsupportedError(self._problem)
+            raise UnsupportedError(problem)
 
     def send(self, peers: list[Peer], document: Document, payload: Tensor | None) -> None:
         """Queue a message for the given peers, skipping any that do not use the RPC transport."""
@@ -124,7 +127,7 @@ class RpcService:
         callbacks = (self._on_fork_server_message, self._on_fork_server_closed)
         self._fork_server = Helper(self._loop, FORK_SERVER, [SERVER_ROLE], *callbacks)
 
-    def _restart(self, start: Callable[[], None]) -> None:
+    def _restart(self, start: Callable[[], None], delay_seconds: float = _RESTART_SECONDS) -> None:
         """Restart a helper process after a delay, to avoid a tight crash loop."""
 
         def restart() -> None:
@@ -136,7 +139,7 @@ class RpcService:
                 logger.error("Cannot start a process: %s", error)
                 self._restart(start)
 
-        self._loop.call_later(_RESTART_SECONDS, restart)
+        self._loop.call_later(delay_seconds, restart)
 
     def _on_listener_closed(self, _reason: str) -> None:
         code = self._listener.end()
@@ -148,22 +151,33 @@ class RpcService:
     def _on_fork_server_closed(self, _reason: str) -> None:
         code = self._fork_server.end()
         with self._changed:
-            self._is_ready = False
-            if not self._has_been_ready:
+            if not self._has_been_ready or (not self._is_ready and code != -signal.SIGKILL):
                 self._problem = self._problem or f"The RPC server process exited with code {code}. See the log above."
                 self._changed.notify_all()
-            elif not self._is_closed:
+            self._is_ready = False
+            if self._is_closed or not self._has_been_ready:
+                return
+            if self._problem:
+                logger.warning("RPC is unavailable; trying again in %g s: %s", _RETEST_SECONDS, self._problem)
+                self._restart(self._start_fork_server, _RETEST_SECONDS)
+            else:
                 logger.warning("the RPC fork server exited (exit code %d); restarting it", code)
                 self._restart(self._start_fork_server)
+
+    def _fail_fork_server(self, problem: str) -> None:
+        with self._changed:
+            self._problem = problem
+            self._fork_server.kill()
 
     def _on_fork_server_message(self, message: dict[str, Any]) -> None:
         with self._changed:
             if message["op"] == "ready":
                 self._is_ready = self._has_been_ready = True
+                self._problem = None
                 if message["no_sandbox"]:
                     logger.warning("The RPC server processes are not sandboxed: %s", message["no_sandbox"])
             elif message["op"] == "unsupported":
-                self._problem = message["text"]
+                self._fail_fork_server(message["text"])
             elif message["op"] == "exited":
                 for server in self._servers.values():
                     if server.peer.number == message["number"]:
@@ -199,6 +213,8 @@ class RpcService:
 
     def _admit(self, control: int, request: dict[str, Any], address: str) -> Ending | None:
         """Start a server process for a connection request, or return the reason for refusing it."""
+        if self._problem:
+            return self._peers.refuse(request, address, Ending(f"RPC failed on the syncer: {self._problem}", "no_rpc"))
         if not self._is_ready:
             return self._peers.refuse(request, address, Ending("the syncer is not ready"))
         try:
@@ -254,6 +270,8 @@ class RpcService:
             self._listener.kill()
         if self._is_ready and self._fork_server.silent_for() > 3 * self._timeout:  # it is silent while it imports torch
             self._fork_server.kill()
+        elif self._has_been_ready and not self._is_ready and self._fork_server.silent_for() > START_SECONDS:
+            self._fail_fork_server(_START_TIMED_OUT)
         with self._changed:
             for server in list(self._servers.values()):
                 server.channel.post({"op": "tick"})
