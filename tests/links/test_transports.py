@@ -23,6 +23,7 @@ from hf_diloco.links.peers import Peers
 from hf_diloco.links.port import handshake, listener, speed_test
 from hf_diloco.links.port.caller import Caller
 from hf_diloco.links.port.stream import shut_down
+from hf_diloco.links.port.stripe import Stripe
 from hf_diloco.links.port.token import Token
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.links.torch_rpc import FORK_SERVER, dialer, service
@@ -162,6 +163,18 @@ def test_syncer_refuses_rpc_until_a_new_fork_server_works(stack, fork_servers, m
     assert cause in refusal.reason
     report(ready)
     assert "malformed" in rpc._admit(1, {}, "here").reason
+
+
+def test_learner_reconnects_if_opening_streams_raises(stack, monkeypatch):
+    widen = Stripe.widen
+
+    def fail_once(*_args):
+        monkeypatch.setattr(Stripe, "widen", widen)
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(Stripe, "widen", fail_once)
+    syncer = listen(stack, "direct")
+    check_round_trip(syncer, connect(stack, syncer, "direct"))
 
 
 def test_transport_is_set_by_argument_or_environment(monkeypatch):

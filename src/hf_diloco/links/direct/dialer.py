@@ -14,6 +14,7 @@ from hf_diloco.links.port.stream import shut_down
 from hf_diloco.links.transports import Destination, Document, Ending, Observer, explain
 
 _CLOSED = "the learner's connection ended"
+_NO_STREAM = "cannot open a data stream to the syncer"
 
 
 class DirectDialer:
@@ -50,19 +51,26 @@ class DirectDialer:
             connection.send(Outgoing.encode(document, payload))
 
         def open_streams() -> None:
-            connection.stripe.widen(caller.open_stream)
-            self._stop_watching()
-            if connection.stripe.num_streams:
-                connection.announce_ready(lambda: observer.on_up(send))
-            else:
-                connection.end("cannot open a data stream to the syncer")
+            try:
+                connection.stripe.widen(caller.open_stream)
+                self._stop_watching()
+                if connection.stripe.num_streams:
+                    connection.announce_ready(lambda: observer.on_up(send))
+                else:
+                    connection.end(_NO_STREAM)
+            except Exception as error:  # heartbeats would keep the unusable connection open
+                connection.end(f"{_NO_STREAM}: {error}")
 
         with self._lock:
             self._connection = connection
             if self._is_closed:
                 connection.end(_CLOSED)
         opener = threading.Thread(target=open_streams, name="hf-diloco-direct", daemon=True)
-        opener.start()
+        try:
+            opener.start()
+        except RuntimeError as error:  # out of threads
+            connection.end(f"{_NO_STREAM}: {error}")
+            return connection.run()  # closes the sockets
         reason = connection.run(self._interrupt_handshakes)
         opener.join()
         return reason
