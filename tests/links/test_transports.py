@@ -177,6 +177,13 @@ def test_learner_reconnects_if_opening_streams_raises(stack, monkeypatch):
     check_round_trip(syncer, connect(stack, syncer, "direct"))
 
 
+def test_learner_gives_up_on_a_hung_self_test(fork_servers, monkeypatch):
+    monkeypatch.setattr(dialer, "START_SECONDS", 0.01)
+    with closing(dialer.RpcDialer(mock.Mock(identity={"learner_id": 0}))) as rpc:
+        assert rpc.run(mock.Mock()) == ("The RPC client process did not start within 0.01 s.", "no_rpc")
+        fork_servers.get_nowait()[0].kill.assert_called_once()
+
+
 def test_transport_is_set_by_argument_or_environment(monkeypatch):
     assert DiLoCoPlugin().transport == "auto"
     monkeypatch.setenv("HF_DILOCO_TRANSPORT", "direct")

@@ -21,7 +21,7 @@ from hf_diloco.links.host.buffers import LEARNER_MAX_FREE_BYTES, BufferPool
 from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.helper import Helper
 from hf_diloco.links.host.loop import DEFAULT_TIMEOUT_SECONDS, LOCAL_TICK_SECONDS, SHORTEST_LOCAL_TIMEOUT_SECONDS, Loop
-from hf_diloco.links.torch_rpc import CLIENT_ROLE, FORK_SERVER
+from hf_diloco.links.torch_rpc import CLIENT_ROLE, FORK_SERVER, START_SECONDS
 from hf_diloco.links.transports import Arrival, Destination, Document, Ending, Observer
 
 logger = logging.getLogger(__name__)
@@ -64,7 +64,13 @@ class RpcDialer:
                     self._fork_server_failure = None
                     callbacks = (self._on_fork_server_message, self._on_fork_server_closed)
                     self._fork_server = Helper(self._loop, FORK_SERVER, [CLIENT_ROLE], *callbacks)
-                self._changed.wait_for(lambda: self._is_ready or self._fork_server_failure or self._is_closed)
+                if not self._changed.wait_for(
+                    lambda: self._is_ready or self._fork_server_failure or self._is_closed, START_SECONDS
+                ):
+                    assert self._fork_server is not None
+                    text = f"The RPC client process did not start within {START_SECONDS:g} s."
+                    self._fork_server_failure = Ending(text, "no_rpc")
+                    self._fork_server.kill()
                 if self._is_closed or self._fork_server_failure:
                     return self._fork_server_failure or Ending("the link was closed")
                 client = self._fork(observer)
@@ -140,7 +146,7 @@ class RpcDialer:
             self._is_ready = False
             if not self._has_been_ready and code != -signal.SIGKILL:
                 self._fork_server_failure = Ending(f"The RPC fork server exited with code {code}.", "no_rpc")
-            else:
+            elif self._fork_server_failure is None:
                 self._fork_server_failure = Ending(f"the RPC fork server exited (exit code {code})")
                 if not self._is_closed:
                     logger.warning("[%s] %s; restarting it", self._name, self._fork_server_failure.reason)

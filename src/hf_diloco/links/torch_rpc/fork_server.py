@@ -115,10 +115,12 @@ def _self_test(*, sandboxed: bool) -> str | None:
     from hf_diloco.links.torch_rpc import agent
 
     read_end, write_end = os.pipe()
+    fork_server = os.getpid()
     pid = os.fork()
     if pid == 0:
         text = ""
         try:
+            helper.end_with(fork_server)
             agent.self_test(sandboxed=sandboxed)
         except BaseException as error:
             text = str(error) or type(error).__name__
