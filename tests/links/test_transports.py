@@ -184,6 +184,19 @@ def test_learner_gives_up_on_a_hung_self_test(fork_servers, monkeypatch):
         fork_servers.get_nowait()[0].kill.assert_called_once()
 
 
+def test_no_message_is_delivered_after_a_dropped_one():
+    observer = mock.Mock(**{"on_message.side_effect": [MessageError("the queue is full"), None]})
+    client = dialer._Client(1, observer)
+    client.channel = mock.Mock()
+    release = mock.Mock()
+    with closing(dialer.RpcDialer(mock.Mock(identity={"learner_id": 0}))) as rpc:
+        rpc._on_client_message(client, {"op": "message", "message": {}}, None, mock.Mock())
+        rpc._on_client_message(client, {"op": "message", "message": {}}, None, release)
+    observer.on_message.assert_called_once()
+    release.assert_called_once()
+    assert client.ending.reason == "the queue is full"
+
+
 def test_transport_is_set_by_argument_or_environment(monkeypatch):
     assert DiLoCoPlugin().transport == "auto"
     monkeypatch.setenv("HF_DILOCO_TRANSPORT", "direct")

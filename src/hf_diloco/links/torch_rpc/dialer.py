@@ -36,6 +36,7 @@ class _Client:
     channel: Channel = field(init=False)
     ending: Ending = field(default=Ending("the RPC client process exited"))
     is_drained: bool = False
+    is_over: bool = False  # it is being killed; later messages could follow a dropped one
 
 
 class RpcDialer:
@@ -158,7 +159,9 @@ class RpcDialer:
         self, client: _Client, message: dict[str, Any], payload: Tensor | None, release: Callable[[], None]
     ) -> None:
         op = message["op"]
-        if op == "message":
+        if client.is_over:
+            release()
+        elif op == "message":
             try:
                 client.observer.on_message(Arrival(message["message"], payload, release, client.channel.frame_bytes))
             except MessageError as error:
@@ -181,7 +184,9 @@ class RpcDialer:
             self._changed.notify_all()
 
     def _kill(self, client: _Client, reason: str) -> None:
-        client.ending = Ending(reason)
+        if not client.is_over:
+            client.ending = Ending(reason)
+        client.is_over = True
         if self._fork_server:
             self._fork_server.channel.post({"op": "kill", "number": client.number})
 
