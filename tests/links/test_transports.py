@@ -5,6 +5,7 @@ import queue
 import signal
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from unittest import mock
 
@@ -259,6 +260,13 @@ def test_speed_test_limits_transferred_bytes(stack, monkeypatch):
     sock = handshake.connect("127.0.0.1", port, Token(TOKEN, None), handshake.INQUIRY, request, DEADLINE_SECONDS)
     with sock, sock.makefile("rb") as reply:
         assert len(reply.read()) == 8 * len(speed_test._BLOCK)
+
+
+@pytest.mark.parametrize("is_upload", [True, False])
+def test_speed_test_fails_if_a_stream_is_reset(is_upload):
+    stream = mock.Mock(**{"read.side_effect": [b"+", ConnectionResetError], "write.side_effect": BrokenPipeError})
+    with ThreadPoolExecutor(2) as pool, pytest.raises(ConnectionResetError):
+        speed_test._transfer([stream], pool, is_upload=is_upload)
 
 
 class Proxy:

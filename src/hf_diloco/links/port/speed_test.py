@@ -5,9 +5,8 @@ from __future__ import annotations
 import bisect
 import contextlib
 import socket
-import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from typing import NamedTuple
 
 from hf_diloco.errors import MessageError
@@ -36,7 +35,7 @@ def measure(host: str, port: int, token: Token, timeout: float) -> PathSpeed:
     """Measure the round-trip time to the syncer and the upload and download throughput.
 
     Each transfer is limited by `MAX_SECONDS` and `MAX_BYTES_PER_STREAM`. Raises `MessageError` if too little data
-    arrives. See `handshake.connect` for other exceptions.
+    arrives or a stream ends early. See `handshake.connect` for other exceptions.
     """
     probe, round_trip_seconds = handshake.authenticate(host, port, token, handshake.INQUIRY, timeout)
     probe.close()
@@ -59,29 +58,28 @@ def measure(host: str, port: int, token: Token, timeout: float) -> PathSpeed:
 def _transfer(streams: list[Stream], pool: ThreadPoolExecutor, *, is_upload: bool) -> float:
     """Measure throughput over the second half of a transfer, to exclude TCP slow start."""
     arrivals: list[float] = []  # one time per block
-    is_done = threading.Event()
 
     def send(stream: Stream) -> None:
         for _ in range(_MAX_BLOCKS):
             stream.write(_BLOCK)
 
     def receive(stream: Stream) -> None:
-        try:
-            for _ in range(_MAX_BLOCKS):
-                stream.read(1 if is_upload else len(_BLOCK))  # the syncer confirms each uploaded block with a byte
-                arrivals.append(time.monotonic())
-                if len(arrivals) * _MAX_SHARE >= len(streams) * _MAX_BLOCKS:
-                    break
-        finally:
-            is_done.set()  # the remaining streams would now get more than their share
+        for _ in range(_MAX_BLOCKS):
+            stream.read(1 if is_upload else len(_BLOCK))  # the syncer confirms each uploaded block with a byte
+            arrivals.append(time.monotonic())
+            if len(arrivals) * _MAX_SHARE >= len(streams) * _MAX_BLOCKS:
+                break
 
     began = time.monotonic()
     try:
+        receivers = []
         for stream in streams:
-            pool.submit(receive, stream)
+            receivers.append(pool.submit(receive, stream))
             if is_upload:
-                pool.submit(send, stream)
-        is_done.wait(MAX_SECONDS)
+                pool.submit(send, stream)  # if it fails, so does the stream's receiver
+        # Once one stream is done, the others would get more than their share.
+        for receiver in wait(receivers, MAX_SECONDS, FIRST_COMPLETED).done:
+            receiver.result()
         times = sorted(arrivals)
         ended = time.monotonic()
     finally:
