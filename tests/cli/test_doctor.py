@@ -73,6 +73,18 @@ def test_failed_checks_suggest_a_fix(hf_diloco, address):
     assert "ok      bandwidth" in out
 
 
+def test_plan_command_has_the_settings_of_the_run(hf_diloco, address, tmp_path):
+    learners = [{"state": state} for state in ("training", "absent", "joining", "left")]
+    settings = {"sync_every": 50, "num_fragments": 4, "syncer_shards": 2, "total_steps": 900, "eval_every": 300}
+    (tmp_path / "status.json").write_text(json.dumps({"learners": learners, **settings}))
+    flags = re.search("hf-diloco plan MODEL (.*)", hf_diloco("doctor", address)[1])[1]
+    assert flags.endswith(
+        "--num-learners 3 --sync-every 50 --num-fragments 4 --syncer-shards 2 --total-steps 900 --eval-every 300"
+    )
+    code, _, error = hf_diloco("plan", "1M", *flags.split())
+    assert (code, error) == (0, "")
+
+
 def test_wrong_token_is_reported(hf_diloco, address, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_TOKEN", "of another run")
     for command in ("status", "doctor"):

@@ -16,7 +16,9 @@ from rich.filesize import decimal
 
 import hf_diloco
 from hf_diloco.config import DiLoCoPlugin, split_address
+from hf_diloco.core.settings import DEFAULT_SYNC_EVERY
 from hf_diloco.errors import DiLoCoError, LearnerRefusedError
+from hf_diloco.launcher.commands import as_flags
 from hf_diloco.links.port.inquiry import ask
 from hf_diloco.links.port.speed_test import measure
 from hf_diloco.links.port.token import read_token
@@ -109,7 +111,22 @@ def _network(address: str) -> Iterator[Finding]:
     )
     yield _bandwidth(status, speed.up_bytes_per_second, speed.down_bytes_per_second)
     mbps = 8e-6 * min(speed.up_bytes_per_second, speed.down_bytes_per_second)
-    yield "plan", f"hf-diloco plan MODEL --bandwidth-mbps {float(f'{mbps:.3g}'):g} --round-trip-ms {milliseconds}", ""
+    path = {"bandwidth_mbps": f"{float(f'{mbps:.3g}'):g}", "round_trip_ms": milliseconds}
+    yield "plan", " ".join(["hf-diloco plan MODEL", *as_flags(path | _plan_settings(status))]), ""
+
+
+def _plan_settings(status: Status) -> dict[str, int]:
+    """Return the settings of the run that its status contains and `hf-diloco plan` accepts."""
+    settings = {
+        "num_learners": max(sum(learner.state != "left" for learner in status.learners), status.learners_needed or 0),
+        # An explicit interval would leave the more frequent early merges of the default out of the estimate.
+        "sync_every": None if status.sync_every == DEFAULT_SYNC_EVERY else status.sync_every,
+        "num_fragments": status.num_fragments,
+        "syncer_shards": status.syncer_shards,
+        "total_steps": status.total_steps,
+        "eval_every": status.eval_every,
+    }
+    return {name: value for name, value in settings.items() if value}
 
 
 def _clock(ahead_seconds: float) -> Finding:
