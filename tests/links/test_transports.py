@@ -130,6 +130,7 @@ def fork_servers(monkeypatch):
 
     def start(loop, module, _arguments, on_message, on_closed):
         process = mock.Mock(**{"silent_for.return_value": 0.0, "end.return_value": -signal.SIGKILL})
+        process.channel.closed = False
         if module == FORK_SERVER:
             process.kill.side_effect = lambda: loop.call_soon(lambda: on_closed(""))
             started.put((process, on_message))

@@ -270,7 +270,8 @@ class RpcService:
             self._listener.kill()
         if self._is_ready and self._fork_server.silent_for() > 3 * self._timeout:  # it is silent while it imports torch
             self._fork_server.kill()
-        elif self._has_been_ready and not self._is_ready and self._fork_server.silent_for() > START_SECONDS:
+        is_restarting = self._has_been_ready and not self._is_ready and not self._fork_server.channel.closed
+        if is_restarting and self._fork_server.silent_for() > START_SECONDS:
             self._fail_fork_server(_START_TIMED_OUT)
         with self._changed:
             for server in list(self._servers.values()):
