@@ -1,9 +1,9 @@
 // A path with a rate and a delay between two network namespaces, for kernels without netem. Needs root.
 //
-//   long_path NETNS BITS_PER_SECOND ONE_WAY_MICROSECONDS
+//   long_path NETNS BITS_PER_SECOND ONE_WAY_MICROSECONDS LOSS_FRACTION
 //
 // Connects the tun device "near" in this namespace with "far" in NETNS, until standard input ends. Each direction
-// queues at most 100 ms of traffic, or 256 kB if that is more, and drops the rest.
+// queues at most 100 ms of traffic, or 256 kB if that is more, and drops the rest. It also drops packets at random.
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <linux/if.h>
@@ -28,6 +28,7 @@
 struct packet { uint64_t due; int size; char data[MAX_PACKET_BYTES]; };
 struct direction { int source, sink; };
 static uint64_t bits_per_second, delay_ns;
+static double loss_fraction;
 
 static uint64_t now(void) {
   struct timespec time;
@@ -52,6 +53,7 @@ static void *forward(void *argument) {
     for (int count = 0; count < 64 && tail - head < NUM_SLOTS; count++) {
       struct packet *packet = &ring[tail % NUM_SLOTS];
       if ((packet->size = read(direction->source, packet->data, MAX_PACKET_BYTES)) <= 0) break;
+      if (random() < loss_fraction * RAND_MAX) continue;
       time = now();
       uint64_t queued_ns = free_at > time ? free_at - time : 0;
       if (queued_ns > MAX_QUEUE_NS && queued_ns * (bits_per_second / 8) / SECOND > MIN_QUEUE_BYTES) continue;
@@ -71,9 +73,10 @@ static int open_tun(const char *name) {
 }
 
 int main(int argc, char **argv) {
-  if (argc != 4) return 2;
+  if (argc != 5) return 2;
   bits_per_second = strtoull(argv[2], NULL, 10);
   delay_ns = 1000 * strtoull(argv[3], NULL, 10);
+  loss_fraction = strtod(argv[4], NULL);
   int near = open_tun("near");
   char path[200];
   snprintf(path, sizeof path, "/var/run/netns/%s", argv[1]);

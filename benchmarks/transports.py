@@ -85,6 +85,7 @@ def long_path(options: argparse.Namespace, directory: Path) -> Iterator[str]:
     subprocess.run(["gcc", "-O2", "-pthread", Path(__file__).with_name("long_path.c"), "-o", program], check=True)
     subprocess.run(["ip", "netns", "add", namespace], check=True)
     command = [program, namespace, str(round(options.mbps * 1e6)), str(round(options.round_trip_ms * 500))]
+    command.append(str(options.loss_percent / 100))
     try:
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as path:
             path.stdout.readline()
@@ -92,6 +93,9 @@ def long_path(options: argparse.Namespace, directory: Path) -> Iterator[str]:
                 subprocess.run([*ip, "link", "set", "lo", "up"], check=True)
                 subprocess.run([*ip, "address", "add", f"{address}/24", "dev", device], check=True)
                 subprocess.run([*ip, "link", "set", device, "mtu", "9000", "txqueuelen", "5000", "up"], check=True)
+                if options.congestion_control:
+                    route = ["route", "replace", "10.91.0.0/24", "dev", device, "congctl", options.congestion_control]
+                    subprocess.run([*ip, *route], check=True)
             yield namespace
     finally:
         subprocess.run(["ip", "netns", "delete", namespace], check=True)
@@ -276,6 +280,8 @@ def compare(options: argparse.Namespace) -> None:
         certificate = Path(name) / "certificate.pem"
         certificate.write_text(make_certificate())
         if options.part == "throughput":
+            system = Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
+            print(f"TCP congestion control: {options.congestion_control or system}")
             threading.Thread(target=serve_plain, args=(socket.create_server((NEAR, PLAIN_PORT)),), daemon=True).start()
             plain = json.loads(start_learner(namespace, "plain", "", "").communicate()[0])
             one, up, down = (8000 * gigabytes / seconds for seconds in plain.values())
@@ -302,6 +308,8 @@ def main() -> None:
     parser.add_argument("--transports", nargs="+", choices=("direct", "rpc"), default=["direct", "rpc"])
     parser.add_argument("--mbps", type=float, default=1000, help="Rate of the path in each direction.")
     parser.add_argument("--round-trip-ms", type=float, default=100)
+    parser.add_argument("--loss-percent", type=float, default=0, help="Share of packets that are dropped at random.")
+    parser.add_argument("--congestion-control", help="A TCP algorithm such as cubic. Defaults to the system's.")
     parser.add_argument("--megabytes", type=int, default=64, help="Size of a payload, for throughput.")
     parser.add_argument("--num-payloads", type=int, default=6)
     parser.add_argument("--seconds", type=float, default=8, help="Duration of the measurement, for steps.")

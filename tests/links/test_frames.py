@@ -17,7 +17,7 @@ from hf_diloco.links.direct import connection as direct
 from hf_diloco.links.direct.connection import CONTROL_HEADER, PAYLOAD_HEADER, STATUS, Connection, Kind, Outgoing
 from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES
 from hf_diloco.links.host.channel import MAX_FRAME_BYTES
-from hf_diloco.links.port.stream import StreamError
+from hf_diloco.links.port.stream import Stream, StreamError
 from hf_diloco.links.port.stripe import CHUNK_BYTES, CHUNK_HEADER, MAX_STREAMS, Stripe, num_streams_for
 
 pytestmark = pytest.mark.fast
@@ -207,17 +207,36 @@ def test_fuzzed_input_disconnects_without_internal_errors(case):
         assert end.arrivals.qsize() <= 2
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [(0.0, 1), (0.002, 1), (0.05, 4), (0.1, 8), (5.0, MAX_STREAMS)])
+@pytest.mark.parametrize(
+    ("seconds", "expected"), [(0.0, 1), (0.002, 1), (0.013, 2), (0.1, 8), (0.101, 8), (5.0, MAX_STREAMS)]
+)
 def test_stream_count_depends_on_latency(seconds, expected):
     assert num_streams_for(seconds) == expected
 
 
 def test_stream_count_adapts_to_throughput():
     lane = Stripe(0.1, 10.0, lambda _error: None)
-    for mbps, expected in ((20, 1), (220, 6), (1000, 24), (2, 1)):
+    for mbps, expected in ((20, 1), (220, 6), (1000, MAX_STREAMS), (2, 1)):
         for _ in range(40):
-            lane._adapt(mbps * 10**6 // 80, 0.1)
+            lane._adapt(mbps * 10**6 // 80, 0.1, is_congested=True)
         assert lane.num_active == expected
+
+
+@pytest.mark.parametrize("num_active", [1, MAX_STREAMS])
+def test_lossy_link_without_queueing_delay_uses_all_streams(num_active):
+    stripe = Stripe(0.1, 10.0, lambda _error: None)
+    stripe.num_active = num_active
+    for _ in range(300):
+        stripe._adapt(55_000, 0.1, is_congested=False)
+    assert stripe.num_active == MAX_STREAMS
+
+
+def test_round_trip_ratio_is_read_from_the_kernel():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as sock,
+    ):
+        assert Stream(sock, 1.0).round_trip_ratio() == pytest.approx(1, abs=0.2)  # the handshake is the only sample
 
 
 def test_too_many_streams_or_missing_chunk_raises():

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import math
 import os
 import select
 import socket
 import ssl
+import struct
 import sys
 import termios
 import threading
@@ -18,6 +20,7 @@ from hf_diloco.errors import MessageError
 _TLS_RECORD_BYTES = 16 << 10  # OpenSSL may already have taken up to one record from the socket
 _MAX_BATCH_BYTES = 256 << 10
 _BATCH_SECONDS = 0.5
+_TCP_INFO = struct.Struct("68xI76xI")  # tcpi_rtt and tcpi_min_rtt of Linux's struct tcp_info
 
 _open_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
@@ -120,6 +123,16 @@ class Stream:
             return int.from_bytes(fcntl.ioctl(self._sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
         except (OSError, ValueError):
             return 0
+
+    def round_trip_ratio(self) -> float:
+        """Return the ratio of the current round-trip time to the shortest one, or infinity if it is unknown."""
+        try:
+            current, shortest = _TCP_INFO.unpack(
+                self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            )
+            return float(current / shortest)
+        except (OSError, struct.error, ZeroDivisionError):
+            return math.inf
 
     def shut_down(self) -> None:
         """Shut down the socket to interrupt any blocked reads and writes."""

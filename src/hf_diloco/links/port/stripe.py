@@ -15,7 +15,6 @@ import struct
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.host.loop import tick_seconds
@@ -29,6 +28,7 @@ _MAX_CHUNKS_AHEAD = 192  # bounds the memory for reordering, while other streams
 _ROUND_TRIP_SECONDS_PER_STREAM = 0.0125
 _BYTES_IN_FLIGHT_PER_STREAM = 512 << 10
 _RATE_WINDOW_ROUND_TRIPS = 12  # longer than TCP's slow start
+_CONGESTED_ROUND_TRIP_RATIO = 1.25  # relative to the shortest round trip
 _MIN_SAMPLE_SECONDS = 0.05
 _MAX_PARALLEL_DIALS = 8  # the listener limits unauthenticated connections
 _NUM_DIAL_ATTEMPTS = 3
@@ -36,7 +36,8 @@ _NUM_DIAL_ATTEMPTS = 3
 
 def num_streams_for(round_trip_seconds: float) -> int:
     """Return the number of streams to open: one per 12.5 ms of round-trip time, up to `MAX_STREAMS`."""
-    return min(max(math.ceil(round_trip_seconds / _ROUND_TRIP_SECONDS_PER_STREAM), 1), MAX_STREAMS)
+    needed = round_trip_seconds / _ROUND_TRIP_SECONDS_PER_STREAM
+    return 1 if needed <= 1 else min(max(round(needed), 2), MAX_STREAMS)
 
 
 def limit_unsent_bytes(sock: socket.socket) -> None:
@@ -76,7 +77,7 @@ class Stripe:
         self._num_sent = self._num_received = 0
         self._arrived: dict[int, bytearray] = {}
         self.num_active = MAX_STREAMS  # further streams carry only keepalives
-        self._busy_seconds = 0.0
+        self._busy_seconds = self._congested_seconds = 0.0
         self._busy_bytes = self._num_bytes_taken = 0
 
     @property
@@ -101,17 +102,24 @@ class Stripe:
     def widen(self, dial: Callable[[], socket.socket]) -> None:
         """Open as many additional streams as the round-trip time requires, skipping any that fail to connect."""
 
-        def add_stream(_index: int) -> None:
+        def add_stream() -> None:
             for _ in range(_NUM_DIAL_ATTEMPTS):
                 if self._over.is_set():
                     return
                 try:
                     return self.add(dial())
-                except (OSError, EOFError, DiLoCoError):  # the listener sheds load when many learners reconnect
+                except (OSError, EOFError, DiLoCoError, RuntimeError):  # the listener sheds load, or threads run out
                     time.sleep(random.uniform(0.0, min(4 * self._round_trip_seconds, 1.0)))
 
-        with ThreadPoolExecutor(_MAX_PARALLEL_DIALS) as pool:
-            list(pool.map(add_stream, range(self.num_streams, num_streams_for(self._round_trip_seconds))))
+        # ThreadPoolExecutor rejects work at interpreter exit, when a learner may reconnect to send its last updates.
+        missing = range(self.num_streams, num_streams_for(self._round_trip_seconds))
+        for first in missing[::_MAX_PARALLEL_DIALS]:
+            batch = range(first, min(first + _MAX_PARALLEL_DIALS, missing.stop))
+            threads = [threading.Thread(target=add_stream, daemon=True) for _ in batch]
+            for thread in threads:
+                thread.start()
+            for thread in threads:
+                thread.join()
 
     def send(self, data: bytes | memoryview) -> None:
         """Send `data`, blocking until every chunk is assigned to a socket. The caller must not modify it afterwards.
@@ -204,19 +212,26 @@ class Stripe:
             backlog = 0 if is_idle else sum(stream.unacknowledged_bytes() for stream in self._streams)
             now = time.monotonic()
             if backlog > CHUNK_BYTES or self._unsent:
-                self._adapt(num_written - backlog - num_delivered, now - sampled_at)
+                is_congested = self._streams[0].round_trip_ratio() > _CONGESTED_ROUND_TRIP_RATIO
+                self._adapt(num_written - backlog - num_delivered, now - sampled_at, is_congested=is_congested)
             sampled_at = now
             num_delivered = num_written - backlog
 
-    def _adapt(self, num_bytes: int, seconds: float) -> None:
-        """Adjust the number of active streams to the measured throughput, to avoid congesting a slow network."""
+    def _adapt(self, num_bytes: int, seconds: float, *, is_congested: bool) -> None:
+        """Adjust the number of active streams to the measured throughput, to avoid congesting a slow network.
+
+        A low rate without queueing delay is caused by packet loss or slow start, which more streams make up for.
+        """
         self._busy_bytes += num_bytes
         self._busy_seconds += seconds
+        self._congested_seconds += seconds if is_congested else 0.0
         if self._busy_seconds > _RATE_WINDOW_ROUND_TRIPS * self._round_trip_seconds:
             in_flight = self._busy_bytes / self._busy_seconds * self._round_trip_seconds
-            self._busy_seconds = self._busy_bytes = 0
+            num_needed = math.ceil(in_flight / _BYTES_IN_FLIGHT_PER_STREAM)
+            num_least = 1 if self._congested_seconds > self._busy_seconds / 2 else self.num_active + 1
+            self._busy_seconds = self._congested_seconds = self._busy_bytes = 0
             with self._lock:
-                self.num_active = max(math.ceil(in_flight / _BYTES_IN_FLIGHT_PER_STREAM), 1)
+                self.num_active = min(max(num_needed, num_least), MAX_STREAMS)
                 self._has_unsent.notify_all()
 
     def _read(self, stream: Stream, _index: int) -> None:
