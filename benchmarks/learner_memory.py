@@ -78,7 +78,7 @@ def run_learner(options: argparse.Namespace) -> bool:
                 time.sleep(options.step_seconds)
                 learner.step(tokens=1)
         if role == "upload":
-            learner.leave("benchmark", for_good=False)
+            learner.leave("benchmark", permanently=False)
         else:
             with phase("evaluate"), learner.published():
                 time.sleep(2 * options.step_seconds)

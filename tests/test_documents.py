@@ -27,6 +27,7 @@ RETIRED = (
     "anew|foret[eo]l[ld]|nobody|somebody|everybody|whoever|data sets?|thin lines?|go(?:es)? on|takes? leave|for good|"
     "called off|told to stop|the screen|same bits|strangers?|storms?|door|couriers?|gateways?|rpc_role"
 )
+WIRE_FIELDS = {SOURCE / "core/messages.py": {"for_good"}, SOURCE / "syncer/disk/events.py": {"for_good"}}
 
 
 def found(pattern: str) -> list[tuple[Path, str]]:
@@ -124,14 +125,21 @@ def retired_words(text: str) -> list[str]:
 
 
 def python_prose(path: Path) -> list[str]:
-    """Return the docstrings and comments of a Python file, and the words in its file, class and function names."""
+    """Return the docstrings and comments of a Python file, and the words in its name and the names that it defines."""
     source = path.read_text(encoding="utf-8")
     texts = [path.stem.replace("_", " ")]
+    names = set()
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
             texts.append(str(node.value.value))
         elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            texts.append(re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", node.name))
+            names.add(node.name)
+        elif isinstance(node, ast.arg):
+            names.add(node.arg)
+        elif isinstance(node, ast.Name | ast.Attribute) and isinstance(node.ctx, ast.Store):
+            names.add(node.id if isinstance(node, ast.Name) else node.attr)
+    names -= WIRE_FIELDS.get(path, set())
+    texts += [re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", name) for name in sorted(names)]
     tokens = tokenize.generate_tokens(io.StringIO(source).readline)
     return texts + [token.string for token in tokens if token.type == tokenize.COMMENT]
 

@@ -8,10 +8,11 @@ import warnings
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 _PREFIX = "hf_diloco."
 _Class = TypeVar("_Class", bound=type[Any])
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 # A former module, and the modules that now hold its contents.
 MOVED_MODULES: dict[str, list[str]] = {
@@ -186,6 +187,23 @@ def renamed(**new_names: str) -> Callable[[_Class], _Class]:
         for old in new_names:
             setattr(cls, old, property(lambda self, old=old: getattr(self, current(old))))  # type: ignore[misc]
         return cls
+
+    return decorate
+
+
+def renamed_arguments(**new_names: str) -> Callable[[_Function], _Function]:
+    """Return a function decorator that keeps the former names of keyword arguments working."""
+
+    def decorate(function: _Function) -> _Function:
+        @functools.wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            for old in new_names.keys() & kwargs.keys():
+                message = f"The argument {old} of {function.__qualname__} is deprecated. Use {new_names[old]} instead."
+                warnings.warn(message, DeprecationWarning, stacklevel=2)
+                kwargs[new_names[old]] = kwargs.pop(old)
+            return function(*args, **kwargs)
+
+        return cast(_Function, call)
 
     return decorate
 

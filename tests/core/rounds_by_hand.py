@@ -63,8 +63,8 @@ class Syncer:
     def join(self, who, incarnation="a", held=(), g=0):
         return self.send(who, make_hello(incarnation, g, held))
 
-    def lose(self, who, for_good=False):
-        return self.send(who, ms.Goodbye(reason="", for_good=for_good))
+    def lose(self, who, permanently=False):
+        return self.send(who, ms.Goodbye(reason="", for_good=permanently))
 
     def acknowledge(self, who, fragment=None):
         """Acknowledge all merged fragments that were sent to a learner, or only the given fragment."""

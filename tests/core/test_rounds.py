@@ -59,7 +59,7 @@ def test_only_permanent_departure_lowers_the_quorum():
     syncer, round = at_first_round(3, min_quorum=3)
     syncer.answer(0, round).answer(1, round)
     assert not syncer.lose(2).got(MergeRound)
-    assert syncer.lose(2, for_good=True).got(MergeRound)
+    assert syncer.lose(2, permanently=True).got(MergeRound)
 
 
 def test_departed_learner_update_counts_towards_quorum():

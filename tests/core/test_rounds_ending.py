@@ -35,8 +35,8 @@ def test_run_ends_with_final_merge_and_save():
     assert [version.outer_step for version in syncer.rounds.current] == [21, 21]
     assert syncer.save().recipients(ms.Released) == [0, 1]
     assert not syncer.rounds.done(syncer.now)
-    syncer.lose(0, for_good=True)
-    assert syncer.lose(1, for_good=True).rounds.done(syncer.now)
+    syncer.lose(0, permanently=True)
+    assert syncer.lose(1, permanently=True).rounds.done(syncer.now)
 
 
 def test_learners_are_released_only_after_syncer_saves_final_model():
@@ -157,9 +157,9 @@ def test_run_finishes_when_final_updates_are_empty():
 
 def test_run_ends_when_all_learners_leave_early():
     syncer = Syncer(2)
-    syncer.lose(0, for_good=True)
+    syncer.lose(0, permanently=True)
     assert syncer.rounds.phase == "training"
-    syncer.lose(1, for_good=True)
+    syncer.lose(1, permanently=True)
     assert syncer.rounds.phase == "saving"
     assert syncer.got(SaveFinal)
     assert syncer.save().rounds.done(syncer.now)
@@ -169,7 +169,7 @@ def finished_run():
     syncer = Syncer(1)
     syncer.step(0, 20, finished=True)
     drain(syncer, 0)
-    return syncer.save().lose(0, for_good=True)
+    return syncer.save().lose(0, permanently=True)
 
 
 def test_learner_that_joins_after_run_ends_receives_final_parameters():
@@ -205,7 +205,7 @@ def test_hung_learner_does_not_block_finishing(has_trained):
     assert syncer.tick(100.0).rounds.phase == "draining"
     drain(syncer, 0)
     syncer.now = 110.0
-    syncer.save().lose(0, for_good=True)
+    syncer.save().lose(0, permanently=True)
     assert syncer.rounds.wake_at == 710.0
     assert not syncer.rounds.done(709.9)
     assert syncer.rounds.done(710.0)
@@ -218,7 +218,7 @@ def test_recovered_learner_gets_the_final_values():
     syncer.now = 40.0
     syncer.step(0, 20, finished=True)
     drain(syncer, 0)
-    syncer.save().lose(0, for_good=True)
+    syncer.save().lose(0, permanently=True)
     assert syncer.rounds.done(100.0)
     syncer.now = 101.0
     assert not syncer.join(1, held=held).rounds.done(700.9)
@@ -233,7 +233,7 @@ def test_syncer_waits_for_active_learner_to_receive_final_model(finished):
     syncer.step(0, 20, finished=True)
     syncer.tick(100.0)
     drain(syncer, 0)
-    syncer.save().lose(0, for_good=True)
+    syncer.save().lose(0, permanently=True)
     syncer.now = 699.0
     syncer.step(1, 10, finished=finished)
     assert not syncer.rounds.done(700.0)

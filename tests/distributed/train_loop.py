@@ -80,12 +80,12 @@ def main() -> None:
                 scheduler.step()
                 optimizer.zero_grad()
             num_tokens += batch["input_ids"].numel()
-            goes_on = diloco.step()
+            continues = diloco.step()
             if accelerator.sync_gradients:
                 num_updates += 1
                 rates.append(scheduler.get_last_lr()[0])
             time.sleep(options.step_seconds)
-            if not goes_on or num_updates == options.max_steps:
+            if not continues or num_updates == options.max_steps:
                 break
     values = full_values(accelerator.unwrap_model(wrapped))
     state = accelerator.get_state_dict(wrapped)  # what scripts save; sharded models return it only on rank 0

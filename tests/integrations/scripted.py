@@ -99,8 +99,8 @@ class ScriptedLearner:
     def metrics(self):
         return {}
 
-    def leave(self, reason, *, drain_seconds, for_good):
-        self.calls.append(f"leave: {reason}" if for_good else f"away: {reason}")
+    def leave(self, reason, *, drain_seconds, permanently):
+        self.calls.append(f"leave: {reason}" if permanently else f"away: {reason}")
 
     def close(self):
         self.calls.append("close")

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from children import DEADLINE_SECONDS
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.learner.agreement import Kind, OneRank, Operation, Plan, SeveralRanks, Word
+from hf_diloco.learner.agreement import Control, Kind, OneRank, Operation, Plan, SeveralRanks
 
 pytestmark = pytest.mark.fast
 
@@ -53,7 +53,7 @@ def boundaries(ranks: SeveralRanks, plans: Iterator[list[Operation]], count: int
     """Simulate ``count`` steps in which rank 0 broadcasts ``plans``, and return the operations run at each step."""
     executed = []
     for _ in range(count):
-        operations = next(plans, [])[: ranks.room] if ranks.rank == 0 else []
+        operations = next(plans, [])[: ranks.num_free_slots] if ranks.rank == 0 else []
         agreed = ranks.agree(Plan(operations=operations))
         executed.append(
             [
@@ -115,8 +115,10 @@ def test_pending_operations_do_not_exceed_window_size() -> None:
         rooms, done = [], []
         waiting = [Operation(Kind.ADD, 0, step, payload(0, 1.0)) for step in range(1, 31)]
         while len(done) < 30:
-            rooms.append(ranks.room)
-            now, waiting = (waiting[: ranks.room], waiting[ranks.room :]) if ranks.rank == 0 else ([], waiting)
+            rooms.append(ranks.num_free_slots)
+            now, waiting = (
+                (waiting[: ranks.num_free_slots], waiting[ranks.num_free_slots :]) if ranks.rank == 0 else ([], waiting)
+            )
             done += [one.outer_step for one in ranks.agree(Plan(operations=now)).operations]
         assert min(rooms) >= 0
         return done
@@ -127,14 +129,14 @@ def test_pending_operations_do_not_exceed_window_size() -> None:
 def test_ranks_agree_on_token_count_and_stop_decision() -> None:
     def run(ranks: SeveralRanks) -> Any:
         first = ranks.agree(Plan(tokens=10 + ranks.rank, interrupted=ranks.rank == 2))
-        assert (first.tokens, first.interrupted, first.word) == (0, False, Word.GO_ON)
-        said = {"word": Word.STOP, "steps": 1} if ranks.rank == 0 else {}
+        assert (first.tokens, first.interrupted, first.control) == (0, False, Control.CONTINUE)
+        said = {"control": Control.STOP, "steps": 1} if ranks.rank == 0 else {}
         second = ranks.agree(Plan(**said))
         third = ranks.agree(Plan())
         ranks.agree(Plan())
-        return second.tokens, second.interrupted, second.word, third.word, third.steps, ranks.is_idle
+        return second.tokens, second.interrupted, second.control, third.control, third.steps, ranks.is_idle
 
-    assert on_all_ranks(run) == [(33, True, Word.GO_ON, Word.STOP, 1, True)] * 3
+    assert on_all_ranks(run) == [(33, True, Control.CONTINUE, Control.STOP, 1, True)] * 3
 
 
 @pytest.mark.parametrize("content", [b"", b"something", bytes(range(256)) * 1000])
@@ -157,7 +159,7 @@ def test_exited_rank_raises_diloco_error() -> None:
 
 
 def test_single_rank_returns_plan_unchanged() -> None:
-    plan = Plan(word=Word.STOP, operations=[Operation(Kind.CUT, 1)], steps=1, tokens=5)
+    plan = Plan(control=Control.STOP, operations=[Operation(Kind.CUT, 1)], steps=1, tokens=5)
     assert OneRank().agree(plan) is plan
 
 

@@ -119,13 +119,13 @@ class RankedLearner:
             if (rank, step) in self._at:
                 self._at[rank, step](self)
             threading.Event().wait(self._pace_seconds)
-            goes_on = learner.step(tokens=4)
+            continues = learner.step(tokens=4)
             self.seen[rank].append((learner.global_step, parameters(model).clone()))
             if learner.interrupted:
-                learner.leave("told to stop", drain_seconds=DEADLINE_SECONDS, for_good=False)
+                learner.leave("told to stop", drain_seconds=DEADLINE_SECONDS, permanently=False)
                 self.ended[rank] = "left"
                 return
-            if not goes_on or self._ends_early(gradients):
+            if not continues or self._ends_early(gradients):
                 break
         self.ended[rank] = "finished" if learner.finish() else "gave up"
 

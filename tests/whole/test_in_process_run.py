@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS
+from children import DEADLINE_SECONDS, wait_until
 from in_process import InProcessHub
 from in_process_world import World, leave_at, make_model, parameters, train
 from torch import nn
@@ -397,3 +397,15 @@ def test_late_learner_does_not_exceed_total_steps(tmp_path: Path) -> None:
     assert learner.global_step == 4
     learner.finish()
     world.join()
+
+
+def test_leave_accepts_its_former_argument_name(tmp_path):
+    world = World(tmp_path, num_fragments=2)
+    learner = world.learner(0)
+    learner.join()
+    with pytest.deprecated_call(match="Use permanently"):
+        learner.leave("enough", for_good=False)
+    wait_until(lambda: world.tape("leave"), "the goodbye")
+    world.syncer.stop()
+    world.join()
+    assert [line["for_good"] for line in world.tape("leave")] == [False]

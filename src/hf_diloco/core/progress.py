@@ -335,18 +335,18 @@ class Progress:
         self._sent_reason = reason
         return [self.report(), *([ms.Leaving(reason=reason)] if reason else [])]
 
-    def plan(self, room: int, now: float, max_cuts: int | None = None) -> list[Operation]:
+    def plan(self, max_operations: int, now: float, max_copies: int | None = None) -> list[Operation]:
         """Return the operations to run at this step boundary.
 
         A pending global update is always applied to a fragment before the fragment is copied for sending.
 
         Args:
-            room: The maximum number of operations to return.
+            max_operations: The maximum number of operations to return.
             now: Seconds on a monotonic clock.
-            max_cuts: The maximum number of fragments to copy in order to send their pseudogradients to the syncer. The
-                oldest requests are answered first. If ``None``, there is no limit.
+            max_copies: The maximum number of fragments to copy in order to send their pseudogradients to the syncer.
+                The oldest requests are answered first. If ``None``, there is no limit.
         """
-        if not room or self._is_resetting:
+        if not max_operations or self._is_resetting:
             return []
         if self._priority_operations:
             return [self._priority_operations.pop(next(iter(self._priority_operations)))]
@@ -357,21 +357,21 @@ class Progress:
         planned: list[Operation] = []
         # Skip fragments whose previous pseudogradient is still being encoded, as it may already answer the request.
         requests = sorted((one.ask[1], one.index) for one in self.fragments if one.ask is not None and one.cut is None)
-        answered = {index for _, index in requests[:max_cuts]}
+        answered = {index for _, index in requests[:max_copies]}
         # Plan requested fragments first, because the syncer is waiting for them and the plan's size is limited.
         for fragment in sorted(self.fragments, key=lambda fragment: fragment.ask is None):
-            if fragment.has_arrived and len(planned) < room:
+            if fragment.has_arrived and len(planned) < max_operations:
                 planned.append(self._apply(fragment))
-            if fragment.has_offer and len(planned) < room:
+            if fragment.has_offer and len(planned) < max_operations:
                 assert fragment.arrival is not None
                 fragment.arrival.is_read = True
                 planned.append(Operation(Kind.CUT, fragment.index, offer=fragment.arrival))
-            if fragment.ask is not None and fragment.index in answered and len(planned) < room:
+            if fragment.ask is not None and fragment.index in answered and len(planned) < max_operations:
                 (ask, arrived_at), fragment.ask = fragment.ask, None
                 if fragment.version is not None:
                     fragment.cut = PendingUpdate(ask, now - arrived_at, fragment.anchor, fragment.version)
                     planned.append(Operation(Kind.CUT, fragment.index, cut=fragment.cut))
-        if self.must_evaluate and len(planned) < room:  # after applying the pending global updates
+        if self.must_evaluate and len(planned) < max_operations:  # after applying the pending global updates
             self.must_evaluate = False
             planned.append(Operation(Kind.EVALUATE))
         return planned

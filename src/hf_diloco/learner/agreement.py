@@ -31,7 +31,7 @@ from hf_diloco.learner.scatter import Background, Scatter, Spans, Transfer
 _MIN_WINDOW = 8  # operations that may be planned and not yet executed; more with many fragments
 _WINDOW = 128  # capacity of a header
 _FIELDS = 3  # per operation: kind (0: none), fragment index, outer step
-_SCALARS = 4  # at the start of the header: word, steps, tokens, interrupted
+_SCALARS = 4  # at the start of the header: control, steps, tokens, interrupted
 _HELD = slice(_SCALARS, _SCALARS + _WINDOW)  # per pending operation, the number of ranks that received its payload
 _SIZE = _SCALARS + _WINDOW + _FIELDS * _WINDOW
 
@@ -46,7 +46,7 @@ class Ranks(Protocol):
     pins_payloads: bool  # whether to receive payloads into pinned memory
 
     @property
-    def room(self) -> int:
+    def num_free_slots(self) -> int:
         """The number of additional operations that can be scheduled before the queue is full."""
 
     @property
@@ -82,7 +82,7 @@ class OneRank:
     size = 1
     lag_steps = 0
     bulk: dist.ProcessGroup | None = None
-    room = 1 << 30
+    num_free_slots = 1 << 30
     is_idle = True
     pins_payloads = False
 
@@ -143,7 +143,7 @@ class SeveralRanks:
         self._pending: list[_Pending] = []
 
     @property
-    def room(self) -> int:
+    def num_free_slots(self) -> int:
         return self._window - len(self._pending) - len(self._announced)
 
     @property
@@ -167,7 +167,7 @@ class SeveralRanks:
         agreed = self._read()
         agreed.operations = self._executable()
         header = torch.zeros(_SIZE, dtype=torch.int64)
-        fields = [int(plan.word), plan.steps, plan.tokens, int(plan.interrupted)]
+        fields = [int(plan.control), plan.steps, plan.tokens, int(plan.interrupted)]
         fields += [int(pending.is_held) for pending in self._pending]
         header[: len(fields)] = torch.tensor(fields)
         if plan.operations:
@@ -235,8 +235,8 @@ class SeveralRanks:
         self._join_starter()
         self._pending += self._started
         self._started = []
-        word, steps, tokens, interrupted = self._header[:_SCALARS].tolist()
-        return Plan(Word(word), [], steps, tokens, interrupted > 0)
+        control, steps, tokens, interrupted = self._header[:_SCALARS].tolist()
+        return Plan(Control(control), [], steps, tokens, interrupted > 0)
 
     def _start_announced(self) -> None:
         """Wait for the latest header ``all_reduce``, then start the tensor transfers for the new operations."""
@@ -303,13 +303,13 @@ def ranks_of_this_learner() -> Ranks:
     return SeveralRanks(new_gloo_group(), new_gloo_group())
 
 
-class Word(IntEnum):
+class Control(IntEnum):
     """A control signal that rank 0 sends to the other ranks to indicate whether they should continue or stop."""
 
-    GO_ON = 0
+    CONTINUE = 0
     STOP = 1  # training ends with this step
     DONE = 2  # the wait succeeded
-    GIVE_UP = 3  # the wait failed
+    ABORT = 3  # the wait failed
     FAILED = 4  # rank 0 raises an error
 
 
@@ -317,7 +317,7 @@ class Word(IntEnum):
 class Plan:
     """The operations to run between two training steps, along with the step and token counts to record."""
 
-    word: Word = Word.GO_ON
+    control: Control = Control.CONTINUE
     operations: list[Operation] = field(default_factory=list)
     steps: int = 0  # inner steps since the last boundary, set by rank 0
     tokens: int = 0  # trained in those steps

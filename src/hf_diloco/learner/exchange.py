@@ -155,12 +155,12 @@ class Exchange:
         with self._changed:
             self.progress.step(loss, time.monotonic())
 
-    def plan(self, room: int, *, has_lag: bool = False) -> list[Operation]:
+    def plan(self, max_operations: int, *, has_lag: bool = False) -> list[Operation]:
         """Return the operations to schedule now. Set ``has_lag`` if they will only run after the next step."""
         with self._changed:
-            return self.progress.plan(room, time.monotonic(), self._max_cuts(has_lag))
+            return self.progress.plan(max_operations, time.monotonic(), self._max_copies(has_lag))
 
-    def _max_cuts(self, has_lag: bool) -> int | None:
+    def _max_copies(self, has_lag: bool) -> int | None:
         """Return the maximum number of fragments to copy from the device in this step, to limit pinned memory use."""
         welcome = self.progress.welcome
         if not self._pins or welcome is None:  # only pinned memory needs a limit, because PyTorch never frees it
@@ -202,7 +202,7 @@ class Exchange:
         with self._changed:
             has_news = self._has_news
             self._has_news = False
-            has_work = self.progress.has_work and self._max_cuts(has_lag=False) != 0
+            has_work = self.progress.has_work and self._max_copies(has_lag=False) != 0
             if not is_idle or not (has_work or has_news):
                 self._changed.wait(_PAUSE_SECONDS if is_idle else _SHORT_PAUSE_SECONDS)
 

@@ -8,13 +8,14 @@ from typing import Any
 
 from torch import Tensor
 
+from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.core import messages as ms
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.message_json import from_wire
 from hf_diloco.core.progress import Operation
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.learner.agreement import Plan, Word
+from hf_diloco.learner.agreement import Control, Plan
 from hf_diloco.learner.constants import adopt_constants
 from hf_diloco.learner.rank import Rank, never
 from hf_diloco.model.snapshots import Snapshot
@@ -28,7 +29,7 @@ class Follower(Rank):
     def join(self, *, interrupted: Callable[[], bool] = never) -> bool:
         """Wait for rank 0 to join the run, then receive the global parameters from rank 0."""
         self._interrupted = interrupted
-        if self._follow() is Word.GIVE_UP:
+        if self._follow() is Control.ABORT:
             return False
         adopt_constants({}, self._parameters, self._ranks)
         if json.loads(self._ranks.share(None)):
@@ -39,13 +40,13 @@ class Follower(Rank):
         """Advance by one inner step and run the operations planned by rank 0. ``loss`` and ``steps`` are ignored."""
         self.clock.step()
         self._ranks.pins_payloads = self._parameters.is_on_accelerator
-        word = self._boundary(Plan(tokens=tokens)).word
-        self._check(word)
-        return word is not Word.STOP and self.global_step < self.total_steps
+        control = self._boundary(Plan(tokens=tokens)).control
+        self._check(control)
+        return control is not Control.STOP and self.global_step < self.total_steps
 
     def wait_for_data(self) -> bool:
         """Wait until rank 0 receives more data. Return False if training ends first."""
-        return self._follow() is Word.DONE
+        return self._follow() is Control.DONE
 
     def metrics(self) -> dict[str, float]:
         """Return an empty dict, because only rank 0 logs metrics."""
@@ -61,29 +62,30 @@ class Follower(Rank):
     def finish(self, *, interrupted: Callable[[], bool] = never) -> bool:
         """Wait for the run to end, then receive the final global parameters from rank 0."""
         self._interrupted = interrupted
-        if self._follow() is Word.GIVE_UP:
+        if self._follow() is Control.ABORT:
             return False
         self.restore()
         self._parameters.load_buffers(self._ranks.share(None))
         self._ranks.share(None)
         return True
 
-    def leave(self, reason: str, *, drain_seconds: float = 0.0, for_good: bool = True) -> None:
+    @renamed_arguments(for_good="permanently")
+    def leave(self, reason: str, *, drain_seconds: float = 0.0, permanently: bool = True) -> None:
         """Keep executing the operations planned by rank 0 until it has left the run."""
         self._follow()
         self._ranks.share(None)
 
-    def _follow(self) -> Word:
+    def _follow(self) -> Control:
         """Run the operations planned by rank 0 in a loop, until rank 0 signals success or failure."""
         self._ranks.pins_payloads = False  # payloads now arrive in bursts, and PyTorch never frees pinned memory
-        word = Word.GO_ON
-        while word not in (Word.DONE, Word.GIVE_UP):
-            word = self._boundary(self._flush_plan()).word
-            self._check(word)
-        return word
+        control = Control.CONTINUE
+        while control not in (Control.DONE, Control.ABORT):
+            control = self._boundary(self._flush_plan()).control
+            self._check(control)
+        return control
 
-    def _check(self, word: Word) -> None:
-        if word is Word.FAILED:
+    def _check(self, control: Control) -> None:
+        if control is Control.FAILED:
             raise DiLoCoError(
                 f"Rank {self._ranks.rank} is stopping because rank 0 of learner {self.learner_id} failed. See the log "
                 "of rank 0 for the cause."

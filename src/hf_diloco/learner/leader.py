@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 import hf_diloco
+from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_cursor import DataCursor
@@ -26,7 +27,7 @@ from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.message_json import to_wire
 from hf_diloco.core.progress import Operation
 from hf_diloco.errors import DiLoCoWarning, UnsupportedError
-from hf_diloco.learner.agreement import OneRank, Plan, Ranks, Word
+from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
 from hf_diloco.learner.constants import ConstantsClient, adopt_constants
 from hf_diloco.learner.data_client import DataClient
 from hf_diloco.learner.exchange import Exchange
@@ -134,7 +135,7 @@ class Leader(Rank):
             self._plugin.lost_timeout_seconds,
         )
         exchange.open()
-        if self._until(self._joining) is Word.GIVE_UP:
+        if self._until(self._joining) is Control.ABORT:
             return False
         if names := list(exchange.constants.values):
             logger.warning(
@@ -156,15 +157,15 @@ class Leader(Rank):
         logger.info("[learner %d · step %d] training with %s", self.learner_id, self.global_step, self._plugin.syncer)
         return True
 
-    def _joining(self) -> Word:
+    def _joining(self) -> Control:
         self._exchange.check()
         self._show_notices()
         if self.interrupted:
-            return Word.GIVE_UP
+            return Control.ABORT
         if self._exchange.progress.has_begun and self._exchange.constants.is_complete and self._ranks.is_idle:
-            return Word.DONE
+            return Control.DONE
         self._patience.check()
-        return Word.GO_ON
+        return Control.CONTINUE
 
     def _on_welcome(self) -> tuple[ms.Welcome, Sequence[Fragment]]:
         welcome = self._exchange.progress.welcome
@@ -203,18 +204,18 @@ class Leader(Rank):
         if seen := self._overwrite_check.after_step():
             exchange.do_later(partial(self._check_overwrite, seen))
         exchange.step(loss)
-        word = Word.FAILED if exchange.fatal is not None else Word.STOP if self._is_over else Word.GO_ON
-        operations = exchange.plan(self._ranks.room, has_lag=self._ranks.size > 1)
-        word = self._boundary(Plan(word, operations, steps=steps, tokens=tokens)).word
+        control = Control.FAILED if exchange.fatal is not None else Control.STOP if self._is_over else Control.CONTINUE
+        operations = exchange.plan(self._ranks.num_free_slots, has_lag=self._ranks.size > 1)
+        control = self._boundary(Plan(control, operations, steps=steps, tokens=tokens)).control
         if progress.halts:
             self._until(self._replay_paused)
-            word = Word.STOP if progress.stopped else word
+            control = Control.STOP if progress.stopped else control
         self._overwrite_check.after_merges()
-        if word is Word.FAILED:
+        if control is Control.FAILED:
             exchange.check()
         self._show_notices()
         progress.paused_seconds += time.monotonic() - began_at
-        return word is not Word.STOP and self.global_step < self.total_steps
+        return control is not Control.STOP and self.global_step < self.total_steps
 
     @property
     def _is_over(self) -> bool:
@@ -238,19 +239,19 @@ class Leader(Rank):
         self._flush()
         if self._exchange.progress.has_trained:
             self._exchange.send(self._exchange.progress.report())
-        has_data = self._until(partial(self._waits_for_data, WaitLog(self.learner_id))) is Word.DONE
+        has_data = self._until(partial(self._waits_for_data, WaitLog(self.learner_id))) is Control.DONE
         self._overwrite_check.after_merges()
         self._exchange.begin()  # the wait is not part of the next step's time
         return has_data
 
-    def _waits_for_data(self, log: WaitLog) -> Word:
+    def _waits_for_data(self, log: WaitLog) -> Control:
         progress = self._exchange.progress
         self._exchange.check()
         is_lost = not progress.linked and time.monotonic() - progress.down_since > self._plugin.lost_timeout_seconds
         if self._is_over or self.interrupted or is_lost:
-            return Word.GIVE_UP
+            return Control.ABORT
         log.waiting_for("the other learners to finish their data" if progress.linked else "the syncer to lease data")
-        return Word.DONE if self.data.poll() else Word.GO_ON
+        return Control.DONE if self.data.poll() else Control.CONTINUE
 
     @property
     def uploads(self) -> bool:
@@ -279,12 +280,12 @@ class Leader(Rank):
     def report_evaluation(self, loss: float | None, score: float | None) -> None:
         self._exchange.send(ms.Evaluated(outer_step=self.global_step, loss=loss, score=score))
 
-    def _replay_paused(self) -> Word:
+    def _replay_paused(self) -> Control:
         """Check whether a replay of the event tape is still paused to process the events of the current step."""
         self._exchange.check()
         if self.interrupted:
-            return Word.GIVE_UP
-        return Word.GO_ON if self._exchange.progress.halts else Word.DONE
+            return Control.ABORT
+        return Control.CONTINUE if self._exchange.progress.halts else Control.DONE
 
     def metrics(self) -> dict[str, float]:
         """Return the learner's metrics; see :meth:`hf_diloco.learner.exchange.Exchange.metrics`."""
@@ -310,30 +311,30 @@ class Leader(Rank):
                 "keeps its copies in optimizer.state[parameter]."
             )
 
-    def _until(self, ended: Callable[[], Word]) -> Word:
+    def _until(self, ended: Callable[[], Control]) -> Control:
         """Keep running planned operations until the ``ended`` callback reports completion. All ranks exit together."""
         failure: Exception | None = None
         while True:
             try:
-                word = ended()
+                control = ended()
             except Exception as error:
-                word = Word.FAILED
+                control = Control.FAILED
                 failure = error
-            room = self._ranks.room if word is Word.GO_ON else 0
-            agreed = self._boundary(Plan(word, self._exchange.plan(room))).word
-            if word is not Word.GO_ON and self._ranks.size > 1:
-                agreed = self._boundary(Plan()).word  # all ranks learn the result one boundary later
-            if agreed is Word.FAILED:
+            max_operations = self._ranks.num_free_slots if control is Control.CONTINUE else 0
+            agreed = self._boundary(Plan(control, self._exchange.plan(max_operations))).control
+            if control is not Control.CONTINUE and self._ranks.size > 1:
+                agreed = self._boundary(Plan()).control  # all ranks learn the result one boundary later
+            if agreed is Control.FAILED:
                 self._exchange.check()
                 assert failure is not None
                 raise failure
-            if agreed in (Word.DONE, Word.GIVE_UP):
+            if agreed in (Control.DONE, Control.ABORT):
                 return agreed
             self._exchange.pause(is_idle=self._ranks.is_idle)
 
     def _flush(self) -> None:
         """Record the steps that have not been counted yet. Must be called before reporting the end of training."""
-        if self._boundary(self._flush_plan()).word is Word.FAILED:
+        if self._boundary(self._flush_plan()).control is Control.FAILED:
             self._exchange.check()
         if self._ranks.size > 1:
             self._boundary(Plan())  # with several ranks, the counts are recorded one boundary later
@@ -354,7 +355,7 @@ class Leader(Rank):
         self._interrupted = interrupted
         logger.info("[learner %d · step %d] done; waiting for the final parameters", self.learner_id, self.global_step)
         self._flush()
-        if self._until(self._waits_for_release) is Word.GIVE_UP:
+        if self._until(self._waits_for_release) is Control.ABORT:
             return False
         self.restore()
         self._parameters.load_buffers(self._ranks.share(self._exchange.final_buffers))
@@ -363,13 +364,13 @@ class Leader(Rank):
         self._send_goodbye(ms.Goodbye(reason="the run is over"))
         return True
 
-    def _waits_for_release(self) -> Word:
+    def _waits_for_release(self) -> Control:
         exchange = self._exchange
         progress = self._exchange.progress
         if progress.released:
-            return Word.DONE if progress.has_final_values and self._ranks.is_idle else Word.GO_ON
+            return Control.DONE if progress.has_final_values and self._ranks.is_idle else Control.CONTINUE
         if self.interrupted:
-            return Word.GIVE_UP
+            return Control.ABORT
         exchange.check()
         for report in exchange.final_messages():
             send_files(exchange, self._changed_files)
@@ -385,16 +386,17 @@ class Leader(Rank):
                 DiLoCoWarning,
                 stacklevel=4,
             )
-            return Word.GIVE_UP
-        return Word.GO_ON
+            return Control.ABORT
+        return Control.CONTINUE
 
-    def leave(self, reason: str, *, drain_seconds: float = 0.0, for_good: bool = True) -> None:
+    @renamed_arguments(for_good="permanently")
+    def leave(self, reason: str, *, drain_seconds: float = 0.0, permanently: bool = True) -> None:
         """Send any unmerged progress and disconnect before the run ends. The model keeps its local parameters.
 
         Args:
             reason: The reason for leaving, which is shown in the syncer's log.
             drain_seconds: How long to wait for the progress to be merged. Steps that are not merged by then are lost.
-            for_good: Whether the learner leaves permanently. The run ends once all learners have left permanently.
+            permanently: Whether the learner leaves permanently. The run ends once all learners have left permanently.
         """
         self._flush()
         if drain_seconds > 0 or self._ranks.size > 1:
@@ -402,19 +404,19 @@ class Leader(Rank):
         if self._exchange.progress.has_trained:
             send_files(self._exchange, self._changed_files)
             send_statistics(self._exchange, self._parameters)
-        self._send_goodbye(ms.Goodbye(reason=reason, for_good=for_good))
+        self._send_goodbye(ms.Goodbye(reason=reason, for_good=permanently))
 
     def _drain(self, reason: str, deadline: float) -> None:
 
         exchange = self._exchange
         progress = self._exchange.progress
 
-        def ended() -> Word:
+        def ended() -> Control:
             if exchange.fatal is not None or time.monotonic() >= deadline or not progress.unmerged_steps():
-                return Word.DONE
+                return Control.DONE
             for message in exchange.final_messages(reason):
                 exchange.send(message)
-            return Word.GO_ON
+            return Control.CONTINUE
 
         self._until(ended)
         if left := progress.unmerged_steps():

@@ -220,7 +220,7 @@ class AttachedTraining:
         if not self.is_open:
             return
         try:
-            self._session.member.leave("the script stopped training", for_good=permanently)
+            self._session.member.leave("the script stopped training", permanently=permanently)
         finally:
             self.close()
         say(

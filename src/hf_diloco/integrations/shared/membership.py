@@ -18,7 +18,7 @@ import torch.distributed as dist
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 
-from hf_diloco._deprecated import renamed
+from hf_diloco._deprecated import renamed, renamed_arguments
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.readers import Batch, Source
 from hf_diloco.data.sharding import num_shards_of
@@ -332,12 +332,13 @@ class Membership:
                 stacklevel=3,
             )
 
-    def leave(self, reason: str, *, for_good: bool = True) -> None:
+    @renamed_arguments(for_good="permanently")
+    def leave(self, reason: str, *, permanently: bool = True) -> None:
         """Send the unmerged steps to the syncer and disconnect. The model keeps its local parameters."""
         self.has_ended = True
         logger.info("%s leaves the run (%s); its model keeps the local parameters", self, reason)
         self._update_files()
-        self.learner.leave(reason, drain_seconds=self._plugin.drain_seconds, for_good=for_good)
+        self.learner.leave(reason, drain_seconds=self._plugin.drain_seconds, permanently=permanently)
 
     def drain(self) -> None:
         """Handle preemption by sending the unmerged steps and disconnecting. Safe to call more than once."""
@@ -351,7 +352,7 @@ class Membership:
             self._plugin.drain_seconds,
         )
         try:
-            self.leave(f"told to stop ({reason})", for_good=False)
+            self.leave(f"told to stop ({reason})", permanently=False)
         except DiLoCoError as error:  # the checkpoint must still be saved
             logger.error("%s could not send its unmerged steps: %s", self, error)
 
