@@ -68,7 +68,7 @@ class Preempted:
         text = self.process.tail(20000)
         assert "the script goes on" not in text, text
         assert "on_train_end of a later callback" in text, text
-        assert [line["for_good"] for line in self.leaves()] == [False], self.leaves()
+        assert [(line["for_good"], line["preempted"]) for line in self.leaves()] == [(False, True)], self.leaves()
         assert "told to stop" in self.leaves()[0]["reason"]
         account = self.account()
         assert account["tokens_merged"] + account["tokens_overwritten"] == account["tokens_trained"] > 0

@@ -99,7 +99,7 @@ class ScriptedLearner:
     def metrics(self):
         return {}
 
-    def leave(self, reason, *, drain_seconds, permanently):
+    def leave(self, reason, *, drain_seconds, permanently, preempted):
         self.calls.append(f"leave: {reason}" if permanently else f"away: {reason}")
 
     def close(self):

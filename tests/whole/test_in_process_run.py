@@ -399,13 +399,14 @@ def test_late_learner_does_not_exceed_total_steps(tmp_path: Path) -> None:
     world.join()
 
 
-def test_leave_accepts_its_former_argument_name(tmp_path):
+@pytest.mark.parametrize("preempted", [False, True])
+def test_temporary_leave_is_a_preemption_only_if_reported(tmp_path, preempted):
     world = World(tmp_path, num_fragments=2)
     learner = world.learner(0)
     learner.join()
     with pytest.deprecated_call(match="Use permanently"):
-        learner.leave("enough", for_good=False)
+        learner.leave("enough", for_good=False, preempted=preempted)
     wait_until(lambda: world.tape("leave"), "the goodbye")
     world.syncer.stop()
     world.join()
-    assert [line["for_good"] for line in world.tape("leave")] == [False]
+    assert [(line["for_good"], line["preempted"]) for line in world.tape("leave")] == [(False, preempted)]

@@ -198,6 +198,7 @@ class Goodbye:
 
     reason: str
     for_good: bool = True  # False if the learner is expected to restart, in which case the run waits for it
+    preempted: bool = False  # it is shutting down after a signal
 
 
 # ---------------------------------------------------------------------------------------------- syncer -> learner

@@ -70,7 +70,9 @@ class Follower(Rank):
         return True
 
     @renamed_arguments(for_good="permanently")
-    def leave(self, reason: str, *, drain_seconds: float = 0.0, permanently: bool = True) -> None:
+    def leave(
+        self, reason: str, *, drain_seconds: float = 0.0, permanently: bool = True, preempted: bool = False
+    ) -> None:
         """Keep executing the operations planned by rank 0 until it has left the run."""
         self._follow()
         self._ranks.share(None)

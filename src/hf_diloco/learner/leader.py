@@ -390,13 +390,16 @@ class Leader(Rank):
         return Control.CONTINUE
 
     @renamed_arguments(for_good="permanently")
-    def leave(self, reason: str, *, drain_seconds: float = 0.0, permanently: bool = True) -> None:
+    def leave(
+        self, reason: str, *, drain_seconds: float = 0.0, permanently: bool = True, preempted: bool = False
+    ) -> None:
         """Send any unmerged progress and disconnect before the run ends. The model keeps its local parameters.
 
         Args:
             reason: The reason for leaving, which is shown in the syncer's log.
             drain_seconds: How long to wait for the progress to be merged. Steps that are not merged by then are lost.
             permanently: Whether the learner leaves permanently. The run ends once all learners have left permanently.
+            preempted: Whether the learner is shutting down after a signal.
         """
         self._flush()
         if drain_seconds > 0 or self._ranks.size > 1:
@@ -404,7 +407,7 @@ class Leader(Rank):
         if self._exchange.progress.has_trained:
             send_files(self._exchange, self._changed_files)
             send_statistics(self._exchange, self._parameters)
-        self._send_goodbye(ms.Goodbye(reason=reason, for_good=permanently))
+        self._send_goodbye(ms.Goodbye(reason=reason, for_good=permanently, preempted=preempted))
 
     def _drain(self, reason: str, deadline: float) -> None:
 

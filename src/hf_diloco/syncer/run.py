@@ -164,7 +164,7 @@ class Run:
         self._shards.open_session(learner_id)
         self._handle(learner_id, hello)
 
-    def leave(self, learner_id: int, goodbye: ms.Goodbye, *, preempted: bool = False) -> None:
+    def leave(self, learner_id: int, goodbye: ms.Goodbye) -> None:
         """Record that a learner left or disconnected."""
         if not self._is_connected(learner_id):
             return
@@ -173,7 +173,9 @@ class Run:
         how = "left" if goodbye.for_good else "disconnected"
         logger.info("[syncer · step %d] Learner %d %s: %s", self.outer_step, learner_id, how, goodbye.reason)
         self._tape.record(
-            events.Leave(learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good, preempted=preempted)
+            events.Leave(
+                learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good, preempted=goodbye.preempted
+            )
         )
         self._evaluations.forget(learner_id)
         self._constants.forget(learner_id)
@@ -221,7 +223,7 @@ class Run:
             case ms.Goodbye():
                 self.initial_model.on_leave(learner_id)
                 self.ledger.account(learner_id).has_ended = True
-                self.leave(learner_id, message, preempted=not message.for_good)
+                self.leave(learner_id, message)
             case _:
                 self._on_initial_model(learner_id, message, payload)
 

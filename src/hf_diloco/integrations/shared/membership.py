@@ -333,12 +333,14 @@ class Membership:
             )
 
     @renamed_arguments(for_good="permanently")
-    def leave(self, reason: str, *, permanently: bool = True) -> None:
+    def leave(self, reason: str, *, permanently: bool = True, preempted: bool = False) -> None:
         """Send the unmerged steps to the syncer and disconnect. The model keeps its local parameters."""
         self.has_ended = True
         logger.info("%s leaves the run (%s); its model keeps the local parameters", self, reason)
         self._update_files()
-        self.learner.leave(reason, drain_seconds=self._plugin.drain_seconds, permanently=permanently)
+        self.learner.leave(
+            reason, drain_seconds=self._plugin.drain_seconds, permanently=permanently, preempted=preempted
+        )
 
     def drain(self) -> None:
         """Handle preemption by sending the unmerged steps and disconnecting. Safe to call more than once."""
@@ -352,7 +354,7 @@ class Membership:
             self._plugin.drain_seconds,
         )
         try:
-            self.leave(f"told to stop ({reason})", permanently=False)
+            self.leave(f"told to stop ({reason})", permanently=False, preempted=True)
         except DiLoCoError as error:  # the checkpoint must still be saved
             logger.error("%s could not send its unmerged steps: %s", self, error)
 
