@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from whole.in_process_world import World, train
 
 from hf_diloco.core.rounds import Rounds
+from hf_diloco.core.settings import MAY_CHANGE
 from hf_diloco.monitoring.formatting import merges_line
 from hf_diloco.syncer.bottleneck import RecentMerges
 from hf_diloco.syncer.disk.status_file import Status, as_status
@@ -34,6 +37,8 @@ def test_busiest_resource_is_reported(cpu, disk, expected, remedy):
     line = merges_line(Status(sync_every=24, effective_sync_every=60, bottleneck=expected))
     assert expected in line.lower()
     assert remedy in line
+    flags = re.findall(r"--([\w-]+)", line.partition("new run")[0])
+    assert {flag.replace("-", "_") for flag in flags} <= {*MAY_CHANGE, "run_dir"}
 
 
 def test_shards_share_the_load():

@@ -17,9 +17,9 @@ _MAX_NAMES = 4
 _MIN_MERGES = 3  # per fragment; with fewer, a second learner does not help (docs/quality.md)
 _BARS = "▁▂▃▄▅▆▇█"
 _BOTTLENECKS: dict[str | None, str] = {
-    "cpu": "limited by the syncer's CPU: give it more cores, or raise --syncer-shards or --sync-every",
-    "disk": "limited by the syncer's disk: use a faster --run-dir or a smaller --wire-format",
-    "network": "limited by the network: use a smaller --wire-format or raise --sync-every",
+    "cpu": "limited by the syncer's CPU: add cores or --syncer-shards, or start a new run with a higher --sync-every",
+    "disk": "limited by the syncer's disk: use a faster --run-dir, or start a new run with a smaller --wire-format",
+    "network": "limited by the network: start a new run with a smaller --wire-format or a higher --sync-every",
 }
 
 
