@@ -56,3 +56,11 @@ def test_run_is_finished_unless_stopped_or_restarted(stopped: bool) -> None:
     finish = {"kind": "finish", "stopped": stopped}
     assert history(finish).finished == (not stopped)
     assert not history(finish, {"kind": "start", "incarnation": 2}).finished
+
+
+@pytest.mark.parametrize(("final", "has_finish"), [(True, True), (True, False), (False, True)])
+def test_run_stays_finished_if_syncer_dies_before_extending_it(final, has_finish):
+    finish = events.Finish(merges=1, stopped=False)
+    start = events.Start(time=0.0, incarnation=2, address="localhost:1", config={})
+    history = History(set(), set(), incarnation=1, final=final).read([finish, start] if has_finish else [start])
+    assert history.finished == (final and has_finish)

@@ -308,7 +308,8 @@ class History:
             match event:
                 case events.Start():
                     self.incarnation = event.incarnation
-                    self.finished = False
+                    # A syncer that waits for an extension has not reopened the run until it rewrites the checkpoint.
+                    self.finished = self.finished and self.final
                 case events.Join():
                     self.known_learners.add(event.learner_id)
                     self.gone_learners.discard(event.learner_id)
