@@ -10,7 +10,7 @@ from whole.in_process_world import World, train
 from hf_diloco.core.rounds import Rounds
 from hf_diloco.core.settings import MAY_CHANGE
 from hf_diloco.monitoring.formatting import merges_line
-from hf_diloco.syncer.bottleneck import RecentMerges
+from hf_diloco.syncer.bottleneck import ProcessLoad, RecentMerges
 from hf_diloco.syncer.disk.status_file import Status, as_status
 
 pytestmark = pytest.mark.fast
@@ -71,3 +71,12 @@ def test_bottleneck_is_reported_only_while_merges_lag(tmp_path, monkeypatch, int
     first = next(status for status in statuses if status.syncer_cpu_busy)
     assert (first.state, first.syncer_cpu_busy, first.bottleneck) == ("training", 1, expected)
     assert statuses[-1].bottleneck is None
+
+
+def test_cpu_time_of_transfers_counts(monkeypatch):
+    samples = iter([{1: 50.0, 2: 30.0, 3: 99.0}, {1: 54.0, 2: 42.0, 4: 2.0}])  # helper 4 replaced helper 3
+    monkeypatch.setattr("hf_diloco.syncer.bottleneck._cpu_seconds_by_pid", samples.__next__)
+    monkeypatch.setattr("hf_diloco.syncer.bottleneck.num_cores", lambda: 2)
+    load = ProcessLoad()
+    assert [load.measure(now) for now in (0, 5, 10, 11)] == [0, 0, 0.9, 0.9]
+    assert one_merge_per_second(0.3, 0.1).utilization(1, load.measure(12)).bottleneck == "cpu"

@@ -23,6 +23,7 @@ from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.syncer.accounting import Ledger
 from hf_diloco.syncer.admission import RunSpec, layout_of, num_fragments_error
+from hf_diloco.syncer.bottleneck import ProcessLoad
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import flush
 from hf_diloco.syncer.disk.rollback import pending_rollback
@@ -115,6 +116,7 @@ class Syncer:
         self._pump: EventPump  # set by `run`
         self._shards: RemoteShards | None = None  # set by `run`
         self._status_at = 0.0
+        self._load = ProcessLoad()
         self._run: Run | None = None  # set when the first learner connects
 
     def run(self, leave_model: Callable[[], None] | None = None) -> None:
@@ -394,7 +396,8 @@ class Syncer:
         status.syncer_shards = config.syncer_shards
         if self._shards is not None and status.state != "finished":
             status.unavailable_shards = self._shards.unavailable
-        if self._run is not None and (utilization := self._run.ledger.recent.utilization(config.syncer_shards)):
+        load = self._load.measure(now)
+        if self._run is not None and (utilization := self._run.ledger.recent.utilization(config.syncer_shards, load)):
             status.syncer_cpu_busy, status.syncer_disk_busy = utilization
             is_stalled = status.learners_needed is not None or status.unavailable_shards
             if status.state == "training" and status.is_behind and not is_stalled:
