@@ -132,6 +132,15 @@ def test_recommendation_respects_cpu_limit():
     assert Needs(shapes, single, 8).cpu_load(few) == pytest.approx(0.74, abs=0.01)
 
 
+def test_shards_do_not_divide_the_protocol_time():
+    shapes = {f"layer{index}": (10**4,) for index in range(24)}
+    site = Site(num_learners=64, step_seconds=0.05, learner_mbit=1e6, syncer_mbit=1e6, syncer_cpu=SyncerCpu(8))
+    assert Needs(shapes, SyncerConfig(syncer_shards=8), 64).max_merges_per_second(site) < 1 / (64 * 1.5e-3)
+    config = recommended(shapes, {}, site)
+    assert config.syncer_shards == 1
+    assert Needs(shapes, config, 64).cpu_load(site) <= 0.75
+
+
 def test_early_merges_respect_cpu_limit():
     needs = Needs({"all": (10**9,)}, SyncerConfig(), 8)
     site = Site(num_learners=8, step_seconds=1, learner_mbit=1e6, syncer_mbit=1e6, syncer_cpu=SyncerCpu(1))

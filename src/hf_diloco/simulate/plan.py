@@ -237,7 +237,20 @@ class Needs:
         """Return the maximum fragment merge rate that the shards' CPUs can sustain."""
         if site.syncer_cpu is None:
             return math.inf
-        return 1 / (self.shard_fraction * self.cpu_seconds(site.syncer_cpu).syncer)
+        return 1 / (self._protocol_seconds + self._divisible_seconds(site.syncer_cpu))
+
+    def is_coordinator_bound(self, site: Site) -> bool:
+        """Return whether the coordinator spends most of its time on the protocol, so that more shards barely help."""
+        return site.syncer_cpu is not None and self._protocol_seconds >= self._divisible_seconds(site.syncer_cpu)
+
+    @property
+    def _protocol_seconds(self) -> float:
+        """The time per merge in the coordinator's event loop, which handles the updates of all shards."""
+        return self.num_learners * _PROTOCOL_SECONDS_PER_UPDATE
+
+    def _divisible_seconds(self, cpu: SyncerCpu) -> float:
+        """Return the coordinator's mean time per merge for the work that is divided among the shards."""
+        return self.shard_fraction * (self.cpu_seconds(cpu).syncer - self._protocol_seconds)
 
     def early_merges(self, site: Site) -> list[float]:
         """Return the number of fragment merges per step at the start of a run, until the merge interval reaches H."""
@@ -368,7 +381,8 @@ def recommended(
     for num_shards in [base.syncer_shards] if is_fixed else range(1, most_shards + 1):
         needs, network, cpu = fit(num_shards)
         if (excess := max(network, cpu)) > 1:
-            if not is_fixed and num_shards < (most_shards if cpu > network else useful_shards):
+            useful_for_cpu = num_shards if needs.is_coordinator_bound(site) else most_shards
+            if not is_fixed and num_shards < (useful_for_cpu if cpu > network else useful_shards):
                 continue
             sync_every = math.ceil(base.sync_every * excess)
             needs = needs_with(syncer_shards=num_shards, wire_format=needs.config.wire_format, sync_every=sync_every)
