@@ -2,9 +2,10 @@ import pytest
 import torch
 
 from hf_diloco import SyncerConfig
-from hf_diloco.core.codec import encode
+from hf_diloco.core.codec import Encoded, encode
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.messages import RoundId, Update, Version
+from hf_diloco.kernels.compiler import Kernel
 from hf_diloco.syncer.shards.owner import FragmentOwner
 from hf_diloco.syncer.state import GlobalState
 from hf_diloco.syncer.updates import Inspector
@@ -77,3 +78,21 @@ def test_norm_bounds_can_be_restored(inspector):
     assert len(heir.norms[0]) == 32
     assert "times the usual" in inspect(heir, scale=1e6)
     assert "times the usual" in inspect(heir, scale=1e6, fragment_index=1)
+
+
+def test_kernels_are_compiled_before_the_first_update(monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_KERNELS", "always")
+    num_threads = torch.get_num_threads()
+    config = SyncerConfig(wire_format="int4", expected_learners=4)
+    state = GlobalState(FragmentLayout.build({"a": (96, 320), "b": (640, 64), "c": (77,)}, 1), config)
+    owner = FragmentOwner(state, journal=None)
+    owner._compiled.result()
+    assert torch.get_num_threads() == num_threads
+    assert not state.values[0].any()
+
+    monkeypatch.setattr(Kernel, "_compile", lambda *_: pytest.fail("a kernel was not compiled in advance"))
+    size = state.num_owned_parameters
+    accumulator = state.new_accumulator(0)
+    for _ in range(4):
+        accumulator.add(Encoded(encode(torch.randn(size), "int4"), "int4", size), 1.0)
+    state.merge(0, accumulator.result(), Version(1, 1), dict.fromkeys(range(4), ""))

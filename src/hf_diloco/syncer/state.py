@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from hf_diloco.core.arithmetic import Arithmetic
-from hf_diloco.core.codec import Slabs, decode, digest, slabs
+from hf_diloco.core.codec import Encoded, Slabs, decode, digest, encode, slabs
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.merge import MergeAccumulator
@@ -23,6 +23,7 @@ from hf_diloco.syncer.gate import FragmentGate
 from hf_diloco.syncer.published import PublishedTensors
 
 _NO_CHANGE = torch.empty(0, dtype=torch.uint8)
+_WARM_UP_SHAPES = {"wide": (32, 64), "tall": (64, 32)}  # each orientation has its own kernels
 
 
 @dataclass(frozen=True)
@@ -89,6 +90,21 @@ class GlobalState:
     def arithmetic(self) -> Arithmetic:
         """The merge implementation in use. Replay overrides it to match the one recorded for each merge."""
         return arithmetic_for("syncer", max(fragment.num_parameters for fragment in self.layout.fragments))
+
+    def compile_kernels(self) -> None:
+        """Compile the kernels that this run needs, if any, by merging a tiny model. Does not change this state."""
+        if self.arithmetic.name == Arithmetic.name:
+            return
+        sample = GlobalState(FragmentLayout.build(_WARM_UP_SHAPES, 1), self._config)
+        sample.arithmetic = self.arithmetic
+        size = sample.num_owned_parameters
+        wire_format = self._config.wire_format
+        update = Encoded(encode(torch.ones(size), wire_format), wire_format, size)
+        updates = dict.fromkeys(range(min(self._config.expected_learners, 3)), "")
+        accumulator = sample.new_accumulator(0)
+        for _ in updates:
+            accumulator.add(update, 1.0, in_place=True)
+        sample.merge(0, accumulator.result(), Version(1, 1), updates)
 
     def set_initial(self, fragment_index: int, value: Tensor) -> None:
         """Set the initial parameters of a fragment."""

@@ -6,7 +6,7 @@ import itertools
 import time
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -59,6 +59,10 @@ class FragmentOwner:
         self._waiting: list[sm.Merge] = []  # for a checkpoint to finish writing their fragment
         self._syncing: deque[_Syncing] = deque()
         self._cached: dict[int, tuple[Place, int]] = {}  # journal location of differences in memory, oldest first
+        # The interpreter joins this thread at exit. Its errors are ignored, because the first merge raises them again.
+        compiler = ThreadPoolExecutor(1, "hf-diloco compiler")
+        self._compiled = compiler.submit(state.compile_kernels)
+        compiler.shutdown(wait=False)
 
     @property
     def is_busy(self) -> bool:
@@ -75,6 +79,7 @@ class FragmentOwner:
     ) -> sm.UpdateArrived:
         """Validate and buffer an update. ``release`` is called once the coordinator has accepted or dropped it."""
         checked = problem = None
+        wait([self._compiled])  # merges must not overlap it, because both change PyTorch's thread count
         started_at = time.monotonic()
         if update.steps > 0:
             try:
@@ -123,6 +128,7 @@ class FragmentOwner:
 
     def close(self) -> None:
         """Release pending update payloads and abandon uncommitted merges."""
+        wait([self._compiled])
         for held in self._held.values():
             held.release()
         self._held.clear()
