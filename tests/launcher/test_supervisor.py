@@ -10,6 +10,7 @@ import pytest
 from hf_diloco import Run
 from hf_diloco.cli.main import main
 from hf_diloco.launcher import local, supervisor
+from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.status_file import Status
@@ -39,8 +40,8 @@ class Scripted:
     def tail(self):
         return SimpleNamespace(error=None, log=self.log, lines=self._lines)
 
-    def failed_externally(self):
-        return False
+    def failure(self):
+        return Failure()
 
     def stop(self):
         if self._code is None:

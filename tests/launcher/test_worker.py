@@ -8,6 +8,7 @@ from children import wait_until
 
 from hf_diloco.launcher.worker import RestartPolicy, Worker
 from hf_diloco.processes.child import Child
+from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.processes.target import NOT_ATTACHABLE
 
 
@@ -29,7 +30,8 @@ def test_merge_resets_the_failure_count():
 @pytest.mark.parametrize(
     ("errors", "discards_progress"),
     [
-        (["pid 1 at 0xab", "pid 22 at 0xcd", "pid 3 at 0xef"], True),
+        (["a", "a", "a"], True),
+        (["a.py:1", "a.py:2", "a.py:3"], False),
         (["a", "b", "a"], False),
         (["a", "a", None, "a"], False),
     ],
@@ -41,6 +43,7 @@ def test_restarts_stop_early_only_on_repeated_error(errors, discards_progress):
 
 
 def supervise(code, log, max_restarts):
+    code = f"from hf_diloco.processes import lifecycle; lifecycle.watch_exit(); {code}"
     child = Child("It", [sys.executable, "-c", code], log, os.environ, grace_seconds=1)
     worker, messages = Worker(child, max_restarts=max_restarts), []
 
@@ -69,3 +72,28 @@ def test_repeated_error_stops_restarts_and_shows_traceback(tmp_path):
 def test_script_without_trainer_is_not_restarted(tmp_path):
     (message,) = supervise(f"print('no Trainer'); exit({NOT_ATTACHABLE})", tmp_path / "log", 10)
     assert message.endswith("  | no Trainer")
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("raise ValueError(id(object()))", Failure(error="builtins.ValueError at <string>:1")),
+        ("print('bye'); exit(1)", Failure()),
+        ("import subprocess; subprocess.run('false', check=True)", Failure()),
+    ],
+)
+def test_error_is_identified_by_type_and_origin(tmp_path, code, expected):
+    command = [sys.executable, "-c", f"from hf_diloco.processes import lifecycle; lifecycle.watch_exit(); {code}"]
+    child = Child("It", command, tmp_path / "log", os.environ, grace_seconds=1)
+    assert child.wait(60)
+    child.stop()
+    assert child.failure() == expected
+
+
+@pytest.mark.distributed
+def test_killed_rank_is_reported(tmp_path):
+    rank = "import os, hf_diloco.processes.lifecycle as l; l.report(l.Kind.STARTED); os.kill(os.getpid(), 9)"
+    launcher = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {rank!r}], check=True)"
+    (message,) = supervise(launcher, tmp_path / "log", 0)
+    assert message.startswith("It failed (exit code 1, after a rank was killed or crashed).")

@@ -102,7 +102,7 @@ def test_failure_is_classified_by_type(start, failure, code, is_external):
     learner = start(PARENT, f"from hf_diloco.processes import lifecycle\n{failure}")
     assert learner.wait(60)
     assert learner.poll() == code
-    assert learner.failed_externally() == is_external
+    assert learner.failure().is_external == is_external
 
 
 def test_main_process_first_lock_is_released_on_kill(start, tmp_path):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 import signal
 import time
 from collections.abc import Callable, Sequence
@@ -12,6 +11,7 @@ from typing import Protocol
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes.child import KILLED, NODE_LOST, meaning
+from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.processes.output import LogTail
 from hf_diloco.processes.target import NOT_ATTACHABLE
 
@@ -20,6 +20,7 @@ POLL_SECONDS = 0.25
 _MAX_DELAY_SECONDS = 60.0
 _MAX_SAME_ERRORS = 3
 _GUARD_SECONDS = 5.0
+_USAGE_ERROR = 2  # the exit code of argparse and Click, and of Python if the script is missing
 
 
 class Process(Protocol):
@@ -35,8 +36,8 @@ class Process(Protocol):
     def tail(self) -> LogTail:
         """Return the last lines of output since the most recent start."""
 
-    def failed_externally(self) -> bool:
-        """Return whether the last failure had an external cause, such as a network error or a killed rank."""
+    def failure(self) -> Failure:
+        """Return the cause of the last failure, as reported by the command's processes."""
 
     def prepare_restart(self) -> None:
         """Do setup work ahead of time so that a later `restart` is faster."""
@@ -75,7 +76,7 @@ class RestartPolicy:
 
     @property
     def is_deterministic(self) -> bool:
-        """Whether the most recent failures all had the same error message."""
+        """Whether the most recent failures all had the same error."""
         last = self._errors[-_MAX_SAME_ERRORS:]
         return None not in last and len(last) == _MAX_SAME_ERRORS and len(set(last)) == 1
 
@@ -84,11 +85,11 @@ class RestartPolicy:
 
         Args:
             was_merged: Whether the process took part in a merge since its last start.
-            error: The script's error message, or None if the cause was external.
+            error: Identifies the script's error, or is None if the cause is external or unknown.
         """
         if was_merged:
             self._errors.clear()
-        self._errors.append(error and re.sub(r"0x[0-9a-f]+|\d+", "0", error))  # pids and addresses vary
+        self._errors.append(error)
         if self.num_failures > self.max_restarts or self.is_deterministic:
             return None
         return 0.0 if self.num_failures == 1 else min(2 ** (self.num_failures - 2), _MAX_DELAY_SECONDS)
@@ -179,14 +180,20 @@ class Worker:
     def _handle_failure(self, code: int) -> str:
         policy = self._policy
         tail = self.process.tail()
+        failure = self.process.failure()
         was_killed = code == NODE_LOST or 128 < code <= 128 + signal.SIGRTMAX
         delay = None
         if was_killed or not (self._only_after_signals or code == NOT_ATTACHABLE):
             before = self._merged_before
             self._merged_before = self._last_merged()
-            error = None if was_killed or self.process.failed_externally() else tail.error
+            error = failure.error or (meaning(code) if code == _USAGE_ERROR else None)
+            if was_killed or failure.is_external:
+                error = None
             delay = policy.delay(was_merged=self._merged_before != before, error=error)
-        failed = f"{self.name} failed ({meaning(code)}{', possibly out of memory' if code == KILLED else ''})."
+        hint = ", possibly out of memory" if code == KILLED else ""
+        if failure.has_killed_rank and not was_killed:
+            hint = ", after a rank was killed or crashed"
+        failed = f"{self.name} failed ({meaning(code)}{hint})."
         details = f"See {tail.log}" if code in (KILLED, NODE_LOST) else self._describe(tail, is_final=delay is None)
         if delay == 0:
             return f"{failed} {details}\n{self._restart()}"

@@ -128,9 +128,9 @@ class Child:
         """Return the tail of the log written since the command was last started."""
         return LogTail.read(self.log, self._log_offset)
 
-    def failed_externally(self) -> bool:
-        """Return whether the last failure was caused by a network error or a killed rank, not by the program."""
-        return lifecycle.has_external_cause(lifecycle.read(self._events))
+    def failure(self) -> lifecycle.Failure:
+        """Return the cause of the last failure, as reported by the command's processes."""
+        return lifecycle.find_failure(lifecycle.read(self._events))
 
     def prepare_restart(self) -> None:
         """Pre-start a standby process to speed up the next restart, if one is configured and not yet running."""

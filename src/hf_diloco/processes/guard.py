@@ -201,7 +201,7 @@ class Guard:
                 return 1
         elif code == _TERMINATED and self._orphans and is_launcher(self._command):
             code = max(code or 0 for code in self._orphans.values())
-        elif code > 256 - signal.SIGRTMAX and lifecycle.has_external_cause(lifecycle.read(self._events)):
+        elif code > 256 - signal.SIGRTMAX and lifecycle.find_failure(lifecycle.read(self._events)).is_external:
             code = 128 + 256 - code  # the parent of a killed trainer passed on its negative return code
         # A launcher that receives SIGTERM itself exits with 1 or 143, however its ranks ended.
         is_stopped = code in (0, _TERMINATED) or (code == 1 and is_launcher(self._command))

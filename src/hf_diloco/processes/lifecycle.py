@@ -14,6 +14,7 @@ import functools
 import json
 import os
 import sys
+import traceback
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
@@ -26,6 +27,11 @@ _NETWORK_ERRORS = (
     ("httpx", "HTTPError"), ("requests", "RequestException"), ("aiohttp", "ClientError"),
     ("huggingface_hub.errors", "HfHubHTTPError"), ("torch.distributed", "DistError"),
 )  # fmt: skip
+# These only say that another process failed, and they are the same whatever the cause.
+_CHILD_ERRORS = (
+    ("subprocess", "CalledProcessError"), ("torch.distributed.elastic.multiprocessing.errors", "ChildFailedError"),
+    ("torch.multiprocessing", "ProcessRaisedException"), ("torch.multiprocessing", "ProcessExitedException"),
+)  # fmt: skip
 _NETWORK_ERRNOS = (errno.EADDRINUSE, errno.EAGAIN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
 
 
@@ -36,7 +42,8 @@ class Kind(enum.IntEnum):
     TRAINING = 1  # it now stops gracefully on SIGTERM
     EXITED = 2
     FAILED = 3  # with its own exception
-    DISRUPTED = 4  # failed with a network error, or after another rank was killed
+    DISRUPTED = 4  # failed with a network error
+    LOST_RANK = 5  # failed after another rank was killed
 
 
 class Event(NamedTuple):
@@ -44,14 +51,23 @@ class Event(NamedTuple):
 
     kind: Kind
     pid: int
+    error: str = ""  # see `Failure`
 
 
-def report(kind: Kind) -> None:
+class Failure(NamedTuple):
+    """The cause of a learner's failure. When the failures of several nodes are compared, the greatest is the cause."""
+
+    has_killed_rank: bool = False  # a rank ended without running its exit handlers
+    is_external: bool = False  # a killed rank or a network error, so a retry may succeed
+    error: str = ""  # the type of the script's exception and the file and line that raised it, if known
+
+
+def report(kind: Kind, error: str = "") -> None:
     """Append an event for this process to the lifecycle file, and register the exit handler."""
     if path := os.environ.get(VARIABLE):
         watch_exit()
         with contextlib.suppress(OSError), open(path, "ab", buffering=0) as file:  # /proc may hide the guard
-            file.write(json.dumps(Event(kind, os.getpid())).encode() + b"\n")
+            file.write(json.dumps(Event(kind, os.getpid(), error)).encode() + b"\n")
 
 
 @functools.cache
@@ -66,13 +82,16 @@ def read(path: str | os.PathLike[str]) -> list[Event]:
         lines = Path(path).read_bytes().split(b"\n")[:-1]
     except OSError:
         return []
-    return [Event(Kind(kind), pid) for kind, pid in map(json.loads, lines)]
+    return [Event(Kind(kind), *fields) for kind, *fields in map(json.loads, lines)]
 
 
-def has_external_cause(events: list[Event]) -> bool:
-    """Return whether a failure was caused by a network error or a killed rank, so that a retry may succeed."""
-    failures = [event.kind for event in events if event.kind > Kind.EXITED]
-    return failures[0] is Kind.DISRUPTED if failures else bool(_without_exit(events))
+def find_failure(events: list[Event]) -> Failure:
+    """Return the cause of a failure. The first process that failed determines it, because the others follow."""
+    first = next((event for event in events if event.kind > Kind.EXITED), None)
+    if first is None:
+        has_killed_rank = bool(_without_exit(events))
+        return Failure(has_killed_rank, is_external=has_killed_rank)
+    return Failure(first.kind is Kind.LOST_RANK, first.kind is not Kind.FAILED, first.error)
 
 
 def _without_exit(events: Iterable[Event]) -> list[int]:
@@ -86,9 +105,24 @@ def _report_exit(pid: int) -> None:
     error = getattr(sys, "last_value", None)  # unlike sys.excepthook, libraries do not replace this
     if error is None:
         report(Kind.EXITED)
+    elif not all(map(_is_running, _without_exit(read(os.environ.get(VARIABLE, ""))))):
+        report(Kind.LOST_RANK)
+    elif _is_network_error(error):
+        report(Kind.DISRUPTED)
     else:
-        has_lost_rank = not all(map(_is_running, _without_exit(read(os.environ.get(VARIABLE, "")))))
-        report(Kind.DISRUPTED if has_lost_rank or _is_network_error(error) else Kind.FAILED)
+        report(Kind.FAILED, _identify(error))
+
+
+def _identify(error: BaseException) -> str:
+    frames = [*traceback.walk_tb(error.__traceback__)]
+    if isinstance(error, _imported_classes(_CHILD_ERRORS)):
+        return ""
+    origin = f" at {frames[-1][0].f_code.co_filename}:{frames[-1][1]}" if frames else ""
+    return f"{type(error).__module__}.{type(error).__qualname__}{origin}"
+
+
+def _imported_classes(names: Iterable[tuple[str, str]]) -> tuple[type, ...]:
+    return tuple(filter(None, (getattr(sys.modules.get(module), name, None) for module, name in names)))
 
 
 def _is_running(pid: int) -> bool:
@@ -99,7 +133,7 @@ def _is_running(pid: int) -> bool:
 
 
 def _is_network_error(error: BaseException | None) -> bool:
-    kinds = tuple(filter(None, (getattr(sys.modules.get(module), name, None) for module, name in _NETWORK_ERRORS)))
+    kinds = _imported_classes(_NETWORK_ERRORS)
     seen: set[int] = set()
     while error is not None and id(error) not in seen:
         if isinstance(error, kinds) or (isinstance(error, OSError) and error.errno in _NETWORK_ERRNOS):

@@ -18,6 +18,7 @@ from hf_diloco.launcher.config_file import learner_settings
 from hf_diloco.launcher.ray.outputs import Workspace
 from hf_diloco.launcher.ray.resources import LearnerSpec
 from hf_diloco.processes.child import Child
+from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.processes.output import LogFollower
 
 Endpoint = tuple[str, int]
@@ -106,8 +107,8 @@ class Agent:
             working_directory=working_directory,
         )
 
-    def poll(self, request: Request) -> tuple[int | None, bytes, bool]:
-        """Stop or kill the process if requested, and return `(exit_code, new_output, failed_externally)`."""
+    def poll(self, request: Request) -> tuple[int | None, bytes, Failure]:
+        """Stop or kill the process if requested, and return `(exit_code, new_output, failure)`."""
         assert self._child is not None
         if request >= Request.STOP:
             self._child.stop()
@@ -116,7 +117,7 @@ class Agent:
         code = self._child.poll()
         if code is not None:
             self._child.kill()
-        return code, self._output.read(), bool(code) and self._child.failed_externally()
+        return code, self._output.read(), self._child.failure() if code else Failure()
 
 
 def _path_of(descriptor: int) -> Path:

@@ -14,6 +14,7 @@ import ray
 from hf_diloco.launcher.ray.agent import Agent, Endpoint, Request
 from hf_diloco.launcher.ray.placement import Placement
 from hf_diloco.processes.child import KILLED, NODE_LOST
+from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.processes.output import LogTail, size_of
 
 _POLL_SECONDS = 0.5
@@ -68,7 +69,7 @@ class RayProcess:
     def restart(self) -> None:
         """Start the command as soon as Ray has resources for it."""
         self._exit_code = None
-        self._is_external = False
+        self._failure = Failure()
         self._log_offset = size_of(self.log)
         self._thread = threading.Thread(target=self._run, name=self.name, daemon=True)
         self._thread.start()
@@ -81,9 +82,9 @@ class RayProcess:
         """Return the last lines of output since the most recent start."""
         return LogTail.read(self.log, self._log_offset)
 
-    def failed_externally(self) -> bool:
-        """Return whether the last failure on any node was caused by a network error or a killed rank."""
-        return self._is_external
+    def failure(self) -> Failure:
+        """Return the cause of the last failure, as reported by the command's processes."""
+        return self._failure
 
     def stop(self) -> None:
         """Start a graceful shutdown. Resources are released once the command exits."""
@@ -154,8 +155,9 @@ class RayProcess:
             request = Request.KILL if failure else self._request  # the other ranks would hang in a collective
             for agent, call in [(agent, agent.poll.remote(request)) for agent in running]:
                 try:
-                    code, output, is_external = self._get(call, self._abandoned.is_set)
-                    self._is_external |= is_external and request != Request.KILL
+                    code, output, cause = self._get(call, self._abandoned.is_set)
+                    if request != Request.KILL:
+                        self._failure = max(self._failure, cause)
                 except (ray.exceptions.RayActorError, ray.exceptions.OutOfMemoryError) as error:
                     code = NODE_LOST
                     output = f"\n{error}\n".encode()
