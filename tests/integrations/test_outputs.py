@@ -13,6 +13,7 @@ from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback, last_checkpoint
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.results import RECORD, priority
 from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
 
@@ -162,3 +163,8 @@ def test_editing_index_file_preserves_model_shards(tmp_path, scripted):
     trainer.save_state()
     assert (tmp_path / "out" / index.name).read_text() == index.read_text()
     assert_same(type(trainer.model).from_pretrained(tmp_path / "out").state_dict(), trainer.model.state_dict())
+
+
+def test_global_model_is_not_restored_if_another_rank_loaded_best():
+    ranks, learner = SimpleNamespace(any=lambda _: True), SimpleNamespace(put_back=pytest.fail)
+    Membership.keep_global(SimpleNamespace(holds_global=True, _ranks=ranks, learner=learner), None)

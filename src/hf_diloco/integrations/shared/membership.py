@@ -322,8 +322,9 @@ class Membership:
             has_ended(self._plugin.syncer)
 
     def keep_global(self, best: str | None = None) -> None:
-        """Restore the final global parameters and warn if they were modified. Does nothing if ``best`` is set."""
-        if self.holds_global and not best and (changed := self.learner.put_back()):
+        """Restore the final global parameters and warn if they were modified. Skipped if any rank sets ``best``."""
+        # With node-local output directories, only the ranks of the first node find the best checkpoint.
+        if self.holds_global and not self._ranks.any(bool(best)) and (changed := self.learner.put_back()):
             warnings.warn(
                 f"{len(changed)} tensors of the model changed after the run ended (the first: {changed[0]!r}), "
                 "possibly in a callback, and were reset to the global parameters. Modify the model after training "
