@@ -7,14 +7,16 @@ from types import SimpleNamespace
 import pytest
 import torch
 from huggingface_hub import HfApi
+from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
-from trainers import make_trainer, plugin
+from trainers import make_model, make_trainer, plugin
 from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback, last_checkpoint
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.results import RECORD, priority
+from hf_diloco.integrations.shared.results import RECORD, Result, priority
+from hf_diloco.integrations.shared.saves import SaveGuard
 from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
 
 pytestmark = pytest.mark.fast
@@ -168,3 +170,18 @@ def test_editing_index_file_preserves_model_shards(tmp_path, scripted):
 def test_global_model_is_not_restored_if_another_rank_loaded_best():
     ranks, learner = SimpleNamespace(any=lambda _: True), SimpleNamespace(put_back=pytest.fail)
     Membership.keep_global(SimpleNamespace(holds_global=True, _ranks=ranks, learner=learner), None)
+
+
+def lora(seed=0):
+    return get_peft_model(make_model(seed), LoraConfig(r=2, target_modules=["q_proj"]))
+
+
+def test_local_adapter_of_second_rank_never_overwrites_global_adapter(tmp_path):
+    saved = []
+    for learner_id, result in enumerate([Result(True, joined_at=0.0), Result(False, joined_at=0.0)]):
+        model = lora(learner_id)
+        guard = SaveGuard(model, learner_id, lambda result=result: result, is_writer=learner_id == 0)
+        model.save_pretrained(tmp_path)
+        guard.close()
+        saved.append((tmp_path / "adapter_model.safetensors").read_bytes())
+    assert saved[0] == saved[1] != (tmp_path / "learner-1" / "adapter_model.safetensors").read_bytes()

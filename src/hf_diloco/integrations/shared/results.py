@@ -87,12 +87,13 @@ def publish(
 
 
 @contextlib.contextmanager
-def staged(directory: Path, learner_id: int | str | None, result: Result) -> Iterator[Path]:
+def staged(directory: Path, learner_id: int | str | None, result: Result, *, is_writer: bool = True) -> Iterator[Path]:
     """Yield a temporary directory to save to, and copy its files to the shared ``directory`` on exit.
 
     If another learner has saved a higher-priority model there, the files are moved to ``directory/learner-N`` instead.
+    Ranks other than the learner's writer pass ``is_writer=False`` to get a temporary directory of their own.
     """
-    staging = directory / f".learner-{learner_id}"
+    staging = directory / (f".learner-{learner_id}" if is_writer else f".{uuid.uuid4().hex}")
     shutil.rmtree(staging, ignore_errors=True)  # left by a process that was killed
     staging.mkdir(parents=True)
     try:

@@ -70,13 +70,16 @@ class SaveGuard:
             _override(next(base for base in kind.__mro__ if "save_pretrained" in vars(base)))
         _guards[self] = None
 
-    def save(self, write: Callable[[Any], _T], directory: Any) -> _T:
-        """Call ``write`` with ``directory``, or with a staging directory if other learners may save there."""
-        if getattr(_thread, "is_saving", False) or not self._is_writer or Path(directory).is_file():
+    def save(self, write: Callable[[Any], _T], directory: Any, *, on_all_ranks: bool = False) -> _T:
+        """Call ``write`` with ``directory``, or with a staging directory if other learners may save there.
+
+        Set ``on_all_ranks`` if ``write`` may create the same files on every rank, as PEFT's ``save_pretrained`` does.
+        """
+        if getattr(_thread, "is_saving", False) or Path(directory).is_file():
             return write(directory)
         with unguarded():  # Trainer and wrapper models make nested save_pretrained calls
-            if not self._owns(directory):
-                with staged(Path(directory), self._learner_id, self._result()) as staging:
+            if (self._is_writer or on_all_ranks) and not self._owns(directory):
+                with staged(Path(directory), self._learner_id, self._result(), is_writer=self._is_writer) as staging:
                     return write(str(staging))
             returned = write(directory)
         self._on_saved()
@@ -104,5 +107,7 @@ def _save_pretrained(original: Any, *args: Any, **kwargs: Any) -> Any:
             if guard._owns(args[0]) or (
                 isinstance(original.__self__, nn.Module) and original.__self__ in guard._models
             ):
-                return guard.save(lambda directory: original(directory, *args[1:], **kwargs), args[0])
+                return guard.save(
+                    lambda directory: original(directory, *args[1:], **kwargs), args[0], on_all_ranks=True
+                )
     return original(*args, **kwargs)
