@@ -185,3 +185,20 @@ def test_local_adapter_of_second_rank_never_overwrites_global_adapter(tmp_path):
         guard.close()
         saved.append((tmp_path / "adapter_model.safetensors").read_bytes())
     assert saved[0] == saved[1] != (tmp_path / "learner-1" / "adapter_model.safetensors").read_bytes()
+
+
+def keeps_best(tmp_path, learner_id, errors, *callbacks, **arguments):
+    """Create a Trainer that evaluates at every step, with the given results, and loads the best model at the end."""
+    best = {"load_best_model_at_end": True, "metric_for_best_model": "error", "greater_is_better": False}
+    steps = {"eval_strategy": "steps", "eval_steps": 1, "save_strategy": "steps", "save_steps": 1, **arguments}
+    callback = DiLoCoCallback(plugin(learner_id))
+    trainer = make_trainer(tmp_path, callback, *callbacks, model=make_model(learner_id), **best, **steps)
+    trainer.compute_metrics = lambda _: {"error": errors[trainer.state.global_step - 1]}
+    return trainer
+
+
+def test_best_checkpoint_is_ranked_by_its_own_score(tmp_path, scripted):
+    trainer = keeps_best(tmp_path, 0, [0.9, 0.5, 0.1, 0.7], save_steps=2, max_steps=4)
+    trainer.train()
+    trainer.save_model()
+    assert priority(tmp_path / "out" / "model.safetensors") == (3, -0.5)

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import math
 import weakref
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
-from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
+from transformers import EarlyStoppingCallback, Trainer, TrainerState, TrainingArguments
 from transformers.trainer_utils import SaveStrategy
 
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.trainer.checkpoints import keep_best
+from hf_diloco.integrations.trainer.directories import TRAINER_STATE
 
 _PREFIX = "eval_global"  # of the metrics for --eval-every
 
@@ -41,7 +44,13 @@ class Evaluations:
     @property
     def best_score(self) -> float | None:
         """The score of the best checkpoint (lower is better), or None if there is none or it has local parameters."""
-        metric = self._trainer.state.best_metric
+        state = self._trainer.state
+        metric = state.best_metric
+        if state.best_model_checkpoint and not _is_best_saved(state):
+            try:  # a checkpoint becomes the best one when it is saved, so it records its own metric
+                metric = json.loads(Path(state.best_model_checkpoint, TRAINER_STATE).read_bytes())["best_metric"]
+            except (OSError, ValueError):
+                return None
         return _score(self._trainer.args, metric) if metric is not None and self._is_best_global else None
 
     def log_save_evaluate(self, member: Membership, original: Callable[[], Any]) -> None:
@@ -59,7 +68,7 @@ class Evaluations:
                 if not member.has_new_merges():  # the same model cannot improve
                     stack.enter_context(_without_early_stopping(trainer))
             original()
-        if trainer.state.best_metric != best:
+        if trainer.state.best_metric != best and _is_best_saved(trainer.state):
             self._is_best_global = is_global
 
     def evaluate_for_syncer(self, member: Membership) -> tuple[float, float] | None:
@@ -119,6 +128,11 @@ class Evaluations:
 
 def _keeps_best(args: TrainingArguments) -> bool:
     return args.load_best_model_at_end or args.save_strategy == SaveStrategy.BEST
+
+
+def _is_best_saved(state: TrainerState) -> bool:
+    """Return whether the best evaluation has a checkpoint. With ``save_steps > eval_steps``, it may not."""
+    return Path(state.best_model_checkpoint or "").name == f"checkpoint-{state.best_global_step}"
 
 
 def _score(args: TrainingArguments, metric: float) -> float:
