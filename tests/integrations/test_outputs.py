@@ -202,3 +202,34 @@ def test_best_checkpoint_is_ranked_by_its_own_score(tmp_path, scripted):
     trainer.train()
     trainer.save_model()
     assert priority(tmp_path / "out" / "model.safetensors") == (3, -0.5)
+
+
+def write_old(path, text):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    os.utime(path, (1, 1))
+
+
+@pytest.mark.parametrize("name", ["results.csv", "logs/results.csv"])
+def test_user_file_can_be_appended_to_before_training(tmp_path, scripted, name):
+    write_old(tmp_path / "out" / name, "old\n")
+    write_old(tmp_path / "out" / "run" / "token", "secret")
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
+    with Path(trainer.args.output_dir, name).open("a") as file:
+        file.write("new\n")
+    trainer.train()
+    trainer.save_model()
+    assert (tmp_path / "out" / name).read_text() == "old\nnew\n"
+    assert not list(tmp_path.rglob("*.bak"))
+    assert not Path(trainer.args.output_dir, "run").exists()
+
+
+def test_user_file_that_was_not_mirrored_is_backed_up(tmp_path, scripted, monkeypatch):
+    logs = tmp_path / "out" / "logs"
+    write_old(logs / "results.csv", "old")
+    monkeypatch.chdir(logs.parent)
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
+    trainer.train()
+    write_old(Path(trainer.args.output_dir, "logs", "results.csv"), "new")
+    trainer.save_model()
+    assert [path.read_text() for path in sorted(logs.glob("results.*"))] == ["new", "old"]

@@ -113,21 +113,21 @@ def _publish_files(
     source: Path, target: Path, names: list[str], result: Result, copy: Callable[[Path, Path], object]
 ) -> list[str]:
     target.mkdir(parents=True, exist_ok=True)
-    with _locked(target):
+    with locked(target):
         record = _read_record(target)
         joined_ns = _now_ns(target) - (time.monotonic() - result.joined_at) * 1e9
         held = {key for key, one in record.items() if one.published_ns >= joined_ns and one.priority > result.priority}
         accepted = [name for name in names if _key(name) not in held]
         for name in accepted:
             if not (target / name).exists() or not filecmp.cmp(source / name, target / name, shallow=False):
-                with _replacing(target / name) as temporary:
+                with replacing(target / name) as temporary:
                     copy(source / name, temporary)
         if any(map(WEIGHTS.fullmatch, accepted)):  # an earlier model's single file would take precedence over shards
             for path in target.iterdir():
                 if WEIGHTS.fullmatch(path.name) and path.name not in names:
                     path.unlink(missing_ok=True)
         record.update(dict.fromkeys(map(_key, accepted), _Entry(result.priority, _now_ns(target))))
-        with _replacing(target / RECORD) as temporary:
+        with replacing(target / RECORD) as temporary:
             temporary.write_bytes(msgspec.json.encode(record))
     return [name for name in names if _key(name) in held]
 
@@ -161,17 +161,18 @@ def _link(source: Path, target: Path) -> None:
 
 
 @contextlib.contextmanager
-def _replacing(path: Path) -> Iterator[Path]:
+def replacing(path: Path, move: Callable[[Path, Path], object] = os.replace) -> Iterator[Path]:
+    """Yield a temporary path to write to, and ``move`` it to ``path`` on exit."""
     temporary = path.with_name(f".{uuid.uuid4().hex}")
     try:
         yield temporary
-        temporary.replace(path)
+        move(temporary, path)
     finally:
         temporary.unlink(missing_ok=True)
 
 
 @contextlib.contextmanager
-def _locked(directory: Path) -> Iterator[None]:
+def locked(directory: Path) -> Iterator[None]:
     """Hold an exclusive lock on a directory, if the file system supports locking."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):

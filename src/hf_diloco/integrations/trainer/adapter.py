@@ -29,6 +29,7 @@ from hf_diloco.integrations.trainer.length import apply_epochs
 from hf_diloco.integrations.trainer.loss import RecentLoss
 from hf_diloco.integrations.trainer.outputs import Outputs
 from hf_diloco.integrations.trainer.stack import serves
+from hf_diloco.integrations.trainer.user_files import mirror
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parallelism import check_parallel_sizes
 
@@ -213,6 +214,7 @@ class TrainerAdapter:
         if trainer.model is not None:
             check_parallel_sizes(trainer.model)
         use_learner_directory(trainer.args, self._plugin.learner_id)
+        mirror(trainer.args)
         apply_epochs(trainer, self._plugin.epochs)
         if getattr(trainer, "is_distributed_loading_by_transformers", False):
             trainer.args.save_only_model = True  # Trainer cannot save its optimizer, and preemption needs a checkpoint

@@ -6,30 +6,22 @@ import atexit
 import contextlib
 import inspect
 import logging
-import re
-import shutil
 import time
 import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import psutil
 from transformers import Trainer
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.shared.overrides import Override
-from hf_diloco.integrations.shared.results import RECORD, WEIGHTS, Result, priority, publish
+from hf_diloco.integrations.shared.results import RECORD, WEIGHTS, Result, publish
 from hf_diloco.integrations.shared.saves import SaveGuard
-from hf_diloco.integrations.trainer.directories import TRAINER_STATE, is_assigned
+from hf_diloco.integrations.trainer.directories import is_assigned
+from hf_diloco.integrations.trainer.user_files import PER_LEARNER, back_up, mirror, process_started_ns
 
 logger = logging.getLogger(__name__)
-
-_PER_LEARNER = re.compile(r"checkpoint-\d+|runs|wandb")
-_NOT_MIRRORED = re.compile(rf"\..*|.*\.(safetensors|bin|pt|index\.json)|{re.escape(TRAINER_STATE)}")
-_MODEL_SETTINGS = re.compile(r"(\w+_)?config\.json|tokenizer.*|chat_template.*|README\.md")
-_MAX_MIRRORED_BYTES = 64 << 20
-_CLOCK_SLACK_SECONDS = 2.0  # start times of processes and modification times of files are rounded
 
 
 class Outputs:
@@ -47,7 +39,8 @@ class Outputs:
         self._writes = trainer.args.should_save
         self._pushes = self._has_result = self._has_finished = self._uploads = False
         self._result = Result(is_global=False, joined_at=time.monotonic())
-        self._started_ns = (psutil.Process().create_time() - _CLOCK_SLACK_SECONDS) * 1e9
+        self._started_ns = process_started_ns()
+        self._mirrored: set[Path] = set()
         self._inherited: dict[Path, int] = {}  # modification times of the files that an earlier process left
         self._handled: dict[Path, int] = {}  # modification times of the files that need no copy
         self._guard = self._new_guard()
@@ -69,7 +62,7 @@ class Outputs:
         self._handled = {}
         self._guard.close()
         self._guard = self._new_guard()  # model_init makes a new model for each train()
-        self._mirror()
+        self._mirror(recursive=True)
         return self
 
     def end(self, *, is_global: bool, uploads: bool, step: int = 0, best_score: float | None = None) -> None:
@@ -101,6 +94,7 @@ class Outputs:
         models = {name.parent for name in changed if WEIGHTS.fullmatch(name.name)}
         changed |= {name for name in files if name.parent in models and WEIGHTS.fullmatch(name.name)}
         try:
+            back_up(self._own, changed - self._mirrored)
             publish(self._own, self._own.parent, sorted(changed), self._result)
         except OSError as error:
             raise DiLoCoError(
@@ -122,30 +116,21 @@ class Outputs:
         """Return the modification times of the learner's files, except checkpoints and logs."""
         found = {}
         for entry in self._own.glob("*"):
-            if not _PER_LEARNER.fullmatch(entry.name):
+            if not PER_LEARNER.fullmatch(entry.name):
                 for path in filter(Path.is_file, [entry, *entry.rglob("*")]):
                     with contextlib.suppress(FileNotFoundError):  # a temporary file of another rank
                         if path.name != RECORD:
                             found[path.relative_to(self._own)] = path.stat().st_mtime_ns
         return found
 
-    def _mirror(self) -> None:
-        """Copy user files from ``output_dir`` to the learner directory, where frameworks expect to find them."""
-        if not (self._writes and is_assigned(self._own)):
-            return
-        for path in filter(Path.is_file, self._own.parent.glob("*")):
-            with contextlib.suppress(FileNotFoundError, PermissionError):  # the file belongs to another learner or user
-                info, copy = path.stat(), self._own / path.name
-                is_earlier_model = info.st_mtime_ns < self._started_ns and _MODEL_SETTINGS.fullmatch(path.name)
-                is_result = _NOT_MIRRORED.fullmatch(path.name) or is_earlier_model or priority(path) > (0, 0)
-                if is_result or info.st_size > _MAX_MIRRORED_BYTES:
-                    continue
-                if not copy.exists() or copy.stat().st_mtime_ns < info.st_mtime_ns:
-                    shutil.copy2(path, copy)
-                    self._handled[Path(path.name)] = copy.stat().st_mtime_ns
+    def _mirror(self, *, recursive: bool) -> None:
+        if self._writes:
+            mirrored = mirror(self._args, recursive=recursive)
+            self._mirrored.update(mirrored)
+            self._handled.update(mirrored)  # a copy has the modification time of its original until it is changed
 
     def _save_model(self, original: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
-        self._mirror()
+        self._mirror(recursive=False)
         directory = self._args.output_dir if output_dir is None else output_dir
 
         def write(path: Any) -> Any:
