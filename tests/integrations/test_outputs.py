@@ -233,3 +233,14 @@ def test_user_file_that_was_not_mirrored_is_backed_up(tmp_path, scripted, monkey
     write_old(Path(trainer.args.output_dir, "logs", "results.csv"), "new")
     trainer.save_model()
     assert [path.read_text() for path in sorted(logs.glob("results.*"))] == ["new", "old"]
+
+
+@pytest.mark.parametrize("place", ["out", "out/learner-2", "elsewhere"])
+def test_peft_updates_existing_model_card(tmp_path, scripted, place):
+    card = tmp_path / place.removesuffix("/learner-2") / "README.md"
+    write_old(card, "---\nlicense: mit\n---\nMy text\n")
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), model=lora())
+    trainer.train()
+    trainer.model.save_pretrained(tmp_path / place)
+    assert "My text" in card.read_text()
+    assert "library_name: peft" in card.read_text()

@@ -96,8 +96,14 @@ def staged(directory: Path, learner_id: int | str | None, result: Result, *, is_
     staging = directory / (f".learner-{learner_id}" if is_writer else f".{uuid.uuid4().hex}")
     shutil.rmtree(staging, ignore_errors=True)  # left by a process that was killed
     staging.mkdir(parents=True)
+    card, text = staging / "README.md", None
     try:
+        with contextlib.suppress(OSError):  # PEFT updates an existing model card
+            text = (directory / card.name).read_bytes()
+            card.write_bytes(text)
         yield staging
+        if card.is_file() and card.read_bytes() == text:
+            card.unlink()
         names = [path.relative_to(staging) for path in staging.rglob("*") if path.is_file()]
         if publish(staging, directory, names, result, copy=_link):
             own = directory / f"learner-{learner_id}"
