@@ -244,3 +244,16 @@ def test_peft_updates_existing_model_card(tmp_path, scripted, place):
     trainer.model.save_pretrained(tmp_path / place)
     assert "My text" in card.read_text()
     assert "library_name: peft" in card.read_text()
+
+
+@pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
+def test_best_model_is_uploaded_if_all_learners_stop_early(tmp_path, scripted, hub):
+    errors = [0.7, 0.5, 0.9]
+    trainers = [keeps_best(tmp_path, i, [error], StopsEarly(), push_to_hub=True) for i, error in enumerate(errors)]
+    for trainer in trainers:
+        trainer.train()
+    for trainer in trainers:
+        trainer.save_model()
+    assert len(hub.uploads) == 2
+    for found in (hub.uploads[-1][1], weights(tmp_path / "out")):
+        assert_same(found, trainers[1].model.state_dict())

@@ -56,6 +56,13 @@ def priority(path: Path) -> Priority:
     return entry.priority if entry and path.stat().st_mtime_ns <= entry.published_ns else (0, 0)
 
 
+def outranking(directory: Path, result: Result) -> set[str]:
+    """Return the names of the files in a shared directory that ``result`` may not overwrite."""
+    record = _read_record(directory)
+    joined_ns = _now_ns(directory) - (time.monotonic() - result.joined_at) * 1e9
+    return {key for key, one in record.items() if one.published_ns >= joined_ns and one.priority > result.priority}
+
+
 def publish(
     source: Path,
     target: Path,
@@ -121,8 +128,7 @@ def _publish_files(
     target.mkdir(parents=True, exist_ok=True)
     with locked(target):
         record = _read_record(target)
-        joined_ns = _now_ns(target) - (time.monotonic() - result.joined_at) * 1e9
-        held = {key for key, one in record.items() if one.published_ns >= joined_ns and one.priority > result.priority}
+        held = outranking(target, result)
         accepted = [name for name in names if _key(name) not in held]
         for name in accepted:
             if not (target / name).exists() or not filecmp.cmp(source / name, target / name, shallow=False):
@@ -178,11 +184,11 @@ def replacing(path: Path, move: Callable[[Path, Path], object] = os.replace) -> 
 
 
 @contextlib.contextmanager
-def locked(directory: Path) -> Iterator[None]:
-    """Hold an exclusive lock on a directory, if the file system supports locking."""
+def locked(path: Path) -> Iterator[None]:
+    """Hold an exclusive lock on a file or directory, if the file system supports locking."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
-            descriptor = os.open(directory, os.O_RDONLY)
+            descriptor = os.open(path, os.O_RDONLY)
             stack.callback(os.close, descriptor)
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield

@@ -16,16 +16,18 @@ from transformers import Trainer
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.shared.overrides import Override
-from hf_diloco.integrations.shared.results import RECORD, WEIGHTS, Result, publish
+from hf_diloco.integrations.shared.results import RECORD, WEIGHTS, Result, locked, outranking, publish
 from hf_diloco.integrations.shared.saves import SaveGuard
 from hf_diloco.integrations.trainer.directories import is_assigned
 from hf_diloco.integrations.trainer.user_files import PER_LEARNER, back_up, mirror, process_started_ns
 
 logger = logging.getLogger(__name__)
 
+_UPLOAD_LOCK = ".hf-diloco-upload.lock"
+
 
 class Outputs:
-    """Copies files between ``output_dir`` and ``output_dir/learner-N``, and ensures that only one learner uploads.
+    """Copies files between ``output_dir`` and ``output_dir/learner-N``, and decides whether this learner uploads.
 
     After training, the learner's files are copied to ``output_dir`` after each save, and again at exit to include files
     that the script wrote directly. Every learner does this, so the model is available even if other learners fail.
@@ -146,11 +148,22 @@ class Outputs:
         return returned
 
     def _push_to_hub(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if self._uploads or not self._trainer.is_world_process_zero():  # other ranks only take part in saving
-            return self._then_copy(original, *args, **kwargs)
+        has_best = self._result.score is not None and is_assigned(self._own)
+        if not self._trainer.is_world_process_zero() or (self._uploads and not has_best):
+            return self._then_copy(original, *args, **kwargs)  # other ranks only take part in saving
+        # If all learners stop early, the syncer chooses none. They take turns, so a worse model never arrives last.
+        if has_best and (self._uploads or not self._has_finished):
+            lock = self._own.parent / _UPLOAD_LOCK
+            lock.touch()
+            logger.info("Waiting for the uploads of other learners, if any.")
+            with locked(lock):
+                if self._uploads or not outranking(self._own.parent, self._result):
+                    return self._then_copy(original, *args, **kwargs)
         self._then_copy(self._trainer.save_model, _internal_call=True)
         if self._has_finished:
             logger.info("Skipping push_to_hub: the syncer did not choose this learner to upload the model.")
+        elif has_best:
+            logger.warning("Skipping push_to_hub: another learner has saved a better model to %s.", self._own.parent)
         else:
             logger.warning(
                 "Skipping push_to_hub: this learner does not hold the final global model. A learner that finishes "
