@@ -19,7 +19,7 @@ from hf_diloco.integrations.shared.results import RECORD, Result, priority
 from hf_diloco.integrations.shared.saves import SaveGuard
 from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing`:FutureWarning")]
 
 
 def weights(directory):
