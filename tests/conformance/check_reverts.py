@@ -47,7 +47,7 @@ REVERTS = {
         SHARED + "saves.py", "self._on_saved()", "pass", RESULTS, "up_to_date"
     ),
     "results: checkpoints see the script's files": Revert(
-        TRAINER + "outputs.py", "shutil.copy2(path, copy)", "continue", RESULTS, "up_to_date"
+        TRAINER + "user_files.py", "if not is_result:", "if False:", RESULTS, "up_to_date"
     ),
     "results: weight shards are kept": Revert(
         TRAINER + "outputs.py", "changed |= {", "set() and {", "integrations/test_outputs.py", "index"
@@ -155,5 +155,5 @@ def test_conformance_suite_detects_revert(tmp_path, name):
     environment = {**os.environ, "PYTHONPATH": str(package.parent)}
     result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     failures = [line for line in result.stdout.splitlines() if line.startswith(("FAILED", "E  "))]
-    print(*failures[:3], *failures[-1:], sep="\n")
+    print(*failures[:3], sep="\n")
     assert any(line.startswith("FAILED") for line in failures), result.stdout + result.stderr

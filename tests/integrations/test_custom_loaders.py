@@ -141,6 +141,7 @@ def test_custom_sampler_is_deterministic_and_reshuffles_each_epoch(kind):
     accelerator = Accelerator(cpu=True)
     first, second = (source_of(LOADERS[kind](accelerator.prepare), accelerator, 1) for _ in range(2))
     assert (first.spec, first.first_items) == (second.spec, second.first_items)
+    assert first.spec.order == "sampler"
     epochs = [read_epoch(first, epoch) for epoch in range(2)]
     assert read_epoch(second, 1) == epochs[1] != epochs[0]
     assert [sorted(sum(epoch, [])) for epoch in epochs] == [list(range(SIZE))] * 2  # noqa: RUF017

@@ -123,7 +123,7 @@ def test_unsupported_script_is_rejected(start, body, words, remedy):
     code, log = start(body, words)
     assert code == NOT_ATTACHABLE, log
     assert remedy in log
-    assert "joined for" not in log
+    assert ATTACHED not in log
 
 
 @pytest.mark.conformance

@@ -36,7 +36,7 @@ _CLOCK_SLACK_SECONDS = 2.0  # start times of processes and modification times of
 
 def process_started_ns() -> float:
     """Return a modification time that separates the files of earlier processes from the files of this one."""
-    return (psutil.Process().create_time() - _CLOCK_SLACK_SECONDS) * 1e9
+    return float(psutil.Process().create_time() - _CLOCK_SLACK_SECONDS) * 1e9
 
 
 def mirror(args: TrainingArguments, *, recursive: bool = True) -> dict[Path, int]:
