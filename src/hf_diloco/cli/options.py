@@ -112,7 +112,7 @@ MetricsPort = Annotated[
 ]
 
 
-def read_job_file(ctx: typer.Context, value: Any) -> Any:
+def read_job_file(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
     """Load option defaults from the `diloco_config` sections of the config files."""
     defaults = job_defaults([Path(path) for path in (value if isinstance(value, list | tuple) else [value]) if path])
     if ctx.command.name == "launch":  # `Run` reads these two, so that either flag overrides both
@@ -120,7 +120,7 @@ def read_job_file(ctx: typer.Context, value: Any) -> Any:
     elif ctx.command.name not in ("join", "syncer"):
         defaults = run_settings(defaults)
     ctx.default_map = defaults
-    return value
+    return () if value is None and param.multiple else value  # Typer 0.19 and earlier cannot convert None to a list
 
 
 def config_file_option(text: str) -> Any:
