@@ -7,7 +7,8 @@ import peft
 import pytest
 import torch
 from trainers import adapter, make_data, make_model, make_trainer, plugin
-from transformers import EarlyStoppingCallback, TrainerCallback
+from transformers import EarlyStoppingCallback, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback
 
 from hf_diloco import DiLoCoCallback, DiLoCoPlugin
 from hf_diloco.errors import ConfigError, UnsupportedError
@@ -47,6 +48,25 @@ def test_logging_summary_metrics_does_not_end_training(tmp_path, scripted):
     trainer.train()
     assert len(scripted.instances[0].tokens) == 6
     assert not any("eval_of_global_model" in logs for logs in trainer.state.log_history)
+
+
+def test_callback_synchronizes_a_loop_that_is_not_a_trainer(tmp_path, scripted):
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    handler = CallbackHandler([DefaultFlowCallback(), DiLoCoCallback(plugin())], model, None, optimizer, None)
+    args = TrainingArguments(str(tmp_path), max_steps=3, use_cpu=True, report_to="none")
+    state = TrainerState(max_steps=3)
+    control = handler.on_train_begin(args, state, TrainerControl())
+    tokens = torch.ones(2, 4, dtype=torch.long)
+    while not control.should_training_stop:
+        model(input_ids=tokens, labels=tokens).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        state.global_step += 1
+        control = handler.on_step_end(args, state, control)
+    handler.on_train_end(args, state, control)
+    assert scripted.instances[0].tokens == [8] * 3
+    assert scripted.instances[0].calls == ["join", "finish", "close"]
 
 
 def test_trainer_lookup_is_cached(tmp_path, scripted, monkeypatch):

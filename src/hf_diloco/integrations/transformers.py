@@ -16,6 +16,7 @@ from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import check_token
 from hf_diloco.integrations.trainer.adapter import TrainerAdapter, put_first
 from hf_diloco.integrations.trainer.checkpoints import load_all
+from hf_diloco.integrations.trainer.foreign_loop import ForeignLoop
 from hf_diloco.integrations.trainer.stack import resumed_from, trainer_above
 from hf_diloco.links.base import LearnerLink
 
@@ -74,6 +75,7 @@ class DiLoCoCallback(TrainerCallback):
         self._make_link = link
         self._distributes = wants_distribution(distribute_data)
         self._adapters: weakref.WeakKeyDictionary[Trainer, TrainerAdapter] = weakref.WeakKeyDictionary()
+        self._foreign = ForeignLoop(self._plugin)
         if not self._plugin.syncer:
             logger.info("hf-diloco is off: no syncer address is set (HF_DILOCO_SYNCER). Training continues without it.")
         elif link is None:
@@ -113,6 +115,10 @@ class DiLoCoCallback(TrainerCallback):
         if not self._plugin.syncer:
             return
         adapter = self._adapter(state) or self._adapt_late(args)
+        if adapter is None:
+            link = self._make_link() if self._make_link else None
+            self._foreign.begin(args, state, model, processing_class, optimizer, lr_scheduler, train_dataloader, link)
+            return
         _check_alone(adapter.trainer)
         adapter.begin(
             model=model,
@@ -133,8 +139,11 @@ class DiLoCoCallback(TrainerCallback):
         **kwargs: Any,
     ) -> None:
         """Send local updates to the syncer and apply any global updates that have arrived."""
+        was_skipped = getattr(optimizer, "step_was_skipped", False)
         if adapter := self._adapter(state):
-            adapter.after_step(was_skipped=getattr(optimizer, "step_was_skipped", False))
+            adapter.after_step(was_skipped=was_skipped)
+        else:
+            self._foreign.after_step(state, control, was_skipped=was_skipped)
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -167,6 +176,8 @@ class DiLoCoCallback(TrainerCallback):
         """Add the run's metrics to the logs."""
         if adapter := self._adapter(state):
             adapter.extend_logs({} if logs is None else logs)
+        elif logs is not None:
+            self._foreign.extend_logs(logs)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -174,6 +185,8 @@ class DiLoCoCallback(TrainerCallback):
         """Disconnect from the syncer, and exit if the learner is being preempted."""
         if adapter := self._adapter(state):
             adapter.end()
+        else:
+            self._foreign.end(control)
 
     def _adapter(self, state: TrainerState) -> TrainerAdapter | None:
         """Return the adapter of the Trainer that sent an event. Several Trainers can share one callback."""
@@ -192,11 +205,11 @@ class DiLoCoCallback(TrainerCallback):
             _check_alone(trainer)
             self._adapters[trainer] = TrainerAdapter(trainer, self, self._plugin, distributes=self._distributes)
 
-    def _adapt_late(self, args: TrainingArguments) -> TrainerAdapter:
+    def _adapt_late(self, args: TrainingArguments) -> TrainerAdapter | None:
         """Set up a Trainer that received this callback through ``add_callback``, which skips ``on_init_end``."""
         trainer = trainer_above()
         if trainer is None:
-            raise UnsupportedError("DiLoCoCallback needs a transformers.Trainer. Wrap other loops in DiLoCo(...).")
+            return None
         epochs = self._plugin.epochs
         if epochs is not None and (args.max_steps > 0 or args.num_train_epochs != epochs):
             raise ConfigError(
