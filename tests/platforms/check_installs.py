@@ -17,6 +17,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+ADAPTER_TESTS = [
+    f"tests/integrations/test_{name}.py" for name in ("adapter", "outputs", "run_length", "custom_loaders")
+]
 PRINT_VERSIONS = """
 import importlib.metadata, platform
 names = "hf-diloco torch transformers accelerate datasets huggingface_hub typer".split()
@@ -58,7 +61,7 @@ def install(environment: Environment, prefix: Path, clone: Path) -> None:
         uv("venv", "--python", sys.executable, prefix)
     pip_install = ("pip", "install", "--python", python)
     uv(*pip_install, *environment.uv_options, "-r", clone / "pyproject.toml")
-    uv(*pip_install, "pytest", "pytest-timeout", "hypothesis")
+    uv(*pip_install, "pytest", "pytest-timeout", "hypothesis", "peft")
     uv(*pip_install, "--reinstall-package=hf-diloco", f"git+{clone.as_uri()}")
     from_git = installed_files(prefix)
     uv(*pip_install, "--reinstall-package=hf-diloco", *clone.glob("dist/*.whl"))
@@ -77,6 +80,8 @@ def check(prefix: Path, clone: Path, work: Path) -> None:
     run("python", "train.py", "--verify", "run/model", cwd=work, env=env)
     # Stream sharding depends on the internals of datasets.
     run("pytest", "-q", "-Wignore", "tests/data/test_sharding.py", cwd=clone, env=env)
+    # The Trainer adapter depends on the internals of Transformers.
+    run("pytest", "-q", "-Wignore", "-m", "not long", "tests/conformance", *ADAPTER_TESTS, cwd=clone, env=env)
 
 
 def main() -> int:
