@@ -76,13 +76,26 @@ def test_failed_checks_suggest_a_fix(hf_diloco, address):
 def test_plan_command_has_the_settings_of_the_run(hf_diloco, address, tmp_path):
     learners = [{"state": state} for state in ("training", "absent", "joining", "left")]
     settings = {"sync_every": 50, "num_fragments": 4, "syncer_shards": 2, "total_steps": 900, "eval_every": 300}
+    settings |= {"wire_format": "int4", "model_bytes": 4_000_000}
     (tmp_path / "status.json").write_text(json.dumps({"learners": learners, **settings}))
-    flags = re.search("hf-diloco plan MODEL (.*)", hf_diloco("doctor", address)[1])[1]
-    assert flags.endswith(
-        "--num-learners 3 --sync-every 50 --num-fragments 4 --syncer-shards 2 --total-steps 900 --eval-every 300"
+    words = re.search("hf-diloco plan (.*)", hf_diloco("doctor", address)[1])[1]
+    assert words.endswith(
+        "--num-learners 3 --sync-every 50 --num-fragments 4 --wire-format int4 --syncer-shards 2 --total-steps 900 "
+        "--eval-every 300"
     )
-    code, _, error = hf_diloco("plan", "1M", *flags.split())
+    code, out, error = hf_diloco("plan", *words.split())
     assert (code, error) == (0, "")
+    assert "1,000,000 trained parameters" in out
+
+
+def test_rpc_is_rejected_early_if_the_syncer_offers_none(hf_diloco, address, tmp_path, monkeypatch):
+    (tmp_path / "status.json").write_text(json.dumps({"state": "waiting", "offers_rpc": False}))
+    (tmp_path / "train.py").touch()
+    monkeypatch.setenv("HF_DILOCO_TRANSPORT", "rpc")
+    for command in (["doctor", address], ["join", address, "--state-dir", tmp_path / "state", tmp_path / "train.py"]):
+        code, out, error = hf_diloco(*command)
+        assert code == 1
+        assert "The syncer does not offer RPC. Use --transport auto or direct" in " ".join((out + error).split())
 
 
 def test_wrong_token_is_reported(hf_diloco, address, monkeypatch):

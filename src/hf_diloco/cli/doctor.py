@@ -19,7 +19,7 @@ from hf_diloco.config import DiLoCoPlugin, split_address
 from hf_diloco.core.settings import DEFAULT_SYNC_EVERY
 from hf_diloco.errors import DiLoCoError, LearnerRefusedError
 from hf_diloco.launcher.commands import as_flags
-from hf_diloco.links.port.inquiry import ask
+from hf_diloco.links.port.inquiry import ask, check_transport
 from hf_diloco.links.port.speed_test import measure
 from hf_diloco.links.port.token import read_token
 from hf_diloco.monitoring.formatting import network_of_learner
@@ -96,6 +96,10 @@ def _network(address: str) -> Iterator[Finding]:
     ours = hf_diloco.__version__
     remedy = "" if theirs == ours else "Install the same version on both."
     yield "version", f"hf-diloco {ours} here, {theirs} on the syncer", remedy
+    try:
+        check_transport(status.offers_rpc)
+    except DiLoCoError as error:
+        yield "transport", "this machine requires RPC", str(error)
     if status.time is not None:
         yield _clock(time.time() - status.time)
     try:
@@ -112,16 +116,18 @@ def _network(address: str) -> Iterator[Finding]:
     yield _bandwidth(status, speed.up_bytes_per_second, speed.down_bytes_per_second)
     mbps = 8e-6 * min(speed.up_bytes_per_second, speed.down_bytes_per_second)
     path = {"bandwidth_mbps": f"{float(f'{mbps:.3g}'):g}", "round_trip_ms": milliseconds}
-    yield "plan", " ".join(["hf-diloco plan MODEL", *as_flags(path | _plan_settings(status))]), ""
+    model = str(status.model_bytes // 4) if status.model_bytes else "MODEL"  # a parameter count
+    yield "plan", " ".join(["hf-diloco plan", model, *as_flags(path | _plan_settings(status))]), ""
 
 
-def _plan_settings(status: Status) -> dict[str, int]:
+def _plan_settings(status: Status) -> dict[str, int | str]:
     """Return the settings of the run that its status contains and `hf-diloco plan` accepts."""
     settings = {
         "num_learners": max(sum(learner.state != "left" for learner in status.learners), status.learners_needed or 0),
         # An explicit interval would leave the more frequent early merges of the default out of the estimate.
         "sync_every": None if status.sync_every == DEFAULT_SYNC_EVERY else status.sync_every,
         "num_fragments": status.num_fragments,
+        "wire_format": status.wire_format,
         "syncer_shards": status.syncer_shards,
         "total_steps": status.total_steps,
         "eval_every": status.eval_every,

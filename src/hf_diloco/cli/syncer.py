@@ -19,7 +19,7 @@ from hf_diloco.launcher.instructions import advertised_address, is_loopback, joi
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.metrics import Tracking, serve
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.status_file import as_status
+from hf_diloco.syncer.disk.status_file import as_status, without_live_values
 
 _REFRESH_SECONDS = 0.5
 
@@ -126,7 +126,7 @@ def _serve(
     finally:
         stopped.set()
         watcher.join()
-    status = as_status(service.status())
+    status = as_status(without_live_values(service.status()))
     if tracking:
         tracking.end(status)
     finished = status.state == "finished"

@@ -21,7 +21,7 @@ from hf_diloco.launcher.commands import Launcher, describe_devices, drain_enviro
 from hf_diloco.launcher.config_file import learner_settings
 from hf_diloco.launcher.reporter import Reporter
 from hf_diloco.launcher.worker import POLL_SECONDS, Worker, stop_workers
-from hf_diloco.links.port.inquiry import ask, request_learner_id
+from hf_diloco.links.port.inquiry import ask, check_transport, request_learner_id
 from hf_diloco.links.port.token import read_token
 from hf_diloco.processes.child import Child
 from hf_diloco.processes.guard import STANDBY
@@ -140,6 +140,7 @@ class JoinedLearner:
         self._status_at = time.monotonic()
 
     def _request_id(self, owner: str) -> None:
+        check_transport(self._status.offers_rpc)
         self._learner_id = request_learner_id(
             *self._connection.address, self._token, _REQUEST_SECONDS, owner=owner, wanted=self._learner_id
         )

@@ -66,6 +66,11 @@ class NetworkSyncerLinks:
         self._rpc: RpcService | None = None
         self._acceptor: Acceptor | None = None  # with RPC, it runs in the listener process instead
 
+    @property
+    def offers_rpc(self) -> bool:
+        """Whether learners can connect with the RPC transport."""
+        return self._rpc is not None
+
     def open(self) -> None:
         """Start listening, and block until learners can connect.
 

@@ -16,7 +16,7 @@ from torch import Tensor
 
 import hf_diloco
 from hf_diloco.core import messages as ms
-from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_to_dict
+from hf_diloco.core.settings import MAY_CHANGE, DefaultNumber, SyncerConfig, config_to_dict
 from hf_diloco.core.shards import COORDINATOR
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.kernels import check_environment
@@ -377,6 +377,8 @@ class Syncer:
         if self._run is None:
             config = self.config
             status = Status(total_steps=config.total_steps)
+            if not isinstance(config.num_fragments, DefaultNumber):  # the default depends on the model
+                status.num_fragments = config.num_fragments
             if self._saved is not None and self._history is not None:
                 status = _stored_status(self._saved, self._history, now)
                 status.syncer_restarts = self._incarnation - 1
@@ -394,6 +396,8 @@ class Syncer:
         status.sync_every = config.sync_every
         status.num_shards = config.num_shards or config.expected_learners
         status.syncer_shards = config.syncer_shards
+        status.wire_format = config.wire_format
+        status.offers_rpc = getattr(self._links, "offers_rpc", None)
         if self._shards is not None and status.state != "finished":
             status.unavailable_shards = self._shards.unavailable
         load = self._load.measure(now)

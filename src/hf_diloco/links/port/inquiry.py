@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hf_diloco.config import choose_transport
 from hf_diloco.errors import DiLoCoError, JoinError, MessageError
 from hf_diloco.links.port import speed_test
 from hf_diloco.links.port.handshake import INQUIRY, connect
@@ -41,6 +42,12 @@ def ask(host: str, port: int, token: Token, timeout: float, *, megabytes: int = 
             if len(file.read()) != megabytes * len(_PIECE):
                 raise MessageError(f"the syncer at {host}:{port} sent an incomplete response")
         return Answer(json.loads(line), sent - began, time.monotonic() - sent)
+
+
+def check_transport(offers_rpc: bool | None) -> None:
+    """Raise ``JoinError`` if this machine insists on RPC although the syncer's status says that it offers none."""
+    if offers_rpc is False and choose_transport() == "rpc":
+        raise JoinError("The syncer does not offer RPC. Use --transport auto or direct (HF_DILOCO_TRANSPORT).")
 
 
 def request_learner_id(host: str, port: int, token: Token, timeout: float, *, owner: str, wanted: int | None) -> int:

@@ -75,6 +75,8 @@ class Status(Struct, kw_only=True):
     num_shards: Annotated[int | None, _help("Data shards for shard_dataset.")] = None
     num_fragments: Annotated[int | None, _help("Fragments that the model is split into.")] = None
     syncer_shards: Annotated[int, _help("Processes that the syncer is split into.")] = 1
+    wire_format: str | None = None
+    offers_rpc: bool | None = None
     unavailable_shards: list[int] = field(default_factory=list)  # disconnected or restoring; their fragments wait
     model_bytes: Annotated[int | None, _help("Size of the trainable parameters in fp32.")] = None
     learners_needed: Annotated[int | None, _help("Learners needed to start or merge, while waiting.")] = None
@@ -154,6 +156,11 @@ def load_status(path: Path) -> dict[str, Any]:
             values |= {"state": NO_SYNCER, "written_at": written_at}
         elif time.time() - written_at > _SILENT_SECONDS:
             values |= {"state": SILENT, "written_at": written_at}
+    return without_live_values(values)
+
+
+def without_live_values(values: dict[str, Any]) -> dict[str, Any]:
+    """If the syncer is not running, reset the throughput values and learner states of a status in place."""
     if values.get("state") in ("stopped", NO_SYNCER, SILENT):
         values |= {name: None for name in _LIVE_VALUES if name in values}
         for learner in values.get("learners", ()):
