@@ -197,6 +197,22 @@ def keeps_best(tmp_path, learner_id, errors, *callbacks, **arguments):
     return trainer
 
 
+@pytest.mark.parametrize(
+    ("run_key", "is_deleted", "winner"), [("a/2", False, 0), ("a/2", True, 1), ("a/4", False, 1), ("", False, 1)]
+)
+def test_late_learner_keeps_better_model_of_the_same_run(tmp_path, scripted, monkeypatch, run_key, is_deleted, winner):
+    trainers = []
+    for learner_id, key in enumerate(("a/2", run_key)):
+        monkeypatch.setattr(scripted, "run_key", key)
+        trainers.append(keeps_best(tmp_path, learner_id, [0.5 + learner_id] * 2, max_steps=2))
+        trainers[-1].train()
+        shared = Path(trainers[-1].args.output_dir).parent
+        if is_deleted:
+            (shared / "model.safetensors").unlink(missing_ok=True)
+        trainers[-1].save_model()
+    assert_same(weights(shared), weights(trainers[winner].args.output_dir))
+
+
 def test_best_checkpoint_is_ranked_by_its_own_score(tmp_path, scripted):
     trainer = keeps_best(tmp_path, 0, [0.9, 0.5, 0.1, 0.7], save_steps=2, max_steps=4)
     trainer.train()

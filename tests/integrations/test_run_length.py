@@ -1,7 +1,9 @@
 """Tests for `--epochs` and for extending a finished run."""
 
 import dataclasses
+import json
 from collections import Counter
+from pathlib import Path
 
 import pytest
 import torch
@@ -9,6 +11,7 @@ from test_distributed_data import batches, connection, coverage, learner, reads,
 
 from hf_diloco import DiLoCoCallback
 from hf_diloco.errors import ConfigError
+from hf_diloco.integrations.shared.results import RECORD
 from hf_diloco.syncer.disk.saved_run import latest_run
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
@@ -51,6 +54,17 @@ def test_finished_run_can_be_extended(run, name, has_checkpoint):
         assert trainer.recorder.rates[0] == pytest.approx(1e-3 * (num_steps - 1) / (10 * epochs))
         torch.testing.assert_close(trainer.model.state_dict(), part.syncer.model()[0], atol=0, rtol=0)
         assert latest_run(part.directory).history(part.directory.tape).finished
+
+
+def test_results_belong_to_the_same_run_until_it_is_extended(run):
+    keys = []
+    for epochs in (2, 2, 3):
+        part = run(may_extend=True)
+        part.train(trainer := learner(part, 0, table(8), num_train_epochs=epochs))
+        trainer.save_model()
+        record = json.loads((Path(trainer.args.output_dir).parent / RECORD).read_text())
+        keys.append(record["model.safetensors"]["run_key"])
+    assert "" != keys[0] == keys[1] != keys[2]
 
 
 def test_finished_run_stays_finished_if_length_is_unchanged(run):

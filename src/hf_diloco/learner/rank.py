@@ -80,6 +80,11 @@ class Rank(ABC):
         return self._welcome.data if self._welcome else None
 
     @property
+    def run_key(self) -> str:
+        """An identifier of the run and its length, or an empty string if it is unknown."""
+        return self._welcome.run_key if self._welcome else ""
+
+    @property
     def interrupted(self) -> bool:
         """Whether a stop was requested. In a multi-process learner, this covers all ranks as of the previous step."""
         return self._was_interrupted or (self._ranks.size == 1 and self._interrupted())

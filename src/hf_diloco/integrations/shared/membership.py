@@ -202,7 +202,7 @@ class Membership:
 
     def result(self) -> Result:
         """Return a ``Result`` for the current parameters, used to decide whether a save may overwrite other files."""
-        return Result(is_global=self.holds_global, joined_at=self._joined_at, step=self.learner.global_step)
+        return Result(self.holds_global, self._joined_at, self.learner.global_step, run_key=self.learner.run_key)
 
     def has_peers(self) -> bool:
         """Return whether any other learner has ever joined the run. Must be called on all ranks."""

@@ -33,9 +33,10 @@ class Result(NamedTuple):
     """Metadata about a saved model, used to decide which learner's files to keep in a shared directory."""
 
     is_global: bool
-    joined_at: float  # time.monotonic(); files that were published earlier belong to an earlier training
+    joined_at: float  # time.monotonic(); earlier files belong to an earlier training, unless `run_key` matches
     step: int = 0  # of the run
     score: float | None = None  # of a global model that was chosen by evaluation; lower is better
+    run_key: str = ""  # see `Welcome.run_key`
 
     @property
     def priority(self) -> Priority:
@@ -48,6 +49,7 @@ class Result(NamedTuple):
 class _Entry(msgspec.Struct):
     priority: Priority
     published_ns: int
+    run_key: str = ""
 
 
 def priority(path: Path) -> Priority:
@@ -60,7 +62,13 @@ def outranking(directory: Path, result: Result) -> set[str]:
     """Return the names of the files in a shared directory that ``result`` may not overwrite."""
     record = _read_record(directory)
     joined_ns = _now_ns(directory) - (time.monotonic() - result.joined_at) * 1e9
-    return {key for key, one in record.items() if one.published_ns >= joined_ns and one.priority > result.priority}
+    existing = {_key(path.name) for path in directory.iterdir()}
+    return {
+        key
+        for key, one in record.items()
+        if (one.published_ns >= joined_ns or one.run_key == result.run_key != "") and key in existing
+        if one.priority > result.priority
+    }
 
 
 def publish(
@@ -138,7 +146,7 @@ def _publish_files(
             for path in target.iterdir():
                 if WEIGHTS.fullmatch(path.name) and path.name not in names:
                     path.unlink(missing_ok=True)
-        record.update(dict.fromkeys(map(_key, accepted), _Entry(result.priority, _now_ns(target))))
+        record.update(dict.fromkeys(map(_key, accepted), _Entry(result.priority, _now_ns(target), result.run_key)))
         with replacing(target / RECORD) as temporary:
             temporary.write_bytes(msgspec.json.encode(record))
     return [name for name in names if _key(name) in held]

@@ -124,7 +124,7 @@ class TrainerAdapter:
             self._epochs = RunEpochs(trainer, member)
         self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(scheduler, stacklevel=3)
         put_first(trainer, cast(TrainerCallback, callback()))
-        self._outputs = Outputs.begin(trainer)
+        self._outputs = Outputs.begin(trainer, member.learner.run_key)
 
     def after_step(self, *, was_skipped: bool) -> None:
         """Exchange pending updates with the syncer, before Trainer saves a checkpoint or evaluates at this step."""

@@ -53,13 +53,13 @@ class Outputs:
         Override(trainer, "save_metrics", self._then_copy)
 
     @classmethod
-    def begin(cls, trainer: Trainer) -> Outputs:
+    def begin(cls, trainer: Trainer, run_key: str = "") -> Outputs:
         """Suspend copying and uploading during training, because checkpoints contain local parameters."""
         self = _of_trainer[trainer] = _of_trainer.get(trainer) or cls(trainer)
         self._own = Path(trainer.args.output_dir or ".").absolute()
         self._pushes = self._pushes or trainer.args.push_to_hub
         trainer.args.push_to_hub = self._has_result = self._has_finished = self._uploads = False
-        self._result = Result(is_global=False, joined_at=time.monotonic())
+        self._result = Result(is_global=False, joined_at=time.monotonic(), run_key=run_key)
         self._inherited = {name: written for name, written in self._files().items() if written < self._started_ns}
         self._handled = {}
         self._guard.close()

@@ -266,6 +266,13 @@ class RunDirectory:
                 return resolved
         return None
 
+    def read_or_make_run_id(self) -> str:
+        """Return the random identifier of the run in this directory, creating it if needed."""
+        path = self.path / "run-id"
+        if not path.exists():
+            write_whole(path, secrets.token_hex(8) + "\n")
+        return path.read_text(encoding="utf-8").strip()
+
     def read_or_make_token(self, *, tls: bool = True) -> str:
         """Return the run's auth token, creating it if needed.
 

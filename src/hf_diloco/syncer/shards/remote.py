@@ -29,7 +29,7 @@ from hf_diloco.syncer.disk.checkpoint import read_meta
 from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment, fragment_path, stored_fragments
 from hf_diloco.syncer.disk.journal import journal_entry
 from hf_diloco.syncer.disk.rollback import fallback_step
-from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
+from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, read_history
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.shards.transfer import IN_ORDER, Download, read_chunk
@@ -197,10 +197,7 @@ class RemoteShards:
 
     @cached_property
     def _run_id(self) -> str:
-        path = self._directory.path / "run-id"
-        if not path.exists():
-            write_whole(path, secrets.token_hex(8) + "\n")
-        return path.read_text(encoding="utf-8").strip()
+        return self._directory.read_or_make_run_id()
 
     def _register(self, index: int, message: sm.Register) -> None:
         if index not in self._peers:
