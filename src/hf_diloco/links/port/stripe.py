@@ -228,7 +228,8 @@ class Stripe:
         if self._busy_seconds > _RATE_WINDOW_ROUND_TRIPS * self._round_trip_seconds:
             in_flight = self._busy_bytes / self._busy_seconds * self._round_trip_seconds
             num_needed = math.ceil(in_flight / _BYTES_IN_FLIGHT_PER_STREAM)
-            num_least = 1 if self._congested_seconds > self._busy_seconds / 2 else self.num_active + 1
+            congested = self._congested_seconds / self._busy_seconds
+            num_least = 1 if congested > 0.5 else self.num_active + (congested < 0.1)
             self._busy_seconds = self._congested_seconds = self._busy_bytes = 0
             with self._lock:
                 self.num_active = min(max(num_needed, num_least), MAX_STREAMS)
