@@ -50,7 +50,7 @@ def main() -> None:
     parser.add_argument("--wire-format", nargs="+", default=["bf16", "int4", "int2"])
     parser.add_argument("--merge", default="auto", help="the merge rule")
     parser.add_argument("--threads", type=int, default=2, help="the thread count to compare with one thread")
-    parser.add_argument("--merges", type=int, default=21)
+    parser.add_argument("--merges", type=int, default=15)
     parser.add_argument("--against", metavar="COMMIT", help="also measure this commit")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
