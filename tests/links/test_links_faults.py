@@ -35,12 +35,15 @@ from hf_diloco.errors import AuthenticationError, LearnerRefusedError
 from hf_diloco.links.base import LinkDown, LinkUp, Received
 from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.port import handshake
+from hf_diloco.links.port.handshake import LINK_PROTOCOL
 from hf_diloco.links.port.relay import relay
 from hf_diloco.links.port.token import Token
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.links.torch_rpc import dialer
 
 pytestmark = pytest.mark.distributed
+
+MAGIC = b"HFDL" + LINK_PROTOCOL.to_bytes(2, "big")
 
 TIMEOUT = 4.0  # heartbeat timeout
 on_both_transports = pytest.mark.parametrize("transport", ["rpc", "direct"], indirect=True)
@@ -266,7 +269,7 @@ GARBAGE = {
     "tls": bytes.fromhex("16030100f8010000f40303") + bytes(64),
     "zeros": bytes(4096),
     "ssh": b"SSH-2.0-OpenSSH_9.6\r\n",
-    "greeting_then_noise": b"HFDL\x00\x03C\x00" + bytes(64),
+    "greeting_then_noise": MAGIC + b"C\x00" + bytes(64),
     "silence": b"",
 }
 
@@ -315,7 +318,7 @@ def test_wrong_token_is_rejected(syncer: NetworkSyncerLinks, connect: Callable) 
 
 def test_incompatible_protocol_is_rejected(syncer: NetworkSyncerLinks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake, "LINK_PROTOCOL", 99)
-    with pytest.raises(LearnerRefusedError, match=r"protocol 99.*protocol 3\b"):
+    with pytest.raises(LearnerRefusedError, match=rf"protocol 99.*protocol {LINK_PROTOCOL}\b"):
         handshake.connect("127.0.0.1", port_of(syncer), Token(TOKEN, None), handshake.CONTROL, {}, 10)
 
 
@@ -326,7 +329,7 @@ def test_learner_rejects_syncer_without_the_token() -> None:
             sock, _ = listener.accept()
             with sock:
                 sock.recv(8)
-                sock.sendall(b"HFDL\x00\x03" + bytes(16) + bytes(32))
+                sock.sendall(MAGIC + bytes(16) + bytes(32))
                 sock.recv(64)
                 sock.sendall(b"+" + bytes(32))
 

@@ -23,6 +23,7 @@ from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.peers import Peers
 from hf_diloco.links.port import handshake, listener, speed_test
 from hf_diloco.links.port.caller import Caller
+from hf_diloco.links.port.handshake import LINK_PROTOCOL
 from hf_diloco.links.port.stream import shut_down
 from hf_diloco.links.port.stripe import Stripe
 from hf_diloco.links.port.token import Token
@@ -30,6 +31,8 @@ from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.links.torch_rpc import FORK_SERVER, dialer, service
 
 pytestmark = pytest.mark.distributed
+
+MAGIC = b"HFDL" + LINK_PROTOCOL.to_bytes(2, "big")
 
 
 @pytest.fixture
@@ -228,13 +231,13 @@ def test_version_mismatch_error_shows_both_versions(stack, caplog):
     port = port_of(listen(stack, "direct"))
     with socket.create_connection(("127.0.0.1", port), DEADLINE_SECONDS) as sock, sock.makefile("rb") as reply:
         sock.sendall(b"HFDL\x00\x02C\x00")
-        assert reply.read()[:6] == b"HFDL\x00\x03"
+        assert reply.read()[:6] == MAGIC
     assert "it has hf-diloco 0.2.0 (protocol 2), but this syncer has" in caplog.text
     with socket.create_server(("127.0.0.1", 0)) as old_syncer:
         link = NetworkLearnerLink("127.0.0.1", old_syncer.getsockname()[1], TOKEN, 0, "a", transport="direct")
         opened(stack, link)
         with old_syncer.accept()[0] as sock:
-            assert sock.recv(8) == b"HFDL\x00\x03C\x00"
+            assert sock.recv(8) == MAGIC + b"C\x00"
             sock.sendall(b"HFDL\x00\x02" + b"0.2.0".ljust(16, b"\0") + bytes(32))
             error = until(link, LinkDown).fatal
     assert isinstance(error, LearnerRefusedError)
