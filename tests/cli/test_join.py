@@ -53,6 +53,7 @@ def start_syncer(start):
 
 
 @pytest.mark.distributed
+@pytest.mark.long
 def test_learner_ids_are_unique_and_survive_restarts(start, tmp_path):
     (tmp_path / "stand_in.py").write_text(STAND_IN)
     _, join = start_syncer(start)

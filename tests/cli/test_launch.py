@@ -38,6 +38,7 @@ def test_successful_run_saves_a_loadable_model(launch):
     assert not [log.name for log in run.logs() if token in log.read_text(errors="replace")]
 
 
+@pytest.mark.long
 def test_ctrl_c_saves_and_stops_the_run(launch):
     master, slave = os.openpty()
     try:
@@ -143,6 +144,7 @@ def test_run_finishes_after_one_learner_is_killed(launch):
     assert "Learner 0 exited (exit code 0)" in output
 
 
+@pytest.mark.long
 def test_scripts_that_never_join_are_reported(launch):
     run = launch("--without-us")
     assert run.wait() == 1, run.text()

@@ -23,6 +23,7 @@ def assert_equal_to_one_process(directory, kinds, num_ranks=2):
         assert all(f"rank {rank}: {kind} is equal" in said for rank in range(num_ranks)), said
 
 
+@pytest.mark.long
 def test_ddp_and_fsdp2_match_single_process(tmp_path):
     assert_equal_to_one_process(tmp_path, ["ddp", "fsdp2", "fsdp2-schedule-free", "hsdp"])
 
