@@ -351,7 +351,7 @@ def test_late_reconnect_after_syncer_restart_loses_no_steps():
     world.check_everything_merged()
 
 
-def test_syncer_restarted_after_final_save_finishes_run():
+def test_run_finishes_if_syncer_restarts_after_final_save():
     world = make_world([Speed()] * 2, total_steps=50, num_fragments=4, sync_every=4)
     while world.rounds.phase != "finished":
         world.run_until(world.now + 0.01)

@@ -295,7 +295,7 @@ def test_fully_frozen_model_is_rejected():
 # ------------------------------------------------------------------------------------------------------------ constants
 
 
-def test_constants_are_frozen_parameters_and_persistent_buffers():
+def test_constants_consist_of_frozen_parameters_and_persistent_buffers():
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     model[0].weight.requires_grad_(False)
     model.register_buffer("kept", torch.tensor([1, 2]))

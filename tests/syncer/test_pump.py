@@ -58,5 +58,5 @@ def test_progress_reports_are_coalesced():
     ],
     ids=["gap", "returned-lease", "settled", "request", "other-message", "reconnect"],
 )
-def test_non_progress_events_are_delivered_unchanged(events):
+def test_events_that_cannot_be_coalesced_are_unchanged(events):
     assert after_wait(events) == events

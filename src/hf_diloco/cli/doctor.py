@@ -121,7 +121,7 @@ def _network(address: str) -> Iterator[Finding]:
 
 
 def _plan_settings(status: Status) -> dict[str, int | str]:
-    """Return the settings of the run that its status contains and `hf-diloco plan` accepts."""
+    """Extract the options for `hf-diloco plan` from a run's status."""
     settings = {
         "num_learners": max(sum(learner.state != "left" for learner in status.learners), status.learners_needed or 0),
         # An explicit interval would leave the more frequent early merges of the default out of the estimate.

@@ -240,7 +240,7 @@ class Needs:
         return 1 / (self._protocol_seconds + self._divisible_seconds(site.syncer_cpu))
 
     def is_coordinator_bound(self, site: Site) -> bool:
-        """Return whether the coordinator spends most of its time on the protocol, so that more shards barely help."""
+        """Return whether the coordinator spends most of its time on the protocol, which more shards cannot reduce."""
         return site.syncer_cpu is not None and self._protocol_seconds >= self._divisible_seconds(site.syncer_cpu)
 
     @property
