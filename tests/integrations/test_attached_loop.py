@@ -515,7 +515,7 @@ def test_local_model_does_not_overwrite_global_model(run, accelerator, tmp_path,
         saver = torch if method == "torch.save" else script.accelerator
         return saver.save(script.model.state_dict(), tmp_path / "pytorch_model.bin")
 
-    run = run()
+    run = run(link_timeout_seconds=1)  # the run waits this long for the learner that leaves
     early = Script(accelerator(run, learner_id=1))
     early.train_on(next(iter(early.loader)))
     attached.loop_of(early.accelerator).leave(permanently=False)
