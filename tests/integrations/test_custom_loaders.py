@@ -9,7 +9,8 @@ import datasets
 import numpy as np
 import pytest
 import torch
-from accelerate.data_loader import SkipBatchSampler
+from accelerate import PartialState
+from accelerate.data_loader import DataLoaderDispatcher, SkipBatchSampler
 from test_distributed_data import batches, coverage, learner, reads, table
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, WeightedRandomSampler
 
@@ -203,12 +204,19 @@ def test_learners_get_different_batches_if_sampler_has_no_length(run, caplog):
     assert set(Counter(tuple(batch) for trainer in trainers for batch in batches(trainer)).values()) == {1}
 
 
+class InOrder:
+    def __iter__(self):
+        return ([first % SIZE, first // SIZE] for first in itertools.count())
+
+
+def test_dispatched_sampler_without_length_is_not_read_by_every_rank():
+    PartialState(cpu=True)
+    with pytest.raises(NotDistributableError, match="rank 0 dispatches"):
+        describe(DataLoaderDispatcher(ROWS, batch_sampler=InOrder()), num_ranks=2)
+
+
 @pytest.mark.parametrize("is_prepared", [False, True])
 def test_unshuffled_sampler_without_length_is_distributed(run, is_prepared):
-    class InOrder:
-        def __iter__(self):
-            return ([first % SIZE, first // SIZE] for first in itertools.count())
-
     def make(prepare):
         loader = DataLoader(ROWS, batch_sampler=InOrder())
         return prepare(loader) if is_prepared else loader

@@ -85,9 +85,12 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
         if not is_standard:
             return batch_stream_source(base, batches_per_step)
     elif not is_standard or _order_of(batches.sampler) is None or len(batches.sampler) != len(dataset):
-        return sampler_source(
+        source = sampler_source(
             base, batches, batches_per_step, rank=rank, num_ranks=num_ranks, is_per_rank=False, is_split=is_split
         )
+        if source.spec.order == "stream" and num_ranks > 1 and isinstance(loader, DataLoaderDispatcher):
+            raise NotDistributableError("rank 0 dispatches the batches of a sampler without a length")
+        return source
     batch_size = batches.batch_size * (1 if is_split else num_ranks)
     if isinstance(dataset, IterableDataset):
         dataset = dataset.dataset if isinstance(dataset, IterableDatasetShard) else dataset
