@@ -223,7 +223,7 @@ class Welcome:
     syncer_shards: int = 1
     shares_constants: bool = False  # the syncer answers NeedConstants
     legacy_digest: str = ""  # of a run that an earlier release started; the learner checks its frozen tensors itself
-    run_key: str = ""  # identifies the run and its length, so it changes when the run is extended
+    run_key: str = ""  # identifies the run and its length, so it changes after an extension or a rollback
 
 
 @dataclass(frozen=True, kw_only=True)

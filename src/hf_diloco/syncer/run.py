@@ -88,7 +88,8 @@ class Run:
         self._unsharded: set[int] = set()  # learners that may all be reading the same data
         self._run_id = ""
         with contextlib.suppress(OSError):  # a full disk must not prevent a resume
-            self._run_id = run_directory.read_or_make_run_id()
+            num_discarded = len([*run_directory.gone_back.glob("*/*")])  # results from before a rollback are obsolete
+            self._run_id = f"{run_directory.read_or_make_run_id()}/{num_discarded}"
         journal = Journal(run_directory.journal, tape, overlap=True)
         self._updates = Updates(
             self.state, links, tape, journal, self.ledger, lambda: self.outer_step, self._shards.command
