@@ -47,7 +47,7 @@ REVERTS = {
         SHARED + "saves.py", "self._on_saved()", "pass", RESULTS, "up_to_date"
     ),
     "results: checkpoints see the script's files": Revert(
-        TRAINER + "user_files.py", "if not is_result:", "if False:", RESULTS, "up_to_date"
+        TRAINER + "user_files.py", "if not is_result and", "if False and", RESULTS, "up_to_date"
     ),
     "results: weight shards are kept": Revert(
         TRAINER + "outputs.py", "changed |= {", "set() and {", "integrations/test_outputs.py", "index"

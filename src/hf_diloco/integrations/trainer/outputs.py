@@ -151,7 +151,7 @@ class Outputs:
         has_best = self._result.score is not None and is_assigned(self._own)
         if not self._trainer.is_world_process_zero() or (self._uploads and not has_best):
             return self._then_copy(original, *args, **kwargs)  # other ranks only take part in saving
-        # If all learners stop early, the syncer chooses none. They take turns, so a worse model never arrives last.
+        # If all learners stop early, the syncer chooses none. They take turns, and skip a model that is not the best.
         if has_best and (self._uploads or not self._has_finished):
             lock = self._own.parent / _UPLOAD_LOCK
             lock.touch()

@@ -19,6 +19,7 @@ import psutil
 
 from hf_diloco.integrations.shared.results import locked, priority, replacing
 from hf_diloco.integrations.trainer.directories import TRAINER_STATE, is_assigned
+from hf_diloco.links.port.token import is_secret_file
 
 if TYPE_CHECKING:
     from transformers import TrainingArguments
@@ -29,9 +30,15 @@ PER_LEARNER = re.compile(r"checkpoint-\d+|runs|wandb")
 _SKIPPED_DIRECTORIES = re.compile(rf"\..*|learner-\d+.*|{PER_LEARNER.pattern}")
 _NOT_MIRRORED = re.compile(rf"\..*|.*\.(safetensors|bin|pt|index\.json)|{re.escape(TRAINER_STATE)}")
 _MODEL_SETTINGS = re.compile(r"(\w+_)?config\.json|tokenizer.*|chat_template.*")
+_SAVED_WITH_MODEL = re.compile(
+    r"\..*|.*\.(safetensors|index\.json)|(pytorch_model.*|adapter_model|training_args)\.bin|tokenizer.*|chat_template.*"
+    rf"|((adapter|generation|\w*processor)_)?config\.json|{re.escape(TRAINER_STATE)}"
+)
 _MAX_MIRRORED_BYTES = 64 << 20  # for each top-level file, and for all subdirectories together
 _MAX_NESTED_PATHS = 1000
 _CLOCK_SLACK_SECONDS = 2.0  # start times of processes and modification times of files are rounded
+
+_copies: dict[Path, int] = {}  # the modification times of the copies that this process made
 
 
 def process_started_ns() -> float:
@@ -58,8 +65,8 @@ def mirror(args: TrainingArguments, *, recursive: bool = True) -> dict[Path, int
                 continue
             is_earlier = info.st_mtime_ns < started_ns
             is_result = _MODEL_SETTINGS.fullmatch(path.name) if is_earlier else priority(path) > (0, 0)
-            if not is_result:
-                _copy(path, own / name, may_replace=args.should_save)
+            if not is_result and not is_secret_file(path):  # Trainer uploads the learner directory to the Hub
+                _copy(path, own / name, info.st_mtime_ns, may_replace=args.should_save)
                 mirrored[name] = info.st_mtime_ns
     return mirrored
 
@@ -68,7 +75,7 @@ def back_up(own: Path, names: Iterable[Path]) -> None:
     """Keep a copy of the user files in ``output_dir`` that the given files, which were not mirrored, will replace."""
     for name in names:
         path = own.parent / name
-        if _NOT_MIRRORED.fullmatch(path.name) or _MODEL_SETTINGS.fullmatch(path.name) or not path.is_file():
+        if _SAVED_WITH_MODEL.fullmatch(path.name) or not path.is_file():
             continue
         with locked(path.parent):
             if priority(path) == (0, 0) and not filecmp.cmp(path, own / name, shallow=False):
@@ -76,12 +83,18 @@ def back_up(own: Path, names: Iterable[Path]) -> None:
                 logger.warning("%s replaces a file that was not copied to %s. It is kept as %s.", path, own, backup)
 
 
-def _copy(source: Path, target: Path, *, may_replace: bool) -> None:
-    if target.exists() and not (may_replace and target.stat().st_mtime_ns < source.stat().st_mtime_ns):
-        return
+def _copy(source: Path, target: Path, written_ns: int, *, may_replace: bool) -> None:
+    """Copy a file that was last written at ``written_ns``, unless the script has changed an earlier copy."""
+    if target.exists():
+        copied_ns = target.stat().st_mtime_ns
+        is_unchanged = copied_ns == _copies.get(target) or copied_ns < process_started_ns()
+        if not (may_replace and is_unchanged and copied_ns < written_ns):
+            return
     target.parent.mkdir(parents=True, exist_ok=True)
     with replacing(target, move=os.replace if may_replace else os.link) as temporary:
-        shutil.copy2(source, temporary)
+        shutil.copy(source, temporary)
+        os.utime(temporary, ns=(written_ns, written_ns))  # a later time would mark the copy as changed by the script
+    _copies[target] = written_ns
 
 
 def _nested_files(root: Path) -> Iterator[Path]:

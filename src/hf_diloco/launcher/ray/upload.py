@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import os
 import re
-import stat
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.instructions import TOKEN_COPY
+from hf_diloco.links.port.token import is_secret_file
 
 _NEVER_UPLOADED = (".git", ".venv", TOKEN_COPY)
-_MAX_SECRET_BYTES = 4096
-_TOKEN = re.compile(r"[0-9a-f]{64}(\.[0-9a-f]{64})?")
-_PRIVATE_KEY = "PRIVATE KEY-----"
 
 
 def runtime_environment(root: Path, run_dir: Path) -> dict[str, Any]:
@@ -40,23 +37,9 @@ def _private_paths(directory: Path, run_dirs: set[Path], parents: frozenset[Path
         return
     for path in entries:
         if not os.path.isdir(path):
-            if _is_secret(path):
+            if is_secret_file(path):
                 yield path
         elif path in run_dirs or path.resolve() in run_dirs | parents or os.path.exists(path / "tape.jsonl"):
             yield path
         else:
             yield from _private_paths(path, run_dirs, parents)
-
-
-def _is_secret(path: Path) -> bool:
-    """Return whether a file is an auth token or a TLS key. Checks the content, since users may rename token files."""
-    try:
-        info = path.stat()
-        if not stat.S_ISREG(info.st_mode) or info.st_size > _MAX_SECRET_BYTES:
-            return False
-        text = path.read_bytes().decode("ascii", errors="ignore").replace("\0", "").strip()  # also UTF-16
-    except OSError:
-        return False
-    if token := _TOKEN.fullmatch(text):  # without TLS, a token looks like a checksum
-        return bool(token[1]) or "token" in path.name or not info.st_mode & 0o077
-    return "certificate.pem" in path.name and _PRIVATE_KEY in text

@@ -6,11 +6,16 @@ import datetime
 import hashlib
 import re
 import ssl
+import stat
+from pathlib import Path
 from typing import NamedTuple
 
 from hf_diloco.errors import ConfigError
 
 _FINGERPRINT = re.compile(r"[0-9a-f]{64}")
+_MAX_SECRET_BYTES = 4096
+_TOKEN = re.compile(r"[0-9a-f]{64}(\.[0-9a-f]{64})?")
+_PRIVATE_KEY = "PRIVATE KEY-----"
 
 
 class Token(NamedTuple):
@@ -78,3 +83,17 @@ def _der(text: str) -> bytes:
     """Extract the DER certificate from a PEM key and certificate file. Raises `ValueError` if it is missing."""
     start = text.index(ssl.PEM_HEADER)
     return ssl.PEM_cert_to_DER_cert(text[start:])
+
+
+def is_secret_file(path: Path) -> bool:
+    """Return whether a file is an auth token or a TLS key. Checks the content, since users may rename token files."""
+    try:
+        info = path.stat()
+        if not stat.S_ISREG(info.st_mode) or info.st_size > _MAX_SECRET_BYTES:
+            return False
+        text = path.read_bytes().decode("ascii", errors="ignore").replace("\0", "").strip()  # also UTF-16
+    except OSError:
+        return False
+    if token := _TOKEN.fullmatch(text):  # without TLS, a token looks like a checksum
+        return bool(token[1]) or "token" in path.name or not info.st_mode & 0o077
+    return "certificate.pem" in path.name and _PRIVATE_KEY in text
