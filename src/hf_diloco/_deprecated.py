@@ -162,8 +162,7 @@ def moved_attributes(module_name: str) -> Callable[[str], Any]:
             new_module, _, new_name = candidate.rpartition(".")
             module = importlib.import_module(_PREFIX + new_module)
             if hasattr(module, new_name):
-                message = f"{module_name}.{name} is deprecated. Use {_PREFIX}{candidate} instead."
-                warnings.warn(message, DeprecationWarning, stacklevel=2)
+                _warn(f"{module_name}.{name}", _PREFIX + candidate)
                 return getattr(module, new_name)
         raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
 
@@ -174,18 +173,16 @@ def renamed(**new_names: str) -> Callable[[_Class], _Class]:
     """Return a class decorator that keeps the former names of attributes and constructor arguments working."""
 
     def decorate(cls: _Class) -> _Class:
-        def current(old: str) -> str:
-            message = f"{cls.__module__}.{cls.__name__}.{old} is deprecated. Use {new_names[old]} instead."
-            warnings.warn(message, DeprecationWarning, stacklevel=3)
-            return new_names[old]
+        def describe(old: str) -> str:
+            return f"{cls.__module__}.{cls.__name__}.{old}"
 
-        @functools.wraps(cls.__init__)
-        def initialize(self: Any, *args: Any, __init: Any = cls.__init__, **kwargs: Any) -> None:
-            __init(self, *args, **{current(name) if name in new_names else name: kwargs[name] for name in kwargs})
+        def forward(self: Any, old: str) -> Any:
+            _warn(describe(old), new_names[old])
+            return getattr(self, new_names[old])
 
-        cls.__init__ = initialize
+        cls.__init__ = _accept_old_names(cls.__init__, new_names, describe)
         for old in new_names:
-            setattr(cls, old, property(lambda self, old=old: getattr(self, current(old))))  # type: ignore[misc]
+            setattr(cls, old, property(functools.partial(forward, old=old)))
         return cls
 
     return decorate
@@ -195,17 +192,24 @@ def renamed_arguments(**new_names: str) -> Callable[[_Function], _Function]:
     """Return a function decorator that keeps the former names of keyword arguments working."""
 
     def decorate(function: _Function) -> _Function:
-        @functools.wraps(function)
-        def call(*args: Any, **kwargs: Any) -> Any:
-            for old in new_names.keys() & kwargs.keys():
-                message = f"The argument {old} of {function.__qualname__} is deprecated. Use {new_names[old]} instead."
-                warnings.warn(message, DeprecationWarning, stacklevel=2)
-                kwargs[new_names[old]] = kwargs.pop(old)
-            return function(*args, **kwargs)
-
-        return cast(_Function, call)
+        return _accept_old_names(function, new_names, lambda old: f"The argument {old} of {function.__qualname__}")
 
     return decorate
+
+
+def _accept_old_names(function: _Function, new_names: dict[str, str], describe: Callable[[str], str]) -> _Function:
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        for old in new_names.keys() & kwargs.keys():
+            _warn(describe(old), new_names[old])
+            kwargs[new_names[old]] = kwargs.pop(old)
+        return function(*args, **kwargs)
+
+    return cast(_Function, call)
+
+
+def _warn(old: str, new: str) -> None:
+    warnings.warn(f"{old} is deprecated. Use {new} instead.", DeprecationWarning, stacklevel=3)
 
 
 class MovedModuleFinder:

@@ -131,11 +131,8 @@ def _is_reproducible(order: SamplerOrder, start: list[Any]) -> bool:
 
 def _depends_on_seed(sampler: Any) -> bool:
     """Return whether the sampler's first batches change with its seed."""
-    starts = []
-    for seed in (0, 1):
-        with seeded(seed):
-            starts.append(read_batches(copy_for_epoch(sampler, seed, 0), NUM_COMPARED))
-    return starts[0] != starts[1]
+    order = SamplerOrder(sampler=sampler, num_batches=NUM_COMPARED)
+    return order.batches(seed=0, epoch=0) != order.batches(seed=1, epoch=0)
 
 
 def _num_repeats(batches: list[Any]) -> int:

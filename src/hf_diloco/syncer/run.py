@@ -86,10 +86,10 @@ class Run:
         self._tape = tape
         self._lost_until = 0  # step of the last merge that could not be restored
         self._unsharded: set[int] = set()  # learners that may all be reading the same data
-        self._run_id = ""
+        self._run_key_prefix = ""
         with contextlib.suppress(OSError):  # a full disk must not prevent a resume
             num_discarded = len([*run_directory.gone_back.glob("*/*")])  # results from before a rollback are obsolete
-            self._run_id = f"{run_directory.read_or_make_run_id()}/{num_discarded}"
+            self._run_key_prefix = f"{run_directory.read_or_make_run_id()}/{num_discarded}"
         journal = Journal(run_directory.journal, tape, overlap=True)
         self._updates = Updates(
             self.state, links, tape, journal, self.ledger, lambda: self.outer_step, self._shards.command
@@ -158,7 +158,7 @@ class Run:
             to_welcome += [who for who, member in self.rounds.members.items() if member.linked and who != learner_id]
         self._constants.forget(learner_id)
         welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)
-        run_key = self._run_id and f"{self._run_id}/{self.run_spec.num_epochs or welcome.total_steps}"
+        run_key = self._run_key_prefix and f"{self._run_key_prefix}/{self.run_spec.num_epochs or welcome.total_steps}"
         self._links.send(to_welcome, replace(welcome, shares_constants=not welcome.legacy_digest, run_key=run_key))
         if plan is None and hello.num_shards is None and learner_id not in self._unsharded:
             self._unsharded.add(learner_id)

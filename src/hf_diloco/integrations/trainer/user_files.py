@@ -66,7 +66,7 @@ def mirror(args: TrainingArguments, *, recursive: bool = True) -> dict[Path, int
             is_earlier = info.st_mtime_ns < started_ns
             is_result = _MODEL_SETTINGS.fullmatch(path.name) if is_earlier else priority(path) > (0, 0)
             if not is_result and not is_secret_file(path):  # Trainer uploads the learner directory to the Hub
-                _copy(path, own / name, info.st_mtime_ns, may_replace=args.should_save)
+                _copy(path, own / name, info.st_mtime_ns, started_ns, may_replace=args.should_save)
                 mirrored[name] = info.st_mtime_ns
     return mirrored
 
@@ -83,11 +83,11 @@ def back_up(own: Path, names: Iterable[Path]) -> None:
                 logger.warning("%s replaces a file that was not copied to %s. It is kept as %s.", path, own, backup)
 
 
-def _copy(source: Path, target: Path, written_ns: int, *, may_replace: bool) -> None:
+def _copy(source: Path, target: Path, written_ns: int, started_ns: float, *, may_replace: bool) -> None:
     """Copy a file that was last written at ``written_ns``, unless the script has changed an earlier copy."""
     if target.exists():
         copied_ns = target.stat().st_mtime_ns
-        is_unchanged = copied_ns == _copies.get(target) or copied_ns < process_started_ns()
+        is_unchanged = copied_ns == _copies.get(target) or copied_ns < started_ns
         if not (may_replace and is_unchanged and copied_ns < written_ns):
             return
     target.parent.mkdir(parents=True, exist_ok=True)
