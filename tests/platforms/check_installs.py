@@ -18,7 +18,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 ADAPTER_TESTS = [
-    f"tests/integrations/test_{name}.py" for name in ("adapter", "outputs", "run_length", "custom_loaders")
+    f"tests/integrations/test_{name}.py"
+    for name in ("adapter", "outputs", "user_files", "run_length", "custom_loaders")
 ]
 PRINT_VERSIONS = """
 import importlib.metadata, platform
