@@ -35,7 +35,7 @@ class DiLoCoCallback(TrainerCallback):
 
     ``args.output_dir`` is changed to ``{output_dir}/learner-{id}``, and ``-learner-{id}`` is appended to
     ``args.run_name``. The original run name is used as the default Weights & Biases group. Files saved after training
-    are also copied to the original ``output_dir``. With ``push_to_hub``, one learner uploads only the final model.
+    are also copied to the original ``output_dir``. With ``push_to_hub``, only the final or best model is uploaded.
 
     On SIGTERM, or when its ``accelerate launch`` exits, the learner sends its unmerged steps, saves a checkpoint and
     raises ``SystemExit(0)``. A second SIGTERM at least 3 seconds later terminates the process immediately.

@@ -2,11 +2,9 @@
 
 Only rank 0 is connected to the syncer, so it plans the operations. After each step, all ranks start an asynchronous
 ``all_reduce`` of a small header with the plan and their status, and they read the result after the *next* step.
-Payloads
-are sent in the background as soon as the ``all_reduce`` completes, because each step of delay keeps one more fragment
-in
-memory. An operation runs once a header shows that every rank has received its payload. The training thread starts all
-collectives, in the same order on all ranks, in two dedicated gloo groups.
+Payloads are sent in the background as soon as the ``all_reduce`` completes, because each step of delay keeps one more
+fragment in memory. An operation runs once a header shows that every rank has received its payload. The training thread
+starts all collectives, in the same order on all ranks, in two dedicated gloo groups.
 """
 
 from __future__ import annotations

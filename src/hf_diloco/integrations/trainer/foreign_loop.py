@@ -17,7 +17,7 @@ from hf_diloco.links.base import LearnerLink
 
 
 class ForeignLoop:
-    """Synchronizes the model of such a loop. Its data is not distributed, and its files stay in ``learner-N``."""
+    """Synchronizes a model that is trained without a Trainer. Data is not distributed, and saves are not copied."""
 
     def __init__(self, plugin: DiLoCoPlugin) -> None:
         self._plugin = plugin
