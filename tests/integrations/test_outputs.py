@@ -15,7 +15,7 @@ from transformers import TrainerCallback
 from hf_diloco import DiLoCoCallback, last_checkpoint
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.results import RECORD, Result, priority
+from hf_diloco.integrations.shared.results import RECORD, Result, adopt_weights, locked, priority, staged
 from hf_diloco.integrations.shared.saves import SaveGuard
 from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
 
@@ -187,11 +187,11 @@ def test_local_adapter_of_second_rank_never_overwrites_global_adapter(tmp_path):
     assert saved[0] == saved[1] != (tmp_path / "learner-1" / "adapter_model.safetensors").read_bytes()
 
 
-def keeps_best(tmp_path, learner_id, errors, *callbacks, **arguments):
+def keeps_best(tmp_path, learner_id, errors, *callbacks, link=None, **arguments):
     """Create a Trainer that evaluates at every step, with the given results, and loads the best model at the end."""
     best = {"load_best_model_at_end": True, "metric_for_best_model": "error", "greater_is_better": False}
     steps = {"eval_strategy": "steps", "eval_steps": 1, "save_strategy": "steps", "save_steps": 1, **arguments}
-    callback = DiLoCoCallback(plugin(learner_id))
+    callback = DiLoCoCallback(plugin(learner_id), link=link)
     trainer = make_trainer(tmp_path, callback, *callbacks, model=make_model(learner_id), **best, **steps)
     trainer.compute_metrics = lambda _: {"error": errors[trainer.state.global_step - 1]}
     return trainer
@@ -231,3 +231,87 @@ def test_best_model_is_uploaded_if_all_learners_stop_early(tmp_path, scripted, h
     assert len(hub.uploads) == 2
     for found in (hub.uploads[-1][1], weights(tmp_path / "out")):
         assert_same(found, trainers[1].model.state_dict())
+
+
+def finished_learners(paths, scripted, errors, **arguments):
+    """Train one learner for each error. Their best models differ, and the syncer chooses learner 0 to upload."""
+    trainers = []
+    scripted.run_key = "a/2"
+    for learner_id, (path, error) in enumerate(zip(paths, errors, strict=True)):
+        scripted.uploads = learner_id == 0
+        trainers.append(keeps_best(path, learner_id, [error, 1.0], max_steps=2, push_to_hub=True, **arguments))
+        trainers[-1].train()
+    return trainers
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0)])
+def test_hub_gets_the_best_model_of_output_dir(tmp_path, scripted, hub, order):
+    trainers = finished_learners([tmp_path] * 3, scripted, [0.7, 0.5, 0.6])
+    for learner_id in order:
+        trainers[learner_id].save_model()
+    assert len(hub.uploads) == (2 if order[0] == 0 else 1)
+    for found in (hub.uploads[-1][1], weights(tmp_path / "out")):
+        assert_same(found, trainers[1].model.state_dict())
+    for _ in range(2):  # scripts push again, with arguments for the model card
+        hub.uploads.clear()
+        trainers[1].push_to_hub()
+        assert len(hub.uploads) == 1
+
+
+@pytest.mark.parametrize(("places", "errors"), [("aa", [0.5, 0.5]), ("ab", [0.7, 0.5])])
+def test_only_chosen_learner_uploads_if_scores_tie_or_output_dirs_differ(tmp_path, scripted, hub, places, errors):
+    trainers = finished_learners([tmp_path / place for place in places], scripted, errors)
+    for trainer in trainers:
+        trainer.push_to_hub()
+    ((_, uploaded),) = hub.uploads
+    assert_same(uploaded, trainers[0].model.state_dict())
+
+
+@pytest.mark.timeout(60)
+def test_wait_for_another_upload_follows_the_save_and_is_limited(tmp_path, scripted, hub, monkeypatch):
+    (trainer,) = finished_learners([tmp_path], scripted, [0.5], ddp_timeout=0)
+    events = []
+    monkeypatch.setattr(trainer, "_save", lambda *args, save=trainer._save: (events.append("save"), save(*args)))
+    monkeypatch.setattr("hf_diloco.integrations.shared.results.logger.warning", lambda *_: events.append("timeout"))
+    lock = tmp_path / "out" / ".hf-diloco-upload.lock"
+    lock.touch()
+    with locked(lock):
+        trainer.push_to_hub()
+    assert events == ["save", "timeout"]  # with FSDP, the other ranks take part in each save
+    assert len(hub.uploads) == 1
+
+
+def test_other_ranks_save_once_and_do_not_upload(tmp_path, scripted, hub, monkeypatch):
+    (trainer,) = finished_learners([tmp_path], scripted, [0.5])
+    saves = []
+    monkeypatch.setattr(trainer, "is_world_process_zero", lambda: False)
+    monkeypatch.setattr(trainer, "_save", saves.append)
+    trainer.push_to_hub()
+    assert len(saves) == 1
+    assert not hub.uploads
+
+
+def test_adopted_weights_replace_those_with_another_layout(tmp_path):
+    own, better = tmp_path / "learner-0", make_model(1)
+    with staged(tmp_path, 1, Result(True, joined_at=0.0, score=0.5)) as staging:
+        better.save_pretrained(staging, max_shard_size="5KB")
+    make_model(0).save_pretrained(own)
+    adopt_weights(own, tmp_path, Result(True, joined_at=0.0, score=0.7))
+    assert_same(type(better).from_pretrained(own).state_dict(), better.state_dict())
+
+
+def train_alone(run, errors, **arguments):
+    """Train and save as the only learner of a run, and return the learner's model."""
+    trainer = keeps_best(run.path, 0, errors, link=lambda: run.hub.connect(0), **arguments)
+    run.train(trainer)
+    trainer.save_model()
+    return trainer.model.state_dict()
+
+
+def test_resume_that_trains_nothing_keeps_and_uploads_best_model(run, hub):
+    best = train_alone(first := run(), [0.9, 0.5, 0.8], max_steps=3)
+    assert not torch.equal(best["lm_head.weight"], weights(first.directory.model)["lm_head.weight"])
+    train_alone(run(may_extend=True), [0.8] * 3, max_steps=3, push_to_hub=True)
+    ((_, uploaded),) = hub.uploads
+    for found in (uploaded, weights(first.path / "out")):
+        assert_same(found, best)

@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import filecmp
 import logging
+import math
 import os
 import re
 import shutil
@@ -25,6 +26,8 @@ logger = logging.getLogger(__name__)
 
 RECORD = ".hf-diloco-results.json"
 WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")  # the files of one model
+WEIGHT_KEYS = {"model.safetensors", "adapter_model.safetensors"}  # in the record, where shards share one key
+_LOCK_POLL_SECONDS = 0.1
 
 Priority = tuple[int, float]
 
@@ -99,6 +102,19 @@ def publish(
         for directory, files in by_directory.items()
         for name in _publish_files(source / directory, target / directory, files, result, copy)
     ]
+
+
+def adopt_weights(own: Path, shared: Path, result: Result) -> None:
+    """Replace the weight files in a learner's directory with those in the shared one, if they outrank ``result``."""
+    with locked(shared):
+        keys = outranking(shared, result) & WEIGHT_KEYS
+        names = {path.name for path in shared.iterdir() if _key(path.name) in keys}
+        for name in names:
+            with replacing(own / name) as temporary:
+                shutil.copy(shared / name, temporary)  # not a link, because Trainer may overwrite its files in place
+    for path in own.iterdir():
+        if _key(path.name) in keys and path.name not in names:
+            path.unlink()
 
 
 @contextlib.contextmanager
@@ -192,11 +208,25 @@ def replacing(path: Path, move: Callable[[Path, Path], object] = os.replace) -> 
 
 
 @contextlib.contextmanager
-def locked(path: Path) -> Iterator[None]:
-    """Hold an exclusive lock on a file or directory, if the file system supports locking."""
+def locked(path: Path, timeout_seconds: float = math.inf) -> Iterator[None]:
+    """Hold an exclusive lock on a file or directory, unless the wait times out or the file system cannot lock."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
             descriptor = os.open(path, os.O_RDONLY)
             stack.callback(os.close, descriptor)
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            if not _lock(descriptor, timeout_seconds):
+                logger.warning("%s is still locked after %g s. Continuing without the lock.", path, timeout_seconds)
         yield
+
+
+def _lock(descriptor: int, timeout_seconds: float) -> bool:
+    deadline = time.monotonic() + timeout_seconds
+    while True:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | (fcntl.LOCK_NB if math.isfinite(deadline) else 0))
+        except BlockingIOError:
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(_LOCK_POLL_SECONDS)
+        else:
+            return True

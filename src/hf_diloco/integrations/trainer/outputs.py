@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import inspect
 import logging
 import time
@@ -12,11 +13,23 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from transformers import Trainer
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.shared.overrides import Override
-from hf_diloco.integrations.shared.results import RECORD, WEIGHTS, Result, locked, outranking, publish
+from hf_diloco.integrations.shared.results import (
+    RECORD,
+    WEIGHT_KEYS,
+    WEIGHTS,
+    Priority,
+    Result,
+    adopt_weights,
+    locked,
+    outranking,
+    publish,
+    replacing,
+)
 from hf_diloco.integrations.shared.saves import SaveGuard
 from hf_diloco.integrations.trainer.directories import is_assigned
 from hf_diloco.integrations.trainer.user_files import PER_LEARNER, back_up, mirror, process_started_ns
@@ -24,6 +37,7 @@ from hf_diloco.integrations.trainer.user_files import PER_LEARNER, back_up, mirr
 logger = logging.getLogger(__name__)
 
 _UPLOAD_LOCK = ".hf-diloco-upload.lock"
+_UPLOAD_CLAIM = ".hf-diloco-upload.json"  # the run key and priority of the learner that last decided to upload
 
 
 class Outputs:
@@ -39,7 +53,8 @@ class Outputs:
         self._args = trainer.args
         self._own = Path(trainer.args.output_dir or ".").absolute()
         self._writes = trainer.args.should_save
-        self._pushes = self._has_result = self._has_finished = self._uploads = False
+        self._pushes = self._has_result = self._has_finished = self._uploads = self._has_claimed = False
+        self._is_saved = False  # the learner directory is ready for upload, so push_to_hub must not save again
         self._result = Result(is_global=False, joined_at=time.monotonic())
         self._started_ns = process_started_ns()
         self._mirrored: set[Path] = set()
@@ -58,7 +73,7 @@ class Outputs:
         self = _of_trainer[trainer] = _of_trainer.get(trainer) or cls(trainer)
         self._own = Path(trainer.args.output_dir or ".").absolute()
         self._pushes = self._pushes or trainer.args.push_to_hub
-        trainer.args.push_to_hub = self._has_result = self._has_finished = self._uploads = False
+        trainer.args.push_to_hub = self._has_result = self._has_finished = self._uploads = self._has_claimed = False
         self._result = Result(is_global=False, joined_at=time.monotonic(), run_key=run_key)
         self._inherited = {name: written for name, written in self._files().items() if written < self._started_ns}
         self._handled = {}
@@ -132,6 +147,8 @@ class Outputs:
             self._handled.update(mirrored)  # a copy has the modification time of its original until it is changed
 
     def _save_model(self, original: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+        if self._is_saved and output_dir is None:
+            return None
         self._mirror(recursive=False)
         directory = self._args.output_dir if output_dir is None else output_dir
 
@@ -148,21 +165,20 @@ class Outputs:
         return returned
 
     def _push_to_hub(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        has_best = self._result.score is not None and is_assigned(self._own)
-        if not self._trainer.is_world_process_zero() or (self._uploads and not has_best):
+        is_main = self._trainer.is_world_process_zero()
+        is_ranked = self._args.load_best_model_at_end and is_assigned(self._own)
+        if not is_ranked and (self._uploads or not is_main):
             return self._then_copy(original, *args, **kwargs)  # other ranks only take part in saving
-        # If all learners stop early, the syncer chooses none. They take turns, and skip a model that is not the best.
-        if has_best and (self._uploads or not self._has_finished):
-            lock = self._own.parent / _UPLOAD_LOCK
-            lock.touch()
-            logger.info("Waiting for the uploads of other learners, if any.")
-            with locked(lock):
-                if self._uploads or not outranking(self._own.parent, self._result):
-                    return self._then_copy(original, *args, **kwargs)
+        # Saving can be a collective, so it must precede any wait for other learners.
         self._then_copy(self._trainer.save_model, _internal_call=True)
+        push = functools.partial(self._without_saving, original, *args, **kwargs)
+        if not is_main:
+            return push()
+        if is_ranked and self._claim_upload():
+            return self._upload_best(push)
         if self._has_finished:
             logger.info("Skipping push_to_hub: the syncer did not choose this learner to upload the model.")
-        elif has_best:
+        elif is_ranked and self._result.score is not None:
             logger.warning("Skipping push_to_hub: another learner has saved a better model to %s.", self._own.parent)
         else:
             logger.warning(
@@ -171,10 +187,57 @@ class Outputs:
             )
         return None
 
+    def _claim_upload(self) -> bool:
+        """Decide whether to upload the best model in ``output_dir``, and record the decision for other learners.
+
+        The learner that the syncer chose always uploads. Another one uploads only if its model is the best, and either
+        it stopped early (the syncer may then choose nobody) or a learner with a worse model has claimed an upload.
+        """
+        shared, result = self._own.parent, self._result
+        claim = shared / _UPLOAD_CLAIM
+        with locked(shared):
+            if not self._uploads:
+                if result.score is None or outranking(shared, result) & WEIGHT_KEYS:
+                    return False
+                if self._has_finished and not (self._has_claimed or _is_better_than_claim(claim, result)):
+                    return False
+            with replacing(claim) as temporary:
+                temporary.write_bytes(msgspec.json.encode((result.run_key, result.priority)))
+        self._has_claimed = True
+        return True
+
+    def _upload_best(self, push: Callable[[], Any]) -> Any:
+        """Upload the best weights in ``output_dir``. Learners take turns, so that the last upload is the best one."""
+        lock = self._own.parent / _UPLOAD_LOCK
+        lock.touch()
+        logger.info("Waiting for the uploads of other learners, if any.")
+        # Meanwhile, the other ranks may be waiting in the script's next collective.
+        with locked(lock, self._args.ddp_timeout / 2):
+            for directory in {name.parent for name in self._files() if name.suffix == ".safetensors"}:
+                if (self._own.parent / directory).is_dir():
+                    adopt_weights(self._own / directory, self._own.parent / directory, self._result)
+            return push()
+
+    def _without_saving(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._is_saved = True
+        try:
+            return self._then_copy(original, *args, **kwargs)
+        finally:
+            self._is_saved = False
+
     def _create_model_card(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if not args and "model_name" in inspect.signature(original).parameters:
             kwargs["model_name"] = kwargs.get("model_name") or self._own.parent.name
         return self._then_copy(original, *args, **kwargs)
+
+
+def _is_better_than_claim(path: Path, result: Result) -> bool:
+    """Return whether a learner of the same run has claimed an upload with a model that ranks below ``result``."""
+    try:
+        run_key, priority = msgspec.json.decode(path.read_bytes(), type=tuple[str, Priority])
+    except (FileNotFoundError, msgspec.DecodeError):
+        return False
+    return bool(run_key == result.run_key and priority < result.priority)
 
 
 _of_trainer: weakref.WeakKeyDictionary[Trainer, Outputs] = weakref.WeakKeyDictionary()
