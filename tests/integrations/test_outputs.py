@@ -315,3 +315,10 @@ def test_resume_that_trains_nothing_keeps_and_uploads_best_model(run, hub):
     ((_, uploaded),) = hub.uploads
     for found in (uploaded, weights(first.path / "out")):
         assert_same(found, best)
+
+
+def test_result_after_rollback_replaces_better_discarded_model(run):
+    discarded = train_alone(first := run(keep_checkpoints=100), [0.1, 0.2, 0.3], max_steps=3)
+    kept = train_alone(run(keep_checkpoints=100, go_back_to=0), [0.9, 0.5, 0.7], max_steps=3)
+    assert not torch.equal(kept["lm_head.weight"], discarded["lm_head.weight"])
+    assert_same(weights(first.path / "out"), kept)
