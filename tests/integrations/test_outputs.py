@@ -300,6 +300,16 @@ def test_adopted_weights_replace_those_with_another_layout(tmp_path):
     assert_same(type(better).from_pretrained(own).state_dict(), better.state_dict())
 
 
+def test_model_card_lists_only_the_metrics_of_the_script(tmp_path, scripted):
+    trainer = keeps_best(tmp_path, 0, [0.5, 0.7], max_steps=2)
+    trainer.train()
+    trainer.create_model_card()
+    card = (tmp_path / "out" / "README.md").read_text()
+    assert "- Error: 0.7" in card
+    assert "Global Model" not in card
+    assert any("eval_of_global_model" in logs for logs in trainer.state.log_history)
+
+
 def train_alone(run, errors, **arguments):
     """Train and save as the only learner of a run, and return the learner's model."""
     trainer = keeps_best(run.path, 0, errors, link=lambda: run.hub.connect(0), **arguments)

@@ -24,7 +24,7 @@ from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_al
 from hf_diloco.integrations.trainer.data import OpenEpochs, TrainerData, trainer_source
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.integrations.trainer.epochs import RunEpochs
-from hf_diloco.integrations.trainer.evaluation import EvaluationAborted, Evaluations
+from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, EvaluationAborted, Evaluations
 from hf_diloco.integrations.trainer.length import apply_epochs
 from hf_diloco.integrations.trainer.loss import RecentLoss
 from hf_diloco.integrations.trainer.outputs import Outputs
@@ -170,7 +170,7 @@ class TrainerAdapter:
         if self._evaluations.is_running:
             is_global = member.holds_global or self._evaluations.is_swapped if member else self._ended_with_global
             if is_global is not None:
-                added = {"eval_of_global_model": int(is_global)}
+                added = {OF_GLOBAL_MODEL: int(is_global)}
         elif member is not None:
             self._loss.update(logs.get("loss"))
             added = member.learner.metrics()

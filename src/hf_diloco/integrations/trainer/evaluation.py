@@ -18,6 +18,7 @@ from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.trainer.checkpoints import keep_best
 from hf_diloco.integrations.trainer.directories import TRAINER_STATE
 
+OF_GLOBAL_MODEL = "eval_of_global_model"  # in evaluation logs
 _PREFIX = "eval_global"  # of the metrics for --eval-every
 
 

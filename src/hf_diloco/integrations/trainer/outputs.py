@@ -32,6 +32,7 @@ from hf_diloco.integrations.shared.results import (
 )
 from hf_diloco.integrations.shared.saves import SaveGuard
 from hf_diloco.integrations.trainer.directories import is_assigned
+from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL
 from hf_diloco.integrations.trainer.user_files import PER_LEARNER, back_up, mirror, process_started_ns
 
 logger = logging.getLogger(__name__)
@@ -228,7 +229,13 @@ class Outputs:
     def _create_model_card(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if not args and "model_name" in inspect.signature(original).parameters:
             kwargs["model_name"] = kwargs.get("model_name") or self._own.parent.name
-        return self._then_copy(original, *args, **kwargs)
+        state = self._trainer.state
+        history = state.log_history  # the card lists every key of an evaluation as a metric
+        state.log_history = [{name: logs[name] for name in logs if name != OF_GLOBAL_MODEL} for logs in history]
+        try:
+            return self._then_copy(original, *args, **kwargs)
+        finally:
+            state.log_history = history
 
 
 def _is_better_than_claim(path: Path, result: Result) -> bool:
