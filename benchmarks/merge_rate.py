@@ -151,6 +151,8 @@ class Work:
         self.state.set_initial(0, self.anchor)
         self.digest = codec.digest(codec.decode(self.payloads[0], wire_format, (self.size,)).add_(self.anchor))
         self.add_seconds = 0.0
+        recycler = getattr(exchange, "BufferRecycler", None)
+        self.decode_options = {"buffers": recycler(max_spares=2)} if recycler else {}  # as in `Exchange`
 
     def set_threads(self, num_threads: int) -> None:
         torch.set_num_threads(num_threads)
@@ -181,7 +183,7 @@ class Work:
             anchor=self.anchor,
             merged=SimpleNamespace(payload=own, update=SimpleNamespace(wire_format=self.wire_format)),
         )
-        value, _ = exchange.decoded(arrival, self.payloads[0], self.size, carries=True)
+        value, _ = exchange.decoded(arrival, self.payloads[0], self.size, carries=True, **self.decode_options)
         assert value is not None
 
 

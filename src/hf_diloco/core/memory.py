@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import mmap
 import sys
+import weakref
+from collections import deque
 
 import numpy as np
 import torch
@@ -39,13 +41,62 @@ def new_buffer(
     num_bytes = size * dtype.itemsize
     if num_bytes < _MAP_FROM_BYTES or pin_memory or device.type != "cpu":
         return torch.empty(size, dtype=dtype, device=device, pin_memory=pin_memory)
+    return torch.frombuffer(_new_region(num_bytes, is_inherited=is_inherited), dtype=dtype)
+
+
+class BufferRecycler:
+    """Allocates fp32 buffers like ``new_buffer(size, is_inherited=False)``, reusing the memory of freed ones.
+
+    Filling new memory causes page faults, which can take several times longer than decoding a fragment in a virtual
+    machine. At most ``max_spares`` freed buffers are kept, and all are released along with the recycler.
+    """
+
+    def __init__(self, max_spares: int) -> None:
+        self._spares: deque[mmap.mmap] = deque(maxlen=max_spares)
+        self._region_bytes = 0  # the largest request so far, so that a region fits any fragment
+
+    def allocate(self, size: int, *, pin_memory: bool = False) -> Tensor:
+        """Return an uninitialized tensor of shape ``(size,)``. Its memory is reused once no view of it remains."""
+        num_bytes = size * torch.float32.itemsize
+        if num_bytes < _MAP_FROM_BYTES or pin_memory:  # PyTorch has its own cache for pinned memory
+            return new_buffer(size, pin_memory=pin_memory)
+        self._region_bytes = max(self._region_bytes, num_bytes)
+        region = self._take_spare(num_bytes) or _new_region(self._region_bytes, is_inherited=False)
+        values = np.frombuffer(region, np.float32, size)
+        finalizer = weakref.finalize(values, self._keep, weakref.ref(self._spares), region)
+        finalizer.atexit = False  # a learner may still use the buffer during interpreter shutdown
+        return torch.from_numpy(values)
+
+    def clear(self) -> None:
+        """Release the spare buffers. Buffers that are still in use are released when they are freed."""
+        self._spares = deque(maxlen=self._spares.maxlen)
+
+    def _take_spare(self, num_bytes: int) -> mmap.mmap | None:
+        try:
+            region = self._spares.pop()
+        except IndexError:
+            return None
+        if len(region) < num_bytes:
+            return None
+        if (num_used := num_bytes + -num_bytes % mmap.PAGESIZE) < len(region):
+            with contextlib.suppress(AttributeError, OSError):
+                region.madvise(mmap.MADV_DONTNEED, num_used)  # the previous buffer may have been larger
+        return region
+
+    @staticmethod
+    def _keep(reference: weakref.ref[deque[mmap.mmap]], region: mmap.mmap) -> None:
+        if (spares := reference()) is not None:
+            spares.append(region)
+
+
+def _new_region(num_bytes: int, *, is_inherited: bool) -> mmap.mmap:
     region = mmap.mmap(-1, num_bytes, access=mmap.ACCESS_COPY)
     with contextlib.suppress(AttributeError, OSError):  # not every system has huge pages
         region.madvise(mmap.MADV_HUGEPAGE)
     if not is_inherited and sys.platform == "linux":
         with contextlib.suppress(OSError):
             region.madvise(_MADV_WIPEONFORK)
-    return torch.frombuffer(region, dtype=dtype)
+    return region
 
 
 def new_scratch(size: int, device: torch.device) -> Tensor:

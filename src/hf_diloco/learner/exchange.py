@@ -24,7 +24,7 @@ from hf_diloco.core.codec import Encoded, decoded_slabs, digest
 from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
-from hf_diloco.core.memory import new_buffer
+from hf_diloco.core.memory import BufferRecycler
 from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, Operation, Progress
@@ -42,13 +42,18 @@ _PAUSE_SECONDS = 0.2  # between boundaries while idle
 _SHORT_PAUSE_SECONDS = 0.005  # while operations are pending on other ranks
 _BURST_SIZE = 12 << 20  # number of parameters that can always be read from an accelerator at once
 _EMPTY = torch.empty(0, dtype=torch.uint8)
-_new_values = partial(new_buffer, is_inherited=False)
 
 
 def decoded(
-    arrival: Arrival, payload: Tensor, num_values: int, *, carries: bool, pins: bool = False
+    arrival: Arrival,
+    payload: Tensor,
+    num_values: int,
+    *,
+    carries: bool,
+    pins: bool = False,
+    buffers: BufferRecycler | None = None,
 ) -> tuple[Tensor | None, Tensor | None]:
-    """Decode a fragment update received from the syncer.
+    """Decode a fragment update received from the syncer. The results are allocated from ``buffers`` if given.
 
     Returns:
         A tuple of the new global parameters (None if the digest does not match) and the tensor to apply to the model.
@@ -57,8 +62,9 @@ def decoded(
     """
     message = arrival.publication
     anchor = arrival.anchor
-    value = _new_values(num_values)
-    to_apply = _new_values(num_values, pin_memory=pins) if anchor is not None and (carries or pins) else None
+    buffers = buffers or BufferRecycler(max_spares=0)
+    value = buffers.allocate(num_values)
+    to_apply = buffers.allocate(num_values, pin_memory=pins) if anchor is not None and (carries or pins) else None
     correction = to_apply if carries else None
     merged = arrival.merged
     own = Encoded(merged.payload, merged.update.wire_format, num_values) if merged else None
@@ -96,6 +102,7 @@ class Exchange:
         self._learner_id = learner_id
         self._link = link
         self._pins = pins  # whether updates go to an accelerator
+        self._buffers = BufferRecycler(max_spares=1 if pins else 2)  # the unpinned results of one `decoded` call
         self._shapes = dict(hello.shapes)
         self._notices: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._bytes_sent = self._bytes_received = 0  # payloads
@@ -124,6 +131,7 @@ class Exchange:
         for thread in self._threads:
             if thread.is_alive() and thread is not threading.current_thread():
                 thread.join(timeout=drain_seconds + 5.0)
+        self._buffers.clear()
         self._link.close(drain_seconds=drain_seconds)
 
     def check(self) -> None:
@@ -353,7 +361,7 @@ class Exchange:
     def _decode(self, arrival: Arrival, payload: Tensor) -> tuple[Tensor | None, Tensor | None]:
         message = arrival.publication
         size = self.fragments[message.fragment_index].num_parameters
-        value, to_apply = decoded(arrival, payload, size, carries=self._carries, pins=self._pins)
+        value, to_apply = decoded(arrival, payload, size, carries=self._carries, pins=self._pins, buffers=self._buffers)
         if value is None:
             logger.error(
                 "[learner %d] fragment %d of outer step %d has the wrong digest; requesting the full fragment",
@@ -372,7 +380,7 @@ class Exchange:
         offer.live = None
         is_equal = digest(value) == offer.publication.digest
         # The anchor is a copy, because PyTorch never returns pinned memory to the system.
-        self._arrive(offer, _new_values(len(value)).copy_(value) if is_equal else None)
+        self._arrive(offer, self._buffers.allocate(len(value)).copy_(value) if is_equal else None)
 
     def _encode(self, cut: PendingUpdate) -> None:
         assert cut.update is not None

@@ -14,7 +14,7 @@ import torch
 from hf_diloco import kernels
 from hf_diloco.core.codec import Encoded
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.memory import new_buffer
+from hf_diloco.core.memory import BufferRecycler, new_buffer
 from hf_diloco.core.messages import Version
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.syncer.state import GlobalState
@@ -78,10 +78,11 @@ def _measure(wire_format: str, orthogonalizes: bool) -> MergeCost:
     learner = kernels.arithmetic_for("learner", size)
     live = new_buffer(size).uniform_(-1, 1, generator=torch.Generator())
     room = new_buffer(size)
+    buffers = BufferRecycler(max_spares=2)
 
     def exchange() -> Encoded:
         update = Encoded(learner.encode_difference(state.published[0], live, wire_format), wire_format, size)
-        learner.advance(live, update, update, new_buffer(size), new_buffer(size))
+        learner.advance(live, update, update, buffers.allocate(size), buffers.allocate(size))
         return update
 
     def merge() -> MergeCost:
