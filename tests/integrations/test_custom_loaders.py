@@ -12,8 +12,16 @@ import torch
 from accelerate import PartialState
 from accelerate.data_loader import DataLoaderDispatcher, SkipBatchSampler
 from test_distributed_data import batches, coverage, learner, reads, table
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, WeightedRandomSampler
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    WeightedRandomSampler,
+)
 
+from hf_diloco import shard_dataset
 from hf_diloco.core.data_records import DataPlan
 from hf_diloco.data.fingerprint import table_fingerprints
 from hf_diloco.data.readers import TableReader
@@ -233,6 +241,58 @@ def test_sampler_that_is_an_iterator_is_not_consumed():
     with pytest.raises(NotDistributableError, match="has no length"):
         describe(DataLoader(ROWS, 4, sampler=indices))
     assert next(indices) == 0
+
+
+class Once:
+    """A sampler with a length that can be read only once."""
+
+    def __init__(self):
+        self.indices = (index for index in range(SIZE))
+
+    def __len__(self):
+        return SIZE
+
+    def __iter__(self):
+        return self.indices
+
+
+def test_one_shot_sampler_with_length_is_not_consumed():
+    sampler = Once()
+    with pytest.raises(NotDistributableError, match="Once reads from a one-shot iterator"):
+        describe(DataLoader(ROWS, 4, sampler=sampler))
+    assert list(sampler) == list(range(SIZE))
+
+
+def test_sampler_that_renews_its_iterator_is_distributed():
+    class Renewing(Once):
+        def __iter__(self):
+            self.indices = iter(range(SIZE))
+            return self.indices
+
+    assert read_epoch(describe(DataLoader(ROWS, SIZE, sampler=Renewing())), epoch=1) == [list(range(SIZE))]
+
+
+class OneShotStream(IterableDataset):
+    def __init__(self, rows):
+        self.rows = iter(rows)
+
+    def __iter__(self):
+        return self.rows
+
+
+@pytest.mark.parametrize("makes_batches", [False, True])
+def test_shards_of_one_shot_stream_cover_it_once(run, makes_batches):
+    def make(learner_id):
+        rows = DataLoader(ROWS[:40], 4) if makes_batches else ROWS[:40]
+        shard = shard_dataset(OneShotStream(rows), num_shards=2, shard=learner_id)
+        return lambda prepare: prepare(DataLoader(shard, None if makes_batches else 4))
+
+    trainers = []
+    for who in range(2):
+        alone = run(f"learner {who}")
+        trainers.append(with_loader(alone, who, make(who), max_steps=5))
+        alone.train(trainers[-1])
+    assert reads(*trainers) == dict.fromkeys(range(40), 1)
 
 
 def test_reseeding_is_idempotent_and_preserves_manual_sharding():

@@ -12,15 +12,11 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from hf_diloco.core.data_records import DataSpec
-from hf_diloco.data.fingerprint import seeded, stream_fingerprint, table_fingerprint
+from hf_diloco.data.fingerprint import is_one_shot, seeded, stream_fingerprint, table_fingerprint
 from hf_diloco.data.readers import Source, with_batches
 from hf_diloco.data.sampler_order import NUM_COMPARED, SamplerOrder, first_items, read_batches, uniform_size
-from hf_diloco.data.samplers import copy_for_epoch, seed_of, wraps_iterator
+from hf_diloco.data.samplers import NotDistributableError, copy_for_epoch, seed_of, wraps_iterator
 from hf_diloco.errors import ConfigError
-
-
-class NotDistributableError(Exception):
-    """Raised when a dataloader's data cannot be distributed among learners. The message gives the reason."""
 
 
 def sampler_source(
@@ -103,9 +99,8 @@ def batch_stream_source(loader: Any, batches_per_step: int) -> Source:
         ConfigError: The iterable is empty.
     """
     holders = (loader, getattr(loader, "dataset", None))
-    values = (value for holder in holders for value in (holder, *getattr(holder, "__dict__", {}).values()))
     dataset = (_SizedBatches if _has_length(loader) else _Batches)(loader)
-    if any(isinstance(value, Iterator) for value in values) or not (fingerprint := stream_fingerprint(dataset)):
+    if any(map(is_one_shot, holders)) or not (fingerprint := stream_fingerprint(dataset)):
         raise NotDistributableError(f"the {type(loader).__name__} does not yield the same batches each time it is read")
     return Source(
         dataset=dataset,

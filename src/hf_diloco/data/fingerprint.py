@@ -16,6 +16,7 @@ import datasets
 import numpy as np
 import torch
 
+from hf_diloco.data.sharding import unsharded
 from hf_diloco.errors import ConfigError
 
 _NUM_SAMPLES = 32
@@ -55,14 +56,20 @@ def stream_fingerprint(dataset: Any) -> str | None:
 
 def stream_fingerprints(dataset: Any) -> Fingerprints | None:
     """Compute the current and legacy fingerprints of an iterable dataset, or None if it is not reproducible."""
-    if any(isinstance(value, Iterator) for value in (dataset, *vars(dataset).values())):
-        return None  # reading it would consume examples
+    if is_one_shot(dataset):
+        return None
     # `datasets` seeds its own shuffling. Any other stream may draw its order from the global generators.
     is_seeded = isinstance(dataset, datasets.IterableDataset)
     first, second = (_digests(_head(dataset), seed) for seed in (0, 0 if is_seeded else 1))
     if not first:
         raise ConfigError("The training stream is empty. Check its data files and any filter(), skip() or take().")
     return _combine(dataset.num_shards if is_seeded else 0, first) if first == second else None
+
+
+def is_one_shot(iterable: Any) -> bool:
+    """Return whether an iterable is or holds an iterator, in which case reading it would consume its items."""
+    iterable = unsharded(iterable)
+    return any(isinstance(value, Iterator) for value in (iterable, *getattr(iterable, "__dict__", {}).values()))
 
 
 def _head(dataset: Any) -> Iterator[Any]:

@@ -18,6 +18,10 @@ _NUM_PARTS = ("num_replicas", "world_size", "num_shards")
 _SCRIPT_SEEDS = "_hf_diloco_script_seeds"
 
 
+class NotDistributableError(Exception):
+    """Raised when a dataloader's data cannot be distributed among learners. The message gives the reason."""
+
+
 def reseed(dataloader: Any, seed: int) -> None:
     """Reseed a dataloader's samplers so that each learner shuffles differently. Safe to call more than once.
 
@@ -46,7 +50,10 @@ def seed_of(sampler: Any) -> int:
 
 
 def copy_for_epoch(sampler: Any, seed: int, epoch: int) -> Any:
-    """Return a copy of a sampler that is reset to the given ``seed`` and ``epoch``."""
+    """Return a copy of a sampler that is reset to the given ``seed`` and ``epoch``.
+
+    Reading the copy raises ``NotDistributableError`` if it would advance an iterator that the original holds.
+    """
     sampler = _copy(sampler)
     for one in _walk(sampler):
         for name in _seeds(one, "initial_seed"):
@@ -84,7 +91,15 @@ def _copy(sampler: Any) -> Any:
             vars(sampler)[name] = [_copy(one) for one in value] if _holds_samplers(value) else _copy(value)
         elif type(value) in (list, np.ndarray):  # may be shuffled in place
             vars(sampler)[name] = value.copy()
+        elif isinstance(value, Iterator) and not hasattr(value, "__dict__"):  # a generator or a built-in iterator
+            vars(sampler)[name] = _unreadable(type(sampler).__name__)
     return sampler
+
+
+def _unreadable(sampler_name: str) -> Iterator[Any]:
+    """Stand in for an iterator of a copied sampler. A sampler that makes a new one for each pass never reads it."""
+    yield from ()
+    raise NotDistributableError(f"the sampler {sampler_name} reads from a one-shot iterator")
 
 
 def _is_inner(name: str, value: Any) -> bool:

@@ -101,6 +101,11 @@ def num_shards_of(plugin: DiLoCoPlugin) -> int | None:
     return _divided.get((plugin.syncer, plugin.learner_id))
 
 
+def unsharded(dataset: Any) -> Any:
+    """Return the iterable torch dataset that :func:`shard_dataset` wrapped, or else ``dataset`` itself."""
+    return unsharded(dataset.dataset) if isinstance(dataset, _IterableShard) else dataset
+
+
 def data_seed(seed: int, learner_id: int, from_step: int = 0) -> int:
     """Derive a per-learner seed for shuffling the data.
 

@@ -26,14 +26,10 @@ from torch.utils.data import (
 )
 
 from hf_diloco.core.data_records import DataSpec, Order
-from hf_diloco.data.custom_loaders import (
-    NotDistributableError,
-    batch_stream_source,
-    follows_its_sampler,
-    sampler_source,
-)
+from hf_diloco.data.custom_loaders import batch_stream_source, follows_its_sampler, sampler_source
 from hf_diloco.data.fingerprint import stream_fingerprints, table_fingerprints
 from hf_diloco.data.readers import Source
+from hf_diloco.data.samplers import NotDistributableError
 from hf_diloco.errors import ConfigError
 
 __all__ = ["NotDistributableError", "source_of"]

@@ -30,7 +30,8 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
     """
     args = trainer.args
     state = trainer.state
-    stream = trainer.train_dataset if type(trainer).get_train_dataloader is Trainer.get_train_dataloader else None
+    is_default = getattr(trainer.get_train_dataloader, "__func__", None) is Trainer.get_train_dataloader
+    stream = trainer.train_dataset if is_default else None
     source = source_of(dataloader, trainer.accelerator, args.gradient_accumulation_steps, stream)
     saved = cast(dict[str, Any], state.stateful_callbacks).get(_PROGRESS, {})
     start = saved.get("position", _position_of(state, source))
