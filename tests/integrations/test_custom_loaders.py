@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from accelerate import PartialState
-from accelerate.data_loader import DataLoaderDispatcher, SkipBatchSampler
+from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher, SkipBatchSampler
 from test_distributed_data import batches, coverage, learner, reads, table
 from torch.utils.data import (
     BatchSampler,
@@ -24,10 +24,11 @@ from torch.utils.data import (
 from hf_diloco import shard_dataset
 from hf_diloco.core.data_records import DataPlan
 from hf_diloco.data.fingerprint import table_fingerprints
-from hf_diloco.data.readers import TableReader
+from hf_diloco.data.readers import StreamReader, TableReader
 from hf_diloco.data.sampler_order import order_digest
 from hf_diloco.data.samplers import reseed
 from hf_diloco.data.sources import NotDistributableError, source_of
+from hf_diloco.integrations.shared.distribution import _agree
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 
@@ -124,7 +125,8 @@ def with_loader(run, learner_id, make, **arguments):
 
 
 def describe(loader, batches_per_step=1, rank=0, num_ranks=1):
-    return source_of(loader, SimpleNamespace(process_index=rank, num_processes=num_ranks), batches_per_step)
+    accelerator = SimpleNamespace(process_index=rank, num_processes=num_ranks, device=None, non_blocking=False)
+    return source_of(loader, accelerator, batches_per_step)
 
 
 def read_epoch(source, epoch=0):
@@ -217,10 +219,89 @@ class InOrder:
         return ([first % SIZE, first // SIZE] for first in itertools.count())
 
 
-def test_dispatched_sampler_without_length_is_not_read_by_every_rank():
+class OwnBatches(IterableDataset):
+    """A stream of batches of two examples, which starts one batch later in each epoch."""
+
+    def __init__(self, rows=ROWS):
+        self.rows = rows
+        self.epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        yield from DataLoader(self.rows[2 * self.epoch :] + self.rows[: 2 * self.epoch], 2)
+
+
+def dispatched(kind, rows=ROWS, **options):
     PartialState(cpu=True)
-    with pytest.raises(NotDistributableError, match="rank 0 dispatches"):
-        describe(DataLoaderDispatcher(ROWS, batch_sampler=InOrder()), num_ranks=2)
+    if kind == "sampler":
+        return DataLoaderDispatcher(rows, batch_sampler=InOrder(), **options)
+    return DataLoaderDispatcher(OwnBatches(rows), batch_size=None, **options)
+
+
+def read_stream(source, *spans):
+    reader = StreamReader(source, DataPlan(source.spec))
+    reader.queue.extend(spans)
+    read = []
+    while reader.queue:
+        read += [batch.inputs["input_ids"].flatten().tolist() for batch in reader.batches()]
+    return read
+
+
+@pytest.mark.parametrize("kind", ["sampler", "stream"])
+def test_dispatched_batches_are_dealt_like_those_of_ddp_ranks(kind):
+    """Two learners of two ranks each, whose leases alternate, read the batches of four DDP ranks."""
+    order = list(itertools.islice(InOrder(), 20)) if kind == "sampler" else list(BatchSampler(range(40), 2, False))
+    for who, rank in itertools.product(range(2), range(2)):
+        source = describe(dispatched(kind), batches_per_step=3, rank=rank, num_ranks=2)
+        leases = [(first, first + 2) for first in range(2 * who, 20, 4)]
+        assert read_stream(source, *leases) == list(BatchSamplerShard(order, 4, 2 * who + rank, even_batches=False))
+        assert source.spec.step_size == 6
+
+
+@pytest.mark.parametrize(("drop_last", "last"), [(False, [[40, 41]]), (True, [])])
+def test_last_dispatched_batch_is_padded_or_dropped(drop_last, last):
+    for rank in range(2):
+        source = describe(dispatched("stream", _drop_last=drop_last), rank=rank, num_ranks=2)
+        assert read_stream(source, (20, 23)) == [*last, [2 + 2 * rank, 3 + 2 * rank]]
+
+
+@pytest.mark.parametrize("num_ranks", [1, 2])
+def test_stream_of_batches_follows_the_epoch(num_ranks):
+    loader = dispatched("stream")
+    source = describe(loader, num_ranks=num_ranks)
+    assert read_stream(source, (21, 21 + num_ranks)) == [[2, 3]]
+    assert describe(loader, num_ranks=num_ranks).first_items == source.first_items
+
+
+def test_dispatched_stream_is_shared_only_if_all_ranks_have_it(monkeypatch):
+    def agree(*rows):
+        """Return the result of the last rank, which has gathered the data of all."""
+        gathered = []
+
+        def gather(ranks, own, group):
+            gathered.append(own)
+            ranks[: len(gathered)] = gathered
+
+        monkeypatch.setattr("torch.distributed.all_gather_object", gather)
+        sources = [describe(dispatched("stream", own), 1, rank, len(rows)) for rank, own in enumerate(rows)]
+        return [_agree(source, SimpleNamespace(size=lambda: len(rows))) for source in sources][-1]
+
+    assert agree(ROWS, ROWS).spec.dataset == agree(ROWS).spec.dataset
+    assert agree(ROWS, ROWS[::-1]) is None
+
+
+@pytest.mark.parametrize("placeholder", [[], None])
+def test_dispatched_stream_may_exist_only_on_rank_zero(placeholder):
+    with pytest.raises(NotDistributableError, match="rank 1 cannot read"):
+        describe(dispatched("stream", placeholder), rank=1, num_ranks=2)
+
+
+@pytest.mark.parametrize("kind", ["sampler", "stream"])
+def test_split_dispatched_batches_are_left_to_accelerate(kind):
+    with pytest.raises(NotDistributableError, match="split"):
+        describe(dispatched(kind, split_batches=True), num_ranks=2)
 
 
 @pytest.mark.parametrize("is_prepared", [False, True])

@@ -36,6 +36,7 @@ class Source:
     lengths: Sequence[int] = ()  # of the examples, for length grouping
     order: SamplerOrder | None = None  # set for a custom sampler that ``spec`` cannot describe
     first_items: tuple[str, ...] = ()  # identify this rank's order or batches, if the fingerprint does not
+    set_epoch: Callable[[int], None] | None = None  # of a stream, if the dataset's own method is not enough
     device: Any = None
     non_blocking: bool = False
     warmup_steps: int = 0  # of the learning-rate schedule, if given as a number of steps
@@ -192,8 +193,8 @@ class StreamReader:
     def _read(self, epoch: int, span: Span, position: int) -> list[Any]:
         """Return the example at ``position`` as a one-element list, or an empty list if the epoch ends earlier."""
         if epoch != self._epoch or position < self._position:
-            if hasattr(self._source.dataset, "set_epoch"):
-                self._source.dataset.set_epoch(epoch)
+            if set_epoch := self._source.set_epoch or getattr(self._source.dataset, "set_epoch", None):
+                set_epoch(epoch)
             self._examples = chain.from_iterable(self._loader)
             self._epoch = epoch
             self._position = span[0]

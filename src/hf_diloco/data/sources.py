@@ -76,17 +76,13 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
         batches = batches.batch_sampler
     is_standard = base.batch_sampler is not None and type(batches).__iter__ is BatchSampler.__iter__
     if isinstance(dataset, IterableDataset):
-        if not is_standard and num_ranks > 1:
-            raise NotDistributableError("the stream makes its own batches for several ranks")
         if not is_standard:
-            return batch_stream_source(base, batches_per_step)
+            return _own_batches_source(loader, batches_per_step, rank, num_ranks)
     elif not is_standard or _order_of(batches.sampler) is None or len(batches.sampler) != len(dataset):
         source = sampler_source(
             base, batches, batches_per_step, rank=rank, num_ranks=num_ranks, is_per_rank=False, is_split=is_split
         )
-        if source.spec.order == "stream" and num_ranks > 1 and isinstance(loader, DataLoaderDispatcher):
-            raise NotDistributableError("rank 0 dispatches the batches of a sampler without a length")
-        return source
+        return _as_prepared(source, loader, rank, num_ranks) if source.spec.order == "stream" else source
     batch_size = batches.batch_size * (1 if is_split else num_ranks)
     if isinstance(dataset, IterableDataset):
         dataset = dataset.dataset if isinstance(dataset, IterableDatasetShard) else dataset
@@ -104,6 +100,34 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
         num_ranks=num_ranks,
         lengths=batches.sampler.lengths if spec.order == "by_length" else (),
     )
+
+
+def _own_batches_source(loader: Any, batches_per_step: int, rank: int, num_ranks: int) -> Source:
+    """Build a ``Source`` from a prepared dataloader whose stream yields whole batches."""
+    if num_ranks > 1 and (not isinstance(loader, DataLoaderDispatcher) or loader.split_batches):
+        raise NotDistributableError("the stream makes its own batches, and its ranks split them or read separate files")
+    try:
+        if hasattr(loader.dataset, "set_epoch"):  # for the fingerprint; Accelerate sets it again before each pass
+            loader.dataset.set_epoch(0)
+        source = batch_stream_source(loader.base_dataloader, batches_per_step)
+    except Exception as error:
+        if rank == 0:
+            raise
+        # Accelerate reads a dispatched stream only on rank 0, so the other ranks may hold a placeholder.
+        raise NotDistributableError(f"rank {rank} cannot read the stream ({error})") from error
+    return _as_prepared(source, loader, rank, num_ranks)
+
+
+def _as_prepared(source: Source, loader: Any, rank: int, num_ranks: int) -> Source:
+    """Make a stream of batches follow its prepared dataloader, which sets the epoch and may dispatch the batches."""
+    source = replace(source, set_epoch=loader.set_epoch)
+    if num_ranks == 1 or not isinstance(loader, DataLoaderDispatcher):
+        return source
+    if loader.split_batches:
+        raise NotDistributableError("split_batches divides the batches of a sampler without a length")
+    # Every rank reads the whole stream, and keeps one of each `num_ranks` consecutive batches.
+    spec = source.spec._replace(step_size=source.spec.step_size * num_ranks)
+    return replace(source, spec=spec, batch_size=num_ranks, drop_last=loader._drop_last, rank=rank, num_ranks=num_ranks)
 
 
 def _sampler_of(loader: DataLoader[Any]) -> Any:

@@ -87,11 +87,11 @@ def _agree(source: Source | None, group: dist.ProcessGroup | None) -> Source | N
         return None
     if not source.first_items:
         return source
-    starts = [one.first_items for one in ranks]  # a stream of batches differs per rank
+    starts = [one.first_items for one in ranks]  # a stream of batches differs per rank, unless it is dispatched
     if source.order is not None and source.order.is_per_rank:
         starts = list({one.rank: one.first_items for one in ranks}.values())
         source = replace(source, order=replace(source.order, seed_offset=source.spec.seed - ranks[0].seed))
-    elif source.order is not None:
+    elif source.order is not None or source.num_ranks > 1:
         if len(set(starts)) > 1:
             return None
         starts = starts[:1]
