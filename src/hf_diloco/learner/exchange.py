@@ -37,8 +37,8 @@ from hf_diloco.model.snapshots import Snapshot
 
 logger = logging.getLogger(__name__)
 
-_RECEIVE_SECONDS = 0.5
-_PAUSE_SECONDS = 0.2  # between boundaries while idle
+_RECEIVE_SECONDS = 0.05  # `close` waits for the current call of `receive`
+_PAUSE_SECONDS = 0.1  # between boundaries while idle
 _SHORT_PAUSE_SECONDS = 0.005  # while operations are pending on other ranks
 _BURST_SIZE = 12 << 20  # number of parameters that can always be read from an accelerator at once
 _EMPTY = torch.empty(0, dtype=torch.uint8)
@@ -106,7 +106,7 @@ class Exchange:
         self._shapes = dict(hello.shapes)
         self._notices: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._bytes_sent = self._bytes_received = 0  # payloads
-        self._has_news = False  # a data assignment has arrived since the last pause
+        self._has_news = False  # the state has changed since the last pause
         self._changed = threading.Condition()
         self._work: queue.SimpleQueue[LinkEvent | Callable[[], object] | None] = queue.SimpleQueue()
         self._closing = threading.Event()
@@ -184,6 +184,7 @@ class Exchange:
                 self._work.put(live.result)  # resolve even an unused snapshot: other ranks may be sending it
         with self._changed:
             actions = self.progress.settle(steps, tokens, done)
+            self._has_news = self._has_news or bool(done)
         settled = [action for action in actions if isinstance(action, AppliedVersion)]
         for one in settled:
             logger.debug(
@@ -206,7 +207,10 @@ class Exchange:
             self._perform(action)
 
     def pause(self, *, is_idle: bool) -> None:
-        """Block until an event arrives or a short timeout expires. The timeout is longer if ``is_idle`` is set."""
+        """Block until the state changes or a short timeout expires.
+
+        If ``is_idle`` is set, the timeout is longer, and a change since the last call ends the pause immediately.
+        """
         with self._changed:
             has_news = self._has_news
             self._has_news = False
@@ -260,10 +264,15 @@ class Exchange:
                     logger.exception("[learner %d] the exchange with the syncer failed", self._learner_id)
                 self._fail(error)
 
+    def _notify(self) -> None:
+        """End the current pause, or the next one if the training thread is busy. The caller must hold the lock."""
+        self._has_news = True
+        self._changed.notify_all()
+
     def _fail(self, error: Exception) -> None:
         with self._changed:
             self.fatal = self.fatal or error
-            self._changed.notify_all()
+            self._notify()
 
     def _on_event(self, event: LinkEvent) -> None:
         if isinstance(event, Received):
@@ -291,7 +300,7 @@ class Exchange:
                         event.reason,
                     )
                 self.progress.link_down(time.monotonic())
-            self._changed.notify_all()
+            self._notify()
 
     def _on_message(self, message: ms.Message, payload: Tensor | None) -> None:
         if request := self.constants.handle(message, payload):
@@ -315,9 +324,8 @@ class Exchange:
         with self._changed:
             if isinstance(message, ms.DataLease) and self.data is not None:
                 self.data.cursor.receive(message, time.monotonic())
-                self._has_news = True
             action = self.progress.handle(message, time.monotonic())
-            self._changed.notify_all()
+            self._notify()
         if isinstance(action, Arrival):
             if payload is None:
                 raise MessageError(f"The syncer sent fragment {action.publication.fragment_index} without a payload.")
@@ -329,7 +337,7 @@ class Exchange:
     def _arrive(self, arrival: Arrival, value: Tensor | None, correction: Tensor | None = None) -> None:
         with self._changed:
             action = self.progress.decoded(arrival, value, correction)
-            self._changed.notify_all()
+            self._notify()
         if action is not None:
             self._perform(action)
 
@@ -392,5 +400,5 @@ class Exchange:
             payload = _EMPTY
         with self._changed:
             shipped = self.progress.encoded(cut, payload)
-            self._changed.notify_all()
+            self._notify()
         self._perform(shipped)

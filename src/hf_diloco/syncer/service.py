@@ -48,6 +48,7 @@ from hf_diloco.syncer.shards.remote import RemoteShards
 logger = logging.getLogger(__name__)
 
 _STATUS_EVERY_SECONDS = 1.0
+_STOP_POLL_SECONDS = 0.1  # `stop` runs in signal handlers, so it cannot wake the event loop
 _CLOSE_DRAIN_SECONDS = 5.0
 
 
@@ -233,7 +234,7 @@ class Syncer:
             self._refresh_status()
             now = time.monotonic()
             wake_at = self._run.wake_at(now) if self._run is not None else math.inf
-            event = self._pump.receive(max(min(self._status_at, wake_at) - now, 0.0))
+            event = self._pump.receive(max(min(self._status_at, wake_at, now + _STOP_POLL_SECONDS) - now, 0.0))
             if event is not None:
                 self._on_link_event(event)
             elif self._run is not None and not self._pump.shards.reports:
