@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import signal
+from unittest import mock
 
 import pytest
 import torch
@@ -21,6 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import get_scheduler
 
 from hf_diloco import DiLoCoPlugin
+from hf_diloco.core.messages import Update
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.integrations.loop import attached, state_directories
 from hf_diloco.integrations.loop.length import inferred_length
@@ -397,10 +399,17 @@ def test_non_diloco_checkpoint_resumes_at_saved_step(run, accelerator, tmp_path)
 def test_resumed_script_retrains_unmerged_steps(run, accelerator, tmp_path):
     run = run()
     first = Script(accelerator(run))
-    for batch in first.loader:
-        first.train_on(batch)
-    first.accelerator.save_state(tmp_path / "epoch_0")
-    attached.loop_of(first.accelerator).detach()  # a crash: the last steps are not merged
+    carry = run.hub._carry
+
+    def lose_last_updates(learner_id, message, payload, *, up):
+        if not (isinstance(message, Update) and len(first.rates) == PER_EPOCH):
+            carry(learner_id, message, payload, up=up)
+
+    with mock.patch.object(run.hub, "_carry", lose_last_updates):
+        for batch in first.loader:
+            first.train_on(batch)
+        first.accelerator.save_state(tmp_path / "epoch_0")
+        attached.loop_of(first.accelerator).detach()  # a crash: the last step is not merged
     second = Script(accelerator(run))
     second.accelerator.load_state(tmp_path / "epoch_0")
     for _ in range(1, NUM_EPOCHS):
