@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -17,8 +18,27 @@ from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.rank import never
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import read_tape
 from hf_diloco.syncer.service import Syncer
+
+
+class _TapeReader:
+    """Parses each line of a tape only once, so that polling the tape does not starve the threads of the run."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._lock = threading.Lock()
+        self._parsed = b""
+        self._lines: list[dict[str, Any]] = []
+
+    def lines(self) -> list[dict[str, Any]]:
+        with self._lock:
+            content = self._path.read_bytes() if self._path.exists() else b""
+            if not content.startswith(self._parsed):  # the test has deleted or edited the tape
+                self._parsed, self._lines = b"", []
+            complete = content[: content.rfind(b"\n") + 1]
+            self._lines += [json.loads(line) for line in complete[len(self._parsed) :].splitlines() if line.strip()]
+            self._parsed = complete
+            return list(self._lines)
 
 
 class World:
@@ -40,6 +60,7 @@ class World:
         self.failures: list[BaseException] = []
         self.died: list[threading.Thread] = []
         self._threads: list[threading.Thread] = []
+        self._tape_reader = _TapeReader(self.directory.tape)
         self.syncer_thread = self.start(self.syncer.run)
 
     def start(self, target: Callable[..., None], *args: Any, **kwargs: Any) -> threading.Thread:
@@ -81,9 +102,7 @@ class World:
         )
 
     def tape(self, kind: str) -> list[dict[str, Any]]:
-        if not self.directory.tape.exists():
-            return []
-        return [line for line in read_tape(self.directory.tape) if line["kind"] == kind]
+        return [line for line in self._tape_reader.lines() if line["kind"] == kind]
 
     def join(self) -> None:
         for thread in self._threads:

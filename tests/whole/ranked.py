@@ -111,9 +111,10 @@ class RankedLearner:
         for step in range(1, 10 * self._steps):
             inputs = torch.randn(4, 4, generator=generator)
             nn.functional.mse_loss(model(inputs), inputs[:, :2] * 2).backward()
-            for parameter in model.parameters():
-                gradients.allreduce([parameter.grad]).wait()
-                parameter.grad.div_(self._num_ranks)
+            grads = [parameter.grad for parameter in model.parameters()]
+            bucket = nn.utils.parameters_to_vector(grads)
+            gradients.allreduce([bucket]).wait()
+            nn.utils.vector_to_parameters(bucket / self._num_ranks, grads)
             optimizer.step()
             optimizer.zero_grad()
             if (rank, step) in self._at:

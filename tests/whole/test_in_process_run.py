@@ -13,7 +13,7 @@ import pytest
 import torch
 from children import DEADLINE_SECONDS, wait_until
 from in_process import InProcessHub
-from in_process_world import World, leave_at, make_model, parameters, train
+from in_process_world import World, leave_at, make_model, parameters, train, wait_for_merges
 from torch import nn
 
 from hf_diloco.core import messages as ms
@@ -136,10 +136,15 @@ def test_quorum_of_two_survives_a_long_disconnect(tmp_path: Path) -> None:
         seen.extend([world.syncer.status(), world.tape("round")])
         world.hub.heal(1)
 
-    world.start(train, world, 0, steps=800, at={60: lambda: world.hub.cut(1), 260: come_back})
-    world.start(train, world, 1, steps=800)
+    done = threading.Event()
+    world.start(train, world, 0, steps=10**6, until=done, at={60: lambda: world.hub.cut(1), 260: come_back})
+    world.start(train, world, 1, steps=10**6, until=done)
+    try:
+        status, rounds = wait_until(lambda: seen, "the end of the disconnect")
+        wait_for_merges(world, len(rounds) + 8)
+    finally:
+        done.set()
     world.join()
-    status, rounds = seen
     assert (status["learners_needed"], status["learners_here"]) == (2, 1)
     assert {len(line["participants"]) for line in rounds} == {2}
     for row in world.accounts().values():

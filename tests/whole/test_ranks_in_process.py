@@ -11,7 +11,7 @@ import pytest
 import torch
 from children import DEADLINE_SECONDS, wait_until
 from faulty_links import FaultyHub
-from in_process_world import World, make_model, parameters, train
+from in_process_world import World, make_model, parameters, train, wait_for_merges
 from ranked import RankedLearner
 from torch import nn
 
@@ -209,10 +209,13 @@ def test_late_learner_warms_up_unless_optimizer_is_restored(
 ) -> None:
     """All ranks must agree on whether to warm up, because a sharded optimizer may have no state on some ranks."""
     world = World(tmp_path, num_fragments=2, sync_every=4)
-    started = threading.Event()
-    first = RankedLearner(world, 0, steps=200, at={(0, 10): lambda ranked: started.set()}).start()
-    assert started.wait(60)
-    second = RankedLearner(world, 1, steps=200, make_optimizer=lambda params: torch.optim.AdamW(params, lr=0.01))
+    done = threading.Event()
+    first = RankedLearner(world, 0, steps=ENDLESS, until=done).start()
+    wait_for_merges(world, 4)
+    second = RankedLearner(
+        world, 1, steps=ENDLESS, make_optimizer=partial(torch.optim.AdamW, lr=0.01),
+        at={(0, 20): lambda _: done.set()}, until=done,
+    )  # fmt: skip
     for optimizer in [second.optimizers[rank] for rank in restored]:
         for group in optimizer.param_groups:
             for tensor in group["params"]:
@@ -221,6 +224,10 @@ def test_late_learner_warms_up_unless_optimizer_is_restored(
         optimizer.zero_grad()
     with caplog.at_level("INFO", "hf_diloco"):
         second.start()
+        try:
+            wait_until(lambda: done.is_set() or any(second.ended), "learner 1 to train")
+        finally:
+            done.set()
         world.join()
     assert [ranked.ended[0] for ranked in (first, second)] == ["finished"] * 2
     first.check_ranks_agree()
