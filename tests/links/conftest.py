@@ -47,18 +47,27 @@ class _ForkServer(Process):
             raise subprocess.TimeoutExpired("fork server", timeout) from None
 
 
+@pytest.fixture
+def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Limit the delay between reconnects, for tests that break a connection many times in a row."""
+    monkeypatch.setattr("hf_diloco.links.learner_end._MAX_RETRY_SECONDS", 0.2)
+
+
 @pytest.fixture(autouse=True)
 def preloaded_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
     """Preload torch in the fork servers, because importing it would take most of the test time."""
     execute = helper.start
 
     def start(module: str, arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes] | Process, socket.socket]:
-        is_elsewhere = os.readlink("/proc/thread-self/ns/net") != os.readlink("/proc/self/ns/net")
-        if module != "torch_rpc.fork_server" or is_elsewhere:
+        if module != "torch_rpc.fork_server":
             return execute(module, arguments)
         ours, theirs = socket.socketpair()
         command = [sys.executable, "-m", f"hf_diloco.links.{module}", 3, server().process.pid, *arguments]
-        with theirs:
-            return _ForkServer(command, Path("/dev/stderr"), helper._environment(), fds=[theirs.fileno()]), ours
+        with theirs, open("/proc/thread-self/ns/net", "rb") as namespace:
+            fds = [theirs.fileno()]
+            if os.readlink(namespace.name) != os.readlink("/proc/self/ns/net"):
+                command.insert(1, Path(__file__).with_name("in_namespace.py"))
+                fds.append(namespace.fileno())
+            return _ForkServer(command, Path("/dev/stderr"), helper._environment(), fds=fds), ours
 
     monkeypatch.setattr(helper, "start", start)

@@ -7,6 +7,7 @@ import zlib
 from collections.abc import Callable
 from pathlib import Path
 
+import numpy as np
 import psutil
 import torch
 from children import DEADLINE_SECONDS, running_children
@@ -58,8 +59,8 @@ def collect(
 
 
 def payload_of(size: int, seed: int = 0) -> torch.Tensor:
-    generator = torch.Generator().manual_seed(seed)
-    return torch.randint(0, 256, (size,), dtype=torch.uint8, generator=generator)
+    words = np.random.PCG64(seed).random_raw(size // 8 + 1)  # much faster than drawing each byte
+    return torch.from_numpy(words.view(np.uint8))[:size]
 
 
 def checksum(payload: torch.Tensor) -> int:

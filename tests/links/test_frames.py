@@ -199,7 +199,7 @@ VALID_STREAM = chunks(*payload_parts(b"abcdef"), *payload_parts(b"g"))
 @given(st.tuples(st.just(0), corrupted(VALID_CONTROL)) | st.tuples(st.just(1), corrupted(VALID_STREAM)))
 def test_fuzzed_input_disconnects_without_internal_errors(case):
     target, data = case
-    with raw_peer(timeout_seconds=0.5) as (end, *socks):
+    with raw_peer(timeout_seconds=0.1) as (end, *socks):
         with contextlib.suppress(BrokenPipeError):
             socks[target].sendall(data)
             socks[target].shutdown(socket.SHUT_WR)

@@ -252,8 +252,10 @@ def test_reconnecting_process_replaces_its_old_connection(world: World) -> None:
 
 
 @pytest.mark.long
-def test_duplicate_learner_id_is_rejected(world: World) -> None:
+def test_duplicate_learner_id_is_rejected(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     first = world.linked()
+    if isinstance(first, DistantLearnerLink):  # retry for one second; the full wait is tested on loopback
+        monkeypatch.setattr("hf_diloco.links.learner_end._IN_USE_EXTRA_SECONDS", 1.0 - first._timeout)
     second = world.learner(0, "b")
     down = until(second, LinkDown)
     assert isinstance(down.fatal, LearnerRefusedError)

@@ -34,7 +34,7 @@ from hf_diloco.core.messages import Notice
 from hf_diloco.errors import AuthenticationError, LearnerRefusedError
 from hf_diloco.links.base import LinkDown, LinkUp, Received
 from hf_diloco.links.learner_end import NetworkLearnerLink
-from hf_diloco.links.port import handshake
+from hf_diloco.links.port import acceptor, handshake
 from hf_diloco.links.port.handshake import LINK_PROTOCOL
 from hf_diloco.links.port.relay import relay
 from hf_diloco.links.port.token import Token
@@ -161,6 +161,7 @@ def test_disconnect_reason_is_delivered_despite_slow_listener(pair: tuple) -> No
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("short_backoff")
 @on_both_transports
 def test_interrupted_transfers_do_not_corrupt_payloads(pair: tuple, transport: str) -> None:
     syncer, link = pair
@@ -231,9 +232,10 @@ def test_killed_trainer_is_detected(
 @pytest.mark.parametrize("who", ["trainer", "syncer"])
 @on_both_transports
 def test_suspended_process_is_detected(who: str, far: Callable) -> None:
-    syncer = far("syncer", 0, TIMEOUT)
+    timeout = 2.0  # short, because an additional reconnect on a busy machine does not fail this test
+    syncer = far("syncer", 0, timeout)
     port = int(syncer.hear("address")["address"].rpartition(":")[2])
-    trainer = far("trainer", port, 0, TIMEOUT, 1 << 20)
+    trainer = far("trainer", port, 0, timeout, 1 << 20)
     trainer.hear("back")
     stopped, other = (trainer, syncer) if who == "trainer" else (syncer, trainer)
     stopped.signal(signal.SIGSTOP)
@@ -275,7 +277,10 @@ GARBAGE = {
 
 
 @on_both_transports
-def test_listener_survives_invalid_data(pair: tuple, connect: Callable, transport: str) -> None:
+def test_listener_survives_invalid_data(
+    pair: tuple, connect: Callable, transport: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(acceptor, "_HANDSHAKE_SECONDS", 1.0)  # the listener process of RPC keeps the default
     syncer, link = pair
     socks = []
     for garbage in GARBAGE.values():

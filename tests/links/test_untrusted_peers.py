@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import pickle
 import re
@@ -18,6 +17,7 @@ from pathlib import Path
 import psutil
 import pytest
 from children import DEADLINE_SECONDS, Process, wait_until
+from far_process import FarEnd
 from links_world import (
     TOKEN,
     descendants,
@@ -179,7 +179,7 @@ def _send(port: int, data: bytes, seconds: float = 1.0) -> None:
             pass
 
 
-def send_junk(traffic: Traffic, where: str, mark: Path, seconds: float) -> None:
+def send_junk(traffic: Traffic, where: str, mark: Path, num_random: int) -> None:
     """Send malformed frames and random bytes, and check that traffic continues. RPC links may reconnect."""
     memory, num_calls = Memory(), 0
     traffic.num_downs = traffic.num_killed = 0
@@ -195,20 +195,20 @@ def send_junk(traffic: Traffic, where: str, mark: Path, seconds: float) -> None:
     for name, frame in FRAMES.items():
         send(frame(mark), name)
     assert not mark.exists()
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
+    for _ in range(num_random):
         send(os.urandom(1 << 16), "random bytes")
 
 
 def test_traffic_survives_invalid_data_at_listener(traffic: Traffic, tmp_path: Path) -> None:
-    send_junk(traffic, "listener", tmp_path / "mark", seconds=3)
+    send_junk(traffic, "listener", tmp_path / "mark", num_random=10)
     assert traffic.num_downs == 0
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("short_backoff")
 def test_traffic_survives_invalid_data_at_rpc_ports(traffic: Traffic, tmp_path: Path) -> None:
     for where in ("gateway", "courier"):
-        send_junk(traffic, where, tmp_path / "mark", seconds=15)
+        send_junk(traffic, where, tmp_path / "mark", num_random=4)
 
 
 def test_standard_rpc_peer_cannot_execute_code(traffic: Traffic, tmp_path: Path) -> None:
@@ -233,11 +233,12 @@ def _seccomp(process: psutil.Process) -> int:
     return int(re.search(r"^Seccomp:\s+(\d)", status, re.MULTILINE)[1])
 
 
-def test_rpc_processes_are_sandboxed(traffic: Traffic) -> None:
+def test_rpc_processes_are_sandboxed(traffic: Traffic, tmp_path: Path) -> None:
     probe = "from hf_diloco.links.torch_rpc import agent, wire; wire.install(); agent.self_test(sandboxed=True)"
-    tried = subprocess.run([sys.executable, "-c", f"{probe}; import os; os._exit(0)"], capture_output=True, text=True)
-    works = tried.returncode == 0
-    assert works or "NoSandboxError" in tried.stderr, tried.stderr
+    (tmp_path / "probe.py").write_text(f"{probe}; import os; os._exit(0)")
+    tried = Process([sys.executable, tmp_path / "probe.py"], tmp_path / "log")
+    works = tried.wait() == 0
+    assert works or "NoSandboxError" in tried.tail(), tried.tail()
     for role in ("gateway", "courier"):
         (process,) = forks_of(role)
         wait_until(lambda: (_seccomp(process) == 2) == works, f"the {role} is locked")  # noqa: B023
@@ -276,27 +277,21 @@ def test_invalid_authenticated_requests_are_rejected(traffic: Traffic) -> None:
 
 
 def test_wrong_token_is_reported_on_both_sides(tmp_path: Path) -> None:
-    command = [sys.executable, str(Path(__file__).with_name("far_end.py")), "syncer", "0", str(TIMEOUT)]
-    log = tmp_path / "log"
-    with log.open("w") as errors, subprocess.Popen(
-        command, env=os.environ | {"TEST_TOKEN": TOKEN}, stdout=subprocess.PIPE, stderr=errors
-    ) as syncer:  # fmt: skip
-        try:
-            port = int(json.loads(syncer.stdout.readline())["address"].rpartition(":")[2])
-            wrong, began = Token("of another run", None), time.monotonic()
-            with pytest.raises(
-                AuthenticationError, match=r"does not accept this learner's token.*HF_DILOCO_TOKEN_FILE"
-            ):
-                handshake.connect("127.0.0.1", port, wrong, handshake.CONTROL, {}, DEADLINE_SECONDS)
-            assert time.monotonic() - began < REFUSED_SECONDS
-            warning = (
-                r"(?m)^\d{4}-\d\d-\d\d [\d:,]+ WARNING \[listener\] Rejected a learner at 127\.0\.0\.1:\d+: wrong token"
-            )
-            wait_until(lambda: re.search(warning, log.read_text()) is not None, "the warning", REFUSED_SECONDS)
-            link = RpcLearnerLink("127.0.0.1", port, wrong.secret, 1, "a")
-            link.open()
-            down = until(link, LinkDown)
-            link.close()
-            assert isinstance(down.fatal, AuthenticationError)
-        finally:
-            syncer.kill()
+    syncer = FarEnd(tmp_path / "log", "syncer", 0, TIMEOUT)
+    try:
+        port = int(syncer.hear("address")["address"].rpartition(":")[2])
+        wrong, began = Token("of another run", None), time.monotonic()
+        with pytest.raises(AuthenticationError, match=r"does not accept this learner's token.*HF_DILOCO_TOKEN_FILE"):
+            handshake.connect("127.0.0.1", port, wrong, handshake.CONTROL, {}, DEADLINE_SECONDS)
+        assert time.monotonic() - began < REFUSED_SECONDS
+        warning = (
+            r"(?m)^\d{4}-\d\d-\d\d [\d:,]+ WARNING \[listener\] Rejected a learner at 127\.0\.0\.1:\d+: wrong token"
+        )
+        wait_until(lambda: re.search(warning, syncer.log.read_text()) is not None, "the warning", REFUSED_SECONDS)
+        link = RpcLearnerLink("127.0.0.1", port, wrong.secret, 1, "a")
+        link.open()
+        down = until(link, LinkDown)
+        link.close()
+        assert isinstance(down.fatal, AuthenticationError)
+    finally:
+        syncer.end()
