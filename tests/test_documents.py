@@ -124,6 +124,16 @@ def retired_words(text: str) -> list[str]:
     return re.findall(rf"\b(?:{RETIRED})\b", " ".join(prose.split()), re.I)
 
 
+def split_names(text: str) -> str:
+    return re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", text)
+
+
+def may_contain_retired_words(path: Path) -> bool:
+    """Search all the text of a Python file, which is much faster than extracting its prose."""
+    words = split_names(f"{path.stem} {path.read_text(encoding='utf-8')}").lower().split()
+    return re.search(RETIRED.replace("_", " "), " ".join(words)) is not None
+
+
 def python_prose(path: Path) -> list[str]:
     """Return the docstrings and comments of a Python file, and the words in its name and the names that it defines."""
     source = path.read_text(encoding="utf-8")
@@ -139,7 +149,7 @@ def python_prose(path: Path) -> list[str]:
         elif isinstance(node, ast.Name | ast.Attribute) and isinstance(node.ctx, ast.Store):
             names.add(node.id if isinstance(node, ast.Name) else node.attr)
     names -= WIRE_FIELDS.get(path, set())
-    texts += [re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", name) for name in sorted(names)]
+    texts += [split_names(name) for name in sorted(names)]
     tokens = tokenize.generate_tokens(io.StringIO(source).readline)
     return texts + [token.string for token in tokens if token.type == tokenize.COMMENT]
 
@@ -151,6 +161,7 @@ def test_docs_contain_no_discouraged_words(page):
 
 @pytest.mark.parametrize("directory", ["src", "tests", "benchmarks", "examples"])
 def test_code_contains_no_discouraged_words(directory):
-    texts = [(path.name, text) for path in (ROOT / directory).rglob("*.py") for text in python_prose(path)]
-    assert texts
+    paths = list((ROOT / directory).rglob("*.py"))
+    assert paths
+    texts = [(path.name, text) for path in filter(may_contain_retired_words, paths) for text in python_prose(path)]
     assert [(name, text) for name, text in texts if retired_words(text)] == []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import graphlib
 import subprocess
 import sys
@@ -37,6 +38,7 @@ IMPURE = ("time", "threading", "os", "logging", "torch.distributed", "socket", "
 MODULES = sorted(SOURCE.rglob("*.py"))
 
 
+@functools.cache
 def imported_names(path: Path) -> set[str]:
     """Return the qualified names imported by a module, including function-level and type-checking imports."""
     names: set[str] = set()

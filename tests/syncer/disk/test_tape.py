@@ -6,6 +6,7 @@ import threading
 import time
 
 import pytest
+from children import wait_until
 from tapes import merge_of, update
 
 from hf_diloco.errors import DiLoCoError
@@ -64,13 +65,15 @@ class FullDisk:
         resource.setrlimit(resource.RLIMIT_FSIZE, self._before)
 
 
-def test_writer_waits_for_disk_space(tmp_path, caplog):
+def test_writer_waits_for_disk_space(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("hf_diloco.syncer.disk.tape._RETRY_SECONDS", 0.01)
     tape = Tape(tmp_path / "tape.jsonl")
     tape.write("start", time=1.0)
     writer = threading.Thread(target=lambda: tape.write("round", durable=True, text="x" * 200))
     with caplog.at_level(logging.ERROR), FullDisk(tape.size_bytes + 50):
         writer.start()
-        writer.join(1.5)
+        wait_until(lambda: caplog.records, "the first failure")
+        writer.join(0.1)
         assert writer.is_alive()
     assert "cannot be written" in caplog.text
     assert "Training continues" in caplog.text
