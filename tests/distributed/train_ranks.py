@@ -9,6 +9,7 @@ import os
 import sys
 from pathlib import Path
 
+import deepspeed_ops
 import torch
 import torch.distributed as dist
 from accelerate import PartialState
@@ -87,6 +88,7 @@ def values(model: torch.nn.Module) -> dict[str, torch.Tensor]:
 def use_deepspeed(stage: int) -> dict[str, object]:
     """Enable DeepSpeed on CPUs and return its config."""
     os.environ |= {"ACCELERATE_USE_DEEPSPEED": "true", "DS_ACCELERATOR": "cpu"}
+    deepspeed_ops.skip_build()
     return {
         "train_micro_batch_size_per_gpu": "auto",
         "zero_allow_untested_optimizer": True,

@@ -14,6 +14,7 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator
 
+import deepspeed_ops
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -217,6 +218,7 @@ def checkpointed(model: nn.Module) -> nn.Module:
 def zero(model: nn.Module, stage: int, *, bf16: bool = False, **settings) -> nn.Module:
     import deepspeed
 
+    deepspeed_ops.skip_build()
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.5, momentum=0.5)
     config = {**ZERO_CONFIG, "bf16": {"enabled": bf16}, "zero_optimization": {"stage": stage, **settings}}
     return deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
