@@ -19,12 +19,10 @@ class Slow(TrainerCallback):
     def __init__(self, step_seconds: float, eval_seconds: float) -> None:
         self._step_seconds, self._eval_seconds = step_seconds, eval_seconds
 
-    def on_step_begin(self, *args, **kwargs) -> None:
-        time.sleep(self._step_seconds)
-
-    def on_step_end(self, args, state, control, **kwargs) -> None:
-        if state.global_step == 1:
+    def on_step_begin(self, args, state, control, **kwargs) -> None:
+        if state.global_step == 0:
             print("first step", flush=True)
+        time.sleep(self._step_seconds)
 
     def on_prediction_step(self, *args, **kwargs) -> None:
         print("evaluating", flush=True)
