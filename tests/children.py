@@ -39,11 +39,14 @@ class _Server:
         self._sock, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._lock = threading.Lock()
         self.fileno = self._sock.fileno
+        # Children overwrite the padding with their own command line and environment.
+        variables = {"OMP_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
+        variables["TESTS_PADDING"] = " " * preloaded.MAX_ENVIRONMENT_BYTES
         with theirs:
             self.process = subprocess.Popen(
                 [sys.executable, "-u", preloaded.__file__, str(theirs.fileno()), " " * preloaded.MAX_COMMAND_BYTES],
                 pass_fds=[theirs.fileno()],
-                env={**os.environ, "OMP_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"},
+                env={**os.environ, **variables},
             )
 
     def ask(self, request: Any, fds: Sequence[int] = ()) -> Any:
@@ -60,6 +63,9 @@ class Process:
 
     The file descriptors in ``fds`` are passed to the child as descriptors 3, 4 and so on. If ``rpc_role`` is given, a
     fork server for RPC processes of that role is started in advance. Python children start with torch already imported.
+
+    If the child is a launcher (`hf-diloco launch` or torchrun), ``forks`` extends that to the processes that it starts.
+    They then ignore variables that are read at import time, such as ``PYTHONPATH`` and ``HF_HUB_OFFLINE``.
     """
 
     def __init__(
@@ -72,6 +78,7 @@ class Process:
         stdin: int | None = None,
         session: bool = False,
         rpc_role: str | None = None,
+        forks: bool = False,
         fds: Sequence[int] = (),
     ) -> None:
         self.log, self._exit_code = log, None
@@ -82,6 +89,7 @@ class Process:
                 "directory": str(directory or Path.cwd()),
                 "session": session,
                 "rpc_role": rpc_role,
+                "forks": forks,
             }
             stdin = nothing.fileno() if stdin is None else stdin
             self.pid: int = server().ask(request, [stdin, output.fileno(), output.fileno(), *fds])

@@ -7,7 +7,10 @@ preloaded.py FD``.
 
 from __future__ import annotations
 
+import atexit
+import builtins
 import ctypes
+import functools
 import gc
 import importlib
 import json
@@ -21,10 +24,12 @@ import threading
 import time
 from typing import Any
 
+import descendants
+from descendants import MAX_REQUEST_BYTES
+
 LIBRARIES = ("hf_diloco.integrations.transformers", "hf_diloco.integrations.accelerate", "hf_diloco.cli.syncer")
-MAX_REQUEST_BYTES = 1 << 17
 MAX_COMMAND_BYTES = 2000
-_PR_SET_CHILD_SUBREAPER = 36
+MAX_ENVIRONMENT_BYTES = 1 << 14  # beyond the size of the server's own environment
 
 
 def serve(sock: socket.socket) -> dict[str, Any]:
@@ -82,13 +87,39 @@ def load() -> None:
     num_threads = len(os.listdir("/proc/self/task"))
     assert num_threads == 1, f"an import has started {num_threads - 1} threads: this process can no longer be forked"
     gc.freeze()  # collections in the children would copy the pages they share
+    atexit.register(setattr, builtins, "_", QuickExit())
 
 
-def show(command: list[str]) -> None:
-    """Overwrite this process's command line in /proc, which tests and learners read to identify a process."""
+class QuickExit:
+    """Spares a child the teardown of the preloaded libraries, which takes a CPU second.
+
+    Exit handlers run, and the script's modules, those of hf-diloco and the process groups are torn down as usual.
+    Python clears ``builtins._`` after it has stopped the other threads and before it clears any module.
+    """
+
+    def __init__(self) -> None:
+        kept = {"__main__", "hf_diloco", *sys.stdlib_module_names}
+        self._modules = {name: module for name, module in sys.modules.items() if name.partition(".")[0] not in kept}
+        del self._modules["torch.distributed.distributed_c10d"]
+
+    def __del__(self) -> None:
+        if not sys.is_finalizing():  # multiprocessing may discard the exit handlers of a worker
+            return
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._modules))
+        for name in self._modules:
+            sys.modules.pop(name, None)
+        libc = ctypes.CDLL(None)
+        libc.on_exit(libc._exit, None)  # runs before the destructors of C++ libraries, and receives the exit code
+
+
+def show(command: list[str], environment: dict[str, str]) -> None:
+    """Set the environment, and show it and the command line in /proc, which is read to identify a process."""
+    os.environ.clear()
+    os.environ.update(environment)
     with open("/proc/self/stat", encoding="utf-8") as stat:
-        start, end = map(int, stat.read().rpartition(")")[2].split()[45:47])
-    ctypes.memmove(start, "\0".join(command).encode().ljust(end - start, b"\0"), end - start - 1)
+        bounds = list(map(int, stat.read().rpartition(")")[2].split()[45:49]))
+    for words, (start, end) in ((command, bounds[:2]), (map("=".join, environment.items()), bounds[2:])):
+        ctypes.memmove(start, os.fsencode("\0".join(words)).ljust(end - start, b"\0"), end - start - 1)
 
 
 class Fork:
@@ -118,6 +149,10 @@ class Fork:
             os.kill(self.pid, signal.SIGKILL)
 
 
+def uses_rpc() -> bool:
+    return os.environ.get("HF_DILOCO_TRANSPORT") != "direct"
+
+
 def start_fork_server(role: str) -> None:
     """Start the RPC fork server by forking this still single-threaded process, to avoid importing torch again."""
     from hf_diloco.links.host import helper
@@ -139,7 +174,13 @@ def start_fork_server(role: str) -> None:
 
 
 def become(
-    command: list[str], environment: dict[str, str], directory: str, session: bool, rpc_role: str | None, fds: list[int]
+    command: list[str],
+    environment: dict[str, str],
+    directory: str,
+    session: bool,
+    rpc_role: str | None,
+    forks: bool,
+    fds: list[int],
 ) -> None:
     """Set up the forked child like a newly started process, and run the command in it."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -155,14 +196,51 @@ def become(
         os.execvpe(command[0], command, environment)
     if rpc_role:
         start_fork_server(rpc_role)
-    run(command, environment, directory)
+    if forks:
+        run_launcher(command, environment)
+    else:
+        run(command, environment, directory)
+
+
+def run_launcher(command: list[str], environment: dict[str, str]) -> None:
+    """Run a launcher in this process. Its forked descendants return here to run their own commands."""
+    prepare = descendants.replace_popen
+    while True:
+        try:
+            show(command, environment)
+            prepare()
+            return run(command, environment, os.getcwd())
+        except descendants.Execute as request:
+            command, environment = request.command, request.environment
+            if command[1] == "-u":  # the server's output is unbuffered already
+                del command[1]
+            prepare = functools.partial(prepare_descendant, command)
+
+
+def prepare_descendant(command: list[str]) -> None:
+    """Arrange that the processes which a launcher's descendant starts are forked too."""
+    from hf_diloco.links.host import helper
+
+    match command[1:]:
+        case ["-m", "hf_diloco.processes.guard", *_]:
+            descendants.replace_posix_spawn()
+        case ["-m", "hf_diloco.chaos.network", *_]:
+            descendants.replace_execv()
+        case ["-m", "hf_diloco.cli.main", "syncer", *_] if uses_rpc():
+            start_fork_server("gateway")
+        case ["-m", "hf_diloco.integrations.runner", *_] if uses_rpc():
+            start_fork_server("courier")
+        case ["-m", "hf_diloco.integrations.standby", *_] if uses_rpc():
+            start_fork_server("courier")
+            start = helper.start  # a standby calls it to fill `ahead`
+            helper.start = lambda module, arguments: helper.ahead.pop(module, None) or start(module, arguments)
+        case _ if os.environ.get("RANK") == "0" and uses_rpc():
+            start_fork_server("courier")
 
 
 def run(command: list[str], environment: dict[str, str], directory: str) -> None:
     """Run a Python command line in this process."""
-    show(command)
-    os.environ.clear()
-    os.environ.update(environment)
+    show(command, environment)
     if command[1] == "-m":
         sys.argv, sys.path[0] = command[2:], directory
         runpy.run_module(command[2], run_name="__main__", alter_sys=True)
@@ -173,7 +251,7 @@ def run(command: list[str], environment: dict[str, str], directory: str) -> None
 
 def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C goes to the test process, which stops its children
-    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    descendants.adopt_orphans()
     with socket.socket(fileno=int(sys.argv[1])) as sock:
         request = serve(sock)
     become(**request)

@@ -16,7 +16,7 @@ KINDS += ["kill:listener", "kill:rpc_server", "kill:syncer+learner", "kill:every
 def test_mixed_sharded_run_survives_process_faults(tmp_path):
     settings = ("--num-learners", 2, "--syncer-shards", 2, "--num-fragments", 4, "--link-timeout-seconds", 5)
     faults = ("--kinds", ",".join(KINDS), "--minutes", 2.5, "--every-seconds", 14, "--seed", 397, "--no-compare")
-    script = (Path(__file__).with_name("launched.py"), "--slow", "--mixed", "--steps", 2000)
+    script = (Path(__file__).with_name("launched.py"), "--slow", "--mixed", "--steps", 1500)
     command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", "chaos", *settings, *faults, *script]
     process = Process(command, tmp_path / "output.txt", directory=tmp_path)
     assert process.wait(800) == 0, process.tail(20_000)

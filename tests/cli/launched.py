@@ -21,13 +21,11 @@ if "--one-life" in sys.argv:
     while mark.exists():  # the restarted process never reaches training
         time.sleep(1)
     mark.touch()
-if "--mixed" in sys.argv:  # unless the test run selects one transport for all processes
-    os.environ.setdefault("HF_DILOCO_TRANSPORT", ("rpc", "direct")[int(os.environ["HF_DILOCO_LEARNER_ID"]) % 2])
 
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
-from hf_diloco import DiLoCoCallback, shard_dataset
+from hf_diloco import DiLoCoCallback, DiLoCoPlugin, shard_dataset
 
 
 def wait_at(gate: str) -> None:
@@ -42,7 +40,7 @@ class Pace(TrainerCallback):
     def on_step_begin(self, args, state, *others, **kwargs) -> None:
         wait_at(str(state.global_step))
         print("x" * 5000 if "--chatty" in sys.argv else "", end="", flush=True)
-        time.sleep(0.05 if "--slow" in sys.argv else 0)
+        time.sleep(0.1 if "--slow" in sys.argv else 0)
 
 
 class Normalized(LlamaForCausalLM):
@@ -76,7 +74,10 @@ def main() -> None:
     )  # fmt: skip
     wait_at("join")
     model = (Normalized if "--batch-norm" in sys.argv else LlamaForCausalLM)(config)
-    Trainer(model, args, train_dataset=shard_dataset(data), callbacks=[Pace(), DiLoCoCallback()]).train()
+    plugin = None
+    if "--mixed" in sys.argv and "HF_DILOCO_TRANSPORT" not in os.environ:  # the test run may select one for all
+        plugin = DiLoCoPlugin(transport=("rpc", "direct")[int(learner) % 2])
+    Trainer(model, args, train_dataset=shard_dataset(data), callbacks=[Pace(), DiLoCoCallback(plugin)]).train()
 
 
 if __name__ == "__main__":

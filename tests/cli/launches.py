@@ -17,7 +17,7 @@ TRAIN = Path(__file__).parent / "launched.py"
 
 
 class Launch(Process):
-    """A running `hf-diloco launch` command."""
+    """A running `hf-diloco launch` command. With a ``prefix`` or without ``forks``, it starts new interpreters."""
 
     def __init__(
         self,
@@ -26,6 +26,7 @@ class Launch(Process):
         options: tuple[object, ...] = (),
         prefix: tuple[str, ...] = (),
         terminal: int | None = None,
+        forks: bool = True,
         **environment: str,
     ) -> None:
         self.path, self.directory = path, RunDirectory(path / "run", create=True)
@@ -34,7 +35,7 @@ class Launch(Process):
         command += ["--grace-seconds", 120, *options, TRAIN, *words]  # draining is slow on a busy machine
         self.output = path / "output.txt"
         self.output.unlink(missing_ok=True)  # left by the previous launch
-        super().__init__(command, self.output, environment, directory=path, stdin=terminal)
+        super().__init__(command, self.output, environment, directory=path, stdin=terminal, forks=forks)
 
     def trainers(self) -> list[psutil.Process]:
         """Return the training processes started by `accelerate launch`, excluding standby processes."""

@@ -14,14 +14,14 @@ TRAIN = Path(__file__).parent / "launched.py"
 
 @pytest.mark.distributed
 @pytest.mark.long
-@pytest.mark.timeout(1800)  # killed learners import torch repeatedly, possibly on a busy machine
 def test_run_survives_every_fault_kind(tmp_path: Path) -> None:
     """Inject each kind of fault once, and check that all tokens are accounted for and no processes are leaked."""
     settings = ("--num-learners", 2, "--num-fragments", 4, "--sync-every", 4, "--link-timeout-seconds", 5)
     faults = ("--minutes", 1, "--every-seconds", 3, "--seed", 107, "--no-compare")
     command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", tmp_path / "chaos", *settings, *faults]
-    process = Process([*command, TRAIN, "--slow", "--steps", 1600], tmp_path / "output.txt", directory=tmp_path)
-    assert process.wait(1700) == 0, process.tail(20_000)
+    script = [TRAIN, "--slow", "--steps", 700]
+    process = Process([*command, *script], tmp_path / "output.txt", directory=tmp_path, forks=True)
+    assert process.wait(800) == 0, process.tail(20_000)
     output = process.tail()
     assert "Every token is accounted for." in output
     report = json.loads((tmp_path / "chaos" / "report.json").read_text())
@@ -41,9 +41,8 @@ def test_sharded_run_survives_kills(tmp_path: Path) -> None:
     settings = ("--num-learners", 2, "--syncer-shards", 2, "--num-fragments", 4, "--checkpoint-every-seconds", 3)
     faults = ("--kinds", ",".join(kinds), "--minutes", 0.4, "--every-seconds", 6, "--seed", 131, "--no-compare")
     command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", tmp_path / "chaos", *settings, *faults]
-    process = Process(
-        [*command, TRAIN, "--slow", "--mixed", "--steps", 600], tmp_path / "output.txt", directory=tmp_path
-    )
+    script = [TRAIN, "--slow", "--mixed", "--steps", 300]
+    process = Process([*command, *script], tmp_path / "output.txt", directory=tmp_path, forks=True)
     assert process.wait() == 0, process.tail(20_000)
     report = json.loads((tmp_path / "chaos" / "report.json").read_text())
     assert report["problems"] == []

@@ -30,8 +30,8 @@ while not os.path.exists("exit"):
 def start(tmp_path):
     started = []
 
-    def start(*words):
-        started.append(Process([*CLI, *words], tmp_path / f"{len(started)}.log", directory=tmp_path))
+    def start(*words, forks=False):
+        started.append(Process([*CLI, *words], tmp_path / f"{len(started)}.log", directory=tmp_path, forks=forks))
         return started[-1]
 
     yield start
@@ -59,12 +59,12 @@ def test_learner_ids_are_unique_and_survive_restarts(start, tmp_path):
     _, join = start_syncer(start)
     command = [*join, "--no-attach", "-m", "stand_in", "--learner-id", "a b"]
     running = r"running as (\d) with \['--learner-id', 'a b'\]"
-    learners = {printed(learner, running): learner for learner in [start(*command) for _ in range(3)]}
+    learners = {printed(learner, running): learner for learner in [start(*command, forks=True) for _ in range(3)]}
     assert sorted(learners) == ["0", "1", "2"]
     assert all(f"Learner {number} is restarting." in learner.tail() for number, learner in learners.items())
     learners["1"].signal(signal.SIGTERM)
     assert learners["1"].wait() == 1
-    learners["1"] = start(*command)
+    learners["1"] = start(*command, forks=True)
     assert printed(learners["1"], running) == "1"
     (tmp_path / "exit").touch()
     assert [learner.wait() for learner in learners.values()] == [0, 0, 0]

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.distributed
 
 
 def test_successful_run_saves_a_loadable_model(launch):
-    run = launch("--steps", 20, "--help-me=1", RANK="3", WORLD_SIZE="4", MASTER_ADDR="nowhere")
+    run = launch("--steps", 20, "--help-me=1", forks=False, RANK="3", WORLD_SIZE="4", MASTER_ADDR="nowhere")
     assert run.wait() == 0, run.text()
     run.assert_nothing_left()
     output = run.output.read_text()
@@ -97,7 +97,7 @@ def test_syncer_restarts_and_its_warnings_are_shown(launch):
 
 @pytest.mark.long
 def test_ctrl_c_during_startup_leaves_no_process(launch):
-    run = launch("--steps", 100_000)
+    run = launch("--steps", 100_000, forks=False)  # the signal arrives during the imports
     wait_until(lambda: "Run directory" in run.output.read_text(), "the start")
     run.signal(signal.SIGINT)
     assert run.wait() == 1, run.text()
@@ -130,11 +130,23 @@ def test_script_that_ignores_signals_is_killed(launch, twice):
     run.assert_nothing_left()
 
 
-@pytest.mark.long
-def test_run_finishes_after_one_learner_is_killed(launch):
-    run = launch("--steps", 400)
+def launch_and_kill_learner_1(launch, tmp_path, *words, until, **settings):
+    """Start a short run and kill learner 1. The run cannot finish before the launcher has printed ``until``."""
+    gates = [tmp_path / f"gate-{learner_id}-30" for learner_id in (0, 1)]
+    for gate in gates:
+        gate.touch()
+    run = launch("--steps", 60, *words, **settings)
     run.until_training()
     run.trainer(1).kill()
+    wait_until(lambda: until in run.output.read_text(), until)
+    for gate in gates:
+        gate.unlink()
+    return run
+
+
+@pytest.mark.long
+def test_run_finishes_after_one_learner_is_killed(launch, tmp_path):
+    run = launch_and_kill_learner_1(launch, tmp_path, until="Learner 1 failed")
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
     output = run.output.read_text()
@@ -210,11 +222,9 @@ def test_dead_processes_are_restarted(launch):
 
 
 @pytest.mark.long
-def test_restarting_learner_is_cancelled_when_run_finishes(launch):
+def test_restarting_learner_is_cancelled_when_run_finishes(launch, tmp_path):
     """Check that a restarted learner is cancelled if the run finishes before it has connected."""
-    run = launch("--steps", 300, "--one-life", options=("--restart",))
-    run.until_training()
-    run.trainer(1).kill()
+    run = launch_and_kill_learner_1(launch, tmp_path, "--one-life", options=("--restart",), until="is restarting")
     assert run.wait() == 0, run.text()
     run.assert_nothing_left()
     assert "Learner 1 was cancelled: the run finished before it connected." in run.output.read_text(), run.text()
@@ -236,7 +246,7 @@ def test_restarts_stop_after_repeated_failures(launch):
 
 @pytest.mark.long
 def test_stopped_run_resumes(launch):
-    run = launch("--steps", 400, "--slow")
+    run = launch("--steps", 150, "--slow")
     run.until_training()
     for number in (signal.SIGTERM, signal.SIGINT):  # two simultaneous signals count as one stop request
         run.signal(number)
@@ -245,7 +255,7 @@ def test_stopped_run_resumes(launch):
     run.assert_drained_and_saved()
     step = latest_run(run.directory).facts.outer_step
     assert step > 0
-    run = launch("--steps", 400, "--slow", options=("--resume",))
+    run = launch("--steps", 150, "--slow", options=("--resume",))
     assert run.wait() == 0, run.text()
     run.assert_nothing_left()
     tape = read_tape(run.directory.tape)
@@ -253,7 +263,7 @@ def test_stopped_run_resumes(launch):
     assert min(line["version"][1] for line in tape[began_again:] if line["kind"] == "round") >= step
     assert "The run has finished" in run.output.read_text()
     assert "before the last step" not in run.output.read_text()
-    run = launch("--steps", 400, "--slow", options=("--resume",))
+    run = launch("--steps", 150, "--slow", options=("--resume",))
     assert run.wait() == 0, run.text()
     assert "has ended; its global model is in" in run.output.read_text()
     assert run.directory.read_status()["state"] == "finished"  # and `hf-diloco status` still says so
@@ -261,7 +271,7 @@ def test_stopped_run_resumes(launch):
 
 def test_syncer_startup_failure_is_reported(launch, tmp_path):
     (tmp_path / "sitecustomize.py").write_text("import sys\nif 'syncer' in sys.argv: sys.exit('no syncer today')\n")
-    run = launch("--steps", 10, PYTHONPATH=str(tmp_path))
+    run = launch("--steps", 10, forks=False, PYTHONPATH=str(tmp_path))
     assert run.wait() == 1, run.text()
     run.assert_nothing_left()
     assert "no syncer today" in run.output.read_text()

@@ -29,7 +29,7 @@ def test_replay_is_bitwise_identical(launch, tmp_path):
     again = tmp_path / "again"
     again.mkdir()  # the script writes to its working directory, which has no gate files
     command = [sys.executable, "-m", "hf_diloco.cli.main", "replay", tmp_path / "run", "--run-dir", "run", "--", TRAIN]
-    process = Process([*command, *WORDS], again / "output.txt", directory=again)
+    process = Process([*command, *WORDS], again / "output.txt", directory=again, forks=True)
     assert process.wait() == 0, process.tail()
     assert "are bitwise identical" in process.tail()
     expected, found = (load_file(path / "run" / "model" / "model.safetensors") for path in (tmp_path, again))

@@ -62,7 +62,8 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
 
     command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--resume", "--num-learners", 2]
     command += ["--syncer-shards", 2] if kind == "interrupted-sharded" else []
-    process = Process([*command, "--run-dir", "run", training_script(release)], tmp_path / "log", directory=tmp_path)
+    command += ["--run-dir", "run", training_script(release)]
+    process = Process(command, tmp_path / "log", directory=tmp_path, forks=True)
     assert process.wait(800) == 0, process.tail()
 
     (recovered,) = (event for event in read_events(run.tape) if isinstance(event, events.Recovered))

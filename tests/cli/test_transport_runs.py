@@ -22,19 +22,14 @@ def remove():
     stub = sys.modules["torch.distributed.rpc"] = torch.distributed.rpc = types.ModuleType("torch.distributed.rpc")
     stub.is_available = lambda: False
 """
-DIRECT_FOR_LEARNER_1 = """
-import os
-if os.environ.get("HF_DILOCO_LEARNER_ID") == "1":
-    os.environ["HF_DILOCO_TRANSPORT"] = "direct"
-"""
 
 
-def train_through_a_kill(launch, tmp_path, options, environment):
+def train_through_a_kill(launch, tmp_path, *words, options=(), **settings):
     """Train two learners, killing learner 1 midway. Return the run and whether each learner used RPC."""
     gates = [tmp_path / f"gate-{learner_id}-30" for learner_id in (0, 1)]
     for gate in gates:
         gate.touch()
-    run = launch(*WORDS, options=("--restart", *options), **environment)
+    run = launch(*WORDS, *words, options=("--restart", *options), **settings)
     run.until_training()
     helpers = [{child.name() for child in run.trainer(learner_id).children(recursive=True)} for learner_id in (0, 1)]
     run.trainer(1).kill()
@@ -51,7 +46,7 @@ def test_run_without_rpc_survives_a_killed_learner(launch, tmp_path):
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: without_rpc\nVersion: 0\n")
     (info / "entry_points.txt").write_text("[torch.backends]\nwithout_rpc = without_rpc:remove\n")
     (site / "without_rpc.py").write_text(REMOVE_RPC)
-    run, uses_rpc = train_through_a_kill(launch, tmp_path, (), {"PYTHONPATH": str(site)})
+    run, uses_rpc = train_through_a_kill(launch, tmp_path, forks=False, PYTHONPATH=str(site))
     assert uses_rpc == [False, False]
     for name in ("syncer.log", "learner-0.log"):
         assert (run.directory.logs / name).read_text().count("Using the direct transport: torch") == 1
@@ -59,14 +54,13 @@ def test_run_without_rpc_survives_a_killed_learner(launch, tmp_path):
 
 
 def test_sharded_run_with_mixed_transports_replays_exactly(launch, tmp_path):
-    (site := tmp_path / "site").mkdir()
-    (site / "sitecustomize.py").write_text(DIRECT_FOR_LEARNER_1)
-    _, uses_rpc = train_through_a_kill(launch, tmp_path, ("--syncer-shards", 2), {"PYTHONPATH": str(site)})
+    _, uses_rpc = train_through_a_kill(launch, tmp_path, "--mixed", options=("--syncer-shards", 2))
     assert uses_rpc == [True, False]
 
     (again := tmp_path / "again").mkdir()
     command = [sys.executable, "-m", "hf_diloco.cli.main", "replay", tmp_path / "run", "--transport", "direct"]
-    process = Process([*command, "--run-dir", "run", "--", TRAIN, *WORDS], again / "output.txt", directory=again)
+    command += ["--run-dir", "run", "--", TRAIN, *WORDS]
+    process = Process(command, again / "output.txt", directory=again, forks=True)
     assert process.wait() == 0, process.tail()
     expected, found = (load_file(path / "run" / "model" / "model.safetensors") for path in (tmp_path, again))
     assert expected.keys() == found.keys()

@@ -116,4 +116,4 @@ def start_script(
     command = [*(launcher or [sys.executable]), str(script), "--output_dir", str(path / "out")]
     rpc_role = None if launcher else "courier"
     command += ["--result", str(path / f"{name}.json"), *flags]
-    return Process(command, path / f"{name}.log", environment, rpc_role=rpc_role)
+    return Process(command, path / f"{name}.log", environment, rpc_role=rpc_role, forks=launcher == TORCHRUN)

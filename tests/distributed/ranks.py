@@ -11,12 +11,16 @@ import runpy
 import signal
 import sys
 
+from preloaded import start_fork_server, uses_rpc
+
 
 def run_rank(rank: int, num_ranks: int, port: int) -> None:
     """Run the script as one rank."""
     place = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": num_ranks, "LOCAL_WORLD_SIZE": num_ranks}
     place |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "TORCHELASTIC_USE_AGENT_STORE": True}
     os.environ.update({name: str(value) for name, value in place.items()})
+    if rank == 0 and "HF_DILOCO_SYNCER" in os.environ and uses_rpc():
+        start_fork_server("courier")
     sys.argv, sys.path[0] = sys.argv[2:], os.path.dirname(sys.argv[2])
     runpy.run_path(sys.argv[0], run_name="__main__")
 

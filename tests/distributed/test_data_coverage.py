@@ -46,7 +46,7 @@ def test_lost_data_is_reassigned_and_replay_is_exact(start_run):
     assert reported <= repeated <= 10 * BATCH
     script = [SCRIPT, "--output_dir", run.path / "again", "--result", run.path / "again.json"]
     command = [sys.executable, *SYNCER, "replay", "--run-dir", run.path / "replay", run.directory, "--", *script]
-    replay = Process(list(map(str, command)), run.path / "replay.log")
+    replay = Process(list(map(str, command)), run.path / "replay.log", forks=True)
     assert replay.wait() == 0, replay.tail()
     original, again = (path / "model" / "model.safetensors" for path in (run.directory, run.path / "replay"))
     assert original.read_bytes() == again.read_bytes()

@@ -43,7 +43,8 @@ class Preempted:
         flags = [text for name, value in options.items() for text in (f"--{name}", str(value))]
         command = [*prefix, str(SCRIPT), "--output_dir", str(run.path / "out"), *flags]
         environment = {**run.learner_environment(learner_id), "PYTHONUNBUFFERED": "1"}
-        self.process = Process(command, run.path / f"learner-{learner_id}.log", environment, session=True)
+        log, rpc_role = run.path / f"learner-{learner_id}.log", "courier" if prefix == PYTHON else None
+        self.process = Process(command, log, environment, session=True, rpc_role=rpc_role)
         run._all.append(self.process)
 
     def until_merged(self, rounds: int = 6) -> None:

@@ -55,9 +55,9 @@ def first_block(page, containing):
     return next(block for block in blocks if containing in block)
 
 
-def run(command, directory, environment=None):
+def run(command, directory, environment=None, *, forks=False):
     words = [sys.executable, "-m", "hf_diloco.cli.main", *shlex.split(command)[1:]]
-    process = Process(words, directory / "launch.log", environment, directory=directory)
+    process = Process(words, directory / "launch.log", environment, directory=directory, forks=forks)
     assert process.wait(800) == 0, process.tail()
 
 
@@ -132,7 +132,8 @@ def test_snippet_trains_all_epochs(tmp_path, page, setup, marker):
 def test_readme_command_trains_an_unmodified_loop(tmp_path, marker):
     write_script(tmp_path, LOOP_SETUP, first_block("README.md", ".attach(accelerator)"), keeps=" ")
     (tmp_path / "job.yaml").write_text(first_block("README.md", "diloco_config:"))
-    run(first_block("README.md", marker).replace("launch", "launch --heartbeat-timeout-seconds 120"), tmp_path)
+    command = first_block("README.md", marker).replace("launch", "launch --heartbeat-timeout-seconds 120")
+    run(command, tmp_path, forks=True)  # `accelerate launch` still starts new interpreters for the second command
     settings = json.loads((assert_trained_all_epochs(tmp_path) / "config.json").read_text())
     assert settings["sync_every"] == (12 if "job.yaml" in marker else None)
 
