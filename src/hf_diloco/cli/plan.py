@@ -218,7 +218,7 @@ def _notes(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[
             "--syncer-cores, or omit --sync-every, --syncer-shards and --preset to get settings that fit."
         )
     elif site.syncer_cpu and site.syncer_cpu.num_cores is None and load > needs.shard_fraction / 2:
-        yield "The CPU estimates assume a syncer on this machine. For another host, pass --syncer-cores."
+        yield "The CPU estimates assume a syncer on this machine at its current load. Otherwise, pass --syncer-cores."
     if (load := _learner_load(needs, site)) > 1:
         yield (
             f"Encoding on the learners will make merges {_figures(load)} times less frequent than requested. Raise "
