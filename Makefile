@@ -6,7 +6,7 @@ RUN := $(BIN)/python -m
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: venv demo test test-all test-direct test-reverts test-scripts test-frameworks test-benchmarks test-gpu test-emulated test-ray test-installs test-slurm wheel docs lint clean
+.PHONY: venv demo test test-all test-direct test-old-tapes test-reverts test-scripts test-frameworks test-benchmarks test-gpu test-emulated test-ray test-installs test-slurm wheel docs lint clean
 
 venv: $(STAMP)
 
@@ -32,6 +32,9 @@ test-direct: $(STAMP)  ## the fault, chaos and replay tests of whole runs on the
 	TESTS_TRANSPORT=direct $(RUN) pytest -n 2 --dist worksteal tests/cli/test_chaos.py tests/cli/test_replay_command.py \
 		$(addprefix tests/distributed/test_,faults.py syncer_kills.py shard_kills.py chaos_network.py)
 	$(RUN) pytest -rP --show-capture=stdout tests/cli/check_mixed_chaos.py
+
+test-old-tapes: $(STAMP)  ## record runs with release 0.2.0 and replay them; needs the git history
+	$(RUN) pytest tests/cli/check_old_tapes.py
 
 test-reverts: $(STAMP)  ## check that the conformance tests fail when any behavior that they guard is removed
 	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py

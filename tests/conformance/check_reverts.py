@@ -84,7 +84,7 @@ REVERTS = {
         TRAINER + "data.py", "if size is None or not state.epoch:", "if True:", TRAINING, "resumes"
     ),
     "randomness: learners differ": Revert(
-        "learner/randomness.py", "if not any(self._key) or", "if True or", RANDOMNESS, "draws"
+        "learner/randomness.py", "if not self._is_enabled or", "if True or", RANDOMNESS, "draws"
     ),
     "randomness: learners differ after set_seed": Revert(
         "learner/randomness.py", "torch.initial_seed() == self._seed", "self._seed is not None", RANDOMNESS, "draws"

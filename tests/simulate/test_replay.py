@@ -158,6 +158,14 @@ def test_digest_mismatch_is_reported(run):
         replay(tape)
 
 
+@pytest.mark.parametrize("is_current", [True, False])
+def test_learners_are_reseeded_only_if_they_were_when_recorded(run, is_current):
+    tape = [{key: line[key] for key in line if is_current or key != "arithmetic"} for line in run[0]]
+    recording = Recording(tape)
+    assert recording.processes[0][0].is_reseeded is is_current
+    assert {cut.arithmetic for merge in recording.merges for cut in merge.cuts} == {"tensor"}
+
+
 def test_mismatched_shape_is_reported(run):
     with pytest.raises(DiLoCoError, match=r"script differs .*'0.bias' of shape"):
         replay(run[0], nn.Linear(4, 2))

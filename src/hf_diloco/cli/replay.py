@@ -25,6 +25,7 @@ from hf_diloco.syncer.disk.tape import read_tape
 
 if TYPE_CHECKING:
     from hf_diloco.links.base import SyncerLinks
+    from hf_diloco.simulate.recording import Recording
 
 _KILL_SECONDS = 30.0
 
@@ -63,7 +64,7 @@ def replay(
         raise ConfigError(f"{directory.path} already holds a run. To keep its model, choose another --run-dir.")
     directory.claim()
     links = NetworkSyncerLinks("127.0.0.1", 0, directory.read_or_make_token(tls=False))
-    learners = _Learners(links, directory, launchers, words, recording.config.num_shards)
+    learners = _Learners(links, directory, launchers, words, recording)
     with learners, Progress(console=console) as progress:
         task = progress.add_task("Merges", total=len(recording.merges))
         replayed = Replay(recording, links, learners, lambda: progress.advance(task))
@@ -86,7 +87,7 @@ class _Learners:
         directory: RunDirectory,
         launchers: Sequence[Launcher],
         script: Sequence[str],
-        num_shards: int | None,
+        recording: Recording,
     ) -> None:
         self._links = links
         self._directory = directory
@@ -96,20 +97,24 @@ class _Learners:
             **shared_environment(launchers),
             REPLAY_OUTPUTS: str(directory.path / "outputs"),
             "HF_DILOCO_TOKEN_FILE": str(directory.token),
-            "HF_DILOCO_NUM_SHARDS": str(num_shards or len(launchers)),
+            "HF_DILOCO_NUM_SHARDS": str(recording.config.num_shards or len(launchers)),
         }
+        self._recorded = {learner_id: iter(processes) for learner_id, processes in recording.processes.items()}
         self._children: dict[int, Child] = {}
         self._num_started = 0
 
     def start(self, learner_id: int) -> None:
+        from hf_diloco.learner.randomness import REPLAY_KEEPS_SEED  # loads torch
+
         self._num_started += 1
         launcher = self._launchers[learner_id]
         join = {"HF_DILOCO_SYNCER": self._links.address, "HF_DILOCO_LEARNER_ID": str(learner_id)}
+        seeding = {} if next(self._recorded[learner_id]).is_reseeded else {REPLAY_KEEPS_SEED: "1"}
         self._children[learner_id] = Child(
             f"Learner {learner_id}",
             [sys.executable, *launcher.command(self._script)],
             self._directory.logs / f"{self._num_started:03d}-learner-{learner_id}.log",
-            {**self._shared, **join, **launcher.environment},
+            {**self._shared, **join, **seeding, **launcher.environment},
             grace_seconds=0.0,
         )
 

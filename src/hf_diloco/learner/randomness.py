@@ -7,10 +7,13 @@ seeds are the same across learners. Without reseeding, all would use the same dr
 from __future__ import annotations
 
 import hashlib
+import os
 import random
 
 import numpy as np
 import torch
+
+REPLAY_KEEPS_SEED = "HF_DILOCO_REPLAY_KEEPS_SEED"  # set by a replay if the recorded process was not reseeded
 
 
 class LearnerRandomness:
@@ -27,11 +30,12 @@ class LearnerRandomness:
 
     def __init__(self, learner_id: int, first_step: int) -> None:
         self._key = learner_id, first_step
+        self._is_enabled = any(self._key) and not os.environ.get(REPLAY_KEEPS_SEED)
         self._seed: int | None = None
 
     def update(self) -> None:
         """Reseed the generators on the first call, and whenever the script or a checkpoint has changed the seed."""
-        if not any(self._key) or torch.initial_seed() == self._seed:
+        if not self._is_enabled or torch.initial_seed() == self._seed:
             return
         random.seed(self._derive(random.getrandbits(64)))
         np.random.seed(self._derive(np.random.bytes(8)) % 2**32)

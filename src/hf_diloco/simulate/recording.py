@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import UNSET
 
 from hf_diloco._deprecated import moved_attributes, renamed
+from hf_diloco.core.arithmetic import Arithmetic
 from hf_diloco.core.data_records import DataPlan, StepData
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.messages import RoundId, Version
@@ -29,7 +30,7 @@ class Cut:
     at_step: int
     steps: int
     tokens: int
-    arithmetic: str = "tensor"  # of its merge
+    arithmetic: str = Arithmetic.name  # of its merge
     received: CheckedUpdate | None = None  # from its arrival in the replay until it is merged
 
 
@@ -76,6 +77,7 @@ class LearnerProcess:
     cuts: list[list[Cut]] = field(default_factory=list)
     operations: list[deque[Cut | Arrival]] = field(default_factory=list)  # arrivals and updates in their original order
     has_final_parameters: bool = False  # it received the final parameters
+    is_reseeded: bool = True  # False before release 0.3.0, when all learners kept the script's seed
     data_plan: DataPlan | None = None  # None if it sampled its own data
     data: dict[int, StepData] = field(default_factory=dict)  # by record number
 
@@ -210,11 +212,13 @@ class Recording:
         index = event.fragment_index
         round_id = event.round
         merge = Merge(number, index, event.version, event.digest, [])
+        arithmetic = event.arithmetic or Arithmetic.name
         for one in event.participants:
             process = self._by_incarnation.get(one.incarnation)
             if process is None:
                 raise DiLoCoError(f"In {merge}, an update is from a process that never joined: {one.update_id}.")
-            cut = Cut(process.learner_id, round_id, one.anchor, one.at_step, one.steps, one.tokens, event.arithmetic)
+            cut = Cut(process.learner_id, round_id, one.anchor, one.at_step, one.steps, one.tokens, arithmetic)
+            process.is_reseeded = event.arithmetic is not None or self.is_simulated
             process.cuts[index].append(cut)
             merge.cuts.append(cut)
         self.merges.append(merge)

@@ -170,7 +170,7 @@ class Replay:
         if rejection_reason := run_spec.rejection_reason(hello):
             raise DiLoCoError(f"The script differs from the recorded run: {rejection_reason}")
         plan = learner.recorded.scripted_plan()
-        if plan is not None and (hello.data is None or hello.data.dataset != plan.spec.dataset):
+        if plan is not None and (hello.data is None or plan.spec.dataset not in (hello.data.dataset, hello.data.alias)):
             raise DiLoCoError(
                 f"The training set of learner {learner_id} differs from the recorded one. Use the same data, and seed "
                 "every split and shuffle."

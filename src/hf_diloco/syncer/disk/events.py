@@ -109,7 +109,7 @@ class Round(Event, kw_only=True, tag="round"):
     merge_seconds: float = 0.0
     journal_seconds: float = 0.0
     update_seconds: float = 0.0  # spent on checking and adding the updates
-    arithmetic: str = "tensor"  # the merge implementation; a replay must match its rounding
+    arithmetic: str | None = None  # the merge implementation, which a replay must match; None before release 0.3.0
 
 
 class Applied(Event, kw_only=True, tag="applied"):

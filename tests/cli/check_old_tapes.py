@@ -1,0 +1,48 @@
+"""Records runs with release 0.2.0 and replays them with the current code. Needs the git history: `make test-old-tapes`.
+
+A stored tape cannot replace this check, because results are bitwise identical only on the same processor type.
+"""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.distributed, pytest.mark.long]
+
+ROOT = Path(__file__).parents[2]
+RELEASE = "58eaa23"
+# Dropout depends on each learner's seed, and the float column on the format of dataset fingerprints.
+SCRIPT = """
+import torch
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+
+torch.manual_seed(0)
+model = GPT2LMHeadModel(GPT2Config(vocab_size=32, n_embd=64, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0))
+rows = [dict(input_ids=row, labels=row, score=row.sum().item() / 7) for row in torch.randint(32, (160, 8))]
+arguments = TrainingArguments("out", per_device_train_batch_size=4, use_cpu=True, save_strategy="no", {length})
+Trainer(model, arguments, train_dataset=rows).train()
+"""
+
+
+def hf_diloco(directory, *arguments, **environment):
+    command = [sys.executable, "-m", "hf_diloco.cli.main", *arguments]
+    result = subprocess.run(command, cwd=directory, env=os.environ | environment, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+@pytest.mark.parametrize(("length", "wire_format"), [("num_train_epochs=2", "int4"), ("max_steps=30", "bf16")])
+def test_tape_of_release_replays_bitwise(tmp_path, length, wire_format):
+    archive = subprocess.check_output(["git", "archive", RELEASE, "src"], cwd=ROOT)
+    subprocess.run(["tar", "x"], input=archive, cwd=tmp_path, check=True)
+    (tmp_path / "train.py").write_text(SCRIPT.format(length=length))
+    options = f"--num-learners 2 --run-dir run --num-fragments 4 --sync-every 8 --wire-format {wire_format}".split()
+    hf_diloco(tmp_path, "launch", *options, "train.py", PYTHONPATH=str(tmp_path / "src"))
+    assert (
+        "arithmetic" not in (tmp_path / "run" / "tape.jsonl").read_text()
+    )  # so the release, not the current code, ran
+    output = hf_diloco(tmp_path, "replay", "run", "--run-dir", "again", "train.py", HF_DILOCO_KERNELS="always")
+    assert "merges are bitwise identical. The model" in output
