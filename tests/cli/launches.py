@@ -86,12 +86,14 @@ class Launch(Process):
         assert "The run stopped early" in self.output.read_text()
         assert (self.directory.model / "model.safetensors").exists(), self.text()
 
-    def until_training(self, num_learners: int = 2, seconds: float = DEADLINE_SECONDS) -> None:
+    def until_training(self, num_learners: int = 2, seconds: float = DEADLINE_SECONDS, *, num_merges: int = 1) -> None:
+        """Wait until learners train. Pass ``num_merges=0`` if a gate could hold them before the first merge."""
+
         def training() -> bool:
             assert self.running(), self.text()
             status = self.directory.read_status()
             states = [learner["state"] for learner in status.get("learners", [])]
-            return states.count("training") == num_learners and (status.get("merges") or 0) >= 1
+            return states.count("training") == num_learners and (status.get("merges") or 0) >= num_merges
 
         wait_until(training, "training", seconds)
 

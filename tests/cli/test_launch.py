@@ -136,7 +136,7 @@ def launch_and_kill_learner_1(launch, tmp_path, *words, until, **settings):
     for gate in gates:
         gate.touch()
     run = launch("--steps", 60, *words, **settings)
-    run.until_training()
+    run.until_training(num_merges=0)
     run.trainer(1).kill()
     wait_until(lambda: until in run.output.read_text(), until)
     for gate in gates:

@@ -17,7 +17,7 @@ def test_replay_is_bitwise_identical(launch, tmp_path):
     for gate in (late, first, second):
         gate.touch()
     run = launch(*WORDS, options=("--restart", "--expected-learners", 1, "--sync-every", 32))
-    run.until_training(1)
+    run.until_training(1, num_merges=0)
     late.unlink()
     wait_until(lambda: run.joins(1), "the late learner")
     run.trainer(0).kill()  # it is blocked by its gate file, or has not reached it yet

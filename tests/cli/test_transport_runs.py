@@ -30,7 +30,7 @@ def train_through_a_kill(launch, tmp_path, *words, options=(), **settings):
     for gate in gates:
         gate.touch()
     run = launch(*WORDS, *words, options=("--restart", *options), **settings)
-    run.until_training()
+    run.until_training(num_merges=0)
     helpers = [{child.name() for child in run.trainer(learner_id).children(recursive=True)} for learner_id in (0, 1)]
     run.trainer(1).kill()
     wait_until(lambda: len({*run.joins(1)}) == 2, "the restart")

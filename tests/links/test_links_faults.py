@@ -232,10 +232,9 @@ def test_killed_trainer_is_detected(
 @pytest.mark.parametrize("who", ["trainer", "syncer"])
 @on_both_transports
 def test_suspended_process_is_detected(who: str, far: Callable) -> None:
-    timeout = 2.0  # short, because an additional reconnect on a busy machine does not fail this test
-    syncer = far("syncer", 0, timeout)
+    syncer = far("syncer", 0, TIMEOUT)
     port = int(syncer.hear("address")["address"].rpartition(":")[2])
-    trainer = far("trainer", port, 0, timeout, 1 << 20)
+    trainer = far("trainer", port, 0, TIMEOUT, 1 << 20)
     trainer.hear("back")
     stopped, other = (trainer, syncer) if who == "trainer" else (syncer, trainer)
     stopped.signal(signal.SIGSTOP)
