@@ -292,6 +292,22 @@ def test_dispatched_stream_is_shared_only_if_all_ranks_have_it(monkeypatch):
     assert agree(ROWS, ROWS[::-1]) is None
 
 
+@pytest.mark.parametrize("batch_size", [None, 2])
+def test_other_ranks_do_not_read_a_dispatched_queue(monkeypatch, batch_size):
+    class Queue(IterableDataset):
+        def __iter__(self):
+            while True:
+                yield rows.pop()
+
+    sent, rows = [], ROWS * 9
+    monkeypatch.setattr("hf_diloco.data.sources.broadcast_object_list", lambda own: sent.append(own) or sent[0])
+    PartialState(cpu=True)
+    for rank in range(2):
+        with pytest.raises(NotDistributableError, match="rank 0 cannot" if rank else None):
+            describe(DataLoaderDispatcher(Queue(), batch_size=batch_size), rank=rank, num_ranks=2)
+        rows.clear()
+
+
 @pytest.mark.parametrize("placeholder", [[], None])
 def test_dispatched_stream_may_exist_only_on_rank_zero(placeholder):
     with pytest.raises(NotDistributableError, match="rank 1 cannot read"):

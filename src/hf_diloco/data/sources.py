@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sized
+import contextlib
+from collections.abc import Iterator, Sized
 from dataclasses import replace
 from typing import Any
 
@@ -16,6 +17,7 @@ from accelerate.data_loader import (
     SeedableRandomSampler,
     SkipBatchSampler,
 )
+from accelerate.utils import broadcast_object_list
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -53,7 +55,9 @@ def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stre
     rank = accelerator.process_index // group_size
     num_ranks = accelerator.num_processes // group_size
     if issubclass(type(loader), DataLoaderShard | DataLoaderDispatcher):
-        source = _prepared_source(loader, batches_per_step, rank, num_ranks, stream)
+        is_dispatched = isinstance(loader, DataLoaderDispatcher) and accelerator.num_processes > 1
+        with _after_rank_zero(accelerator.process_index) if is_dispatched else contextlib.nullcontext():
+            source = _prepared_source(loader, batches_per_step, rank, num_ranks, stream)
         device = getattr(loader, "device", accelerator.device)
         return replace(source, device=device, non_blocking=accelerator.non_blocking)
     if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
@@ -61,6 +65,26 @@ def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stre
         if follows_its_sampler(loader, sampler):
             return sampler_source(loader, sampler, batches_per_step, rank=rank, num_ranks=num_ranks, is_per_rank=True)
     return batch_stream_source(loader, batches_per_step)
+
+
+@contextlib.contextmanager
+def _after_rank_zero(process_index: int) -> Iterator[None]:
+    """Run the block on rank 0 first, and on the other ranks only if it succeeded there.
+
+    Accelerate reads a dispatched loader only on rank 0. Reading it elsewhere could block, for example on a queue that
+    only rank 0 fills. Such a stream is not repeatable, which rank 0 finds out first.
+    """
+    if process_index:
+        if not broadcast_object_list([True])[0]:
+            raise NotDistributableError("rank 0 cannot distribute the batches that it dispatches")
+        yield
+        return
+    has_succeeded = False
+    try:
+        yield
+        has_succeeded = True
+    finally:
+        broadcast_object_list([has_succeeded])
 
 
 def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: int, stream: Any) -> Source:
