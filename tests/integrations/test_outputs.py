@@ -277,18 +277,33 @@ def test_wait_for_another_upload_follows_the_save_and_is_limited(tmp_path, scrip
     lock.touch()
     with locked(lock):
         trainer.push_to_hub()
-    assert events == ["save", "timeout"]  # with FSDP, the other ranks take part in each save
+    assert events == ["save", "save", "timeout"]  # with FSDP, the other ranks take part in each save
     assert len(hub.uploads) == 1
 
 
-def test_other_ranks_save_once_and_do_not_upload(tmp_path, scripted, hub, monkeypatch):
-    (trainer,) = finished_learners([tmp_path], scripted, [0.5])
+@pytest.mark.parametrize(("learner_id", "is_main"), [(0, False), (1, True)], ids=["other rank", "worse learner"])
+def test_ranks_that_do_not_upload_save_as_often(tmp_path, scripted, hub, monkeypatch, learner_id, is_main):
+    trainer = finished_learners([tmp_path] * 2, scripted, [0.5, 0.7])[learner_id]
     saves = []
-    monkeypatch.setattr(trainer, "is_world_process_zero", lambda: False)
+    monkeypatch.setattr(trainer, "is_world_process_zero", lambda: is_main)
     monkeypatch.setattr(trainer, "_save", saves.append)
     trainer.push_to_hub()
-    assert len(saves) == 1
+    assert len(saves) == 2
     assert not hub.uploads
+
+
+def test_change_to_the_model_during_push_to_hub_is_uploaded(tmp_path, scripted, hub, monkeypatch):
+    (trainer,) = finished_learners([tmp_path], scripted, [0.5])
+
+    def change_model(*args, init_hf_repo=trainer.init_hf_repo, **kwargs):
+        trainer.model.lm_head.weight.data.fill_(3)
+        init_hf_repo(*args, **kwargs)
+
+    trainer.hub_model_id = None  # so that push_to_hub calls init_hf_repo before it saves
+    monkeypatch.setattr(trainer, "init_hf_repo", change_model)
+    trainer.push_to_hub()
+    ((_, uploaded),) = hub.uploads
+    assert uploaded["lm_head.weight"].eq(3).all()
 
 
 def test_adopted_weights_replace_those_with_another_layout(tmp_path):

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import functools
 import inspect
 import logging
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -55,7 +54,7 @@ class Outputs:
         self._own = Path(trainer.args.output_dir or ".").absolute()
         self._writes = trainer.args.should_save
         self._pushes = self._has_result = self._has_finished = self._uploads = self._has_claimed = False
-        self._is_saved = False  # the learner directory is ready for upload, so push_to_hub must not save again
+        self._upload: contextlib.ExitStack | None = None  # from the start of a claimed upload until it saves the model
         self._result = Result(is_global=False, joined_at=time.monotonic())
         self._started_ns = process_started_ns()
         self._mirrored: set[Path] = set()
@@ -148,8 +147,6 @@ class Outputs:
             self._handled.update(mirrored)  # a copy has the modification time of its original until it is changed
 
     def _save_model(self, original: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
-        if self._is_saved and output_dir is None:
-            return None
         self._mirror(recursive=False)
         directory = self._args.output_dir if output_dir is None else output_dir
 
@@ -158,7 +155,11 @@ class Outputs:
             is_default = output_dir is None and path is directory and not args
             return original(**kwargs) if is_default else original(path, *args, **kwargs)
 
-        return self._guard.save(write, directory)
+        returned = self._guard.save(write, directory)
+        if self._upload is not None and output_dir is None:
+            self._upload.enter_context(self._best_weights())
+            self._upload = None
+        return returned
 
     def _then_copy(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         returned = original(*args, **kwargs)
@@ -166,17 +167,18 @@ class Outputs:
         return returned
 
     def _push_to_hub(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        is_main = self._trainer.is_world_process_zero()
         is_ranked = self._args.load_best_model_at_end and is_assigned(self._own)
-        if not is_ranked and (self._uploads or not is_main):
+        if is_ranked:  # saved before the claim, so that a learner that claims later finds this model
+            self._then_copy(self._trainer.save_model, _internal_call=True)
+        if not self._trainer.is_world_process_zero() or (self._uploads and not is_ranked):
             return self._then_copy(original, *args, **kwargs)  # other ranks only take part in saving
-        # Saving can be a collective, so it must precede any wait for other learners.
-        self._then_copy(self._trainer.save_model, _internal_call=True)
-        push = functools.partial(self._without_saving, original, *args, **kwargs)
-        if not is_main:
-            return push()
         if is_ranked and self._claim_upload():
-            return self._upload_best(push)
+            try:
+                with contextlib.ExitStack() as self._upload:
+                    return self._then_copy(original, *args, **kwargs)
+            finally:
+                self._upload = None
+        self._then_copy(self._trainer.save_model, _internal_call=True)  # as the other ranks do in `original`
         if self._has_finished:
             logger.info("Skipping push_to_hub: the syncer did not choose this learner to upload the model.")
         elif is_ranked and self._result.score is not None:
@@ -192,7 +194,7 @@ class Outputs:
         """Decide whether to upload the best model in ``output_dir``, and record the decision for other learners.
 
         The learner that the syncer chose always uploads. Another one uploads only if its model is the best, and either
-        it stopped early (the syncer may then choose nobody) or a learner with a worse model has claimed an upload.
+        it stopped early (the syncer may then choose no uploader) or a worse model has already been claimed.
         """
         shared, result = self._own.parent, self._result
         claim = shared / _UPLOAD_CLAIM
@@ -207,8 +209,12 @@ class Outputs:
         self._has_claimed = True
         return True
 
-    def _upload_best(self, push: Callable[[], Any]) -> Any:
-        """Upload the best weights in ``output_dir``. Learners take turns, so that the last upload is the best one."""
+    @contextlib.contextmanager
+    def _best_weights(self) -> Iterator[None]:
+        """Wait for this learner's turn to upload, and replace its saved weights with the best ones in ``output_dir``.
+
+        Call this after saving, which can be a collective. Learners take turns, so that the last upload is the best one.
+        """
         lock = self._own.parent / _UPLOAD_LOCK
         lock.touch()
         logger.info("Waiting for the uploads of other learners, if any.")
@@ -217,14 +223,7 @@ class Outputs:
             for directory in {name.parent for name in self._files() if name.suffix == ".safetensors"}:
                 if (self._own.parent / directory).is_dir():
                     adopt_weights(self._own / directory, self._own.parent / directory, self._result)
-            return push()
-
-    def _without_saving(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._is_saved = True
-        try:
-            return self._then_copy(original, *args, **kwargs)
-        finally:
-            self._is_saved = False
+            yield
 
     def _create_model_card(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if not args and "model_name" in inspect.signature(original).parameters:
