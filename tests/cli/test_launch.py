@@ -17,7 +17,7 @@ pytestmark = pytest.mark.distributed
 
 
 def test_successful_run_saves_a_loadable_model(launch):
-    run = launch("--steps", 20, "--help-me=1", forks=False, RANK="3", WORLD_SIZE="4", MASTER_ADDR="nowhere")
+    run = launch("--steps", 20, "--help-me=1", RANK="3", WORLD_SIZE="4", MASTER_ADDR="nowhere")
     assert run.wait() == 0, run.text()
     run.assert_nothing_left()
     output = run.output.read_text()
