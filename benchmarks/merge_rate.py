@@ -8,7 +8,8 @@ disk are not included. Each commit runs in its own process, and they take turns,
 Figures are medians of elapsed time, and need two idle cores. The copy runs on one thread.
 
 The lower bound is the memory traffic of reading each input once and writing each output once. The speed-up of
-independent single-threaded processes, each with its own merge, shows how much the machine gains from more cores.
+independent single-threaded processes shows how much the machine gains from more cores. It is measured for a merge, and
+for matrix products that stay in the CPU cache.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from hf_diloco.learner import exchange
 from hf_diloco.syncer.state import GlobalState
 
 HAS_KERNELS = hasattr(exchange, "arithmetic_for")
+INDEPENDENT_ACTIONS = ("merge", "multiply")
 
 
 def main() -> None:
@@ -77,7 +79,8 @@ def main() -> None:
                 flush=True,
             )
         current = results["current"]
-        print(f"{options.threads} independent processes: {current['merge'] / current['independent']:.2f} times as fast")
+        merge, products = (current[action] / current[f"independent {action}"] for action in INDEPENDENT_ACTIONS)
+        print(f"{options.threads} independent processes: {merge:.2f} times as fast, matrix products {products:.2f}")
 
 
 def measure(options: argparse.Namespace) -> Iterator[tuple[str, dict[str, dict[str, float]]]]:
@@ -92,9 +95,10 @@ def measure(options: argparse.Namespace) -> Iterator[tuple[str, dict[str, dict[s
             samples = defaultdict(list)
             for _ in range(1 + options.merges):  # the first merge allocates buffers and compiles kernels
                 for name, worker in workers.items():
-                    samples[name].append(request([worker], wire_format, "threaded copy merge learner")[0])
-                merges = request([workers["current"], *others], wire_format, "merge")
-                samples["current"][-1]["independent"] = 1 / sum(1 / seconds["merge"] for seconds in merges)
+                    samples[name].append(request([worker], wire_format, "threaded copy merge learner multiply")[0])
+                for action in INDEPENDENT_ACTIONS:
+                    results = request([workers["current"], *others], wire_format, action)
+                    samples["current"][-1][f"independent {action}"] = 1 / sum(1 / one[action] for one in results)
             yield wire_format, {name: medians(rows[1:]) for name, rows in samples.items()}
 
 
@@ -162,6 +166,11 @@ class Work:
 
     def copy(self) -> None:
         self.room.copy_(self.live)
+
+    def multiply(self) -> None:
+        left, right, product = torch.ones(3, 128, 128)
+        for _ in range(self.size // 10_000):
+            torch.mm(left, right, out=product)
 
     def merge(self) -> None:
         accumulator = self.state.new_accumulator(0, self.room)
