@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from children import wait_until
 from processes import TWO_RANKS, start_script
 
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -28,6 +29,7 @@ def test_preempted_loop_saves_and_resumes(start_run: Any) -> None:
     assert first.wait() == 0, first.tail()
     assert "its checkpoint is saved in" in first.tail()
     assert not (run.path / "learner-0.0.pt").exists()
+    wait_until(lambda: [row["state"] for row in run.status().get("learners", [])] == ["absent"], "a current status")
     trained = run.status()["learners"][0]["tokens_trained"]
 
     for process in (run.start_learner(0, **options), run.syncer):

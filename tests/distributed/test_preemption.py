@@ -87,7 +87,8 @@ class Preempted:
 
         def away() -> dict[str, Any] | None:
             rows = {row["learner_id"]: row for row in self.run.status().get("learners", [])}
-            return rows[self.learner_id] if rows[self.learner_id]["state"] == "absent" else None
+            row = rows.get(self.learner_id)  # the status can be older than the learner's join
+            return row if row and row["state"] == "absent" else None
 
         return wait_until(away, "the learner to be away", 10)
 

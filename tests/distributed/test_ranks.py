@@ -154,9 +154,12 @@ def test_learner_recovers_from_rank_failure_and_preemption(start_run: Any, kind:
     assert checkpoint.name == f"checkpoint-{diary(run, 'second', 0)[-1]['step']}"
     files = {path.name for path in checkpoint.iterdir()}
     assert {*CHECKPOINT[kind], "trainer_state.json", "rng_state_0.pth", "rng_state_1.pth"} <= files, files
-    leave = [line for line in run.tape() if line["kind"] == "leave" and line["learner_id"] == 1][-1]
-    assert "told to stop" in leave["reason"]
-    assert not leave["for_good"]
+
+    def last_leave() -> dict[str, Any]:
+        return [line for line in run.tape() if line["kind"] == "leave" and line["learner_id"] == 1][-1]
+
+    wait_until(lambda: "told to stop" in last_leave()["reason"], "the leave on the tape")
+    assert not last_leave()["for_good"]
     assert run.learners[0].running()
 
 
