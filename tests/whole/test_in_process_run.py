@@ -24,6 +24,7 @@ from hf_diloco.errors import ConfigError, DiLoCoWarning, LearnerRefusedError, Un
 from hf_diloco.learner import joining
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.syncer.pump import EventPump
 
 pytestmark = pytest.mark.fast
 
@@ -415,3 +416,22 @@ def test_temporary_leave_is_a_preemption_only_if_reported(tmp_path, preempted):
     world.syncer.stop()
     world.join()
     assert [(line["for_good"], line["preempted"]) for line in world.tape("leave")] == [(False, preempted)]
+
+
+def test_stopped_syncer_handles_a_queued_goodbye(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    receive = EventPump.receive
+
+    def stop_before_goodbye(pump, timeout_seconds):
+        event = receive(pump, timeout_seconds)
+        if not isinstance(getattr(event, "message", None), ms.Goodbye) or world.syncer._stopping.is_set():
+            return event
+        pump._deferred.appendleft(event)
+        world.syncer.stop()
+        return None
+
+    monkeypatch.setattr(EventPump, "receive", stop_before_goodbye)
+    world = World(tmp_path, num_fragments=2, sync_every=4)
+    world.start(leave_at, world, 0, 10, drain_seconds=DEADLINE_SECONDS)
+    world.join()
+    assert [line["learner_id"] for line in world.tape("leave")] == [0]
+    assert world.accounts()[0]["steps"] == 10

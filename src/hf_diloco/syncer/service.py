@@ -49,6 +49,7 @@ logger = logging.getLogger(__name__)
 
 _STATUS_EVERY_SECONDS = 1.0
 _STOP_POLL_SECONDS = 0.1  # `stop` runs in signal handlers, so it cannot wake the event loop
+_STOP_BACKLOG_SECONDS = 1.0  # limits the time for queued events after `stop`, because learners may keep sending
 _CLOSE_DRAIN_SECONDS = 5.0
 
 
@@ -155,6 +156,8 @@ class Syncer:
             if self._saved is not None and self._history is not None and not self._awaits_extension:
                 self._run = self._resume(self._saved, self._history)
             self._serve()
+            if self._stopping.is_set():
+                self._handle_backlog()
             has_ended = self._is_over() or self._awaits_extension
             if self._run is not None:
                 self._run.save()
@@ -242,6 +245,14 @@ class Syncer:
             if self._run is not None:
                 self._run.poll()
                 self._run.poll_checkpoints(time.monotonic())
+
+    def _handle_backlog(self) -> None:
+        """Handle the events that are already queued, such as the last reports of learners that have just exited."""
+        deadline = time.monotonic() + _STOP_BACKLOG_SECONDS
+        while self._run is not None and time.monotonic() < deadline and (event := self._pump.receive(0.0)) is not None:
+            self._on_link_event(event)
+            if self._run is not None:
+                self._run.poll()
 
     def _on_link_event(self, event: LinkEvent) -> None:
         if isinstance(event, Received):
