@@ -166,6 +166,16 @@ def test_learners_are_reseeded_only_if_they_were_when_recorded(run, is_current):
     assert {cut.arithmetic for merge in recording.merges for cut in merge.cuts} == {"tensor"}
 
 
+def test_version_that_was_pending_at_a_reconnect_is_applied_at_its_reported_step(run):
+    tape = list(run[0])
+    join = next(line for line in tape if line["kind"] == "join" and line["learner_id"] == 0)
+    applied = next(line for line in tape if line["kind"] == "applied" and line["learner_id"] == 0 and line["at_step"])
+    held = [[0, 0, 0]] * 3
+    held[applied["fragment_index"]] = [*applied["version"], 0]
+    tape.insert(tape.index(applied), join | {"held": held})
+    assert Recording(tape).processes[0][0].arrivals == Recording(run[0]).processes[0][0].arrivals
+
+
 def test_mismatched_shape_is_reported(run):
     with pytest.raises(DiLoCoError, match=r"script differs .*'0.bias' of shape"):
         replay(run[0], nn.Linear(4, 2))

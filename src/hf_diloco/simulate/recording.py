@@ -40,6 +40,7 @@ class Arrival:
 
     version: Version
     at_step: int
+    is_confirmed: bool = True  # False if only a `join` event lists it
 
 
 @dataclass(eq=False)
@@ -185,7 +186,9 @@ class Recording:
             self.processes.setdefault(process.learner_id, []).append(process)
         # applied just before a disconnect, and never reported
         for index, (incarnation, outer_step, at_step) in enumerate(event.held):
-            self._arrive(event.learner_id, index, Version(incarnation, outer_step), at_step)
+            self._arrive(
+                event.learner_id, index, Arrival(Version(incarnation, outer_step), at_step, is_confirmed=False)
+            )
 
     def _on_data_join(self, number: int, event: events.DataJoin) -> None:
         process = self._by_incarnation[event.incarnation]
@@ -200,13 +203,15 @@ class Recording:
             process.begins_at = event.outer_step if process.begins_at is None else process.begins_at
 
     def _on_applied(self, number: int, event: events.Applied) -> None:
-        self._arrive(event.learner_id, event.fragment_index, event.version, event.at_step)
+        self._arrive(event.learner_id, event.fragment_index, Arrival(event.version, event.at_step))
 
-    def _arrive(self, learner_id: int, fragment_index: int, version: Version, at_step: int) -> None:
+    def _arrive(self, learner_id: int, fragment_index: int, arrival: Arrival) -> None:
         arrivals = self.processes[learner_id][-1].arrivals[fragment_index]
-        # otherwise it is a duplicate from a reconnect
-        if version > (arrivals[-1].version if arrivals else Version(0, 0)):
-            arrivals.append(Arrival(version, at_step))
+        if arrival.version > (arrivals[-1].version if arrivals else Version(0, 0)):
+            arrivals.append(arrival)
+        elif arrivals and arrival.version == arrivals[-1].version and not arrivals[-1].is_confirmed:
+            # A learner that reconnects while it applies a version lists that version with the previous one's step.
+            arrivals[-1] = arrival
 
     def _on_round(self, number: int, event: events.Round) -> None:
         index = event.fragment_index
