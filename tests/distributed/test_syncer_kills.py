@@ -33,11 +33,14 @@ class Log:
 
 
 def log_of(run: Run, learner_id: int) -> Log:
-    text = (run.path / f"learner-{learner_id}.debug").read_text()
-    steps = re.findall(r"step (\d+)\] rank 0 applied fragment (\d+) of outer step (\d+)", text)
-    held = re.findall(r"holds version \((\d+), (\d+)\) of fragment (\d+)", text)
-    assert len(steps) - len(held) <= SETTINGS["num_fragments"]  # a running learner may have logged only the first line
-    steps = steps[: len(held)]
+    def complete_log() -> tuple[list[Any], list[Any]] | None:
+        """Return the two lines of each merge, or None while a running learner has logged only the first."""
+        text = (run.path / f"learner-{learner_id}.debug").read_text()
+        steps = re.findall(r"step (\d+)\] rank 0 applied fragment (\d+) of outer step (\d+)", text)
+        held = re.findall(r"holds version \((\d+), (\d+)\) of fragment (\d+)", text)
+        return (steps, held) if len(steps) == len(held) else None
+
+    steps, held = wait_until(complete_log, "a version for each applied fragment")
     assert [(index, outer_step) for _, index, outer_step in steps] == [(index, step) for _, step, index in held]
     assert len({index for _, _, index in held}) == SETTINGS["num_fragments"]
     return Log([int(step) for step, _, _ in steps], [(int(index), (int(inc), int(step))) for inc, step, index in held])
