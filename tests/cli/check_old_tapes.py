@@ -41,8 +41,6 @@ def test_tape_of_release_replays_bitwise(tmp_path, length, wire_format):
     (tmp_path / "train.py").write_text(SCRIPT.format(length=length))
     options = f"--num-learners 2 --run-dir run --num-fragments 4 --sync-every 8 --wire-format {wire_format}".split()
     hf_diloco(tmp_path, "launch", *options, "train.py", PYTHONPATH=str(tmp_path / "src"))
-    assert (
-        "arithmetic" not in (tmp_path / "run" / "tape.jsonl").read_text()
-    )  # so the release, not the current code, ran
+    assert "arithmetic" not in (tmp_path / "run" / "tape.jsonl").read_text(), "the current code recorded the tape"
     output = hf_diloco(tmp_path, "replay", "run", "--run-dir", "again", "train.py", HF_DILOCO_KERNELS="always")
     assert "merges are bitwise identical. The model" in output

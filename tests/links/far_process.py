@@ -13,6 +13,7 @@ from typing import Any
 import psutil
 from children import DEADLINE_SECONDS, Process, wait_until
 from links_world import TOKEN
+from preloaded import uses_rpc
 
 
 class FarEnd(Process):
@@ -21,8 +22,7 @@ class FarEnd(Process):
     def __init__(self, log: Path, *arguments: object, fds: Sequence[int] = ()) -> None:
         here, self._stdin = os.pipe()  # closing it ends the trainer's fork
         command = [sys.executable, Path(__file__).with_name("far_end.py"), *arguments]
-        uses_rpc = os.environ.get("HF_DILOCO_TRANSPORT") != "direct"
-        role = {"syncer": "gateway", "trainer": "courier"}.get(str(arguments[0])) if uses_rpc else None
+        role = {"syncer": "gateway", "trainer": "courier"}.get(str(arguments[0])) if uses_rpc() else None
         super().__init__(command, log, {"TEST_TOKEN": TOKEN}, stdin=here, rpc_role=role, fds=fds)
         os.close(here)
         self._said = log.open(encoding="utf-8")
