@@ -4,7 +4,7 @@ import tarfile
 from pathlib import Path
 
 FIXTURES = Path(__file__).with_name("releases")
-RELEASES = ("b697e99", "2546aff", "58eaa23")
+RELEASES = ("b697e99", "2546aff", "58eaa23", "e0bdd8e")
 RUNS = [
     (release, path.name.removesuffix(".tar.gz"))
     for release in RELEASES
@@ -12,9 +12,9 @@ RUNS = [
 ]
 
 
-def training_script(release: str) -> Path:
-    """Return the training script that created the stored runs of a release."""
-    own = FIXTURES / release / "train.py"
+def training_script(release: str, kind: str = "finished") -> Path:
+    """Return the training script that created a stored run of a release."""
+    own = FIXTURES / release / ("train_stream.py" if kind.startswith("stream") else "train.py")
     return own if own.exists() else FIXTURES / "train.py"
 
 

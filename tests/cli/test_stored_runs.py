@@ -20,8 +20,9 @@ from hf_diloco.syncer.disk.run_format import RUN_FORMAT, check_format, upgrade_m
 from hf_diloco.syncer.disk.saved_run import latest_run
 from hf_diloco.syncer.disk.tape import read_events
 
-NUM_STEPS = {"b697e99": 120, "2546aff": 120, "58eaa23": 130}
-MERGE_RULES = {"b697e99": "rda-per-tensor", "2546aff": "rda", "58eaa23": "auto"}
+NUM_STEPS = {"b697e99": 120, "2546aff": 120, "58eaa23": 130, "e0bdd8e": 129}
+NUM_STREAM_STEPS = 256
+MERGE_RULES = {"b697e99": "rda-per-tensor", "2546aff": "rda", "58eaa23": "auto", "e0bdd8e": "auto"}
 
 
 @pytest.mark.fast
@@ -32,7 +33,8 @@ def test_old_runs_support_status_report_and_export(hf_diloco, tmp_path, release,
 
     code, out, _ = hf_diloco("status", run)
     assert code == 0
-    assert f"step {status['outer_step']} of {NUM_STEPS[release]} · {status['merges']} merges" in out
+    num_steps = NUM_STREAM_STEPS if kind == "stream-interrupted" else NUM_STEPS[release]
+    assert f"step {status['outer_step']} of {num_steps} · {status['merges']} merges" in out
     assert f"learner 1: {'finished' if kind == 'finished' else 'disconnected'}," in out
 
     assert hf_diloco("report", run, "--out", tmp_path / "report.html")[0] == 0
@@ -62,7 +64,7 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
 
     command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--resume", "--num-learners", 2]
     command += ["--syncer-shards", 2] if kind == "interrupted-sharded" else []
-    command += ["--run-dir", "run", training_script(release)]
+    command += ["--run-dir", "run", training_script(release, kind)]
     process = Process(command, tmp_path / "log", directory=tmp_path, forks=True)
     assert process.wait(800) == 0, process.tail()
 
@@ -73,7 +75,10 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     assert (after.state, after.outer_step) == ("finished", after.total_steps)
     assert after.merges > before.merges
     assert min(row.loss for row in after.learners if row.loss) < min(row.loss for row in before.learners)
-    if release == "58eaa23":  # its length is in epochs, so the number of steps depends on the learners' speeds
+    if kind == "stream-interrupted":
+        assert after.total_steps == NUM_STREAM_STEPS
+        assert [(one.dataset, one.num_repeated) for one in after.coverage] == [(before.coverage[0].dataset, 0)]
+    elif release in ("58eaa23", "e0bdd8e"):  # the length is in epochs, so the steps depend on the learners' speeds
         assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]
     else:
         assert after.total_steps == NUM_STEPS[release]
