@@ -1,11 +1,14 @@
 """Data structures for distributing training data to learners.
 
 The epochs of a dataset are concatenated, each in its own seeded order, and a *position* is an index into that
-sequence. The syncer only handles ranges of positions. Learners map them to examples.
+sequence. The syncer only handles ranges of positions. Learners map them to examples. In a stream that is leased by
+shard, each shard has a fixed range of positions in each epoch, and the part beyond its last example stays empty.
 """
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import math
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -16,6 +19,47 @@ from hf_diloco.core.spans import Span, Spans
 UNLIMITED = 1 << 52  # more positions or steps than any run has
 
 Order = Literal["random", "sequential", "by_length", "sampler", "stream"]
+
+SHARD_SIZE = 1 << 30  # positions reserved for one shard
+MAX_COMPONENTS = 128
+KEY_LENGTH = 8  # 48 bits, so two of 100,000 shards collide with a probability of 2e-5
+
+
+def shard_key(name: str) -> str:
+    """Return the identifier of the shard with the given name, which must not depend on the other shards."""
+    return base64.urlsafe_b64encode(hashlib.blake2b(name.encode(), digest_size=6).digest()).decode()
+
+
+def split_keys(keys: str) -> list[str]:
+    """Split a concatenation of shard keys."""
+    return [keys[start : start + KEY_LENGTH] for start in range(0, len(keys), KEY_LENGTH)]
+
+
+class ShardList(NamedTuple):
+    """Describes a stream whose shards can be read independently.
+
+    Two learners share such a stream if ``family`` is equal, they have a shard in common, and no sample differs.
+    """
+
+    family: str  # fingerprint of the stream, independent of its list of shards
+    keys: tuple[str, ...]  # for each component of a mixture, the concatenated keys of its shards; empty in a plan
+    samples: tuple[tuple[str, str], ...] = ()  # key and content digest of a few shards
+    num_readers: int = 1  # ranks times DataLoader workers
+
+
+class ShardLease(NamedTuple):
+    """Assigns the unread examples of one shard in one epoch to a learner."""
+
+    component: int
+    key: str
+    epoch: int  # each component counts its own epochs
+    offsets: Spans  # of the examples to read, ascending; ends at SHARD_SIZE to read to the end of the shard
+    base: int = 0  # the position of offset 0
+
+    @property
+    def spans(self) -> Spans:
+        """The leased positions."""
+        return tuple((self.base + start, self.base + stop) for start, stop in self.offsets)
 
 
 class DataSpec(NamedTuple):
@@ -31,6 +75,9 @@ class DataSpec(NamedTuple):
     num_workers: int = 0  # DataLoader workers of a stream
     worker_batch_size: int = 1  # examples that each worker yields in its turn
     alias: str = ""  # the fingerprint that earlier builds gave this dataset, if it differs
+    shards: ShardList | None = None  # of a stream; in a plan, set only if the run leases it by shard
+    num_copies: int = 1  # positions per example, for a sampler that repeats each example
+    block_size: int = 0  # if set, leases are multiples of it instead of step_size
 
     def position_after(self, num_steps: int) -> int:
         """Return the number of examples that a single learner reads in ``num_steps`` steps."""
@@ -70,6 +117,7 @@ class Allotment(NamedTuple):
     progress: int  # positions that the whole run has read
     schedule_step: int  # step of the learning-rate schedule, in an epoch-based run
     num_readers: int = 1  # learners that share the dataset
+    shards: tuple[ShardLease, ...] = ()  # instead of spans, for a stream that is leased by shard
 
 
 class StepData(NamedTuple):
@@ -79,7 +127,8 @@ class StepData(NamedTuple):
     spans: Spans
     allotments: tuple[Allotment, ...] = ()  # made since the previous step, for replay
     num_padded: int = 0  # examples read again to fill a batch
-    dropped: Spans = ()  # left out by drop_last
+    dropped: Spans = ()  # left out by drop_last, or beyond the end of a shard
+    checks: tuple[tuple[int, int], ...] = ()  # keys and digests of data on which all learners must agree
 
 
 class DataPlan(NamedTuple):
@@ -88,3 +137,4 @@ class DataPlan(NamedTuple):
     spec: DataSpec  # from the first learner with this dataset; num_epochs is None unless the run is epoch-based
     epoch_ends: tuple[int, ...] = ()
     script: tuple[Allotment, ...] | None = None  # in a replay: the allotments of the recorded process
+    num_open_shards: int = 0  # the most shards that one reader may mix, so that enough are left for the others
