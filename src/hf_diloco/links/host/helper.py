@@ -172,7 +172,8 @@ def _environment() -> dict[str, str]:
     # On PYTHONPATH, site-packages would precede the standard library, and backports such as dataclasses would hide it.
     if root not in map(os.path.realpath, [*site.getsitepackages(), site.getusersitepackages()]):
         path.insert(0, root)
-    environment = {name: value for name, value in os.environ.items() if name != "HF_DILOCO_TOKEN"}
+    credentials = ("HF_DILOCO_TOKEN", "HF_DILOCO_SYNCER_SECRET")
+    environment = {name: value for name, value in os.environ.items() if name not in credentials}
     return environment | {
         "PYTHONPATH": os.pathsep.join(path),
         "PYTHONWARNINGS": "ignore",  # an inherited "error" setting is meant for the user's program

@@ -28,6 +28,7 @@ class Answer(NamedTuple):
     status: dict[str, Any]  # empty if the syncer has written none yet
     up_seconds: float
     down_seconds: float
+    run_id: str = ""  # does not change with the syncer's address or credentials; empty if unknown
 
 
 def ask(host: str, port: int, token: Token, timeout: float, *, megabytes: int = 0) -> Answer:
@@ -37,11 +38,11 @@ def ask(host: str, port: int, token: Token, timeout: float, *, megabytes: int = 
         for _ in range(megabytes):
             sock.sendall(_PIECE)
         with sock.makefile("rb") as file:
-            line = file.readline()
+            run_id, line = file.readline().decode().strip(), file.readline()
             sent = time.monotonic()
             if len(file.read()) != megabytes * len(_PIECE):
                 raise MessageError(f"the syncer at {host}:{port} sent an incomplete response")
-        return Answer(json.loads(line), sent - began, time.monotonic() - sent)
+        return Answer(json.loads(line), sent - began, time.monotonic() - sent, run_id if run_id.isalnum() else "")
 
 
 def check_transport(offers_rpc: bool | None) -> None:
@@ -75,6 +76,10 @@ def _assign_learner_id(request: dict[str, Any], status: Path) -> dict[str, Any]:
         return {"error": str(error)}
 
 
+def _read(path: Path | None) -> bytes:
+    return path.read_bytes().strip() if path is not None and path.exists() else b""
+
+
 def answer(sock: socket.socket, request: dict[str, Any], status: Path | None) -> None:
     """Respond to a status, learner id or speed test query."""
     if "measure" in request:
@@ -88,6 +93,7 @@ def answer(sock: socket.socket, request: dict[str, Any], status: Path | None) ->
         if not (piece := sock.recv(min(missing, len(_PIECE)))):
             return
         missing -= len(piece)
-    sock.sendall((status.read_bytes() if status is not None and status.exists() else b"{}") + b"\n")
+    run_id = _read(status and status.with_name("run-id"))
+    sock.sendall(run_id + b"\n" + (_read(status) or b"{}") + b"\n")
     for _ in range(megabytes):
         sock.sendall(_PIECE)

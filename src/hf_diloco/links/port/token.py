@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from hf_diloco.errors import ConfigError
 
+SYNCER_SECRET_PREFIX = "hf-diloco-syncer."
 _FINGERPRINT = re.compile(r"[0-9a-f]{64}")
 _MAX_SECRET_BYTES = 4096
 _TOKEN = re.compile(r"[0-9a-f]{64}(\.[0-9a-f]{64})?")
@@ -27,6 +28,8 @@ class Token(NamedTuple):
 
 def read_token(text: str) -> Token:
     """Split a token into its parts. Raises `ConfigError` if it is truncated or damaged."""
+    if text.strip().startswith(SYNCER_SECRET_PREFIX):
+        raise ConfigError("The auth token is a syncer secret, which only the syncer may have. Use the file `token`.")
     secret, dot, fingerprint = text.strip().partition(".")
     if not secret or (dot and not _FINGERPRINT.fullmatch(fingerprint)):
         raise ConfigError(
@@ -86,7 +89,7 @@ def _der(text: str) -> bytes:
 
 
 def is_secret_file(path: Path) -> bool:
-    """Return whether a file is an auth token or a TLS key. Checks the content, since users may rename token files."""
+    """Return whether a file is an auth token, a syncer secret or a TLS key. Checks the content, not only the name."""
     try:
         info = path.stat()
         if not stat.S_ISREG(info.st_mode) or info.st_size > _MAX_SECRET_BYTES:
@@ -96,4 +99,4 @@ def is_secret_file(path: Path) -> bool:
         return False
     if token := _TOKEN.fullmatch(text):  # without TLS, a token looks like a checksum
         return bool(token[1]) or "token" in path.name or not info.st_mode & 0o077
-    return "certificate.pem" in path.name and _PRIVATE_KEY in text
+    return text.startswith(SYNCER_SECRET_PREFIX) or ("certificate.pem" in path.name and _PRIVATE_KEY in text)
