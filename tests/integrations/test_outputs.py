@@ -167,6 +167,14 @@ def test_editing_index_file_preserves_model_shards(tmp_path, scripted):
     assert_same(type(trainer.model).from_pretrained(tmp_path / "out").state_dict(), trainer.model.state_dict())
 
 
+def test_weight_files_saved_one_by_one_are_all_kept(tmp_path):
+    names = ["model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors", "model.safetensors"]
+    for name in names:
+        with staged(tmp_path, 0, Result(True, joined_at=0.0)) as staging:
+            (staging / name).write_text(name)
+    assert [path.read_text() for path in sorted(tmp_path.glob("model*"))] == names
+
+
 def test_global_model_is_not_restored_if_another_rank_loaded_best():
     ranks, learner = SimpleNamespace(any=lambda _: True), SimpleNamespace(put_back=pytest.fail)
     Membership.keep_global(SimpleNamespace(holds_global=True, _ranks=ranks, learner=learner), None)

@@ -158,7 +158,7 @@ def _publish_files(
             if not (target / name).exists() or not filecmp.cmp(source / name, target / name, shallow=False):
                 with replacing(target / name) as temporary:
                     copy(source / name, temporary)
-        if any(map(WEIGHTS.fullmatch, accepted)):  # an earlier model's single file would take precedence over shards
+        if _is_whole_model(accepted):  # an earlier model's single file would take precedence over shards
             for path in target.iterdir():
                 if WEIGHTS.fullmatch(path.name) and path.name not in names:
                     path.unlink(missing_ok=True)
@@ -166,6 +166,12 @@ def _publish_files(
         with replacing(target / RECORD) as temporary:
             temporary.write_bytes(msgspec.json.encode(record))
     return [name for name in names if _key(name) in held]
+
+
+def _is_whole_model(names: list[str]) -> bool:
+    """Return whether files are a model that replaces the previous one, rather than single files of the script."""
+    has_shards = "model.safetensors.index.json" in names and sum(bool(WEIGHTS.fullmatch(one)) for one in names) > 1
+    return has_shards or {"model.safetensors", "config.json"} <= set(names)
 
 
 def _key(name: str) -> str:
