@@ -232,6 +232,8 @@ def _is_host(text: str) -> bool:
 def read_secret_file(path: str | os.PathLike[str], *, repair: bool = False) -> str:
     """Return the text of a file that only its owner may access.
 
+    Any mode is accepted on a read-only mount, such as a Kubernetes or Docker secret, where it cannot be changed.
+
     Args:
         path: The file. A byte order mark, as Windows tools write it, is removed.
         repair: Remove group permissions instead of failing. Kubernetes adds them to every file of a volume that is
@@ -247,7 +249,7 @@ def read_secret_file(path: str | os.PathLike[str], *, repair: bool = False) -> s
                 with contextlib.suppress(OSError):  # reported below
                     os.fchmod(file.fileno(), mode & 0o700)
                 mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            if mode & 0o077:
+            if mode & 0o077 and not os.fstatvfs(file.fileno()).f_flag & os.ST_RDONLY:
                 raise ConfigError(
                     f"{path} holds a secret but is accessible to other users (mode {mode:04o}). "
                     f"Run: chmod 600 {shlex.quote(str(path))}"

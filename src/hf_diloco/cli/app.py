@@ -60,6 +60,7 @@ COMMANDS: dict[str, dict[str, Any]] = {
     "join": {"no_args_is_help": True, "cls": _AddressCommand, **_ENDS_WITH_SCRIPT},
     "plan": {"no_args_is_help": True},
     "syncer": {"no_args_is_help": True},
+    "token": {"no_args_is_help": True},
     "shard": {"no_args_is_help": True},
     "status": {"no_args_is_help": True},
     "report": {"no_args_is_help": True},
