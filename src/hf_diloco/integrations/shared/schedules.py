@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import warnings
 from collections.abc import Iterator
+from numbers import Integral
 from typing import Any
 
 from accelerate.scheduler import AcceleratedScheduler
@@ -110,6 +112,24 @@ def num_steps(scheduler: Any) -> int | None:
         return num_steps(scheduler._schedulers[0])
     counts_steps = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
     return scheduler.last_epoch if counts_steps else None
+
+
+def declared_steps(scheduler: Any, *names: str) -> int:
+    """Return the number of steps that a scheduler was built with under one of ``names``, or 0 if there is none."""
+    scheduler = _unwrap(scheduler)[0]
+    scopes = [getattr(scheduler, "__dict__", {})]
+    for function in getattr(scheduler, "lr_lambdas", ()):
+        variables = inspect.getclosurevars(function).nonlocals if inspect.isfunction(function) else {}
+        scopes.append(getattr(function, "keywords", variables))
+    found = (scope.get(name) for scope in scopes for name in names)
+    steps = {int(value) for value in found if isinstance(value, Integral) and int(value) > 0}
+    return steps.pop() if len(steps) == 1 else 0
+
+
+def final_decay_steps(scheduler: Any) -> int:
+    """Return the length of the decay that ends a warmup-stable-decay schedule, or 0 for other schedules."""
+    phases = [declared_steps(scheduler, f"num_{name}_steps") for name in ("warmup", "stable", "decay")]
+    return phases[-1] if all(phases[1:]) else 0
 
 
 def _parts(scheduler: Any) -> Iterator[Any]:
