@@ -40,6 +40,7 @@ class Source:
     device: Any = None
     non_blocking: bool = False
     warmup_steps: int = 0  # of the learning-rate schedule, if given as a number of steps
+    decay_steps: int = 0  # likewise, at the end of the schedule
 
     def own_part(self, batch: list[_T], filler: Iterator[_T]) -> tuple[list[_T], int]:
         """Pad a global batch if needed, and return this rank's slice along with the number of padding examples."""

@@ -17,6 +17,7 @@ from hf_diloco.data.sources import source_of
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.schedules import final_decay_steps
 
 _PROGRESS = "hf-diloco data progress"  # in trainer_state.json, for a new run that starts from the checkpoint
 
@@ -40,7 +41,8 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
         num_epochs=float(args.num_train_epochs) if by_epochs else None,
         start=0 if args.ignore_data_skip and not by_epochs else start,
     )
-    return replace(source, spec=spec, warmup_steps=int(args.warmup_steps))
+    decay_steps = final_decay_steps(trainer.lr_scheduler)
+    return replace(source, spec=spec, warmup_steps=int(args.warmup_steps), decay_steps=decay_steps)
 
 
 def _position_of(state: TrainerState, source: Source) -> int:
