@@ -247,10 +247,12 @@ class Exchange:
     # ------------------------------------------------------------------------------------------- background threads
 
     def _receive(self) -> None:
-        while not self._closing.is_set():
-            event = self._link.receive(_RECEIVE_SECONDS)
-            if event is not None:
-                self._work.put(event)
+        try:
+            while not self._closing.is_set():
+                if (event := self._link.receive(_RECEIVE_SECONDS)) is not None:
+                    self._work.put(event)
+        except Exception as error:  # without this thread, the learner would train on and never be merged again
+            self._fail(error)
 
     def _run(self) -> None:
         while (item := self._work.get()) is not None:
@@ -260,8 +262,6 @@ class Exchange:
                 else:
                     self._on_event(item)
             except Exception as error:
-                if not isinstance(error, DiLoCoError):
-                    logger.exception("[learner %d] the exchange with the syncer failed", self._learner_id)
                 self._fail(error)
 
     def _notify(self) -> None:
@@ -270,6 +270,8 @@ class Exchange:
         self._changed.notify_all()
 
     def _fail(self, error: Exception) -> None:
+        if not isinstance(error, DiLoCoError):
+            logger.error("[learner %d] the exchange with the syncer failed", self._learner_id, exc_info=error)
         with self._changed:
             self.fatal = self.fatal or error
             self._notify()

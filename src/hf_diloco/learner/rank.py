@@ -20,7 +20,7 @@ from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Kind, Operation
 from hf_diloco.data.tokens import Count
 from hf_diloco.errors import LearnerRefusedError
-from hf_diloco.learner.agreement import Plan, Ranks
+from hf_diloco.learner.agreement import Control, Plan, Ranks
 from hf_diloco.learner.warm_up import has_learned, warm_up
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
@@ -50,6 +50,7 @@ class Rank(ABC):
         self.learner_id = plugin.learner_id
         self.clock = Clock()
         self.flush_count: Callable[[], Count] = Count  # returns the steps not yet passed to `step`
+        self.has_failed = False  # all ranks know that the exchange with the syncer has ended with an error
         self._parameters = parameters
         self._plugin = plugin
         self._ranks = ranks
@@ -170,6 +171,7 @@ class Rank(ABC):
         if self._parameters.repeats_batch:
             plan.tokens = 0
         agreed = self._ranks.agree(plan)
+        self.has_failed = self.has_failed or agreed.control is Control.FAILED
         if self._ranks.size > 1:
             self._was_interrupted = self._was_interrupted or agreed.interrupted
         self._settle(agreed, [(operation, self._execute(operation)) for operation in agreed.operations])
