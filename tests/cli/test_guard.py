@@ -38,6 +38,25 @@ def test_exit_code_distinguishes_stopped_from_finished(options, own_code, stoppe
         assert process.wait(60) == code
 
 
+@pytest.mark.parametrize(("ending", "code"), [("pass", 75), ("os.kill(os.getpid(), 9)", 137), ("raise OSError", 1)])
+def test_only_a_trainer_that_exits_normally_counts_as_stopped(ending, code):
+    trainer = (
+        "import os, signal; from hf_diloco.processes import lifecycle; signal.pthread_sigmask(signal.SIG_BLOCK, [15]); "
+        f"lifecycle.report(lifecycle.Kind.TRAINING); print('ready', flush=True); signal.sigwait([15]); {ending}"
+    )
+    parent = ["sh", "-c", '"$@"; exit 143', "sh", sys.executable, "-c", trainer]
+    with subprocess.Popen([*GUARD, "--stopped-exit-code", "75", *parent], stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == "ready\n"
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(60) == code
+
+
+def test_reported_exit_code_passes_through_a_launcher():
+    rank = "from hf_diloco.processes import lifecycle; lifecycle.report_exit_code(78)"
+    assert subprocess.call([*GUARD, "sh", "-c", '"$@"; exit 1', "sh", sys.executable, "-c", rank]) == 78
+
+
 def test_torchrun_ranks_get_the_full_grace_period():
     command = [*GUARD, "--grace-seconds", "99.5", "printenv", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"]
     assert subprocess.check_output(command, text=True) == "100\n"

@@ -118,26 +118,21 @@ def session_of(process: psutil.Process) -> int | None:
 
 @pytest.mark.long
 def test_sigterm_to_any_process_exits_cleanly(start_run: Any) -> None:
-    """Send SIGTERM to the training process, to `accelerate launch`, and to a process group with DataLoader workers.
+    """Send SIGTERM to the training process, and to a process group with DataLoader workers.
 
-    Each signal targets a different learner, while the remaining learners keep training. The third learner is
+    Each signal targets a different learner, while the other keeps training. The second learner is
     bottlenecked on data loading, so its workers must stay alive until it exits.
     """
-    run = start_run(expected_learners=3, **SETTINGS)
-    alone, launched = Preempted(run), Preempted(run, ACCELERATE, learner_id=1)
-    loading = Preempted(run, learner_id=2, num_workers=2, row_seconds=0.02, step_seconds=0)
-    for learner in (alone, launched, loading):
+    run = start_run(expected_learners=2, **SETTINGS)
+    alone = Preempted(run)
+    loading = Preempted(run, learner_id=1, num_workers=2, row_seconds=0.02, step_seconds=0)
+    for learner in (alone, loading):
         learner.until_merged()
 
     since = time.monotonic()
     alone.process.signal(signal.SIGTERM)
     assert alone.process.wait(LIMIT_SECONDS) == 0, alone.process.tail()
     alone.check_end(since)
-
-    since = time.monotonic()
-    launched.process.signal(signal.SIGTERM)
-    launched.check_end(since)
-    assert launched.process.wait() == -signal.SIGTERM
 
     workers = [child for child in loading.trainer().children() if str(SCRIPT) in child.cmdline()]
     assert len(workers) == 2
@@ -223,18 +218,18 @@ def test_ctrl_c_raises_keyboard_interrupt(start_run: Any) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("whom", ["guard", "launcher", "group"])
+@pytest.mark.parametrize("whom", ["guard", "trainer", "group"])
 def test_sigterm_with_guard_process_exits_cleanly(start_run: Any, whom: str) -> None:
     learner = Preempted(start_run(**SETTINGS), [*GUARD, *ACCELERATE])
     learner.until_merged()
     guard = psutil.Process(learner.process.pid)
-    (launcher,) = guard.children()
+    assert guard.children() == [learner.trainer()], "the script has replaced the launcher"
     since = time.monotonic()
     if whom == "group":  # as a service manager does
         for process in (guard, *guard.children(recursive=True)):
             process.terminate()
     else:
-        (guard if whom == "guard" else launcher).terminate()
+        (guard if whom == "guard" else learner.trainer()).terminate()
     assert learner.process.wait(LIMIT_SECONDS) == 0, learner.process.tail()
     learner.check_end(since)
 

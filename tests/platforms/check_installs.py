@@ -81,6 +81,8 @@ def check(prefix: Path, clone: Path, work: Path) -> None:
     run("python", "train.py", "--verify", "run/model", cwd=work, env=env)
     # Stream sharding depends on the internals of datasets.
     run("pytest", "-q", "-Wignore", "tests/data/test_sharding.py", cwd=clone, env=env)
+    # The launchers of Accelerate and PyTorch treat SIGTERM differently in each release.
+    run("pytest", "-q", "-Wignore", "tests/processes/test_slow_save.py", cwd=clone, env=env)
     # The Trainer adapter depends on the internals of Transformers.
     run("pytest", "-q", "-Wignore", "-m", "not long", "tests/conformance", *ADAPTER_TESTS, cwd=clone, env=env)
 

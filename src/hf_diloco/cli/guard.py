@@ -9,6 +9,7 @@ import typer
 
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import ConfigError
+from hf_diloco.processes.accelerate_launch import substitute
 from hf_diloco.processes.guard import Guard
 
 
@@ -31,13 +32,14 @@ def guard(
 ) -> None:
     """Run a learner in a container, service or batch job, and forward SIGTERM to it.
 
-    `accelerate launch` does not forward SIGTERM to the training script, and ignores it as the first process of a
-    container. `hf-diloco guard accelerate launch train.py` forwards SIGTERM, Ctrl-C and SIGHUP as SIGTERM, waits for
-    the learner to send its updates and save, and then kills any remaining processes. Exits with the exit code of
-    COMMAND, or with CODE after a signal.
+    `accelerate launch` does not give a script time to save after SIGTERM. `hf-diloco guard accelerate launch train.py`
+    forwards SIGTERM, Ctrl-C and SIGHUP as SIGTERM, waits for the learner to send its updates and save, and then kills
+    any remaining processes. Exits with the exit code of COMMAND, with CODE after a graceful stop, or with 137 if the
+    learner was killed before it had saved.
     """
     if shutil.which(command[0]) is None:
         raise ConfigError(f"there is no program {command[0]!r} on PATH. Check the name, or give its full path.")
+    command = substitute(command)
     raise typer.Exit(Guard(command, grace_seconds, on_leash=False, stopped_exit_code=stopped_exit_code).run())
 
 

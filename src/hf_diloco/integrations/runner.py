@@ -11,7 +11,8 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.autoattach.hooks import install, program, reject
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.autoattach.processes import begin_rank
-from hf_diloco.processes.target import Target
+from hf_diloco.processes import lifecycle
+from hf_diloco.processes.target import NOT_ATTACHABLE, Target
 
 _PROGRAM_OPTIONS = ("training_script", "training_script_args", "module", "no_python", "quiet")
 
@@ -31,8 +32,13 @@ def run(target: Target) -> None:
         install()
         if target.kind != "script":
             when_imported("accelerate.commands.launch", _launch_in_process)
-    with program():
-        target.run()
+    try:
+        with program():
+            target.run()
+    except SystemExit as error:
+        if error.code == NOT_ATTACHABLE:
+            lifecycle.report_exit_code(NOT_ATTACHABLE)
+        raise
 
 
 def _launch_in_process(module: Any) -> None:

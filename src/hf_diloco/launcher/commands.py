@@ -15,7 +15,9 @@ from hf_diloco.launcher.config_file import file_for_accelerate, read_config_file
 from hf_diloco.launcher.devices import names_of_gpus as names_of_gpus
 from hf_diloco.launcher.devices import visibility_variable
 from hf_diloco.links.port.handshake import join_address
+from hf_diloco.processes.guard import STANDBY
 from hf_diloco.processes.target import NO_ATTACH, RUNNER, Target
+from hf_diloco.processes.tree import ACCELERATE_LAUNCH
 
 CLI = ("-m", "hf_diloco.cli.main")
 _ONE_PROCESS = ("NO", "MULTI_CPU")  # for these, Accelerate starts one process regardless of num_processes
@@ -66,12 +68,14 @@ class Launcher:
     one_process_kind: bool
     gpus: tuple[str, ...]
 
-    def command(self, script: Sequence[str], options: Sequence[str] = ()) -> list[str]:
+    def command(self, script: Sequence[str], options: Sequence[str] = (), *, module: str = RUNNER) -> list[str]:
         """Return the Python interpreter arguments that run `script`, passing `options` to `accelerate launch`."""
-        runner = ["-m", RUNNER, *script]
-        return (
-            runner if self.is_plain else ["-m", "accelerate.commands.launch", "--quiet", *self.words, *options, *runner]
-        )
+        runner = ["-m", module, *script]
+        return runner if self.is_plain else ["-m", ACCELERATE_LAUNCH, "--quiet", *self.words, *options, *runner]
+
+    def standby_command(self, script: Sequence[str]) -> list[str] | None:
+        """Return the interpreter arguments of a standby process, or None if `torchrun` starts the learner's ranks."""
+        return self.command(script, module=STANDBY) if self.num_processes == 1 and self.one_process_kind else None
 
     @property
     def is_plain(self) -> bool:

@@ -20,11 +20,10 @@ from hf_diloco.errors import DiLoCoError, JoinError, SyncerUnreachableError
 from hf_diloco.launcher.commands import Launcher, describe_devices, drain_environment, shared_environment
 from hf_diloco.launcher.config_file import learner_settings
 from hf_diloco.launcher.reporter import Reporter
-from hf_diloco.launcher.worker import POLL_SECONDS, Worker, stop_workers
+from hf_diloco.launcher.worker import POLL_SECONDS, Worker, stop_workers, wait_for_exit
 from hf_diloco.links.port.inquiry import ask, check_transport, request_learner_id
 from hf_diloco.links.port.token import read_token
 from hf_diloco.processes.child import Child
-from hf_diloco.processes.guard import STANDBY
 from hf_diloco.processes.output import LogFollower
 from hf_diloco.processes.target import NUM_RANKS
 from hf_diloco.syncer.disk.status_file import Status, as_status
@@ -169,7 +168,7 @@ class JoinedLearner:
         threading.Thread(target=self._follow_status, args=(done,), daemon=True).start()
         try:
             while worker.exit_code is None and not self._num_stop_requests:
-                time.sleep(POLL_SECONDS)
+                wait_for_exit([worker])
                 if self._run_is_over():
                     worker.disable_restarts()
                 text = worker.check()
@@ -204,13 +203,14 @@ class JoinedLearner:
             environment["HF_DILOCO_EPOCHS"] = str(self._connection.epochs)
         if self._connection.token_file:
             environment["HF_DILOCO_TOKEN_FILE"] = os.path.abspath(self._connection.token_file)
+        standby = self._launcher.standby_command(self._script)
         return Child(
             f"Learner {self._learner_id}",
             [sys.executable, *self._launcher.command(self._script)],
             log,
             environment,
             grace_seconds=self._grace_seconds,
-            standby=[sys.executable, "-m", STANDBY, *self._script] if self._launcher.is_plain else None,
+            standby=standby and [sys.executable, *standby],
         )
 
 

@@ -26,7 +26,6 @@ from hf_diloco.launcher.epochs import epochs_option
 from hf_diloco.launcher.instructions import dial_address, join_command
 from hf_diloco.launcher.supervisor import SYNCER_GRACE_SECONDS, Supervisor
 from hf_diloco.processes.child import Child
-from hf_diloco.processes.guard import STANDBY
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 _LOOPBACK = "127.0.0.1:0"
@@ -94,6 +93,7 @@ class LocalRun(Supervisor):
         connection = {"HF_DILOCO_SYNCER": self._address, "HF_DILOCO_TOKEN_FILE": str(self.directory.token)}
         in_file = learner_settings(launcher.config_file)
         settings = {name: value for name, value in in_file.items() if name not in self._environment}
+        standby = launcher.standby_command(self._script)
         return Child(
             f"Learner {learner_id}",
             [*python, *launcher.command(self._script)],
@@ -101,7 +101,7 @@ class LocalRun(Supervisor):
             self._environment | environment | settings | connection | launcher.environment,
             grace_seconds=self._grace_seconds,
             keeps_alive=self._leashes[:1],
-            standby=[*python, "-m", STANDBY, *self._script] if launcher.is_plain else None,
+            standby=standby and [*python, *standby],
             working_directory=self._working_directory,
         )
 

@@ -19,7 +19,7 @@ import msgspec
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher.commands import CLI, as_flags, drain_environment, syncer_environment
 from hf_diloco.launcher.reporter import LogReporter, Reporter
-from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS, POLL_SECONDS, Process, Worker, stop_workers
+from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS, POLL_SECONDS, Process, Worker, stop_workers, wait_for_exit
 from hf_diloco.links.port.learner_ids import LearnerIds
 from hf_diloco.monitoring.formatting import count, shorter, start_gate
 from hf_diloco.monitoring.notices import Notices
@@ -249,7 +249,7 @@ class Supervisor(abc.ABC):
         while not self._num_stop_requests and condition():
             self.reporter.update(self.directory.load_status())
             self.check()
-            time.sleep(POLL_SECONDS)
+            wait_for_exit([*self._syncers(), *self.learners], POLL_SECONDS)
 
     def check(self) -> None:
         """Report warnings and process exits, and perform scheduled restarts."""

@@ -17,6 +17,7 @@ from hf_diloco.processes.target import NOT_ATTACHABLE
 
 DEFAULT_MAX_RESTARTS = 10
 POLL_SECONDS = 0.25
+_EXIT_POLL_SECONDS = 0.02
 _MAX_DELAY_SECONDS = 60.0
 _MAX_SAME_ERRORS = 3
 _GUARD_SECONDS = 5.0
@@ -241,6 +242,14 @@ class Worker:
         self.cancelled = True
         self.disable_restarts()
         self.process.stop()
+
+
+def wait_for_exit(workers: Sequence[Worker], seconds: float = POLL_SECONDS) -> None:
+    """Sleep for `seconds`, or until a running worker exits, so that its restart is not delayed."""
+    running = [worker.process for worker in workers if worker.exit_code is None and not worker.awaits_restart]
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline and all(process.poll() is None for process in running):
+        time.sleep(_EXIT_POLL_SECONDS)
 
 
 def stop_workers(

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import atexit
+import importlib.metadata
 import logging
 import mmap
 import os
+import select
 import signal
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
 from torch.utils.data._utils import signal_handling
 
-from hf_diloco.processes import lifecycle
-from hf_diloco.processes.guard import is_launcher
+from hf_diloco.processes import lifecycle, tree
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ _SAME_REQUEST_SECONDS = 3.0  # a SIGTERM sent to a whole job arrives twice if a 
 class Preemption:
     """Detects preemption by watching for SIGTERM and for the exit of the launcher process.
 
-    The launcher is monitored because ``accelerate launch`` exits on SIGTERM without forwarding the signal. The exit of
+    The launcher is monitored because it may be killed, or exit on SIGTERM without forwarding the signal. The exit of
     any other parent process is ignored, so that ``nohup python train.py &`` works.
 
     The signal handler records the signal and calls the previous handler. If that handler raises, the exception is
@@ -51,11 +51,13 @@ class Preemption:
         if threading.current_thread() is not threading.main_thread():
             return
         parent = os.getppid()
-        self._launcher = parent if _is_launcher(parent) else None
+        self._launcher = parent if tree.is_launcher(tree.command_of(parent)) else None
+        if self._launcher and "TORCHELASTIC_RUN_ID" not in os.environ:
+            _warn_of_early_kill()
         self._previous = signal.getsignal(signal.SIGTERM)
         if self._previous == signal.SIG_DFL or callable(self._previous):
             signal.signal(signal.SIGTERM, self._on_signal)
-            spare()
+            _shield_data_workers()
             self._is_watching = True
             lifecycle.report(lifecycle.Kind.TRAINING)
 
@@ -64,7 +66,9 @@ class Preemption:
         self._launcher = None
         if self._is_watching and threading.current_thread() is threading.main_thread():
             self._is_watching = False
-            spare_no_more()
+            _unshield_data_workers()
+            if self._signalled_at is None:  # otherwise a checkpoint may still have to be saved
+                lifecycle.report(lifecycle.Kind.STARTED)
             if signal.getsignal(signal.SIGTERM) == self._on_signal:  # unless it was replaced since
                 signal.signal(signal.SIGTERM, self._previous)
 
@@ -74,6 +78,7 @@ class Preemption:
         if self._signalled_at is not None:
             return "SIGTERM"
         if self._launcher is not None and os.getppid() != self._launcher:
+            _replace_broken_stderr()
             return "its launcher exited"
         return None
 
@@ -106,11 +111,22 @@ class Preemption:
                 self._raised = self._raised or raised
 
 
-def _is_launcher(pid: int) -> bool:
-    try:
-        return is_launcher(Path(f"/proc/{pid}/cmdline").read_text(errors="replace").split("\0"))
-    except OSError:  # it has just ended, or this is not Linux
-        return False
+def _warn_of_early_kill() -> None:
+    version = importlib.metadata.version("accelerate")
+    if [int(part) for part in version.split(".")[:2]] >= [1, 16]:
+        logger.warning(
+            "`accelerate launch` %s kills this script 5 s after SIGTERM, which may be too soon to save. Start it with "
+            "`hf-diloco join`, `hf-diloco guard accelerate launch` or `python`.",
+            version,
+        )
+
+
+def _replace_broken_stderr() -> None:
+    """Redirect stderr to stdout if it was a pipe to the launcher, so that a progress bar cannot prevent the save."""
+    poller = select.poll()
+    poller.register(2, select.POLLERR)
+    if poller.poll(0):
+        os.dup2(1, 2)
 
 
 _NAME = "_set_worker_signal_handlers"
@@ -118,7 +134,7 @@ _original: Any = None
 _exiting: mmap.mmap | None = None
 
 
-def spare() -> None:
+def _shield_data_workers() -> None:
     """Make newly forked DataLoader workers ignore SIGTERM, so that they keep running until this process exits."""
     global _original, _exiting
     if not hasattr(signal_handling, _NAME) or getattr(signal_handling, _NAME) is _set_worker_signal_handlers:
@@ -130,7 +146,7 @@ def spare() -> None:
     setattr(signal_handling, _NAME, _set_worker_signal_handlers)
 
 
-def spare_no_more() -> None:
+def _unshield_data_workers() -> None:
     """Restore the default SIGTERM handling for newly forked DataLoader workers."""
     if getattr(signal_handling, _NAME, None) is _set_worker_signal_handlers:
         setattr(signal_handling, _NAME, _original)

@@ -16,10 +16,10 @@ import psutil
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes import lifecycle
+from hf_diloco.processes.learner_processes import KILLED as KILLED
 from hf_diloco.processes.memory_file import create_memory_file
 from hf_diloco.processes.output import LogTail, size_of
 
-KILLED = 128 + signal.SIGKILL
 NODE_LOST = -1  # replaces the exit code of a remote process that can no longer report one
 
 

@@ -19,6 +19,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.processes import tree
+
 VARIABLE = "HF_DILOCO_LIFECYCLE_FILE"
 
 # By module and name, because a process only imports some of these libraries.
@@ -36,7 +39,7 @@ _NETWORK_ERRNOS = (errno.EADDRINUSE, errno.EAGAIN, errno.EHOSTUNREACH, errno.ENE
 
 
 class Kind(enum.IntEnum):
-    """The type of a lifecycle event."""
+    """The type of a lifecycle event. All but the last two change the state of the process."""
 
     STARTED = 0  # as a rank of the learner
     TRAINING = 1  # it now stops gracefully on SIGTERM
@@ -44,6 +47,11 @@ class Kind(enum.IntEnum):
     FAILED = 3  # with its own exception
     DISRUPTED = 4  # failed with a network error
     LOST_RANK = 5  # failed after another rank was killed
+    EXIT_CODE = 6  # the learner's exit code, which a launcher would replace by its own
+    SAVED_LOCAL = 7  # the script saved its local parameters, not the run's result
+
+
+FAILURES = (Kind.FAILED, Kind.DISRUPTED, Kind.LOST_RANK)
 
 
 class Event(NamedTuple):
@@ -51,7 +59,7 @@ class Event(NamedTuple):
 
     kind: Kind
     pid: int
-    error: str = ""  # see `Failure`
+    detail: str = ""  # `Failure.error`, the exit code, or the path of the saved parameters
 
 
 class Failure(NamedTuple):
@@ -62,12 +70,17 @@ class Failure(NamedTuple):
     error: str = ""  # the type of the script's exception and the file and line that raised it, if known
 
 
-def report(kind: Kind, error: str = "") -> None:
+def report(kind: Kind, detail: str = "") -> None:
     """Append an event for this process to the lifecycle file, and register the exit handler."""
     if path := os.environ.get(VARIABLE):
         watch_exit()
         with contextlib.suppress(OSError), open(path, "ab", buffering=0) as file:  # /proc may hide the guard
-            file.write(json.dumps(Event(kind, os.getpid(), error)).encode() + b"\n")
+            file.write(json.dumps(Event(kind, os.getpid(), detail)).encode() + b"\n")
+
+
+def report_exit_code(code: int) -> None:
+    """Make the guard exit with `code` if the command fails, whatever the launchers in between return."""
+    report(Kind.EXIT_CODE, str(code))
 
 
 @functools.cache
@@ -85,27 +98,48 @@ def read(path: str | os.PathLike[str]) -> list[Event]:
     return [Event(Kind(kind), *fields) for kind, *fields in map(json.loads, lines)]
 
 
+def last_states(events: Iterable[Event]) -> dict[int, Kind]:
+    """Return the last reported state of each process, by process id."""
+    return {event.pid: event.kind for event in events if event.kind < Kind.EXIT_CODE}
+
+
+def trainers(events: Iterable[Event]) -> set[int]:
+    """Return the processes that have started to train."""
+    return {event.pid for event in events if event.kind is Kind.TRAINING}
+
+
+def exit_code(events: Iterable[Event]) -> int | None:
+    """Return the first exit code that was passed to `report_exit_code`, if any."""
+    return next((int(event.detail) for event in events if event.kind is Kind.EXIT_CODE), None)
+
+
+def local_saves(events: Iterable[Event]) -> list[str]:
+    """Return the paths to which the script saved local parameters."""
+    return list(dict.fromkeys(event.detail for event in events if event.kind is Kind.SAVED_LOCAL))
+
+
 def find_failure(events: list[Event]) -> Failure:
     """Return the cause of a failure. The first process that failed determines it, because the others follow."""
-    first = next((event for event in events if event.kind > Kind.EXITED), None)
+    first = next((event for event in events if event.kind in FAILURES), None)
     if first is None:
         has_killed_rank = bool(_without_exit(events))
         return Failure(has_killed_rank, is_external=has_killed_rank)
-    return Failure(first.kind is Kind.LOST_RANK, first.kind is not Kind.FAILED, first.error)
+    return Failure(first.kind is Kind.LOST_RANK, first.kind is not Kind.FAILED, first.detail)
 
 
 def _without_exit(events: Iterable[Event]) -> list[int]:
-    last = {event.pid: event.kind for event in events}
-    return [pid for pid, kind in last.items() if kind < Kind.EXITED]
+    return [pid for pid, kind in last_states(events).items() if kind < Kind.EXITED]
 
 
 def _report_exit(pid: int) -> None:
     if os.getpid() != pid:  # a fork
         return
     error = getattr(sys, "last_value", None)  # unlike sys.excepthook, libraries do not replace this
+    if isinstance(error, DiLoCoError) and (code := getattr(error, "exit_code", None)):
+        report_exit_code(code)
     if error is None:
         report(Kind.EXITED)
-    elif not all(map(_is_running, _without_exit(read(os.environ.get(VARIABLE, ""))))):
+    elif not all(map(tree.command_of, _without_exit(read(os.environ.get(VARIABLE, ""))))):
         report(Kind.LOST_RANK)
     elif _is_network_error(error):
         report(Kind.DISRUPTED)
@@ -123,13 +157,6 @@ def _identify(error: BaseException) -> str:
 
 def _imported_classes(names: Iterable[tuple[str, str]]) -> tuple[type, ...]:
     return tuple(filter(None, (getattr(sys.modules.get(module), name, None) for module, name in names)))
-
-
-def _is_running(pid: int) -> bool:
-    try:
-        return bool(Path(f"/proc/{pid}/cmdline").read_bytes())  # empty once the process is exiting
-    except OSError:
-        return False
 
 
 def _is_network_error(error: BaseException | None) -> bool:

@@ -1,4 +1,4 @@
-"""Prevents ``torchrun`` or ``accelerate launch`` calls inside a training program from starting extra ranks."""
+"""Keeps ``torchrun`` and ``accelerate launch`` inside a training program from adding ranks or interrupting a save."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ import dataclasses
 import functools
 import os
 import subprocess
+import sys
 from typing import Any
 
 from hf_diloco.integrations.autoattach.imports import when_imported
+from hf_diloco.processes.accelerate_launch import become_script
 from hf_diloco.processes.target import NUM_RANKS
+from hf_diloco.processes.tree import is_launcher
 
 _RANK_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "ACCELERATE_USE_CPU", "OMP_NUM_THREADS")
 
@@ -18,8 +21,7 @@ def limit_nested_launchers() -> None:
     """Prevent nested launchers from starting extra processes, if the number of ranks per learner is already set."""
     if NUM_RANKS in os.environ:
         when_imported("torch.distributed.launcher.api", _patch_torchrun)
-    if int(os.environ.get(NUM_RANKS, 1)) > 1:
-        when_imported("accelerate.utils.launch", _patch_accelerate)
+    when_imported("accelerate.utils.launch", _patch_accelerate)
 
 
 def _patch_torchrun(module: Any) -> None:
@@ -43,12 +45,15 @@ def _patch_torchrun(module: Any) -> None:
 
 
 def _patch_accelerate(module: Any) -> None:
-    """Patch Accelerate's single-process launcher to preserve the learner's process group address."""
-    original, own = module.prepare_simple_launcher_cmd_env, _own_variables()
+    """Patch Accelerate's single-process launcher to keep the learner's process group and to become the script."""
+    original = module.prepare_simple_launcher_cmd_env
+    own = _own_variables() if int(os.environ.get(NUM_RANKS, 1)) > 1 else {}
 
     @functools.wraps(original)
     def prepare(args: Any) -> tuple[list[str], dict[str, str]]:
         command, environment = original(args)
+        if is_launcher(sys.orig_argv):  # any other program continues after the script
+            become_script(command, environment | own)
         return command, environment | own
 
     module.prepare_simple_launcher_cmd_env = prepare
