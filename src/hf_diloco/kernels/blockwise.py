@@ -1,231 +1,206 @@
 """Single-pass kernels over flat vectors, processed in blocks of 128 values.
 
-Encoded vectors are byte arrays, and an empty array stands for a missing operand. A kernel returns False if it meets a
-block that cannot be decoded or encoded. Its last argument is the result of :func:`new_scratch`.
+Encoded vectors are passed as byte arrays. The row-wise kernels run for every update and finish quickly, so dispatching
+their tasks from Python would make threads wait for the GIL. Instead, each thread calls the kernel once, and the kernel
+selects its next task by incrementing a shared counter.
 """
 
 from __future__ import annotations
 
-from typing import Any
-
-import numpy as np
-from numba import carray
-from numpy import float32, float64
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 from hf_diloco.core.codec import BLOCK_VALUES
+from hf_diloco.kernels.compiler import F32, F64, I32, I64, Array, Builder, Kernel, Value, Variable
 from hf_diloco.kernels.formats import decode_block, encode_block
-from hf_diloco.kernels.jit import Bytes, Doubles, Floats, Indices, aligned, inline, kernel, macro, multiply_add, offset
 
-OPERATIONS = ("set", "add", "lerp")  # `combine` receives an operation as its index
-_SET, _ADD, _LERP = range(len(OPERATIONS))
-_SUM_LANES = 16  # value i of a sum of squares is added to lane i mod 16, so the lanes can be computed as vectors
+_LANES = 8  # vector width of the loops over partial blocks
+_SUM_LANES = 16  # vector width of sums of squares; enough to hide the latency of additions
 
 
-def new_scratch() -> Floats:
-    """Allocate the zeroed working memory for one call of a kernel."""
-    return aligned(4 * BLOCK_VALUES)
-
-
-@kernel
-def encode_difference(
-    left: Floats, right: Floats, out: Bytes, wire_format: int, sum_width: int, scratch: Floats
-) -> bool:
+@Kernel
+def encode_difference(k: Builder, num_blocks: Value, left: Array, right: Array, out: Array, wire_format: str) -> None:
     """Encode ``left - right`` in ``wire_format`` and write the result to ``out``."""
-    is_valid = True
-    for block in range(len(left) // BLOCK_VALUES):
-        minuend, subtrahend = _block(left, block), _block(right, block)
-        for i in range(BLOCK_VALUES):
-            scratch[i] = minuend[i] - subtrahend[i]
-        is_valid &= encode_block(wire_format, out, block, scratch, _block(scratch, 1), sum_width)
-    return is_valid
+    for block in k.range(0, num_blocks):
+        encode_block(k, wire_format, out, block, _load(left, block) - _load(right, block))
 
 
-@kernel
+@Kernel
 def advance(
-    anchor: Floats,
-    difference: Bytes,
-    own: Bytes,
-    value: Floats,
-    correction: Floats,
-    wire_format: int,
-    own_format: int,
-    scratch: Floats,
-) -> bool:
+    k: Builder,
+    num_blocks: Value,
+    anchor: Array,
+    difference: Array,
+    own: Array | None,
+    value: Array,
+    correction: Array | None,
+    wire_format: str,
+    own_format: str | None,
+) -> None:
     """Add ``difference`` to the previous global parameters (``anchor``) and write the result to ``value``.
 
     If ``correction`` is given, it is set to ``value - anchor`` plus this learner's merged pseudogradient (``own``).
     """
-    is_valid = True
-    for block in range(len(anchor) // BLOCK_VALUES):
-        old, new, change = _block(anchor, block), _block(value, block), _block(correction, block)
-        is_valid &= decode_block(wire_format, difference, block, scratch)
-        for i in range(BLOCK_VALUES):
-            new[i] = old[i] + scratch[i]
-        if len(own):
-            is_valid &= decode_block(own_format, own, block, scratch)
-            for i in range(BLOCK_VALUES):
-                change[i] = (new[i] - old[i]) + scratch[i]
-        elif len(correction):
-            for i in range(BLOCK_VALUES):
-                change[i] = new[i] - old[i]
-    return is_valid
+    for block in k.range(0, num_blocks):
+        old = _load(anchor, block)
+        new = old + decode_block(k, wire_format, difference, block)
+        _store(value, block, new)
+        if correction is not None:
+            change = new - old
+            if own is not None and own_format is not None:
+                change += decode_block(k, own_format, own, block)
+            _store(correction, block, change)
 
 
-@kernel
-def sum_squares(
-    data: Bytes,
-    wire_format: int,
-    out: Doubles,
-    unfinished: Doubles,
-    task_blocks: Indices,
-    task_rows: Indices,
-    row_ends: Indices,
-    scratch: Floats,
-) -> bool:
-    """Write each row's fp64 sum of squares to ``out``. If a task ends mid-row, its partial sum is in ``unfinished``.
+class RowTasks(NamedTuple):
+    """Describes how a row-wise kernel is split into tasks. ``row_ends`` includes a dummy row for the final padding."""
 
-    Task t has the blocks from ``task_blocks[t]`` up to ``task_blocks[t + 1]``, and begins in row ``task_rows[t]``.
-    """
-    is_valid = True
-    lanes = _lanes(scratch, 1)
-    for task in range(len(task_blocks) - 1):
-        row = task_rows[task]
-        for block in range(task_blocks[task], task_blocks[task + 1]):
-            is_valid &= decode_block(wire_format, data, block, scratch)
-            start = 0
-            if row_ends[row] > (block + 1) * BLOCK_VALUES:
-                _add_squares(lanes, _block(scratch, 0))
-                continue
-            while start < BLOCK_VALUES:
-                end = row_ends[row] - block * BLOCK_VALUES
-                _add_squares(lanes, scratch[start : min(end, BLOCK_VALUES)])
-                if end <= BLOCK_VALUES:
-                    out[row] = _take_sum(lanes)
-                    row += 1
-                start = end
-        unfinished[task] = _take_sum(lanes)
-    return is_valid
+    num_blocks: Value
+    counter: Array
+    task_blocks: Value
+    first_rows: Array  # of each task
+    row_ends: Array
+
+    def claim(self, k: Builder, row: Variable) -> Iterator[tuple[Value, Iterator[Value]]]:
+        """Claim tasks until none remain, yielding each task's index and blocks. Resets ``row`` for each task."""
+        task = Variable(self.counter.increment())
+        with k.repeat_while(lambda: task.value * self.task_blocks < self.num_blocks):
+            row.value = self.first_rows.load(task.value)
+            first = task.value * self.task_blocks
+            yield task.value, k.range(first, (first + self.task_blocks).at_most(self.num_blocks))
+            task.value = self.counter.increment()
+
+    def parts(self, k: Builder, block: Value, row: Variable) -> Iterator[tuple[Value, Value, Value]]:
+        """Split a block at row boundaries, yielding ``(start, stop, ends_row)`` for each part and advancing ``row``."""
+        start = Variable(k.constant(0))
+        with k.repeat_while(lambda: start.value < BLOCK_VALUES):
+            end = self.row_ends.load(row.value) - block * BLOCK_VALUES
+            ends_row = end <= BLOCK_VALUES
+            yield start.value, end.at_most(BLOCK_VALUES), ends_row
+            start.value = end
+            row.value += ends_row.to(end.dtype)
 
 
-@kernel
+@Kernel
+def sum_squares(k: Builder, data: Array, wire_format: str, out: Array, unfinished: Array, *row_tasks: Any) -> None:
+    """Write each row's fp64 sum of squares to ``out``. If a task ends mid-row, its partial sum is in ``unfinished``."""
+    tasks = RowTasks(*row_tasks)
+    zero = k.constant(0, F64, _SUM_LANES)
+    total = Variable(zero)
+    row = Variable(k.constant(0))
+    scratch = k.scratch(BLOCK_VALUES + _SUM_LANES)
+
+    def finish_row_if(condition: Value) -> None:
+        with k.when(condition):
+            out.store(row.value, total.value.sum())
+            total.value = zero
+
+    for task, blocks in tasks.claim(k, row):
+        for block in blocks:
+            values = decode_block(k, wire_format, data, block)
+            num_left = tasks.row_ends.load(row.value) - (block + 1) * BLOCK_VALUES
+            with k.either(num_left >= 0) as (within_row, across_rows):
+                with within_row:
+                    total.value = _add_squares(total.value, values)
+                    finish_row_if(num_left.equals(0))
+                    row.value += num_left.equals(0).to(I64)
+                with across_rows:
+                    scratch.store(0, values)
+                    for start, stop, ends_row in tasks.parts(k, block, row):
+                        for at in k.range(start, stop, _SUM_LANES):
+                            is_inside = k.constant([*range(_SUM_LANES)], I32) < (stop - at).to(I32)
+                            total.value = _add_squares(total.value, scratch.load(at, _SUM_LANES).where(is_inside, 0))
+                        finish_row_if(ends_row)
+        unfinished.store(task, total.value.sum())
+        total.value = zero
+
+
+@Kernel
 def combine(
-    data: Bytes,
-    total: Floats,
-    wire_format: int,
-    operation: int,
-    factors: Floats,
-    task_blocks: Indices,
-    task_rows: Indices,
-    row_ends: Indices,
-    scratch: Floats,
-) -> bool:
-    """Update ``total`` from ``data``, scaled by one factor per row. The tasks are those of :func:`sum_squares`."""
-    is_valid = True
-    row = task_rows[0]
-    for block in range(task_blocks[0], task_blocks[-1]):
-        is_valid &= decode_block(wire_format, data, block, scratch)
-        start = 0
-        if operation == _ADD and row_ends[row] > (block + 1) * BLOCK_VALUES:
-            sums, factor = _block(total, block), factors[row]
-            for i in range(BLOCK_VALUES):
-                sums[i] += scratch[i] * factor
-            continue
-        while start < BLOCK_VALUES:
-            end = row_ends[row] - block * BLOCK_VALUES
-            values, sums, factor = scratch[start : min(end, BLOCK_VALUES)], _block(total, block)[start:], factors[row]
-            if operation == _SET:
-                for i in range(len(values)):
-                    sums[i] = values[i] * factor
-            elif operation == _ADD:
-                for i in range(len(values)):
-                    sums[i] += values[i] * factor
-            else:
-                for i in range(len(values)):
-                    sums[i] += (values[i] - sums[i]) * factor
-            row += end <= BLOCK_VALUES
-            start = end
-    return is_valid
+    k: Builder, data: Array, total: Array, wire_format: str, operation: str, factors: Array, *row_tasks: Any
+) -> None:
+    """Update ``total`` from ``data``, scaled by one factor per row. ``operation`` is "set", "add" or "lerp"."""
+    tasks = RowTasks(*row_tasks)
+    row = Variable(k.constant(0))
+    scratch = k.scratch(BLOCK_VALUES + _LANES)
+
+    def apply(block: Value, factor: Value) -> None:
+        values = decode_block(k, wire_format, data, block)
+        if operation == "set":
+            _store(total, block, values * factor)
+        else:
+            old = _load(total, block)
+            _store(total, block, old + (values - old if operation == "lerp" else values) * factor)
+
+    for _, blocks in tasks.claim(k, row):
+        for block in blocks:
+            num_left = tasks.row_ends.load(row.value) - (block + 1) * BLOCK_VALUES
+            with k.either(num_left >= 0) as (within_row, across_rows):
+                with within_row:
+                    apply(block, factors.load(row.value))
+                    row.value += num_left.equals(0).to(I64)
+                with across_rows:
+                    for start, stop, _ in tasks.parts(k, block, row):
+                        for at in k.range(start, stop, _LANES):  # the next row overwrites the surplus
+                            scratch.store(at, factors.load(row.value).broadcast(_LANES))
+                    apply(block, scratch.load(0, BLOCK_VALUES))
 
 
-@kernel
-def update_momentum(delta: Floats, buffer: Floats, momentum: float32, scratch: Floats) -> tuple[float, float]:
-    """Update the momentum buffer in place. Return the squared norms of ``delta`` and ``delta + momentum * buffer``."""
-    own, both = _lanes(scratch, 1), _lanes(scratch, 2)
-    for block in range(len(delta) // BLOCK_VALUES):
-        step, mean = _block(delta, block), _block(buffer, block)
-        for i in range(BLOCK_VALUES):
-            mean[i] = updated = mean[i] * momentum + step[i]
-            scratch[i] = multiply_add(updated, momentum, step[i])
-        _add_squares(own, step[:BLOCK_VALUES])
-        _add_squares(both, scratch[:BLOCK_VALUES])
-    return _take_sum(own), _take_sum(both)
+@Kernel
+def update_momentum(k: Builder, num_blocks: Value, delta: Array, buffer: Array, momentum: Value, out: Array) -> None:
+    """Update the momentum buffer in place, and write two squared norms to ``out`` in fp64.
+
+    These are the squared norms of ``delta`` and of the Nesterov step, ``delta + momentum * buffer``.
+    """
+    own, both = (Variable(k.constant(0, F64, _SUM_LANES)) for _ in range(2))
+    for at in k.range(0, num_blocks * BLOCK_VALUES, _SUM_LANES):
+        step = delta.load(at, _SUM_LANES)
+        mean = buffer.load(at, _SUM_LANES) * momentum + step
+        buffer.store(at, mean)
+        own.value = _add_squares(own.value, step)
+        both.value = _add_squares(both.value, mean.multiply_add(momentum, step))
+    out.store(0, own.value.sum())
+    out.store(1, both.value.sum())
 
 
-@kernel
+@Kernel
 def step_and_publish(
-    delta: Floats,
-    buffer: Floats,
-    value: Floats,
-    published: Floats,
-    difference: Bytes,
-    wire_format: int,
-    sum_width: int,
-    delta_factor: float32,
-    buffer_factor: float32,
-    scratch: Floats,
-) -> bool:
+    k: Builder,
+    num_blocks: Value,
+    delta: Array,
+    buffer: Array | None,
+    value: Array,
+    published: Array,
+    difference: Array,
+    wire_format: str,
+    delta_factor: Value,
+    buffer_factor: Value,
+) -> None:
     """Apply the outer optimizer step to ``value``, and encode ``value - published`` into ``difference``.
 
     The decoded difference is then added to ``published``, so that it matches the parameters that learners will compute.
     """
-    is_valid = True
-    for block in range(len(delta) // BLOCK_VALUES):
-        step, mean = _block(delta, block), _block(buffer, block)
-        exact, known = _block(value, block), _block(published, block)
-        for i in range(BLOCK_VALUES):
-            moved = multiply_add(step[i], delta_factor, exact[i])
-            if len(buffer):
-                moved = multiply_add(mean[i], buffer_factor, moved)
-            exact[i] = moved
-            scratch[i] = moved - known[i]
-        is_valid &= encode_block(wire_format, difference, block, scratch, _block(scratch, 1), sum_width)
-        is_valid &= decode_block(wire_format, difference, block, scratch)
-        for i in range(BLOCK_VALUES):
-            known[i] += scratch[i]
-    return is_valid
+    for block in k.range(0, num_blocks):
+        moved = _load(delta, block).multiply_add(delta_factor, _load(value, block))
+        if buffer is not None:
+            moved = _load(buffer, block).multiply_add(buffer_factor, moved)
+        _store(value, block, moved)
+        encode_block(k, wire_format, difference, block, moved - _load(published, block))
+        _store(published, block, _load(published, block) + decode_block(k, wire_format, difference, block))
 
 
-@macro
-def _block(vector: Floats, block: int) -> Floats:
-    return carray(offset(vector, block * BLOCK_VALUES), 3 * BLOCK_VALUES)
+def _load(vector: Array, block: Value) -> Value:
+    return vector.load(block * BLOCK_VALUES, BLOCK_VALUES)
 
 
-@macro
-def _lanes(scratch: Floats, block: int) -> Doubles:
-    return scratch[block * BLOCK_VALUES :][: 2 * _SUM_LANES].view(np.float64)
+def _store(vector: Array, block: Value, values: Value) -> None:
+    vector.store(block * BLOCK_VALUES, values)
 
 
-@inline
-def _add_squares(lanes: Doubles, values: Floats) -> None:
-    """Add the squares of at most one block of values to ``lanes``. In fp64, a square is exact and cannot overflow."""
-    if len(values) < BLOCK_VALUES:
-        for i in range(len(values)):
-            lanes[i % _SUM_LANES] += float64(values[i]) ** 2
-        return
-    for lane in range(len(lanes)):  # LLVM would unroll a loop of constant length instead of vectorizing it
-        total = lanes[lane]
-        for part in range(BLOCK_VALUES // _SUM_LANES):
-            value = float64(values[part * _SUM_LANES + lane])
-            total = multiply_add(value, value, total)
-        lanes[lane] = total
-
-
-@inline
-def _take_sum(lanes: Doubles) -> Any:
-    """Return the sum of the lanes and reset them. The upper half is added to the lower half until one lane is left."""
-    for half in (8, 4, 2, 1):
-        for i in range(half):
-            lanes[i] += lanes[half + i]
-            lanes[half + i] = 0
-    total, lanes[0] = lanes[0], 0
+def _add_squares(total: Value, values: Value) -> Value:
+    """Add the squares of ``values`` to ``total`` in fp64, where they cannot overflow or underflow."""
+    assert values.dtype == F32
+    for at in range(0, values.width, _SUM_LANES):
+        wide = values[at : at + _SUM_LANES].to(F64)
+        total = wide.multiply_add(wide, total)
     return total

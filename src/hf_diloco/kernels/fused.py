@@ -7,7 +7,6 @@ number of threads.
 from __future__ import annotations
 
 import functools
-import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
@@ -28,7 +27,8 @@ from hf_diloco.core.orthogonalize import BLOCK_ROWS
 from hf_diloco.core.outer import OuterOptimizer, length_ratio
 from hf_diloco.errors import MessageError
 from hf_diloco.kernels import blockwise, matrices
-from hf_diloco.kernels.formats import FORMATS, torch_sum_width
+from hf_diloco.kernels.compiler import Kernel
+from hf_diloco.kernels.formats import torch_sum_width
 from hf_diloco.kernels.pool import Pool
 
 # These sizes determine the summation order. Any change to a kernel's rounding needs a new `FusedArithmetic.name`.
@@ -66,17 +66,13 @@ class _Operand:
     def of(cls, encoded: Encoded, num_values: int) -> _Operand:
         return cls(encoded.data, num_values, encoded.wire_format)
 
-    @classmethod
-    def missing(cls, dtype: torch.dtype = torch.float32) -> _Operand:
-        return cls(torch.empty(0, dtype=dtype, device="cpu"), 0, "fp32" if dtype == torch.uint8 else None)
-
 
 class _Rows(NamedTuple):
     """The rows of a fragment that overlap an index range, plus the next row, which kernels may also access."""
 
     visited: slice
+    num_blocks: int
     ends: NDArray[np.int64]  # relative to the span
-    task_blocks: NDArray[np.int64]  # the first block of each task, and then the number of blocks
     task_rows: NDArray[np.int64]  # the first row of each task, and then the last row
 
     @staticmethod
@@ -86,22 +82,12 @@ class _Rows(NamedTuple):
         blocks = np.append(np.arange(0, span.num_blocks, _ROW_TASK_BLOCKS), span.num_blocks)
         rows = ends.searchsorted(span.start + blocks * BLOCK_VALUES, side="right").astype(np.int64)
         visited = slice(rows[0], rows[-1] + 1)
-        return _Rows(visited, ends[visited] - span.start, blocks, rows - rows[0])
+        return _Rows(visited, span.num_blocks, ends[visited] - span.start, rows - rows[0])
 
-    def run(self, pool: Pool, kernel: Callable[..., bool]) -> None:
-        """Call ``kernel`` with the index of a first task, followed by the last four arguments of a row-wise kernel.
-
-        One task is so short that threads would wait for the GIL, so each call runs several.
-        """
-
-        def run_tasks(bounds: tuple[int, int]) -> bool:
-            tasks = slice(bounds[0], bounds[1] + 1)
-            return kernel(bounds[0], self.task_blocks[tasks], self.task_rows[tasks], self.ends, blockwise.new_scratch())
-
-        num_tasks = len(self.task_blocks) - 1
-        num_calls = min(num_tasks, 4 * pool.num_threads - 3)
-        bounds = [num_tasks * index // num_calls for index in range(num_calls + 1)]
-        for is_valid in pool.map(run_tasks, [*itertools.pairwise(bounds)]):
+    def run(self, pool: Pool, kernel: Kernel, *arguments: Any) -> None:
+        """Run a kernel on the thread pool, passing ``arguments`` followed by the fields of ``blockwise.RowTasks``."""
+        arguments += (self.num_blocks, np.zeros(1, np.int64), _ROW_TASK_BLOCKS, self.task_rows, self.ends)
+        for is_valid in pool.map(lambda _: kernel(*arguments), range(min(pool.num_threads, len(self.task_rows) - 1))):
             _check(is_valid)
 
 
@@ -135,7 +121,7 @@ class FusedArithmetic(Arithmetic):
         operands = _Operand(left, size), _Operand(right, size), _Operand(data, size, wire_format, is_written=True)
 
         def run(span: _Span, *arrays: Any) -> None:
-            if not blockwise.encode_difference(*arrays, *_encoding(wire_format), blockwise.new_scratch()):
+            if not blockwise.encode_difference(span.num_blocks, *arrays, wire_format):
                 raise ValueError(codec.NOT_FINITE)
 
         self._run(run, size, operands)
@@ -149,15 +135,13 @@ class FusedArithmetic(Arithmetic):
         operands = (
             _Operand(anchor, size),
             _Operand.of(difference, size),
-            _Operand.of(own, size) if own else _Operand.missing(torch.uint8),
+            _Operand.of(own, size) if own else None,
             _Operand(value, size, is_written=True),
-            _Operand.missing() if correction is None else _Operand(correction, size, is_written=True),
+            None if correction is None else _Operand(correction, size, is_written=True),
         )
 
-        formats = [FORMATS.index(one.wire_format) for one in (difference, own or difference)]
-
         def run(span: _Span, *arrays: Any) -> _Span:
-            _check(blockwise.advance(*arrays, *formats, blockwise.new_scratch()))
+            _check(blockwise.advance(span.num_blocks, *arrays, difference.wire_format, own and own.wire_format))
             return span
 
         return _digest(value, self._map(run, size, operands))
@@ -171,8 +155,7 @@ class FusedArithmetic(Arithmetic):
             rows = _Rows.of(fragment, span)
             finished = np.zeros(len(rows.ends))
             unfinished = np.zeros(len(rows.task_rows) - 1)
-            kernel = functools.partial(blockwise.sum_squares, data, FORMATS.index(encoded.wire_format), finished)
-            rows.run(self._pool, lambda first, *tasks: kernel(unfinished[first:], *tasks))
+            rows.run(self._pool, blockwise.sum_squares, data, encoded.wire_format, finished, unfinished)
             squares[rows.visited] += finished + np.bincount(rows.task_rows[1:], unfinished)
 
         self._run(run, size, [_Operand.of(encoded, size)], span_values=size)
@@ -190,9 +173,7 @@ class FusedArithmetic(Arithmetic):
 
         def run(span: _Span, *arrays: Any) -> None:
             rows = _Rows.of(fragment, span)
-            codes = FORMATS.index(encoded.wire_format), blockwise.OPERATIONS.index(operation)
-            kernel = functools.partial(blockwise.combine, *arrays, *codes, padded[rows.visited])
-            rows.run(self._pool, lambda _, *tasks: kernel(*tasks))
+            rows.run(self._pool, blockwise.combine, *arrays, encoded.wire_format, operation, padded[rows.visited])
 
         self._run(run, size, [_Operand.of(encoded, size), _Operand(total, size, is_written=True)], span_values=size)
 
@@ -210,20 +191,21 @@ class FusedArithmetic(Arithmetic):
         step = outer.begin_step("value", num_learners)
         if step.orthogonalizes:
             self.orthogonalize_(merged, fragment, wire_format)
-        buffer = _Operand.missing() if step.buffer is None else _Operand(step.buffer, size, is_written=True)
+        buffer = None if step.buffer is None else _Operand(step.buffer, size, is_written=True)
         lr = float(step.lr)
         momentum = float(step.momentum)
 
-        def update_momentum(span: _Span, *arrays: Any) -> tuple[float, float]:
-            return blockwise.update_momentum(*arrays, np.float32(momentum), blockwise.new_scratch())
+        def update_momentum(span: _Span, *arrays: Any) -> PerRow:
+            squares = np.zeros(2)
+            blockwise.update_momentum(span.num_blocks, *arrays, momentum, squares)
+            return squares
 
-        if step.buffer is not None:
+        if buffer is not None:
             squares = np.sum([*self._map(update_momentum, size, [delta, buffer])], axis=0)
             lr *= length_ratio(*squares) if step.keeps_length else 1.0
 
         def publish(span: _Span, *arrays: Any) -> _Span:
-            factors = np.float32(-lr), np.float32(-lr * momentum)
-            if not blockwise.step_and_publish(*arrays, *_encoding(wire_format), *factors, blockwise.new_scratch()):
+            if not blockwise.step_and_publish(span.num_blocks, *arrays, wire_format, -lr, -lr * momentum):
                 raise ValueError(codec.NOT_FINITE)
             return span
 
@@ -242,13 +224,13 @@ class FusedArithmetic(Arithmetic):
                 pass
 
     def _run(
-        self, run: Callable[..., None], num_values: int, operands: Sequence[_Operand], span_values: int = 0
+        self, run: Callable[..., None], num_values: int, operands: Sequence[_Operand | None], span_values: int = 0
     ) -> None:
         for _ in self._map(run, num_values, operands, span_values):
             pass
 
     def _map(
-        self, run: Callable[..., _Result], num_values: int, operands: Sequence[_Operand], span_values: int = 0
+        self, run: Callable[..., _Result], num_values: int, operands: Sequence[_Operand | None], span_values: int = 0
     ) -> Iterator[_Result]:
         """Split the operands into ranges and call ``run`` on them in parallel. A partial last block is zero-padded."""
         num_whole = num_values - num_values % BLOCK_VALUES
@@ -259,14 +241,14 @@ class FusedArithmetic(Arithmetic):
             start = span.start // BLOCK_VALUES * operand.block_size
             return operand.array[start : start + span.num_blocks * operand.block_size]
 
-        yield from self._pool.map(lambda span: run(span, *(part(one, span) for one in operands)), spans)
+        yield from self._pool.map(lambda span: run(span, *(one and part(one, span) for one in operands)), spans)
         if num_whole < num_values:
             span = _Span(num_whole, num_values)
-            padded = [_padded(part(one, span), one.block_size) for one in operands]
+            padded = [one and _padded(part(one, span), one.block_size) for one in operands]
             result = run(span, *padded)
             for operand, block in zip(operands, padded, strict=True):
-                if operand.is_written:
-                    part(operand, span)[:] = block[: len(part(operand, span))]
+                if operand is not None and operand.is_written:
+                    part(operand, span)[:] = block[: len(part(operand, span))]  # type: ignore[index]
             yield result
 
 
@@ -296,30 +278,19 @@ class _FusedAccumulator(MergeAccumulator):
 
 def _equalize_(blocks: Tensor, wire_format: str) -> None:
     """Orthogonalize a batch of matrices in place, using PyTorch for any part that does not fill a 32 x 32 tile."""
-    _, height, length = blocks.shape
+    num_blocks, height, length = blocks.shape
     if height != BLOCK_ROWS:
         orthogonalize.equalize_(blocks, wire_format)
         return
-    is_wide = blocks.stride(2) == 1
-    extent = 1 + sum((size - 1) * stride for size, stride in zip(blocks.shape, blocks.stride(), strict=True))
-    arguments = (
-        blocks.as_strided([extent], [1]).numpy(),
-        blocks.stride(1 if is_wide else 2),
-        is_wide,
-        length // BLOCK_ROWS,
-    )
+    layout, stride = ("wide", blocks.stride(1)) if blocks.stride(2) == 1 else ("tall", blocks.stride(2))
+    arguments = blocks.numpy(), stride, layout, num_blocks, length // BLOCK_ROWS
     rest = blocks[:, :, length - length % BLOCK_ROWS :].contiguous()
     gram = torch.bmm(rest, rest.mT)
-    matrices.add_gram(*arguments, gram.view(-1).numpy(), matrices.new_scratch())
+    matrices.add_gram(*arguments, gram.numpy())
     mixing = orthogonalize.mixing_matrices(gram, wire_format).contiguous()
-    matrices.mix(*arguments, mixing.view(-1).numpy(), matrices.new_scratch())
+    matrices.mix(*arguments, mixing.numpy())
     if rest.numel():
         blocks[:, :, -rest.shape[2] :] = torch.bmm(mixing, rest)
-
-
-def _encoding(wire_format: str) -> tuple[int, int]:
-    """Return the ``wire_format`` and ``sum_width`` arguments of a kernel that encodes."""
-    return FORMATS.index(wire_format), torch_sum_width() or 8
 
 
 def _as_encoded(update: Slabs, num_values: int) -> Encoded:
@@ -336,7 +307,7 @@ def _as_encoded(update: Slabs, num_values: int) -> Encoded:
 
 
 def _padded(array: NDArray[Any], size: int) -> NDArray[Any]:
-    padded = np.zeros(size if len(array) else 0, dtype=array.dtype)
+    padded = np.zeros(size, dtype=array.dtype)
     padded[: len(array)] = array
     return padded
 

@@ -1,117 +1,103 @@
 """Kernels for the two matrix multiplications that are used to orthogonalize an update.
 
-Both kernels take the flat memory of a row-major matrix, its row stride, its layout and the number of tiles per block. A
-block is 32 rows of a wide matrix or 32 columns of a tall matrix, and is processed in square tiles. Each tile is first
-copied to contiguous memory, because with typical strides its rows would map to the same cache sets.
+Both kernels take a row-major matrix, its row stride, its layout, the number of blocks and the number of tiles per
+block. A block is 32 rows of a "wide" matrix or 32 columns of a "tall" matrix, and is processed in square tiles. Each
+tile is first copied to a contiguous buffer, because with typical strides its rows would map to the same cache sets.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from hf_diloco.core.orthogonalize import BLOCK_ROWS as SIDE
-from hf_diloco.kernels.jit import Floats, aligned, inline, kernel, macro, multiply_add, offset, prefetch
+from hf_diloco.kernels.compiler import F32, Array, Builder, Kernel, Value, Variable
 
-_TILE_VALUES = SIDE * SIDE
-_DEPTH = 4  # terms per pass over the columns; the factors of four rows then stay in vector registers
-
-
-def new_scratch() -> Floats:
-    """Allocate the working memory for one call of a kernel."""
-    return aligned(2 * _TILE_VALUES)
-
-
-@kernel
-def add_gram(matrix: Floats, stride: int, is_wide: bool, num_tiles: int, out: Floats, scratch: Floats) -> None:
-    """Add the lower triangle of each block's Gram matrix to ``out``, the flat memory of (blocks, 32, 32) values."""
-    tile, product = scratch, scratch[_TILE_VALUES:]
-    num_blocks = len(out) // _TILE_VALUES
-    for index in range(num_blocks * num_tiles):
-        block, source = _tile(matrix, stride, is_wide, num_blocks, num_tiles, index)
-        for r in range(SIDE):
-            prefetch(offset(source, r * stride + 64))
-            prefetch(offset(source, r * stride + 80))
-        if is_wide:
-            _copy_transposed(source, stride, tile)
-        else:
-            _copy(source, stride, tile, SIDE)
-        _multiply(tile, 1, SIDE, tile, product, 0, SIDE // 2, SIDE // 2)
-        _multiply(tile, 1, SIDE, tile, product, SIDE // 2, SIDE, SIDE)
-        gram = out[block * _TILE_VALUES :]
-        for i in range(_TILE_VALUES):
-            gram[i] += product[i]
+_LANES = 8
+# A product is computed in submatrices of this size, which fill eight AVX2 registers.
+_NUM_ROWS = 4
+_NUM_COLUMNS = 16
+_UNROLLED = 4
+_LINE_VALUES = 16
 
 
-@kernel
-def mix(matrix: Floats, stride: int, is_wide: bool, num_tiles: int, mixing: Floats, scratch: Floats) -> None:
-    """Multiply each block in place by its symmetric matrix in ``mixing``, which is laid out like the Gram matrices."""
-    tile, product = scratch, scratch[_TILE_VALUES:]
-    num_blocks = len(mixing) // _TILE_VALUES
-    for index in range(num_blocks * num_tiles):
-        block, source = _tile(matrix, stride, is_wide, num_blocks, num_tiles, index)
-        for r in range(SIDE):
-            prefetch(offset(source, r * stride + 64))
-            prefetch(offset(source, r * stride + 80))
-        _copy(source, stride, tile, SIDE)
-        weights = mixing[block * _TILE_VALUES :]
-        _multiply(weights if is_wide else tile, SIDE, 1, tile if is_wide else weights, product, 0, SIDE, SIDE)
-        _copy(product, SIDE, source, stride)
-
-
-@macro
-def _tile(
-    matrix: Floats, stride: int, is_wide: bool, num_blocks: int, num_tiles: int, index: int
-) -> tuple[int, Floats]:
-    """Return the block of a tile and the memory from its first value on. Tiles are numbered in memory order."""
-    down, across = divmod(index, num_tiles if is_wide else num_blocks)
-    return down if is_wide else across, matrix[(down * stride + across) * SIDE :]
-
-
-@inline
-def _copy(source: Floats, source_stride: int, target: Floats, target_stride: int) -> None:
-    for row in range(SIDE):
-        old, new = source[row * source_stride :][:SIDE], target[row * target_stride :]
-        for column in range(len(old)):
-            new[column] = old[column]
-
-
-@inline
-def _copy_transposed(source: Floats, stride: int, tile: Floats) -> None:
-    for row in range(SIDE):
-        line = source[row * stride :]
-        for column in range(SIDE):
-            tile[column * SIDE + row] = line[column]
-
-
-@inline
-def _multiply(
-    left: Floats, row_stride: int, column_stride: int, right: Floats, out: Floats, start: int, stop: int, width: int
+@Kernel
+def add_gram(
+    k: Builder, matrix: Array, stride: Value, layout: str, num_blocks: Value, num_tiles: Value, out: Array
 ) -> None:
-    """Write the first ``width`` columns of some rows of the product of two tiles. Each sum adds its terms in order."""
-    for i in range(start * SIDE, stop * SIDE):
-        out[i] = 0
-    for row in range(start, stop, 4):
-        sums = out[row * SIDE :]
-        for first in range(0, SIDE, _DEPTH):
-            at = row * row_stride + first * column_stride
-            a = _factors(left, at, column_stride)
-            b = _factors(left, at + row_stride, column_stride)
-            c = _factors(left, at + 2 * row_stride, column_stride)
-            d = _factors(left, at + 3 * row_stride, column_stride)
-            lines = right[first * SIDE :]
-            for column in range(width):
-                terms = _factors(lines, column, SIDE)
-                sums[column] = _add_products(sums[column], terms, a)
-                sums[SIDE + column] = _add_products(sums[SIDE + column], terms, b)
-                sums[2 * SIDE + column] = _add_products(sums[2 * SIDE + column], terms, c)
-                sums[3 * SIDE + column] = _add_products(sums[3 * SIDE + column], terms, d)
+    """Add the lower triangle of each block's Gram matrix to ``out``, of shape (blocks, 32, 32)."""
+    tile = k.scratch(SIDE * SIDE)
+    for block, source, upcoming in _tiles(k, matrix, stride, layout, num_blocks, num_tiles):
+        (_copy_transposed if layout == "wide" else _copy)(k, source, stride, tile)
+        gram = out.at(block * (SIDE * SIDE))
+        for row in k.range(0, SIDE, _NUM_ROWS):
+            _prefetch(upcoming.at(row * stride), stride)
+            for column in k.range(0, row + _NUM_ROWS, _NUM_COLUMNS):
+                for offset, sums in enumerate(_multiply(k, tile.at(row), 1, SIDE, tile.at(column))):
+                    at = (row + offset) * SIDE + column
+                    gram.store(at, gram.load(at, _NUM_COLUMNS) + sums)
 
 
-@inline
-def _factors(tile: Floats, at: int, stride: int) -> tuple[float, ...]:
-    return tile[at], tile[at + stride], tile[at + 2 * stride], tile[at + 3 * stride]
+@Kernel
+def mix(
+    k: Builder, matrix: Array, stride: Value, layout: str, num_blocks: Value, num_tiles: Value, mixing: Array
+) -> None:
+    """Multiply each block in place by the corresponding symmetric matrix in ``mixing``, of shape (blocks, 32, 32)."""
+    tile = k.scratch(SIDE * SIDE)
+    for block, source, upcoming in _tiles(k, matrix, stride, layout, num_blocks, num_tiles):
+        _copy(k, source, stride, tile)
+        weights = mixing.at(block * (SIDE * SIDE))
+        left, right = (weights, tile) if layout == "wide" else (tile, weights)
+        for row in k.range(0, SIDE, _NUM_ROWS):
+            _prefetch(upcoming.at(row * stride), stride)
+            for column in k.range(0, SIDE, _NUM_COLUMNS):
+                for offset, sums in enumerate(_multiply(k, left.at(row * SIDE), SIDE, 1, right.at(column))):
+                    source.store((row + offset) * stride + column, sums)
 
 
-@inline
-def _add_products(total: float, left: tuple[float, ...], right: tuple[float, ...]) -> float:
-    for i in range(_DEPTH):
-        total = multiply_add(left[i], right[i], total)
-    return total
+def _tiles(
+    k: Builder, matrix: Array, stride: Value, layout: str, num_blocks: Value, num_tiles: Value
+) -> Iterator[tuple[Value, Array, Array]]:
+    """Iterate over tiles in memory order, yielding the block index and pointers to the current and next tile."""
+    num_across = num_tiles if layout == "wide" else num_blocks
+
+    def start(index: Value) -> Array:
+        return matrix.at((index // num_across * stride + index % num_across) * SIDE)
+
+    for index in k.range(0, num_blocks * num_tiles):
+        yield index // num_across if layout == "wide" else index % num_across, start(index), start(index + 1)
+
+
+def _prefetch(rows: Array, stride: Value) -> None:
+    for row in range(_NUM_ROWS):
+        for column in (0, _LINE_VALUES, SIDE - 1):
+            rows.prefetch(stride * row + column)
+
+
+def _copy(k: Builder, source: Array, stride: Value, tile: Array) -> None:
+    for row in k.range(0, SIDE):
+        tile.store(row * SIDE, source.load(row * stride, SIDE))
+
+
+def _copy_transposed(k: Builder, source: Array, stride: Value, tile: Array) -> None:
+    for row in k.range(0, SIDE, _LANES):
+        for column in k.range(0, SIDE, _LANES):
+            lines = [source.load((row + offset) * stride + column, _LANES) for offset in range(_LANES)]
+            for size in (1, 2, 4):  # swap the off-diagonal squares of this size
+                low = [_LANES + lane - size if lane & size else lane for lane in range(_LANES)]
+                high = [lane + size for lane in low]
+                lines = [
+                    lines[at & ~size].shuffle(lines[at | size], high if at & size else low) for at in range(_LANES)
+                ]
+            for offset, line in enumerate(lines):
+                tile.store((column + offset) * SIDE + row, line)
+
+
+def _multiply(k: Builder, left: Array, row_stride: int, column_stride: int, right: Array) -> list[Value]:
+    """Compute the top-left 4 x 16 submatrix of the product of two tiles. ``right`` is row-major."""
+    sums = [Variable(k.constant(0, F32, _NUM_COLUMNS)) for _ in range(_NUM_ROWS)]
+    for first in k.range(0, SIDE, _UNROLLED):
+        for inner in (first + offset for offset in range(_UNROLLED)):
+            line = right.load(inner * SIDE, _NUM_COLUMNS)
+            for row, total in enumerate(sums):
+                total.value = line.multiply_add(left.load(inner * column_stride + row * row_stride), total.value)
+    return [total.value for total in sums]
