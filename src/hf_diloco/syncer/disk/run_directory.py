@@ -24,6 +24,7 @@ import msgspec
 from hf_diloco.config import read_secret_file
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_from_dict, config_to_dict, with_implied_settings
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
+from hf_diloco.links.port.syncer_secret import given_syncer_secret
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.syncer.disk import events, run_format, status_file
 from hf_diloco.syncer.disk.tape import read_events
@@ -278,12 +279,16 @@ class RunDirectory:
 
         The token consists of a hex-encoded 32-byte secret and, if ``tls`` is set, the certificate's fingerprint. Both
         are stored in owner-only files and reused, so that learners can reconnect after a syncer restart. The token file
-        is rewritten if ``tls`` changes.
+        is rewritten if ``tls`` changes. A syncer secret in the environment replaces both files.
 
         Raises:
             ConfigError: If the token or certificate file is unreadable, or is readable by other users.
             DiLoCoError: If the token or certificate file is invalid or cannot be written.
         """
+        if given := given_syncer_secret():
+            for path, text in ((self.certificate, given.certificate), (self.token, given.token())):
+                if not path.exists() or read_secret_file(path, repair=True) != text.strip():
+                    self._write_secret(path, text)
         certificate = self.read_or_make_certificate() if tls else None
         present = read_secret_file(self.token, repair=True) if self.token.exists() else secrets.token_hex(32)
         try:
