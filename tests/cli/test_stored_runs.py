@@ -4,6 +4,7 @@ import errno
 import json
 import shutil
 import sys
+from contextlib import closing
 
 import pytest
 import torch
@@ -18,10 +19,11 @@ from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.run_format import RUN_FORMAT, check_format, upgrade_metadata
 from hf_diloco.syncer.disk.saved_run import latest_run
-from hf_diloco.syncer.disk.tape import read_events
+from hf_diloco.syncer.disk.tape import Tape, read_events
 
 NUM_STEPS = {"b697e99": 120, "2546aff": 120, "58eaa23": 130, "e0bdd8e": 129}
 NUM_STREAM_STEPS = 256
+FORMATS = {"b697e99": 1, "2546aff": 1, "58eaa23": 2, "e0bdd8e": 2}
 MERGE_RULES = {"b697e99": "rda-per-tensor", "2546aff": "rda", "58eaa23": "auto", "e0bdd8e": "auto"}
 
 
@@ -82,7 +84,32 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
         assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]
     else:
         assert after.total_steps == NUM_STEPS[release]
-        assert contents(run.path / "backup-format-1") == original
+    assert check_format(run.path) == RUN_FORMAT
+    assert contents(run.path / f"backup-format-{FORMATS[release]}") == original
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(("release", "kind"), RUNS)
+def test_upgrade_keeps_the_whole_run_without_copying_its_weights(tmp_path, release, kind):
+    run = RunDirectory(unpack(release, kind, tmp_path))
+    original = contents(run.path)
+    backup = run.upgrade()
+    assert (backup.name, contents(backup)) == (f"backup-format-{FORMATS[release]}", original)
+    assert (check_format(backup), check_format(run.path)) == (FORMATS[release], RUN_FORMAT)
+    assert {path.samefile(run.path / path.relative_to(backup)) for path in backup.rglob("*.safetensors")} == {True}
+
+
+@pytest.mark.fast
+def test_long_tape_is_shared_with_the_backup_but_never_changed(tmp_path, monkeypatch):
+    monkeypatch.setattr("hf_diloco.syncer.disk.tape_parts.PART_BYTES", 10_000)
+    run = RunDirectory(unpack("e0bdd8e", "interrupted", tmp_path))
+    original, recorded = contents(run.path), list(read_events(run.tape))
+    backup = run.upgrade()
+    assert (backup / "tape.jsonl").samefile(run.tape)
+    with closing(Tape(run.tape)) as tape:
+        tape.record(events.Finish(stopped=True))
+    assert contents(backup) == original
+    assert list(read_events(run.tape))[:-1] == recorded
 
 
 @pytest.mark.fast

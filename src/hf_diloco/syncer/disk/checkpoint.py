@@ -29,7 +29,8 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
-from hf_diloco.syncer.disk.run_directory import link_or_copy
+from hf_diloco.syncer.disk.files import flush as flush
+from hf_diloco.syncer.disk.files import link_or_copy
 
 logger = logging.getLogger(__name__)
 
@@ -286,12 +287,3 @@ def _checksum(path: Path) -> dict[str, Any]:
         while piece := file.read(1 << 20):
             digest.update(piece)
         return {"sha256": digest.hexdigest(), "size_bytes": file.tell()}
-
-
-def flush(path: Path) -> None:
-    """Flush a file or directory to disk with ``fsync``."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

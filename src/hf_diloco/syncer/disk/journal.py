@@ -23,7 +23,8 @@ from torch import Tensor
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.shard_messages import FragmentInfo, JournalEntry
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step, flush, step_name
+from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step, step_name
+from hf_diloco.syncer.disk.files import flush
 from hf_diloco.syncer.state import GlobalState
 
 Place = tuple[str, int]  # file name and offset

@@ -9,8 +9,9 @@ from typing import Any
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step, prune_checkpoints, read_meta, step_name
+from hf_diloco.syncer.disk.files import link_tree
 from hf_diloco.syncer.disk.fragment_files import fragment_path
-from hf_diloco.syncer.disk.run_directory import RunDirectory, link_tree
+from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 
 def is_complete(path: Path, meta: Mapping[str, Any]) -> bool:

@@ -13,8 +13,7 @@ import shutil
 import socket
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
-from functools import partial
+from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -27,7 +26,9 @@ from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.links.port.syncer_secret import given_syncer_secret
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.syncer.disk import events, run_format, status_file
+from hf_diloco.syncer.disk.files import write_whole as write_whole
 from hf_diloco.syncer.disk.tape import read_events
+from hf_diloco.syncer.disk.tape_parts import tape_exists
 
 logger = logging.getLogger(__name__)
 
@@ -116,22 +117,11 @@ class RunDirectory:
         backup = self.path / f"backup-format-{found}" if self.has_run else None
         try:
             if backup is not None and not backup.exists():
-                self._back_up(backup)
+                run_format.back_up(self.path, backup)
             write_whole(self.format, run_format.current_format())
         except OSError as error:
             raise DiLoCoError(f"{self.path} cannot be upgraded: {error}. Free disk space and try again.") from error
         return backup
-
-    def _back_up(self, backup: Path) -> None:
-        with _building(backup) as temporary:
-            for path in (self.checkpoints, self.joint, self.model):  # their files are never modified in place
-                if path.is_dir():
-                    link_tree(path, temporary / path.name)
-            if self.journal.is_dir():
-                shutil.copytree(self.journal, temporary / self.journal.name)
-            for path in (self.tape, self.config, self.status, self.faults, self.format):
-                if path.exists():
-                    shutil.copy2(path, temporary)
 
     def claim(self) -> None:
         """Acquire the directory lock. Raise ``ConfigError`` if another syncer is using the directory."""
@@ -211,7 +201,7 @@ class RunDirectory:
     @property
     def has_tape(self) -> bool:
         """Whether the tape exists and is not empty."""
-        return self.tape.exists() and self.tape.stat().st_size > 0
+        return tape_exists(self.tape)
 
     @property
     def has_checkpoints(self) -> bool:
@@ -256,7 +246,7 @@ class RunDirectory:
     def _resolved_settings(self) -> dict[str, Any] | None:
         """Return the settings derived from the first learner, or ``None`` if no model has been uploaded yet."""
         resolved: dict[str, Any] = {}
-        for event in read_events(self.tape) if self.tape.exists() else ():
+        for event in read_events(self.tape) if self.has_tape else ():
             if isinstance(event, events.Layout):
                 resolved = {
                     "num_fragments": event.num_fragments,
@@ -337,41 +327,3 @@ class RunDirectory:
             return status_file.load_status(self.status)
         except (OSError, TypeError, ValueError):
             return {}
-
-
-def link_tree(source: Path, target: Path) -> None:
-    """Copy a directory atomically, with hard links where the file system supports them."""
-    with _building(target) as temporary:
-        shutil.copytree(source, temporary, copy_function=link_or_copy, dirs_exist_ok=True)
-
-
-def link_or_copy(source: str | Path, target: str | Path) -> None:
-    """Hard-link a file, or copy it if the file system has no hard links."""
-    try:
-        os.link(source, target)
-    except OSError:
-        shutil.copy2(source, target)
-
-
-@contextlib.contextmanager
-def _building(target: Path) -> Iterator[Path]:
-    """Yield a temporary directory and rename it to ``target`` if the block succeeds."""
-    temporary = target.with_name(f".{target.name}.tmp")
-    shutil.rmtree(temporary, ignore_errors=True)  # left by a crash
-    try:
-        temporary.mkdir(parents=True)
-        yield temporary
-        temporary.rename(target)
-    finally:
-        shutil.rmtree(temporary, ignore_errors=True)
-
-
-def write_whole(path: Path, text: str, *, mode: int = 0o666) -> None:
-    """Write a file atomically: a crash or power failure leaves either the old or the new content."""
-    temporary = path.with_name(f".{path.name}-{os.getpid()}")
-    temporary.unlink(missing_ok=True)  # a leftover would keep its mode
-    with open(temporary, "w", encoding="utf-8", opener=partial(os.open, mode=mode)) as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path)

@@ -1,12 +1,16 @@
 """Defines the format version of a run directory and upgrades directories from earlier formats.
 
-Format 1 was written by hf-diloco 0.1 and has no ``format.json``. When an old run is only read, its checkpoint metadata
-is converted in memory. The directory itself is upgraded only when the run is resumed, after a backup has been made.
+Format 1 was written by hf-diloco 0.1 and has no ``format.json``. Format 2 was written by 0.2 and 0.3. Format 3 splits
+the event tape into parts, and adds fields to checkpoints and settings.
+
+When an old run is only read, its checkpoint metadata is converted in memory. The directory itself is upgraded only when
+the run is resumed, after a backup has been made.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -15,9 +19,15 @@ import msgspec
 
 from hf_diloco import __version__
 from hf_diloco.errors import DiLoCoError, UnsupportedError
+from hf_diloco.syncer.disk import tape_parts
+from hf_diloco.syncer.disk.files import building, link_or_copy
 
-RUN_FORMAT = 2  # raise it when the previous release could no longer resume or export a run
+RUN_FORMAT = 3  # raise it when the previous release could no longer resume or export a run
 NAME = "format.json"
+_BACKED_UP = (
+    "checkpoints", "joint", "fallback", "journal", "model", "tape", "tape.jsonl", "config.json", "status.json", NAME,
+    "faults.jsonl", "pending-rollback", "run-id", "epochs", "learner_ids.json", "shard.json",
+)  # fmt: skip
 
 
 class RunFormat(msgspec.Struct):
@@ -47,6 +57,28 @@ def check_format(run_dir: Path) -> int:
 def current_format() -> str:
     """Return the ``format.json`` content that this release writes."""
     return msgspec.json.encode(RunFormat(RUN_FORMAT, __version__)).decode() + "\n"
+
+
+def back_up(run_dir: Path, backup: Path) -> None:
+    """Copy a run, including the shards in its directory, so that the release that wrote it can still resume it.
+
+    Weights and large files are hard-linked, so this takes little time and space. They never change afterwards:
+    checkpoints are replaced as a whole, a full tape file is not appended to, and appending to a journal keeps it valid.
+    """
+
+    def copy(source: str | Path, target: str | Path) -> None:
+        is_shared = Path(source).suffix == ".safetensors" or os.path.getsize(source) >= tape_parts.PART_BYTES
+        (link_or_copy if is_shared else shutil.copy2)(source, target)
+
+    with building(backup) as temporary:
+        for directory in (run_dir, *run_dir.glob("shards/*/")):
+            for path in (directory / name for name in _BACKED_UP if (directory / name).exists()):
+                target = temporary / path.relative_to(run_dir)
+                target.parent.mkdir(parents=True, exist_ok=True)
+                if path.is_dir():
+                    shutil.copytree(path, target, copy_function=copy)
+                else:
+                    copy(path, target)
 
 
 def upgrade_metadata(meta: Mapping[str, Any]) -> dict[str, Any]:

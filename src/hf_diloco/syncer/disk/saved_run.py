@@ -35,6 +35,7 @@ from hf_diloco.syncer.disk.checkpoint import (
     save_checkpoint,
     step_name,
 )
+from hf_diloco.syncer.disk.files import link_tree
 from hf_diloco.syncer.disk.fragment_files import (
     RemoteFragment,
     fragment_path,
@@ -45,9 +46,10 @@ from hf_diloco.syncer.disk.fragment_files import (
 )
 from hf_diloco.syncer.disk.journal import journal_entry, replay_journal
 from hf_diloco.syncer.disk.rollback import all_checkpoints, fallback_step, is_complete
-from hf_diloco.syncer.disk.run_directory import RunDirectory, link_tree
+from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.run_format import upgrade_metadata
 from hf_diloco.syncer.disk.tape import read_events
+from hf_diloco.syncer.disk.tape_parts import tape_exists
 from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.published import PublishedTensors
 from hf_diloco.syncer.state import GlobalState, SavedFragment
@@ -213,7 +215,7 @@ class SavedRun:
             started=facts.started,
             final=facts.final,
         )
-        return history.read(read_events(tape, facts.tape_bytes)) if tape.exists() else history
+        return history.read(read_events(tape, facts.tape_bytes)) if tape_exists(tape) else history
 
     def counts_lost_merges(self, tape: Path) -> bool:
         """Return whether the statistics in this checkpoint include merges that were lost in a later recovery.
@@ -285,7 +287,7 @@ def latest_run(directory: RunDirectory) -> SavedRun | None:
 
 def read_history(tape: Path, first_byte: int = 0) -> History:
     """Read a run's history from the tape alone, without a checkpoint."""
-    return History(set(), set(), incarnation=0).read(read_events(tape, first_byte) if tape.exists() else ())
+    return History(set(), set(), incarnation=0).read(read_events(tape, first_byte) if tape_exists(tape) else ())
 
 
 @dataclass
