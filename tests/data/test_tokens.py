@@ -1,5 +1,8 @@
 """Tests for counting the tokens processed by Transformers models."""
 
+import copy
+import pickle
+
 import pytest
 import torch
 from torch import nn
@@ -127,3 +130,13 @@ def test_skipped_step_is_not_counted(llama):
     llama(input_ids=IDS, attention_mask=MASK)
     assert counter.end_step() == (1, 7)
     assert counter.flush() == (0, 0)
+
+
+@pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda model: pickle.loads(pickle.dumps(model))])
+def test_copy_of_a_model_works_and_is_not_counted(duplicate):
+    model = torch.nn.Linear(2, 2)
+    counter = TokenCounter(model)
+    counter.attach()
+    assert b"TokenCounter" not in pickle.dumps(model)
+    assert torch.equal(duplicate(model)(torch.ones(3, 2)), model(torch.ones(3, 2)))
+    assert counter.take() == 6

@@ -181,11 +181,10 @@ def test_dataloader_subclass_is_kept_and_skip_sampler_is_removed():
     assert read_epoch(source) == [(2 * batch).tolist() for batch in SeededBatches()]
 
 
-def test_repeated_batches_must_fit_in_one_step():
+def test_repeats_of_a_batch_are_leased_together():
     loader = DataLoader(ROWS, batch_sampler=Repeating())
-    assert describe(loader, batches_per_step=2).spec.step_size == 4
-    with pytest.raises(NotDistributableError, match="repeats each batch"):
-        describe(loader)
+    specs = [describe(loader, batches_per_step).spec for batches_per_step in (1, 2, 3)]
+    assert [(spec.step_size, spec.block_size, spec.num_copies) for spec in specs] == [(2, 4, 2), (4, 0, 2), (6, 12, 2)]
 
 
 def test_sampler_with_internal_epoch_counter_is_not_distributable():

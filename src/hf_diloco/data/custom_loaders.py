@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import math
 from collections.abc import Iterator, Sized
 from dataclasses import replace
 from operator import itemgetter
@@ -58,8 +59,6 @@ def sampler_source(
     start = order.batches(0, 0, NUM_COMPARED)
     if not _is_reproducible(order, start):
         raise NotDistributableError(f"the order of the sampler {name} does not follow from a seed and the epoch")
-    if batches_per_step % _num_repeats(batches[:: 1 if is_per_rank or is_split else num_ranks]):
-        raise NotDistributableError(f"the sampler {name} repeats each batch over several optimizer steps")
     size = None if loader.batch_sampler is None else uniform_size(batches)
     if is_split and size is None:
         raise NotDistributableError(f"split_batches cannot divide the batches of the sampler {name}")
@@ -67,7 +66,7 @@ def sampler_source(
     epoch_size = (sum(map(len, batches)) if size else len(batches)) * (num_ranks if is_per_rank else 1)
     if getattr(sampler, "drop_last", False) and size and epoch_size > batch_size:
         epoch_size -= epoch_size % batch_size
-    return Source(
+    source = Source(
         dataset=loader.dataset,
         loader=loader,
         spec=DataSpec(table_fingerprint(loader.dataset), "sampler", epoch_size, batch_size * batches_per_step, seed),
@@ -77,6 +76,10 @@ def sampler_source(
         order=replace(order, batch_size=size),
         first_items=first_items(start),
     )
+    stride = 1 if is_per_rank or is_split else num_ranks
+    num_repeats = _num_repeats(batches[::stride])
+    distinct = [batch for index, batch in enumerate(batches) if index // stride % num_repeats == 0]
+    return source.with_repetition(num_repeats, num_copies=num_repeats * (_group_size(distinct) if size else 1))
 
 
 def follows_its_sampler(loader: DataLoader[Any], sampler: Any) -> bool:
@@ -135,6 +138,15 @@ def _num_repeats(batches: list[Any]) -> int:
     count = len(list(next(itertools.groupby(batches))[1]))
     is_regular = all(batch == batches[index - index % count] for index, batch in enumerate(batches))
     return count if is_regular else 1
+
+
+def _group_size(batches: list[Any]) -> int:
+    """Return how many times each example is repeated consecutively (GRPO generates once for each copy of a prompt)."""
+    group_size = 0
+    for _, copies in itertools.groupby(itertools.chain.from_iterable(batches)):
+        if (group_size := math.gcd(group_size, len(list(copies)))) == 1:
+            break
+    return group_size
 
 
 def _has_length(loader: Any) -> bool:

@@ -6,7 +6,6 @@ import copy
 import hashlib
 import random
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
 from dataclasses import fields, is_dataclass
 from functools import partial
 from itertools import islice
@@ -27,6 +26,7 @@ class Fingerprints(NamedTuple):
 
     current: str
     alias: str  # computed with unrounded Python floats, as in earlier builds; empty if equal to `current`
+    starts_with_copies: bool = False  # the first two examples of a stream are equal
 
 
 def table_fingerprint(dataset: Any) -> str:
@@ -50,20 +50,31 @@ def stream_fingerprint(dataset: Any) -> str | None:
     Raises:
         ConfigError: The dataset is empty.
     """
-    fingerprints = stream_fingerprints(dataset)
+    fingerprints = stream_fingerprints(dataset, may_shuffle=False)
     return fingerprints.current if fingerprints else None
 
 
-def stream_fingerprints(dataset: Any) -> Fingerprints | None:
-    """Compute the current and legacy fingerprints of an iterable dataset, or None if it is not reproducible."""
+def stream_fingerprints(
+    dataset: Any, *, is_reproducible: bool = False, may_shuffle: bool = True
+) -> Fingerprints | None:
+    """Compute the current and legacy fingerprints of an iterable dataset, or None if it is not reproducible.
+
+    The first examples are read twice to find out, unless ``is_reproducible`` is set. With ``may_shuffle``, a stream may
+    draw its order from the global generators when a pass starts. One that draws for every example is a random sampler,
+    whose learners need no common order.
+    """
     if is_one_shot(dataset):
         return None
-    # `datasets` seeds its own shuffling. Any other stream may draw its order from the global generators.
     is_seeded = isinstance(dataset, datasets.IterableDataset)
-    first, second = (_digests(_head(dataset), seed) for seed in (0, 0 if is_seeded else 1))
+    head = _Head(dataset)
+    first = _digests(iter(head), 0)
+    seed = 0 if is_seeded or (may_shuffle and not head.keeps_drawing) else 1
+    second = first if is_reproducible else _digests(iter(_Head(dataset)), seed)
     if not first:
         raise ConfigError("The training stream is empty. Check its data files and any filter(), skip() or take().")
-    return _combine(dataset.num_shards if is_seeded else 0, first) if first == second else None
+    if first != second:
+        return None
+    return _combine(dataset.num_shards if is_seeded else 0, first)._replace(starts_with_copies=head.starts_with_copies)
 
 
 def is_one_shot(iterable: Any) -> bool:
@@ -72,10 +83,26 @@ def is_one_shot(iterable: Any) -> bool:
     return any(isinstance(value, Iterator) for value in (iterable, *getattr(iterable, "__dict__", {}).values()))
 
 
-def _head(dataset: Any) -> Iterator[Any]:
-    if isinstance(dataset, datasets.IterableDataset):
-        dataset.set_epoch(0)
-    yield from islice(copy.copy(dataset), _NUM_SAMPLES)  # the original may count its epochs in __iter__
+class _Head:
+    """Yields the first examples of a stream, and observes how they come about."""
+
+    def __init__(self, dataset: Any) -> None:
+        self.keeps_drawing = False  # the global generators were used for most examples
+        self.starts_with_copies = False
+        self._dataset = dataset
+
+    def __iter__(self) -> Iterator[Any]:
+        if isinstance(self._dataset, datasets.IterableDataset):
+            self._dataset.set_epoch(0)
+        states: list[bytes] = []
+        contents = []
+        for example in islice(copy.copy(self._dataset), _NUM_SAMPLES):  # the original may count its epochs in __iter__
+            states.append(content_of([hash(random.getstate()), np.random.get_state(), torch.get_rng_state()], True))
+            if len(states) <= 2:
+                contents.append(content_of(example))
+            yield example
+        self.keeps_drawing = 2 * len(set(states)) > len(states) > 1
+        self.starts_with_copies = len(contents) == 2 and contents[0] == contents[1]
 
 
 def _digests(examples: Iterator[Any], seed: int) -> dict[tuple[str, bool], bytes]:
@@ -86,12 +113,13 @@ def _digests(examples: Iterator[Any], seed: int) -> dict[tuple[str, bool], bytes
             columns = dict(enumerate(example)) if isinstance(example, tuple) else example
             for name, value in columns.items() if isinstance(columns, Mapping) else [("", columns)]:
                 for key in ((str(name), False), (str(name), True)):
-                    digests[key] = hashlib.blake2b(digests.get(key, b"") + _content(value, key[1])).digest()
+                    digests[key] = hashlib.blake2b(digests.get(key, b"") + content_of(value, key[1])).digest()
     return digests
 
 
-def _content(value: Any, exact: bool) -> bytes:
-    content = partial(_content, exact=exact)
+def content_of(value: Any, exact: bool = False) -> bytes:
+    """Serialize an example for hashing. Floats are rounded unless ``exact`` is set."""
+    content = partial(content_of, exact=exact)
     if not exact and (floats := _floats(value)):
         value = np.array(floats, dtype=float)
     if value is None or isinstance(value, str | bytes | int | float):
@@ -113,6 +141,11 @@ def _content(value: Any, exact: bool) -> bytes:
         return bytes(value.tobytes())
     attributes = getattr(value, "__dict__", {}).items()
     return content({name: item for name, item in attributes if _is_plain(item)})
+
+
+def digest_of(*values: object) -> int:
+    """Hash plain values to an integer of 56 bits."""
+    return int.from_bytes(hashlib.blake2b(repr(values).encode(), digest_size=7).digest(), "little")
 
 
 def _floats(value: Any) -> list[Any]:
@@ -142,16 +175,32 @@ def _combine(size: int, digests: Mapping[tuple[str, bool], bytes]) -> Fingerprin
     return Fingerprints(name(False), "" if name(True) == name(False) else name(True))
 
 
-@contextmanager
-def seeded(seed: int) -> Iterator[None]:
-    """Temporarily seed the global Python, NumPy and PyTorch random number generators."""
-    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
-    random.seed(seed)
-    np.random.seed(seed % 2**32)
-    torch.default_generator.manual_seed(seed)
-    try:
-        yield
-    finally:
+class PrivateRandomness:
+    """A state of the global Python, NumPy and PyTorch generators that is in effect only inside ``with`` blocks.
+
+    Data is read under such a state, so that what it draws is the same on all learners, whatever their own seeds.
+    """
+
+    def __init__(self, seed: int) -> None:
+        self._states = (
+            random.Random(seed).getstate(),
+            np.random.RandomState(seed % 2**32).get_state(),
+            torch.Generator().manual_seed(seed).get_state(),
+        )
+
+    def __enter__(self) -> None:
+        self._swap()
+
+    def __exit__(self, *_: object) -> None:
+        self._swap()
+
+    def _swap(self) -> None:
+        states, self._states = self._states, (random.getstate(), np.random.get_state(), torch.get_rng_state())
         random.setstate(states[0])
         np.random.set_state(states[1])
         torch.set_rng_state(states[2])
+
+
+def seeded(seed: int) -> PrivateRandomness:
+    """Temporarily seed the global Python, NumPy and PyTorch random number generators."""
+    return PrivateRandomness(seed)

@@ -2,23 +2,32 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
+import logging
+import math
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from itertools import chain, cycle, islice
 from typing import Any, NamedTuple, TypeVar
 
+import torch
 from torch.utils.data import DataLoader
 
 from hf_diloco.core.data_records import DataPlan, DataSpec
 from hf_diloco.core.spans import Span, SpanQueue, Spans, size_of
+from hf_diloco.data.fingerprint import PrivateRandomness, content_of, digest_of, seeded, table_fingerprint
 from hf_diloco.data.orders import epoch_order
-from hf_diloco.data.sampler_order import SamplerOrder
+from hf_diloco.data.sampler_order import NUM_COMPARED, SamplerOrder
+from hf_diloco.data.split_stream import SplitStream
 from hf_diloco.errors import ConfigError
 
+logger = logging.getLogger(__name__)
+
 _T = TypeVar("_T")
+_CHECK_EVERY = 1 << 16  # examples of a stream, in addition to every power of two
 _WORKER_OPTIONS = ("timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor", "persistent_workers")
 
 
@@ -36,6 +45,8 @@ class Source:
     lengths: Sequence[int] = ()  # of the examples, for length grouping
     order: SamplerOrder | None = None  # set for a custom sampler that ``spec`` cannot describe
     first_items: tuple[str, ...] = ()  # identify this rank's order or batches, if the fingerprint does not
+    split: SplitStream | None = None  # of a stream whose shards can be read separately
+    why_unsplit: str = ""  # for any other stream of examples
     set_epoch: Callable[[int], None] | None = None  # of a stream, if the dataset's own method is not enough
     device: Any = None
     non_blocking: bool = False
@@ -47,6 +58,12 @@ class Source:
         num_padded = self.batch_size - len(batch) if self.num_ranks > 1 or self.drop_last else 0
         size = self.batch_size // self.num_ranks
         return [*batch, *islice(filler, num_padded)][self.rank * size : (self.rank + 1) * size], num_padded
+
+    def with_repetition(self, num_repeats: int, *, num_copies: int) -> Source:
+        """Describe data whose batches each come ``num_repeats`` times in a row, and examples ``num_copies`` times."""
+        block_size = math.lcm(self.spec.step_size, num_repeats * self.batch_size)
+        block_size = 0 if block_size == self.spec.step_size else block_size
+        return replace(self, spec=self.spec._replace(num_copies=num_copies, block_size=block_size))
 
     def worker_options(self) -> dict[str, Any]:
         """Return the worker-related keyword arguments of the script's DataLoader."""
@@ -76,8 +93,11 @@ class TableReader:
         self.queue = SpanQueue()
         self.dropped = SpanQueue()
         self.epoch_ends: tuple[int, ...] = ()
+        self.checks: list[tuple[int, int]] = []  # keys and digests of data on which all learners must agree
         self.num_prefetched = source.loader.num_workers * (source.loader.prefetch_factor or 0)  # batches
         self._source = source
+        self._seed = plan.spec.seed
+        self._checked_epoch = 0  # learners compare the first epoch when they join
         self._sampler = _QueueSampler(source, plan.spec, self.queue)
         self._loader: Iterable[Any]
         if source.order is not None:
@@ -93,17 +113,34 @@ class TableReader:
             **source.worker_options(),
         )
 
+    @property
+    def loading(self) -> Spans:
+        """The positions of the batch that is being loaded."""
+        return self._sampler.in_flight[0][0] if self._sampler.in_flight else ()
+
     def batches(self) -> Generator[Batch, None, None]:
         """Yield batches until the queue is empty or the next position belongs to another epoch."""
         epoch = self._sampler.start_epoch()
         if hasattr(self._source.dataset, "set_epoch"):
-            self._source.dataset.set_epoch(epoch)
+            with seeded(self._seed + epoch):
+                self._source.dataset.set_epoch(epoch)
+        if epoch > self._checked_epoch:
+            self._check(epoch)
         for inputs in self._loader:
             yield Batch(inputs, epoch, *self._sampler.in_flight.popleft())
 
     def close(self) -> None:
         """Stop persistent workers."""
         self._loader = ()
+
+    def _check(self, epoch: int) -> None:
+        """Record the content and order of an epoch, which a script or callback may have changed since the start."""
+        self._checked_epoch, source = epoch, self._source
+        with contextlib.suppress(Exception):  # a bad example is blamed on the batch that contains it
+            self.checks.append((digest_of("content", epoch), digest_of(table_fingerprint(source.dataset))))
+        if source.order is not None:
+            key = digest_of("order", epoch, source.batch_size, source.rank, source.num_ranks)
+            self.checks.append((key, digest_of(self._sampler.first_indices())))
 
 
 class _QueueSampler:
@@ -120,6 +157,10 @@ class _QueueSampler:
     def start_epoch(self) -> int:
         self._epoch, self._span = self._spec.epoch_at(self._queue.head)
         return self._epoch
+
+    def first_indices(self) -> list[Any]:
+        lookup = self._lookup(self._epoch)
+        return [lookup([offset]) for offset in range(NUM_COMPARED)]
 
     def __iter__(self) -> Iterator[Any]:
         source, lookup, (first, last) = self._source, self._lookup(self._epoch), self._span
@@ -144,12 +185,17 @@ def _lookup(source: Source, spec: DataSpec, epoch: int) -> Callable[[Sequence[in
 
 
 class StreamReader:
-    """Loads batches from an iterable dataset, skipping the examples that are assigned to other learners."""
+    """Loads batches from an iterable dataset, skipping the examples that are assigned to other learners.
+
+    The stream is read under a private random state, so that an order from the global generators is the same everywhere.
+    """
 
     def __init__(self, source: Source, plan: DataPlan) -> None:
         self.queue = SpanQueue()
         self.dropped = SpanQueue()
         self.epoch_ends = plan.epoch_ends  # found by reading; packing can change the length from epoch to epoch
+        self.checks: list[tuple[int, int]] = []  # keys and digests of data on which all learners must agree
+        self.loading: Spans = ()  # the positions of the batch that is being collated
         self.num_prefetched = 1 if source.drop_last else 0
         self._source = source
         self._spec = plan.spec
@@ -162,6 +208,14 @@ class StreamReader:
         )
         self._examples: Iterator[Any] = iter(())
         self._epoch, self._position = -1, 0  # of the next example
+        self._randomness = PrivateRandomness(plan.spec.seed)
+        if source.rank == 0 and (source.split or source.why_unsplit):
+            logger.warning(
+                "Every rank of every learner reads and preprocesses the whole training stream, and a restart reads it "
+                "again from the start of the epoch, because %s. This is slow for a large corpus. A stream of "
+                "`datasets` with at least two files per rank and DataLoader worker is read only once.",
+                source.why_unsplit or "it has too few shards for this run, or the run was started that way",
+            )
 
     def batches(self) -> Generator[Batch, None, None]:
         """Yield batches until the queue is empty or the next position belongs to another epoch.
@@ -184,25 +238,37 @@ class StreamReader:
                 self.dropped.extend(positions)
                 return
             own, num_padded = source.own_part(examples, cycle(examples))
-            yield Batch(source.loader.collate_fn(own), epoch, tuple(positions), num_padded)
+            self.loading = tuple(positions)
+            inputs, self.loading = source.loader.collate_fn(own), ()
+            yield Batch(inputs, epoch, tuple(positions), num_padded)
 
     def close(self) -> None:
         """Stop the DataLoader workers."""
         self._loader = ()
         self._examples = iter(())
 
-    def _read(self, epoch: int, span: Span, position: int) -> list[Any]:
-        """Return the example at ``position`` as a one-element list, or an empty list if the epoch ends earlier."""
-        if epoch != self._epoch or position < self._position:
+    def _start(self, epoch: int) -> None:
+        # A DataLoader draws its workers' seed from the global generator. Draw too, to keep the script's random numbers.
+        torch.empty((), dtype=torch.int64).random_()
+        self._epoch, self._randomness = epoch, PrivateRandomness(self._spec.seed + epoch)
+        with self._randomness:
             if set_epoch := self._source.set_epoch or getattr(self._source.dataset, "set_epoch", None):
                 set_epoch(epoch)
             self._examples = chain.from_iterable(self._loader)
-            self._epoch = epoch
+
+    def _read(self, epoch: int, span: Span, position: int) -> list[Any]:
+        """Return the example at ``position`` as a one-element list, or an empty list if the epoch ends earlier."""
+        if epoch != self._epoch or position < self._position:
+            self._start(epoch)
             self._position = span[0]
-        for example in self._examples:
-            self._position += 1
-            if self._position > position:
-                return [example]
+        with self._randomness:
+            for example in self._examples:
+                self._position += 1
+                count = self._position - span[0]
+                if count.bit_count() == 1 or count % _CHECK_EVERY == 0:
+                    self.checks.append((digest_of(epoch, count), digest_of(content_of(example))))
+                if self._position > position:
+                    return [example]
         size = self._position - span[0]
         if epoch < len(self.epoch_ends):
             raise ConfigError(

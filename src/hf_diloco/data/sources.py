@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sized
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -29,9 +29,10 @@ from torch.utils.data import (
 
 from hf_diloco.core.data_records import DataSpec, Order
 from hf_diloco.data.custom_loaders import batch_stream_source, follows_its_sampler, sampler_source
-from hf_diloco.data.fingerprint import stream_fingerprints, table_fingerprints
+from hf_diloco.data.fingerprint import table_fingerprints
 from hf_diloco.data.readers import Source
 from hf_diloco.data.samplers import NotDistributableError
+from hf_diloco.data.stream_sources import described
 from hf_diloco.errors import ConfigError
 
 __all__ = ["NotDistributableError", "source_of"]
@@ -111,10 +112,11 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
     if isinstance(dataset, IterableDataset):
         dataset = dataset.dataset if isinstance(dataset, IterableDatasetShard) else dataset
         dataset = dataset if stream is None else stream
-        spec = _stream_spec(dataset, batch_size * batches_per_step, loader.num_workers, batches.batch_size)
+        spec = DataSpec("", "stream", None, batch_size * batches_per_step)
+        spec = spec._replace(num_workers=loader.num_workers, worker_batch_size=batches.batch_size)
     else:
         spec = _table_spec(dataset, batches, batch_size, batches_per_step)
-    return Source(
+    source = Source(
         dataset=dataset,
         loader=base,
         spec=spec,
@@ -124,6 +126,7 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
         num_ranks=num_ranks,
         lengths=batches.sampler.lengths if spec.order == "by_length" else (),
     )
+    return described(source) if spec.order == "stream" else source
 
 
 def _own_batches_source(loader: Any, batches_per_step: int, rank: int, num_ranks: int) -> Source:
@@ -160,14 +163,6 @@ def _sampler_of(loader: DataLoader[Any]) -> Any:
     return sampler.batch_sampler if isinstance(sampler, SkipBatchSampler) else sampler
 
 
-def _stream_spec(dataset: Any, step_size: int, num_workers: int, batch_size: int) -> DataSpec:
-    if (fingerprints := stream_fingerprints(dataset)) is None:
-        raise NotDistributableError("the stream does not yield the same examples each time it is read")
-    name, alias = fingerprints
-    size = len(dataset) if isinstance(dataset, Sized) else None
-    return DataSpec(name, "stream", size, step_size, num_workers=num_workers, worker_batch_size=batch_size, alias=alias)
-
-
 def _table_spec(dataset: Any, batches: BatchSampler, batch_size: int, batches_per_step: int) -> DataSpec:
     sampler: Any = batches.sampler
     order = _order_of(sampler)
@@ -180,7 +175,7 @@ def _table_spec(dataset: Any, batches: BatchSampler, batch_size: int, batches_pe
         )
     generator = getattr(sampler, "generator", None) or torch.default_generator
     seed = getattr(sampler, "initial_seed", generator.initial_seed()) % 2**48
-    name, alias = table_fingerprints(dataset)
+    name, alias, _ = table_fingerprints(dataset)
     return DataSpec(name, order, size, batch_size * batches_per_step, seed, alias=alias)
 
 

@@ -99,40 +99,44 @@ class _ShardStage(_BaseExamplesIterable):  # type: ignore[misc]
 
     def __init__(self, source: Any, parts: list[int], num_learner_shards: int, shard: int) -> None:
         super().__init__()
-        self._source = source
-        self._parts = parts
+        self.source = source
+        self.parts = parts
         self._num_learner_shards = num_learner_shards
         self._shard = shard
         self._sleep_on_threads_shutdown = getattr(source, "sleep_on_threads_shutdown", False)
 
     @property
+    def is_by_files(self) -> bool:
+        return self._num_learner_shards == 1
+
+    @property
     def is_typed(self) -> bool:
-        return bool(self._source.is_typed)
+        return bool(self.source.is_typed)
 
     @property
     def features(self) -> datasets.Features | None:
-        return self._source.features
+        return self.source.features
 
     @property
     def num_shards(self) -> int:
-        return len(self._parts)
+        return len(self.parts)
 
     @property
     def iter_arrow(self) -> Callable[[], Iterator[Any]] | None:
-        return self._iter_arrow if self._source.iter_arrow else None
+        return self._iter_arrow if self.source.iter_arrow else None
 
     def shuffle_data_sources(self, generator: np.random.Generator) -> _ShardStage:
-        return self._with_parts(deepcopy(generator).permutation(self._parts).tolist())
+        return self._with_parts(deepcopy(generator).permutation(self.parts).tolist())
 
     def shard_data_sources(self, num_shards: int, index: int, contiguous: bool = True) -> _ShardStage:
         indices = self.split_shard_indices_by_worker(num_shards, index, contiguous=contiguous)
-        return self._with_parts([self._parts[one] for one in indices])
+        return self._with_parts([self.parts[one] for one in indices])
 
     def reshard_data_sources(self) -> _ShardStage:
-        return self._with_parts(self._parts)
+        return self._with_parts(self.parts)
 
     def _with_parts(self, parts: list[int]) -> _ShardStage:
-        return _ShardStage(self._source, parts, self._num_learner_shards, self._shard)
+        return _ShardStage(self.source, parts, self._num_learner_shards, self._shard)
 
     def _init_state_dict(self) -> dict[str, int]:
         self._state_dict = {"num_parts_read": 0, "num_examples_yielded": 0}
@@ -157,8 +161,8 @@ class _ShardStage(_BaseExamplesIterable):  # type: ignore[misc]
     def _remaining_parts(self) -> Iterator[tuple[Any, Iterator[bool], dict[str, int]]]:
         """Yield ``(part, mask, state)`` for each unread part, where ``mask`` selects the examples of this shard."""
         state = self._state_dict or copy(self)._init_state_dict()
-        for index in self._parts[state["num_parts_read"] :]:
-            part = self._source
+        for index in self.parts[state["num_parts_read"] :]:
+            part = self.source
             if _is_split_by_files(part):
                 part = part.shard_data_sources(part.num_shards, index)
             part._init_state_dict()

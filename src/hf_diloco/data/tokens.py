@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import functools
+import logging
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -26,6 +28,20 @@ class Count(NamedTuple):
 class _Step:
     tokens: int = 0  # counted on the host
     downloads: list[Download] = field(default_factory=list)  # counted on an accelerator
+
+
+class _UncopiedHook:
+    """A forward hook that does nothing in a copied or pickled model, which also loads without this package."""
+
+    def __init__(self, hook: Callable[..., None]) -> None:
+        self._hook = hook
+
+    def __call__(self, *args: Any) -> None:
+        self._hook(*args)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A log call at level 0 is the standard library's picklable function that accepts anything and returns None.
+        return functools.partial, (logging.getLogger(__name__).log, logging.NOTSET, "")
 
 
 class TokenCounter:
@@ -55,7 +71,7 @@ class TokenCounter:
         if self._handle is None:
             # Dynamo must not trace the hook: it would compile the counter into the graph, or break the graph at it.
             hook = torch.compiler.disable(self._before_forward)  # type: ignore[no-untyped-call]
-            self._handle = self._model.register_forward_pre_hook(hook, with_kwargs=True)
+            self._handle = self._model.register_forward_pre_hook(_UncopiedHook(hook), with_kwargs=True)
 
     def detach(self) -> None:
         """Remove the forward hook that counts tokens. Does nothing if it is not registered."""

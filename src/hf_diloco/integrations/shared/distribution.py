@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.fingerprint import digest_of
 from hf_diloco.data.readers import Source
 from hf_diloco.data.sampler_order import order_digest
 from hf_diloco.data.sharding import num_shards_of
@@ -77,9 +78,7 @@ class _RankData(NamedTuple):
 
 def _agree(source: Source | None, group: dist.ProcessGroup | None) -> Source | None:
     """Return ``source`` with its sampling order included in the fingerprint, or None if the ranks' data differs."""
-    own = source and _RankData(
-        source.spec.dataset, source.batch_size, source.rank, source.spec.seed, source.first_items
-    )
+    own = source and _RankData(_identity(source), source.batch_size, source.rank, source.spec.seed, source.first_items)
     ranks: list[Any] = [own] * (1 if group is None else group.size())
     if group is not None:
         dist.all_gather_object(ranks, own, group=group)
@@ -98,7 +97,13 @@ def _agree(source: Source | None, group: dist.ProcessGroup | None) -> Source | N
     return _with_suffix(source, order_digest(starts))
 
 
+def _identity(source: Source) -> str:
+    """Identify a dataset. The first examples of a stream do not matter if its shards are leased."""
+    return source.spec.dataset if source.spec.shards is None else str(digest_of(source.spec.shards.keys))
+
+
 def _with_suffix(source: Source, suffix: str) -> Source:
     spec = source.spec
     alias = spec.alias and f"{spec.alias}-{suffix}"
-    return replace(source, spec=spec._replace(dataset=f"{spec.dataset}-{suffix}", alias=alias))
+    shards = spec.shards and spec.shards._replace(family=f"{spec.shards.family}-{suffix}")
+    return replace(source, spec=spec._replace(dataset=f"{spec.dataset}-{suffix}", alias=alias, shards=shards))

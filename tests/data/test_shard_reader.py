@@ -1,0 +1,294 @@
+"""Tests for reading a stream by its shards, with leases from a plain list instead of a syncer."""
+
+import errno
+import gzip
+import json
+import random
+from collections import Counter
+from itertools import count, islice
+from types import SimpleNamespace
+
+import datasets
+import pytest
+import torch
+from accelerate import PartialState
+from accelerate.data_loader import DataLoaderDispatcher
+
+from hf_diloco import shard_dataset
+from hf_diloco.core.data_records import SHARD_SIZE, DataPlan, ShardLease, split_keys
+from hf_diloco.data import open_shard
+from hf_diloco.data.readers import StreamReader
+from hf_diloco.data.samplers import NotDistributableError
+from hf_diloco.data.shard_reader import ShardReader
+from hf_diloco.data.sources import source_of
+from hf_diloco.errors import ConfigError
+
+pytestmark = pytest.mark.fast
+
+NUM_FILES, NUM_ROWS = 6, 100
+EVERY_ID = list(range(NUM_FILES * NUM_ROWS))
+
+
+def rows(files):
+    for file in files:
+        yield from ({"id": NUM_ROWS * file + row} for row in range(NUM_ROWS))
+
+
+def generated(generator=rows, files=range(NUM_FILES)):
+    return datasets.IterableDataset.from_generator(generator, gen_kwargs={"files": list(files)})
+
+
+def write(directory, files=range(NUM_FILES)):
+    directory.mkdir(exist_ok=True)
+    for file in files:
+        (directory / f"{file}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows([file])))
+    return directory
+
+
+def load(directory):
+    files = sorted(map(str, directory.iterdir()))
+    return datasets.load_dataset("json", data_files=files, split="train", streaming=True, cache_dir=directory.parent)
+
+
+def ids(examples):
+    return [int(example["id"]) for example in examples]
+
+
+def describe(stream, batch_size=10, collate=ids, **options):
+    PartialState(cpu=True)
+    accelerator = SimpleNamespace(process_index=0, num_processes=1, device=None, non_blocking=False)
+    return source_of(DataLoaderDispatcher(stream, batch_size=batch_size, collate_fn=collate, **options), accelerator, 1)
+
+
+def keys(source, component=0):
+    return split_keys(source.spec.shards.keys[component])
+
+
+def whole_shards(source, component):
+    return (
+        ShardLease(component, key, epoch, ((0, SHARD_SIZE),)) for epoch in count() for key in keys(source, component)
+    )
+
+
+def open_reader(source):
+    return ShardReader(source, DataPlan(source.spec, num_open_shards=4))
+
+
+def batches(reader, *leases):
+    while True:
+        for supply, num_wanted in zip(leases, reader.wanted, strict=True):
+            for lease in islice(supply, num_wanted):
+                reader.add(lease)
+        if batch := reader.next_batch():
+            yield batch
+
+
+def first_epoch(stream, **options):
+    """Return the reader, and the id at each ``(key, offset)`` of the first epoch."""
+    source = describe(stream, batch_size=1, **options)
+    reader, found = open_reader(source), {}
+    for batch in batches(reader, whole_shards(source, 0)):
+        if batch.epoch:
+            reader.close()
+            return reader, found
+        ((lease, offset, _),) = batch.reads
+        if not lease.epoch:
+            assert found.setdefault((lease.key, offset), batch.inputs[0]) == batch.inputs[0]
+
+
+def pack_pairs(batch):
+    return {"id": batch["id"][::2]}
+
+
+PIPELINES = {
+    "plain": lambda stream: stream,
+    "map and filter": lambda stream: stream.map(lambda row: {"id": 2 * row["id"]}).filter(lambda row: row["id"] % 3),
+    "packing": lambda stream: stream.map(pack_pairs, batched=True, batch_size=50).shuffle(seed=1, buffer_size=200),
+    "unseeded shuffle": lambda stream: stream.shuffle(buffer_size=100).with_format("torch"),
+    "arrow map": lambda stream: stream.with_format("arrow").map(lambda table: table, batched=True).with_format(None),
+    "held-out rows": lambda stream: stream.skip(130).shuffle(seed=0),
+    "concatenation": lambda stream: datasets.concatenate_datasets([stream, generated(files=[7, 8])]).shuffle(seed=0),
+    "static shard": lambda stream: shard_dataset(stream, num_shards=2, shard=1, by_files=True),
+}
+
+
+@pytest.mark.parametrize("name", PIPELINES)
+def test_shards_yield_the_examples_of_the_whole_stream(tmp_path, name):
+    stream = PIPELINES[name](load(write(tmp_path / "data")))
+    assert sorted(first_epoch(stream)[1].values()) == sorted(ids(stream))
+
+
+def test_workers_read_the_same_positions_as_the_main_process():
+    stream = datasets.Dataset.from_dict({"id": EVERY_ID}).to_iterable_dataset(NUM_FILES).shuffle(seed=0)
+    assert first_epoch(stream, num_workers=2)[1] == first_epoch(stream)[1]
+
+
+def randomly_ordered(files):
+    examples = list(rows(files))
+    random.shuffle(examples)
+    yield from examples
+
+
+def test_another_learner_continues_a_shard_exactly():
+    stream = generated(randomly_ordered).shuffle(buffer_size=200)
+    _, found = first_epoch(stream)
+    random.seed(1)
+    source = describe(generated(randomly_ordered).shuffle(buffer_size=200), batch_size=15)
+    reader, key = open_reader(source), keys(source)[2]
+    reader.add(ShardLease(0, key, 0, ((20, 25), (90, SHARD_SIZE))))
+    state = random.getstate()
+    assert reader.next_batch().inputs == [found[key, offset] for offset in (*range(20, 25), *range(90, 100))]
+    assert reader.next_batch() is None
+    assert [length for _, length in reader.ended] == [NUM_ROWS]
+    assert random.getstate() == state
+
+
+def test_batches_mix_several_shards():
+    source = describe(generated(), batch_size=4)
+    read = islice(batches(open_reader(source), whole_shards(source, 0)), 8)
+    assert [len({number // NUM_ROWS for number in batch.inputs}) for batch in read] == [1, 1, 2, 2, 3, 3, 4, 4]
+
+
+@pytest.mark.parametrize("is_packed", [False, True])
+def test_mixture_keeps_its_weights(is_packed):
+    def pack(batch):  # a row of the small source fills three blocks
+        return {"id": [number for number in batch["id"] for _ in range(3 if number >= 1000 else 1)]}
+
+    parts = [generated(), generated(files=[10])]
+    stream = datasets.interleave_datasets(parts, [0.8, 0.2], seed=0, stopping_strategy="all_exhausted")
+    source = describe(stream.map(pack, batched=True, batch_size=20).shuffle(buffer_size=80) if is_packed else stream)
+    reader = open_reader(source)
+    read = list(islice(batches(reader, whole_shards(source, 0), whole_shards(source, 1)), 200))
+    share = sum(number >= 1000 for batch in read for number in batch.inputs) / 2000
+    assert share == pytest.approx(0.6 / 1.4 if is_packed else 0.2, abs=0.01)
+
+
+def test_keys_survive_moving_removing_and_adding_files(tmp_path):
+    before = describe(load(write(tmp_path / "here"))).split.components[0].shards
+    after = describe(load(write(tmp_path / "there", range(1, 9))).shuffle(seed=3)).split.components[0].shards
+    assert sorted(before[key].label[-7:] for key in before.keys() & after.keys()) == [f"{n}.jsonl" for n in range(1, 6)]
+
+
+@pytest.mark.parametrize("name", ["3.jsonl", "3.jsonl.gz"])
+def test_corrupt_file_is_named_and_the_others_are_read(tmp_path, name):
+    directory = write(tmp_path / "data", [0, 1, 2, 4, 5])
+    (directory / name).write_bytes(gzip.compress(b'{"id": 1}\n' * 99)[:30] if "gz" in name else b'{"id": 12\0\0')
+    reader, found = first_epoch(load(directory))
+    assert sorted(found.values()) == [number for number in EVERY_ID if number // NUM_ROWS != 3]
+    assert {(failure.file, failure.offset) for failure in reader.failed} == {(str(directory / name), 0)}
+
+
+@pytest.mark.parametrize("batched", [False, True])
+def test_row_that_a_map_rejects_costs_only_that_row(batched):
+    def check(example):
+        if 123 in (example["id"] if batched else [example["id"]]):
+            raise ValueError("bad row")
+        return example
+
+    reader, found = first_epoch(generated().map(check, batched=batched))
+    assert sorted(found.values()) == [number for number in EVERY_ID if number != 123]
+    assert [failure.error for failure in reader.skipped if not failure.lease.epoch] == ["ValueError: bad row"]
+    assert not reader.failed
+
+
+@pytest.mark.parametrize(("function", "error"), [(lambda row: row["text"], KeyError), (lambda row: False, ConfigError)])
+def test_script_that_yields_nothing_is_not_blamed_on_the_data(function, error):
+    source = describe(generated().filter(function))
+    reader = open_reader(source)
+    with pytest.raises(error):
+        next(batches(reader, whole_shards(source, 0)))
+    assert reader.failed == reader.skipped == reader.ended == []
+
+
+@pytest.mark.parametrize("num_errors", [3, 99])
+def test_read_error_is_retried_and_never_blamed_on_the_data(tmp_path, monkeypatch, num_errors):
+    def flaky(files):
+        for row in rows(files):
+            if row["id"] == 250 and len(list(tmp_path.iterdir())) < num_errors:
+                (tmp_path / str(len(list(tmp_path.iterdir())))).touch()
+                raise OSError(errno.EIO, "Input/output error")
+            yield row
+
+    monkeypatch.setattr(open_shard, "RETRY_SECONDS", (0,) * 5)
+    if num_errors > 5:
+        with pytest.raises(ConnectionError, match="Cannot read shard 2 after 6 attempts"):
+            first_epoch(generated(flaky))
+    else:
+        reader, found = first_epoch(generated(flaky))
+        assert (sorted(found.values()), reader.failed) == (EVERY_ID, [])
+
+
+def test_failing_collation_names_its_positions():
+    source = describe(generated(), collate=lambda examples: 1 / 0)
+    reader = open_reader(source)
+    reader.add(ShardLease(0, keys(source)[0], 0, ((5, SHARD_SIZE),), base=1000))
+    with pytest.raises(ZeroDivisionError):
+        reader.next_batch()
+    assert reader.loading == ((1005, 1015),)
+
+
+def like_grpo(batch):
+    return {"id": 3 * [number for number in batch["id"] for _ in range(5)]}
+
+
+UNSPLITTABLE = {
+    "take": lambda: generated().take(300),
+    "skip after shuffle": lambda: generated().shuffle(seed=0).skip(10),
+    "with_indices": lambda: generated().map(lambda row, index: row, with_indices=True),
+    "too few shards": lambda: generated(files=[0]),
+    "a few rows": lambda: datasets.Dataset.from_dict({"id": range(20)}).to_iterable_dataset(10),
+    "stay together": lambda: generated().map(like_grpo, batched=True, batch_size=2),
+}
+
+
+@pytest.mark.parametrize("reason", UNSPLITTABLE)
+def test_other_streams_are_read_sequentially_with_one_notice(reason, caplog):
+    source = describe(UNSPLITTABLE[reason]())
+    assert source.spec.shards is None
+    StreamReader(source, DataPlan(source.spec))
+    assert [reason in message for message in caplog.messages if "whole training stream" in message] == [True]
+    assert (source.spec.num_copies, source.spec.block_size) == ((15, 30) if reason == "stay together" else (1, 0))
+
+
+class Shuffled(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return randomly_ordered([0])
+
+
+class Sampled(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return ({"id": random.randrange(1000)} for _ in count())
+
+
+def read_sequentially(source, plan, *spans):
+    reader, read = StreamReader(source, plan), []
+    reader.queue.extend(spans)
+    while reader.queue:
+        read += [number for batch in reader.batches() for number in batch.inputs]
+    return reader, read
+
+
+@pytest.mark.parametrize("make", [Shuffled, lambda: generated(randomly_ordered, [0])])
+def test_order_from_the_global_generators_is_the_same_on_all_learners(make):
+    plan, read, checks = DataPlan(describe(make()).spec), Counter(), []
+    for learner_id, spans in enumerate([[(0, 50), (150, 200)], [(50, 150)]]):
+        random.seed(learner_id)
+        reader, numbers = read_sequentially(describe(make()), plan, *spans)
+        read.update(numbers)
+        checks.append(set(reader.checks))
+    assert read == dict.fromkeys(range(NUM_ROWS), 2)
+    assert set() < checks[1] <= checks[0]
+
+
+def test_random_sampler_keeps_its_own_draws():
+    with pytest.raises(NotDistributableError):
+        describe(Sampled())
+
+
+def test_checks_differ_if_streams_diverge_after_their_first_examples():
+    streams = [generated(files=[0]), generated(files=[0]).filter(lambda row: row["id"] != 40)]
+    sources = list(map(describe, streams))
+    assert sources[0].spec.dataset == sources[1].spec.dataset
+    first, second = (dict(read_sequentially(one, DataPlan(one.spec), (70, 80))[0].checks) for one in sources)
+    assert first.keys() == second.keys()
+    assert first != second
