@@ -129,7 +129,7 @@ class DataFeed:
             shared = [self._learner.data.allot(count, self._num_queued, self.source.warmup_steps)]
         if self._group is not None:
             dist.broadcast_object_list(shared, src=0, group=self._group)
-        spans, self.progress, self.schedule_step, self.num_readers = shared[0]
+        spans, self.progress, self.schedule_step, self.num_readers = shared[0][:4]
         self._reader.queue.extend(spans)
         self._num_queued += size_of(spans)
         self._is_short = size_of(spans) < count
