@@ -130,6 +130,22 @@ def test_advance_kernel_matches_reference(wire_format, size, seed, has_own, corr
     assert_identical(found, expected)
 
 
+@pytest.mark.parametrize("make", [Arithmetic, lambda: fused.FusedArithmetic(Pool(3))], ids=["tensor", "fused"])
+def test_flushing_denormals_changes_no_result(make):
+    anchor, zeros = torch.full([5000], 1e-40), torch.zeros(5000)
+    expected = codec.encode(anchor, "fp32")
+    arithmetic = make()  # its threads start while denormals are flushed
+    assert torch.set_flush_denormal(True)
+    try:
+        digest = arithmetic.advance(anchor, encoded(zeros, "bf16"), None, torch.empty(5000), None)
+        difference = arithmetic.encode_difference(anchor, zeros, "fp32")
+        assert not (anchor * 1).view(torch.int32).any()  # the script's setting is restored
+    finally:
+        torch.set_flush_denormal(False)
+    assert digest == codec.digest(anchor)
+    assert torch.equal(difference, expected)
+
+
 @every_format
 @settings(max_examples=30)
 @given(shape_lists, seeds)

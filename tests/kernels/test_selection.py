@@ -48,6 +48,18 @@ def test_fallback_warns_once(monkeypatch, caplog):
         recorded_arithmetic("fused-1")
 
 
+def test_kernels_compile_without_deprecated_llvmlite_features(monkeypatch):
+    modules = []
+    load = compiler._load
+    monkeypatch.delattr(compiler.llvm, "initialize", raising=False)
+    monkeypatch.setattr(compiler, "_engine", functools.cache(compiler._engine.__wrapped__))
+    monkeypatch.setattr(compiler, "_load", lambda module, name: modules.append(str(module)) or load(module, name))
+    compiler.check_usable()
+    (module,) = modules
+    assert "ptr" in module
+    assert "float*" not in module
+
+
 def test_thread_count_ignores_omp_num_threads(monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     monkeypatch.setattr(kernels, "num_cores", lambda: 12)

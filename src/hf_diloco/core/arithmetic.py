@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import torch
 from torch import Tensor
 
@@ -13,15 +17,31 @@ from hf_diloco.core.merge import MergeAccumulator, row_norms
 from hf_diloco.core.outer import OuterOptimizer
 
 
+@contextmanager
+def exact_denormals() -> Iterator[None]:
+    """Suspend ``torch.set_flush_denormal(True)``, which would give this process other bits than the rest of the run.
+
+    The setting belongs to the calling thread, and threads inherit it when they start.
+    """
+    is_flushing = sys.float_info.min / 2 == 0
+    torch.set_flush_denormal(False)
+    try:
+        yield
+    finally:
+        torch.set_flush_denormal(is_flushing)
+
+
 class Arithmetic:
     """PyTorch implementation of the merge operations on flat fp32 tensors. ``kernels.fused`` has a faster subclass."""
 
     name = "tensor"  # stored with each merge on the event tape
 
+    @exact_denormals()
     def encode_difference(self, left: Tensor, right: Tensor, wire_format: str) -> Tensor:
         """Encode ``left - right``, like :func:`~hf_diloco.core.codec.encode`."""
         return codec.encode(left, wire_format, minus=right)
 
+    @exact_denormals()
     def advance(
         self, anchor: Tensor, difference: Encoded, own: Encoded | None, value: Tensor, correction: Tensor | None
     ) -> str:
@@ -43,6 +63,7 @@ class Arithmetic:
         """Return a :class:`~hf_diloco.core.merge.MergeAccumulator`."""
         return MergeAccumulator(fragment, merge, room)
 
+    @exact_denormals()
     def step_and_publish(
         self,
         fragment: Fragment,

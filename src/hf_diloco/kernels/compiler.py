@@ -7,6 +7,9 @@ time, so use the methods of :class:`Builder` for control flow at run time.
 Vector widths and summation orders are explicit, and LLVM may not reorder floating-point operations, so optimization
 does not change the results. A kernel compiles in tens of milliseconds, so no disk cache is needed. Kernels run without
 the GIL and do not check bounds, so callers must validate array sizes.
+
+Numba gives the same bits, but has no vector types. With it, merges took 1.24 to 1.40 times as long, and a machine
+without its cache compiled for 18 s instead of 1 s. ``benchmarks/merge_rate.py --against 67ece8f`` runs that port.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import functools
 import itertools
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple, cast
 
 import llvmlite.binding as llvm
@@ -26,6 +29,7 @@ from llvmlite import ir
 F32, F64 = ir.FloatType(), ir.DoubleType()
 BOOL, I8, I16, I32, I64 = (ir.IntType(bits) for bits in (1, 8, 16, 32, 64))
 _DTYPES = {"float32": F32, "float64": F64, "uint8": I8, "int64": I64}
+_POINTER = ir.PointerType()  # opaque, because llvmlite is removing typed pointers
 _compiling = threading.Lock()
 _numbers = itertools.count()  # all kernels share one namespace
 
@@ -189,19 +193,17 @@ class Array(NamedTuple):
 
     def at(self, index: Value | int, dtype: ir.Type | None = None) -> Array:
         """Return a view that starts at ``index``, optionally reinterpreted as ``dtype``."""
-        pointer = self.builder.gep(self.pointer, [_as_value(self.builder, index, I64).raw])
-        return Array(
-            self.builder, self.builder.bitcast(pointer, (dtype or self.dtype).as_pointer()), dtype or self.dtype
-        )
+        pointer = self.builder.gep(self.pointer, [_as_value(self.builder, index, I64).raw], source_etype=self.dtype)
+        return Array(self.builder, pointer, dtype or self.dtype)
 
     def load(self, index: Value | int = 0, width: int = 1) -> Value:
         """Read ``width`` consecutive elements."""
-        return Value(self.builder, self.builder.load(self.at(index, _vector(self.dtype, width)).pointer, align=1))
+        return Value(self.builder, self.builder.load(self.at(index).pointer, align=1, typ=_vector(self.dtype, width)))
 
     def store(self, index: Value | int, value: Value) -> None:
         """Write the lanes of a value to consecutive elements."""
         assert value.dtype == self.dtype
-        self.builder.store(value.raw, self.at(index, value.raw.type).pointer, align=1)
+        self.builder.store(value.raw, self.at(index).pointer, align=1)
 
     def increment(self) -> Value:
         """Add 1 to the first element atomically, and return its previous value."""
@@ -209,7 +211,7 @@ class Array(NamedTuple):
 
     def prefetch(self, index: Value | int) -> None:
         """Prefetch the cache line that contains ``index``. An out-of-bounds index is safe."""
-        _call(self.builder, "llvm.prefetch.p0", ir.VoidType(), [self.at(index, I8).pointer, I32(0), I32(2), I32(1)])
+        _call(self.builder, "llvm.prefetch.p0", ir.VoidType(), [self.at(index).pointer, I32(0), I32(2), I32(1)])
 
 
 class Variable:
@@ -219,11 +221,12 @@ class Variable:
         self._builder = initial.builder
         with self._builder.goto_entry_block():
             self._pointer = self._builder.alloca(initial.raw.type)
+        self._type = initial.raw.type
         self.value = initial
 
     @property
     def value(self) -> Value:
-        return Value(self._builder, self._builder.load(self._pointer))
+        return Value(self._builder, self._builder.load(self._pointer, typ=self._type))
 
     @value.setter
     def value(self, value: Value) -> None:
@@ -246,7 +249,7 @@ class Builder:
         """Reserve uninitialized fp32 memory on the stack."""
         with self._builder.goto_entry_block():
             pointer = self._builder.alloca(F32, size)
-        pointer.align = 64
+        pointer.align, pointer.type = 64, _POINTER
         return Array(self._builder, pointer, F32)
 
     def require(self, condition: Value) -> None:
@@ -319,7 +322,7 @@ class Kernel:
     def _compile(self, kinds: Sequence[Any]) -> Callable[..., bool]:
         passed = [kind for kind in kinds if isinstance(kind, type)]
         scalars = {int: I64, float: F32}
-        types = [scalars.get(kind) or _DTYPES[kind.__name__].as_pointer() for kind in passed]
+        types = [scalars.get(kind, _POINTER) for kind in passed]
         module = ir.Module()
         function = ir.Function(module, ir.FunctionType(I8, types), f"{self._function.__name__}_{next(_numbers)}")
         builder = ir.IRBuilder(function.append_basic_block())
@@ -339,14 +342,20 @@ class Kernel:
 
 
 def check_usable() -> None:
-    """Compile and run an empty kernel, propagating any error from llvmlite."""
-    Kernel(Builder.constant)(0)
+    """Compile and run a small kernel that uses memory and a loop, propagating any error from llvmlite."""
+
+    @Kernel
+    def copy(k: Builder, values: Array) -> None:
+        scratch = k.scratch(8)
+        for at in k.range(0, 8):
+            scratch.store(at, values.load(at))
+        values.store(0, scratch.load(0, 8).round())
+
+    copy(np.zeros(8, np.float32))
 
 
 @functools.cache
 def _engine() -> tuple[llvm.TargetMachine, llvm.ExecutionEngine]:
-    with suppress(RuntimeError):  # llvmlite 0.44 needs the call, and later versions reject it
-        llvm.initialize()
     llvm.initialize_native_target()
     llvm.initialize_native_asmprinter()
     llvm.check_jit_execution()

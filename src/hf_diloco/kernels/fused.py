@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hf_diloco.core import codec, orthogonalize
-from hf_diloco.core.arithmetic import Arithmetic
+from hf_diloco.core.arithmetic import Arithmetic, exact_denormals
 from hf_diloco.core.codec import BLOCK_VALUES, Encoded, Slabs
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.memory import new_buffer
@@ -113,6 +113,7 @@ class FusedArithmetic(Arithmetic):
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
 
+    @exact_denormals()
     def encode_difference(self, left: Tensor, right: Tensor, wire_format: str) -> Tensor:
         if wire_format == "int2" and torch_sum_width() is None:  # the kernel would round differently
             return super().encode_difference(left, right, wire_format)
@@ -127,6 +128,7 @@ class FusedArithmetic(Arithmetic):
         self._run(run, size, operands)
         return data
 
+    @exact_denormals()
     def advance(
         self, anchor: Tensor, difference: Encoded, own: Encoded | None, value: Tensor, correction: Tensor | None
     ) -> str:
@@ -177,6 +179,7 @@ class FusedArithmetic(Arithmetic):
 
         self._run(run, size, [_Operand.of(encoded, size), _Operand(total, size, is_written=True)], span_values=size)
 
+    @exact_denormals()
     def step_and_publish(
         self,
         fragment: Fragment,
