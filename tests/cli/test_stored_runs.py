@@ -14,6 +14,7 @@ from stored_runs import FIXTURES, RUNS, contents, training_script, unpack
 
 from hf_diloco.core.codec import digest
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.report.page import short
 from hf_diloco.syncer.accounting import Account
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -40,7 +41,9 @@ def test_old_runs_support_status_report_and_export(hf_diloco, tmp_path, release,
     assert f"learner 1: {'finished' if kind == 'finished' else 'disconnected'}," in out
 
     assert hf_diloco("report", run, "--out", tmp_path / "report.html")[0] == 0
-    assert "2 learners" in (tmp_path / "report.html").read_text()
+    report = (tmp_path / "report.html").read_text()
+    assert "2 learners" in report
+    assert f"<b>{short(status['bytes_received'] + status['bytes_sent'])}B</b><p>syncer network traffic" in report
 
     assert hf_diloco("export", run, tmp_path / "exported")[0] == 0
     exported, stored = (load_file(path / "model.safetensors") for path in (tmp_path / "exported", run / "model"))

@@ -29,3 +29,15 @@ def test_loss_curve_has_gap_while_all_learners_are_down():
 
 def test_loss_curve_is_continuous_between_infrequent_merges():
     assert np.isfinite(mean_loss(without_merges(lines(2, 100)))[1]).all()
+
+
+def merge_shares(tape):
+    """Return the times of the bins, and each learner's share of the merges in percent."""
+    (heatmap,) = overview(Timeline().read(tape)).select_traces({"type": "heatmap"})
+    return heatmap.x0 + heatmap.dx * np.arange(heatmap.z.shape[1]), heatmap.z
+
+
+def test_period_without_a_due_merge_is_not_drawn_as_missed():
+    at, shares = merge_shares(without_merges(lines(2, 100, [Fault(41, 1, steps_away=40, kills=True)])))
+    quiet = (at > 52) & (at < 58)
+    assert shares[:, quiet].T.tolist() == [[100, 0]] * quiet.sum() != []

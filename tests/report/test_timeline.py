@@ -70,3 +70,12 @@ def test_graceful_stop_is_not_an_incident():
     ):
         timeline = Timeline().read([*run, {**leave, **fields}, {**finish, "stopped": True}])
         assert [one.what for one in timeline.incidents] == incidents
+
+
+def test_long_run_keeps_an_even_sample_and_exact_totals(monkeypatch):
+    whole = Timeline().read(lines(3, 100, [KILLED]))
+    monkeypatch.setattr("hf_diloco.report.timeline.MAX_SAMPLES", 16)
+    sampled = Timeline().read(lines(3, 100, [KILLED]))
+    assert [merge.at for merge in sampled.merges] == [merge.at for merge in whole.merges[::8]]
+    for total in ("num_merges", "tokens", "bytes_received", "bytes_sent", "longest_gap_seconds", "incidents"):
+        assert getattr(sampled, total) == getattr(whole, total)

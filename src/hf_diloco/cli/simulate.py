@@ -117,9 +117,9 @@ def _write_tape(cluster: Cluster, settings: Row, run_dir: Path) -> None:
             progress.update(task, completed=outer_step)
     timeline = Timeline().read(iterate_tape(path))
     participants = statistics.fmean(merge.num_participants for merge in timeline.merges)
-    staleness = statistics.fmean(timeline.arrivals[1::2])
+    staleness = statistics.fmean(merge.staleness for merge in timeline.merges if not math.isnan(merge.staleness))
     typer.echo(
-        f"Simulated {config.total_steps:,} steps and {len(timeline.merges):,} merges. On average, a merge has "
+        f"Simulated {config.total_steps:,} steps and {timeline.num_merges:,} merges. On average, a merge has "
         f"{participants:.1f} learners and is applied {staleness:.1f} steps later. "
         f"{timeline.tokens.merged / sum(timeline.tokens):.1%} of the tokens trained are merged.\n"
         f"To view the run: hf-diloco report {shlex.quote(str(run_dir))}",

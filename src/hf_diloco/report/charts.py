@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -10,7 +12,7 @@ from plotly.graph_objects import Figure
 from plotly.subplots import make_subplots
 
 from hf_diloco._deprecated import moved_attributes
-from hf_diloco.report.timeline import Timeline
+from hf_diloco.report.timeline import StateSpan, Timeline
 
 Numbers = NDArray[np.float64]
 
@@ -61,23 +63,24 @@ def overview(timeline: Timeline) -> Figure:
     """Plot the loss, learner states and merge participants on a shared time axis."""
     time = _TimeAxis(timeline)
     ids = sorted({span.learner_id for span in timeline.spans})
-    loss_title = "Loss" if np.isfinite(timeline.participations[2::3]).any() else "Loss (not recorded)"
+    updates = _updates(timeline)
+    loss_title = "Loss" if np.isfinite(updates[:, 2]).any() else "Loss (not recorded)"
     heights = [260, min(max(36 * len(ids), 90), 600), 110]
     figure = make_subplots(
         rows=3, shared_xaxes=True, row_heights=heights, vertical_spacing=_GAP / (sum(heights) + 2 * _GAP),
         subplot_titles=(loss_title, "Learners", "Learners in each merge"),
     )  # fmt: skip
     _style(figure, sum(heights) + 2 * _GAP, time, num_rows=3)
-    updates = np.frombuffer(timeline.participations).reshape(-1, 3)
     rows = {learner_id: row for row, learner_id in enumerate(ids)}
     row_pixels = heights[1] / len(ids)
     gap = 4 if row_pixels > 10 else 0
     _draw_learners(figure, timeline, time, rows, 1 - gap / row_pixels)
-    _draw_merging(figure, time, updates, rows, gap)
+    _draw_merging(figure, timeline, time, updates, rows, gap)
     loss = _draw_loss(figure, timeline, time, updates, ids)
     _draw_faults(figure, timeline, time, rows, loss, min(row_pixels, 9))
     participants = time.mean(_merges(timeline, "at"), _merges(timeline, "num_participants"))
-    _line(figure, time, np.nan_to_num(participants), "learners merged", _TEAL, row=3, fill="tozeroy")
+    participants = np.nan_to_num(_bridged(participants, timeline, time))
+    _line(figure, time, participants, "learners merged", _TEAL, row=3, fill="tozeroy")
     for begin, end in time.place(np.reshape(timeline.outages, (-1, 2))):
         for row in (1, 2, 3):
             is_first = not figure.layout.shapes
@@ -92,6 +95,17 @@ def overview(timeline: Timeline) -> Figure:
     loss_legend = {**figure.layout.legend.to_plotly_json(), "y": figure.layout.yaxis.domain[1]}
     figure.update_layout(legend_y=figure.layout.yaxis2.domain[1], legend2=loss_legend)
     return figure
+
+
+def _updates(timeline: Timeline) -> Numbers:
+    """Return the time, learner id and loss of each learner in each merge, with shape (updates, 3)."""
+    merges = timeline.merges
+    columns = [
+        np.repeat(_merges(timeline, "at"), [merge.num_participants for merge in merges]),
+        np.fromiter(chain.from_iterable(merge.learner_ids for merge in merges), float),
+        np.fromiter(chain.from_iterable(merge.losses for merge in merges), float),
+    ]
+    return np.stack(columns, axis=1)
 
 
 def _draw_learners(figure: Figure, timeline: Timeline, time: _TimeAxis, rows: dict[int, int], width: float) -> None:
@@ -111,10 +125,16 @@ def _draw_learners(figure: Figure, timeline: Timeline, time: _TimeAxis, rows: di
         )  # fmt: skip
 
 
-def _draw_merging(figure: Figure, time: _TimeAxis, updates: Numbers, rows: dict[int, int], gap: int) -> None:
-    """Shade each learner's row by the fraction of merges it participated in."""
-    merges = time.sum(np.unique(updates[:, 0]))
-    shares = [time.sum(updates[updates[:, 1] == learner_id, 0]) / np.maximum(merges, 1) for learner_id in rows]
+def _draw_merging(
+    figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Numbers, rows: dict[int, int], gap: int
+) -> None:
+    """Shade each learner's row by the fraction of merges it participated in. Without a merge, none was missed."""
+    merges = time.sum(_merges(timeline, "at"))
+    shares = []
+    for learner_id in rows:
+        share = time.sum(updates[updates[:, 1] == learner_id, 0]) / np.maximum(merges, 1)
+        own_spans = (span for span in timeline.spans if span.learner_id == learner_id)
+        shares.append(np.where(merges > 0, share, _is_training(own_spans, time)))
     figure.add_heatmap(
         z=np.round(100 * np.array(shares)).astype(np.uint8), **time.x, y=list(rows.values()), zmin=0, zmax=100,
         colorscale=[[0, "rgba(20, 184, 166, 0)"], [1, "rgba(20, 184, 166, 1)"]], showscale=False, hoverinfo="skip",
@@ -129,10 +149,7 @@ def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Num
     for learner_id in ids:
         own = updates[updates[:, 1] == learner_id]
         _line(figure, time, time.mean(own[:, 0], own[:, 2]), f"learner {learner_id}", color, width=1)
-    mean = time.mean(updates[:, 0], updates[:, 2])
-    if (known := np.isfinite(mean)).any():  # bridge bins without a merge, but only while some learner is training
-        bridged = np.interp(time.centers, time.centers[known], mean[known], left=np.nan, right=np.nan)
-        mean = np.where(known | _is_training(timeline, time), bridged, np.nan)
+    mean = _bridged(time.mean(updates[:, 0], updates[:, 2]), timeline, time)
     _line(figure, time, mean, "mean of the learners", _ORANGE, width=3, showlegend=True, legend="legend2")
     if timeline.evaluations:
         at, losses = np.transpose(timeline.evaluations)
@@ -150,10 +167,18 @@ def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Num
     return mean
 
 
-def _is_training(timeline: Timeline, time: _TimeAxis) -> NDArray[np.bool_]:
-    """Return a boolean mask of the time bins in which at least one connected learner is training."""
-    spans = np.reshape([(span.begin, span.end) for span in timeline.spans if span.state == "training"], (-1, 2))
-    begun, ended = (np.searchsorted(np.sort(time.place(edges)), time.centers) for edges in spans.T)
+def _bridged(values: Numbers, timeline: Timeline, time: _TimeAxis) -> Numbers:
+    """Interpolate the bins without a merge, but only while some learner is training."""
+    if not (known := np.isfinite(values)).any():
+        return values
+    bridged = np.interp(time.centers, time.centers[known], values[known], left=np.nan, right=np.nan)
+    return np.where(known | _is_training(timeline.spans, time), bridged, np.nan)
+
+
+def _is_training(spans: Iterable[StateSpan], time: _TimeAxis) -> NDArray[np.bool_]:
+    """Return a boolean mask of the time bins in which at least one of the spans has the state "training"."""
+    training = np.reshape([(span.begin, span.end) for span in spans if span.state == "training"], (-1, 2))
+    begun, ended = (np.searchsorted(np.sort(time.place(edges)), time.centers) for edges in training.T)
     return np.asarray(begun > ended)
 
 
@@ -200,12 +225,11 @@ def details(timeline: Timeline) -> list[Figure]:
     interval = _small_figure("Steps between merges of a fragment (effective H)", time)
     _line(interval, time, time.mean(at, _merges(timeline, "sync_every")), "H", _TEAL)
     staleness = _small_figure("Staleness: steps until a learner applies a merge", time)
-    arrivals = np.frombuffer(timeline.arrivals).reshape(-1, 2)
-    _line(staleness, time, time.mean(arrivals[:, 0], arrivals[:, 1]), "steps", _TEAL)
+    _line(staleness, time, time.mean(at, _merges(timeline, "staleness")), "steps", _TEAL)
     network = _small_figure("Syncer bandwidth (bytes/s)", time)
     for name, color in (("received", _TEAL), ("sent", _ORANGE)):
-        rate = time.sum(at, _merges(timeline, f"bytes_{name}")) / np.diff(time.edges)
-        _line(network, time, rate, name, color, showlegend=True)
+        totals = np.interp(time.edges, at, _merges(timeline, f"bytes_{name}"), left=0)
+        _line(network, time, np.diff(totals) / np.diff(time.edges), name, color, showlegend=True)
     return [tokens, interval, staleness, network]
 
 

@@ -9,7 +9,6 @@ from html import escape
 from importlib.resources import files
 from string import Template
 
-import numpy as np
 from plotly.graph_objects import Figure
 from plotly.offline import get_plotlyjs
 
@@ -23,16 +22,15 @@ def page(timeline: Timeline, title: str) -> str:
     tokens = timeline.tokens
     trained = sum(tokens)
     learner_ids = {span.learner_id for span in timeline.spans}
-    gaps = np.diff([merge.at for merge in timeline.merges])
     injected = [one for one in timeline.incidents if one.what is IncidentKind.INJECTED]  # some go undetected
     faults = len(injected) or sum(one.times for one in timeline.incidents if one.is_fault)
     numbers = {
-        "merges": f"{len(timeline.merges):,}",
-        "longest time without a merge": seconds(gaps.max() if gaps.size else None),
+        "merges": f"{timeline.num_merges:,}",
+        "longest time without a merge": seconds(timeline.longest_gap_seconds),
         "tokens merged": short(tokens.merged),
         "of trained tokens merged": f"{100 * tokens.merged / trained:.1f} %" if trained else "–",
         "tokens lost": short(tokens.lost),
-        "syncer network traffic": short(sum(one.bytes_received + one.bytes_sent for one in timeline.merges)) + "B",
+        "syncer network traffic": short(timeline.bytes_received + timeline.bytes_sent) + "B",
     }
     state = "finished" if timeline.has_finished else "not finished"
     began = datetime.datetime.fromtimestamp(timeline.began_at or 0, datetime.timezone.utc)

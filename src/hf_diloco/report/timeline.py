@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import math
+import statistics
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -14,6 +15,8 @@ from typing import Any, NamedTuple
 from hf_diloco._deprecated import renamed
 from hf_diloco.core.coverage import Coverage
 from hf_diloco.syncer.disk import events
+
+MAX_SAMPLES = 4096  # merges that a timeline keeps, which is several for each point of a chart
 
 
 class IncidentKind(str, Enum):
@@ -61,14 +64,21 @@ class StateSpan(NamedTuple):
 
 
 class Merge(NamedTuple):
-    """Statistics of a single merge, including the cumulative token counts at that time."""
+    """Statistics of a single merge, and the run's totals of bytes and tokens at that time."""
 
     at: float
-    num_participants: int
+    learner_ids: tuple[int, ...]
+    losses: array[float]  # of these learners; NaN if not reported
+    staleness: float  # mean steps until a learner applied a merge, since the previous sample; NaN if none did
     sync_every: float  # outer steps since the last merge of its fragment; NaN if there was none
     bytes_received: int
     bytes_sent: int
     tokens: Tokens
+
+    @property
+    def num_participants(self) -> int:
+        """The number of learners in the merge."""
+        return len(self.learner_ids)
 
 
 class Tokens(NamedTuple):
@@ -106,11 +116,12 @@ class Timeline:
 
     spans: list[StateSpan] = field(default_factory=list)
     incidents: list[Incident] = field(default_factory=list)
-    merges: list[Merge] = field(default_factory=list)
+    merges: list[Merge] = field(default_factory=list)  # all of them, or an even sample of at most MAX_SAMPLES
+    num_merges: int = 0
+    longest_gap_seconds: float | None = None  # between two merges
+    bytes_received: int = 0
+    bytes_sent: int = 0  # estimated, because the tape does not record every transfer
     outages: list[tuple[float, float]] = field(default_factory=list)  # of the syncer
-    # Flat arrays, because there is one record per learner and merge.
-    participations: array[float] = field(default_factory=lambda: array("d"))  # time, learner id, its loss or NaN
-    arrivals: array[float] = field(default_factory=lambda: array("d"))  # time, staleness in steps
     evaluations: list[tuple[float, float]] = field(default_factory=list)  # time, loss of the global model
     coverage: tuple[Coverage, ...] = ()  # as of the last checkpoint, or the end of the run
     began_at: float | None = None  # wall clock
@@ -119,6 +130,9 @@ class Timeline:
     total_steps: int | None = None
     outer_step: int = 0
     _num_fragments: int = 1
+    _sample_every: int = 1
+    _last_merge_at: float = 0.0
+    _stalenesses: list[int] = field(default_factory=list)  # since the last sample
     _pauses: float = 0.0
     _stopped_at: float | None = None  # tape time of the last clean shutdown, until the next start
     _learners: dict[int, _Learner] = field(default_factory=dict)
@@ -235,11 +249,10 @@ class Timeline:
         self._stopped_at = event.seconds
         self.has_finished = not event.stopped
         self.coverage = event.coverage or self.coverage
-        last_merge = self.merges[-1].at if self.merges else 0.0
         for learner in self._learners.values():
             self._processes[learner.process].has_ended = True
             was_preempted = learner.incident is not None and learner.incident.what is IncidentKind.PREEMPTED
-            if learner.state == "lost" and (was_preempted if event.stopped else learner.since >= last_merge):
+            if learner.state == "lost" and (was_preempted if event.stopped else learner.since >= self._last_merge_at):
                 learner.state = "gone"  # it disconnected because the run ended or was stopped
                 self.incidents = [one for one in self.incidents if one is not learner.incident]
             self._set_state(learner, "gone", now)
@@ -254,7 +267,6 @@ class Timeline:
 
     def _on_round(self, event: events.Round, now: float) -> None:
         for participant in event.participants:
-            self.participations.extend((now, participant.learner_id, _number(participant.loss)))
             self._count(participant)
             learner = self._learner(participant.learner_id)
             if learner.state == "recovering":
@@ -271,8 +283,32 @@ class Timeline:
         self._merged_at_step[index] = step
         self.outer_step = max(self.outer_step, step)
         num_linked = sum(learner.state in ("recovering", "training") for learner in self._learners.values())
-        sent = num_linked * event.bytes_published
-        self.merges.append(Merge(now, len(event.participants), interval, event.bytes_received, sent, self.tokens))
+        self.bytes_received += event.bytes_received
+        self.bytes_sent += num_linked * event.bytes_published
+        if self.num_merges:
+            self.longest_gap_seconds = max(self.longest_gap_seconds or 0.0, now - self._last_merge_at)
+        if self.num_merges % self._sample_every == 0:
+            self._add_sample(event.participants, interval, now)
+        self.num_merges += 1
+        self._last_merge_at = now
+
+    def _add_sample(self, participants: list[events.Participant], interval: float, now: float) -> None:
+        self.merges.append(
+            Merge(
+                at=now,
+                learner_ids=tuple(one.learner_id for one in participants),
+                losses=array("f", (math.nan if one.loss is None else one.loss for one in participants)),
+                staleness=statistics.fmean(self._stalenesses or [math.nan]),
+                sync_every=interval,
+                bytes_received=self.bytes_received,
+                bytes_sent=self.bytes_sent,
+                tokens=self.tokens,
+            )
+        )
+        self._stalenesses.clear()
+        if len(self.merges) > MAX_SAMPLES:
+            del self.merges[1::2]
+            self._sample_every *= 2
 
     def _on_checkpoint(self, event: events.Checkpoint, now: float) -> None:
         self.coverage = event.coverage or self.coverage
@@ -284,7 +320,7 @@ class Timeline:
         learner = self._learner(event.learner_id)
         learner.last_seen = now
         if learner.state == "training":  # a joining learner receives every fragment, however old
-            self.arrivals.extend((now, self.outer_step - event.version.outer_step))
+            self._stalenesses.append(self.outer_step - event.version.outer_step)
 
     def _count(self, participant: events.Participant) -> None:
         process = self._processes[participant.incarnation]
@@ -308,7 +344,3 @@ class Timeline:
                 last.times += 1
                 return
         self.incidents.append(incident)
-
-
-def _number(value: float | None) -> float:
-    return math.nan if value is None else float(value)
