@@ -56,13 +56,17 @@ class Network:
         ):
             subprocess.run(command, check=True)
 
+    @property
+    def path(self) -> str:
+        return f"/proc/{self._holder.pid}/ns/net"
+
     def run(self, function: Callable[[], None]) -> None:
         """Call ``function`` in the namespace. The threads and processes that it starts stay there."""
         errors: list[BaseException] = []
 
         def inside() -> None:
             try:
-                with open(f"/proc/{self._holder.pid}/ns/net", encoding="ascii") as namespace:
+                with open(self.path, encoding="ascii") as namespace:
                     if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _CLONE_NEWNET):
                         raise OSError(ctypes.get_errno(), "setns")
                 function()

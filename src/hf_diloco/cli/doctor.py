@@ -19,7 +19,17 @@ from hf_diloco.config import DiLoCoPlugin, split_address
 from hf_diloco.core.settings import DEFAULT_SYNC_EVERY
 from hf_diloco.errors import DiLoCoError, LearnerRefusedError
 from hf_diloco.launcher.commands import as_flags
+from hf_diloco.links.port.address_file import ADDRESS_FILE_VARIABLE, published_address
 from hf_diloco.links.port.inquiry import ask, check_transport
+from hf_diloco.links.port.route import (
+    PROXY_VARIABLE,
+    Proxy,
+    ProxyError,
+    ProxyRefusedError,
+    join_address,
+    open_tcp,
+    proxy_for,
+)
 from hf_diloco.links.port.speed_test import measure
 from hf_diloco.links.port.token import read_token
 from hf_diloco.monitoring.formatting import network_of_learner
@@ -28,6 +38,7 @@ from hf_diloco.syncer.disk.status_file import Status, as_status
 _TIMEOUT_SECONDS = 10.0
 _MEGABYTES = 16
 _CLOCK_SECONDS = 30.0
+_PROXY_HINT = f"If this network requires a proxy, set {PROXY_VARIABLE}."
 _LEAST_SHARED, _LEAST_DISK = 1 << 28, 5 << 30  # bytes
 
 Finding = tuple[str, str, str]  # name of the check, result, remedy (empty if it passed)
@@ -62,22 +73,14 @@ def _network(address: str) -> Iterator[Finding]:
     """Check the connection to the syncer step by step, stopping at the first failure."""
     host, port = split_address(address)
     plugin = DiLoCoPlugin(syncer=address, learner_id=0)
-    try:
-        ip = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0]
-    except OSError as error:
-        yield "name", f"{host}: {error}", "Give the syncer's IP address instead."
+    if (published := published_address()) and published != (host, port):
+        host, port = published
+        yield "address", f"{ADDRESS_FILE_VARIABLE} says that the syncer is at {join_address(host, port)}", ""
+    proxy = proxy_for(host)
+    findings = [_through_proxy(proxy, host, port)] if proxy else list(_direct_route(host, port))
+    yield from findings
+    if any(remedy for _, _, remedy in findings):
         return
-    yield "name", f"{host} is {ip}", ""
-    try:
-        socket.create_connection((host, port), timeout=_TIMEOUT_SECONDS).close()
-    except ConnectionRefusedError:
-        remedy = "Check that the syncer is running with --listen 0.0.0.0:PORT, not 127.0.0.1."
-        yield "port", f"{ip} refuses connections to port {port}", remedy
-        return
-    except OSError as error:
-        yield "port", f"port {port} of {ip}: {error}", "Open it in the firewall of the syncer's machine."
-        return
-    yield "port", f"{port} is open", ""
     try:
         token = read_token(plugin.read_token())
     except DiLoCoError as error:
@@ -118,6 +121,35 @@ def _network(address: str) -> Iterator[Finding]:
     path = {"bandwidth_mbps": f"{float(f'{mbps:.3g}'):g}", "round_trip_ms": milliseconds}
     model = str(status.model_bytes // 4) if status.model_bytes else "MODEL"  # a parameter count
     yield "plan", " ".join(["hf-diloco plan", model, *as_flags(path | _plan_settings(status))]), ""
+
+
+def _direct_route(host: str, port: int) -> Iterator[Finding]:
+    try:
+        ip = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0]
+    except OSError as error:
+        yield "name", f"{host}: {error}", f"Give the syncer's IP address instead. {_PROXY_HINT}"
+        return
+    yield "name", f"{host} is {ip}", ""
+    try:
+        socket.create_connection((host, port), timeout=_TIMEOUT_SECONDS).close()
+    except ConnectionRefusedError:
+        remedy = "Check that the syncer is running with --listen 0.0.0.0:PORT, not 127.0.0.1."
+        yield "port", f"{ip} refuses connections to port {port}", remedy
+    except OSError as error:
+        remedy = f"Open it in the firewall of the syncer's machine. {_PROXY_HINT}"
+        yield "port", f"port {port} of {ip}: {error}", remedy
+    else:
+        yield "port", f"{port} is open", ""
+
+
+def _through_proxy(proxy: Proxy, host: str, port: int) -> Finding:
+    try:
+        proxy.connect(host, port, lambda: open_tcp(proxy.host, proxy.port, _TIMEOUT_SECONDS)[0]).close()
+    except ProxyRefusedError as error:
+        return "proxy", "refused", str(error)
+    except ProxyError as error:
+        return "proxy", str(error), f"Check {PROXY_VARIABLE}, and that the syncer is running."
+    return "proxy", f"{proxy} connects to {join_address(host, port)}", ""
 
 
 def _plan_settings(status: Status) -> dict[str, int | str]:

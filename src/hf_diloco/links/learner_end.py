@@ -8,6 +8,7 @@ import random
 import socket
 import threading
 import time
+from collections.abc import Callable
 
 from torch import Tensor
 
@@ -21,6 +22,8 @@ from hf_diloco.links.direct.dialer import DirectDialer
 from hf_diloco.links.host import helper
 from hf_diloco.links.host.loop import DEFAULT_TIMEOUT_SECONDS
 from hf_diloco.links.inbox import Inbox, decode
+from hf_diloco.links.port.address_file import Address
+from hf_diloco.links.port.route import join_address, proxy_for
 from hf_diloco.links.port.token import read_token
 from hf_diloco.links.torch_rpc.dialer import RpcDialer
 from hf_diloco.links.transports import Arrival, Destination, Dialer, Ending, Send, fall_back, require_rpc
@@ -45,9 +48,10 @@ class NetworkLearnerLink:
         incarnation: A unique id of the learner process, which lets the syncer recognize it when it reconnects.
         transport: "auto", "rpc" or "direct". Defaults to `HF_DILOCO_TRANSPORT` if it is set, and to "auto" otherwise.
         round_trip_seconds: Overrides the measured round-trip time, which determines the number of data streams.
+        locate: Called after each failed connection. If it returns an address, the next attempt goes there.
 
     Raises:
-        ConfigError: The token is malformed, or the transport is unknown.
+        ConfigError: The token or the proxy setting is malformed, or the transport is unknown.
         UnsupportedError: The platform is not Linux.
     """
 
@@ -61,8 +65,11 @@ class NetworkLearnerLink:
         *,
         transport: str | None = None,
         round_trip_seconds: float | None = None,
+        locate: Callable[[], Address | None] = lambda: None,
     ) -> None:
         helper.require_linux()
+        proxy_for(host)  # report a malformed setting now instead of retrying
+        self._locate = locate
         self.learner_id = learner_id
         self.transport = choose_transport(transport)  # "auto" becomes "direct" after a fallback
         identity = {
@@ -82,6 +89,11 @@ class NetworkLearnerLink:
         self._up_since: float | None = None
         self._in_use_since: float | None = None
         self._error: str | None = None
+
+    @property
+    def host(self) -> str:
+        """The host that the link currently connects to."""
+        return self._destination.host
 
     def open(self) -> None:
         with self._lock:
@@ -186,10 +198,22 @@ class NetworkLearnerLink:
                 if time.monotonic() - up_since > _STABLE_SECONDS:
                     retry_seconds = _FIRST_RETRY_SECONDS
             logger.info("[%s] connection closed: %s", peer_name(self.learner_id), ending.reason)
-            self._raise_if_final(ending)
+            if self._follow():  # a rejection may come from another server that now has the old address
+                dialer.destination = self._destination
+            else:
+                self._raise_if_final(ending)
             if self._closed.wait(retry_seconds * random.uniform(0.5, 1.0)):
                 return ending.reason
             retry_seconds = min(2 * retry_seconds, _MAX_RETRY_SECONDS)
+
+    def _follow(self) -> bool:
+        """Update the destination if the syncer has moved, and return whether it has."""
+        address = self._locate()
+        if address is None or address == (self.host, self._destination.port):
+            return False
+        logger.info("[%s] the syncer is now at %s", peer_name(self.learner_id), join_address(*address))
+        self._destination = self._destination._replace(host=address[0], port=address[1])
+        return True
 
     def _raise_if_final(self, ending: Ending) -> None:
         if ending.kind == "authentication":

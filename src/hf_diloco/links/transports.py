@@ -8,7 +8,8 @@ import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from hf_diloco.errors import AuthenticationError, LearnerRefusedError, MessageError, UnsupportedError
+from hf_diloco.errors import AuthenticationError, DiLoCoError, LearnerRefusedError, UnsupportedError
+from hf_diloco.links.port.route import ProxyError
 from hf_diloco.links.port.token import Token
 
 if TYPE_CHECKING:
@@ -66,6 +67,8 @@ class Observer(Protocol):
 class Dialer(Protocol):
     """Learner-side interface of a transport."""
 
+    destination: Destination  # may be replaced between calls of `run`
+
     def run(self, observer: Observer) -> Ending:
         """Connect to the syncer and exchange messages until the connection closes."""
 
@@ -91,7 +94,7 @@ def explain(error: Exception, host: str, port: int) -> Ending:
         return Ending(f"no answer from {host}:{port}")
     if isinstance(error, socket.gaierror):
         return Ending(f"{host} cannot be resolved: {error.strerror}")
-    return Ending(str(error) if isinstance(error, MessageError) else f"{host}:{port}: {error}")
+    return Ending(str(error) if isinstance(error, (DiLoCoError, ProxyError)) else f"{host}:{port}: {error}")
 
 
 def require_rpc() -> None:

@@ -21,14 +21,14 @@ class DirectDialer:
     """Connects a learner to the syncer over the direct transport. Implements `transports.Dialer`."""
 
     def __init__(self, destination: Destination) -> None:
-        self._destination = destination
+        self.destination = destination
         self._lock = threading.Lock()
         self._connecting: list[socket.socket] = []  # duplicate sockets that let `close` interrupt a handshake
         self._connection: Connection | None = None
         self._is_closed = False
 
     def run(self, observer: Observer) -> Ending:
-        caller = Caller(self._destination, "direct", self._watch)
+        caller = Caller(self.destination, "direct", self._watch)
         try:
             control, answer = caller.request_admission()
             self._stop_watching()
@@ -38,7 +38,7 @@ class DirectDialer:
                 return Ending(str(answer["refused"]), str(answer.get("kind")))
             return Ending(self._serve(caller, control, observer))
         except (OSError, EOFError, DiLoCoError, KeyError, TypeError, ValueError, RuntimeError) as error:
-            return explain(error, self._destination.host, self._destination.port)
+            return explain(error, self.destination.host, self.destination.port)
         finally:
             self._stop_watching()
 

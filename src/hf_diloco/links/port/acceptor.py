@@ -17,6 +17,7 @@ from hf_diloco.errors import AuthenticationError, MessageError
 from hf_diloco.links.port import handshake, tls
 from hf_diloco.links.port.inquiry import answer
 from hf_diloco.links.port.relay import OUT_OF_FILES
+from hf_diloco.links.port.route import join_address
 from hf_diloco.links.port.stream import shut_down
 from hf_diloco.links.port.stripe import limit_unsent_bytes, num_streams_for
 
@@ -30,6 +31,13 @@ _MAX_INCOMPATIBLE_HOSTS = 1024
 
 # Receives an authenticated socket, its kind, its request and the peer's IP address. The socket is closed afterwards.
 Route = Callable[[socket.socket, bytes, dict[str, Any], str], None]
+
+
+def _sends_data(sock: socket.socket) -> bool:
+    try:
+        return bool(sock.recv(1, socket.MSG_PEEK))
+    except OSError:  # a reset or a timeout
+        return False
 
 
 class Acceptor:
@@ -117,11 +125,13 @@ class Acceptor:
             self._sockets = {thread: sock for thread, sock in self._sockets.items() if thread.is_alive()}
 
     def _serve(self, sock: socket.socket, peer: str, port: int) -> None:
-        where = handshake.join_address(peer, port)
+        where = join_address(peer, port)
         thread = threading.current_thread()
         try:
             try:
                 sock.settimeout(_HANDSHAKE_SECONDS)
+                if not _sends_data(sock):
+                    return  # a readiness probe or a port scan, which is not worth a log line
                 handshake.keep_alive(sock, self._timeout_seconds)
                 if tls.speaks_tls(sock):
                     sock = self._wrap(sock)

@@ -32,7 +32,7 @@ class Caller:
         self._destination = destination
         self._transport = transport
         self._on_socket = on_socket
-        self._host = destination.host
+        self._first_hop: str | None = None
         self.timeout_seconds = DEFAULT_TIMEOUT_SECONDS
         self.round_trip_seconds = 0.0
         self.token = ""
@@ -50,7 +50,7 @@ class Caller:
             self.timeout_seconds = min(max(0.1, float(answer["timeout"])), _MAX_TIMEOUT_SECONDS)
             self.token = str(answer.get("token"))
             handshake.keep_alive(control, self.timeout_seconds)
-            self._host = control.getpeername()[0]  # data takes the same route, without resolving the name again
+            self._first_hop = control.getpeername()[0]  # data takes the same route, without resolving a name again
         except BaseException:
             control.close()
             raise
@@ -88,5 +88,5 @@ class Caller:
 
     def _connect(self, kind: bytes) -> tuple[socket.socket, float]:
         timeout = min(max(2.0, self.timeout_seconds), _MAX_HANDSHAKE_SECONDS)
-        destination = self._destination
-        return handshake.authenticate(self._host, destination.port, destination.token, kind, timeout, self._on_socket)
+        host, port, token, *_ = self._destination
+        return handshake.authenticate(host, port, token, kind, timeout, self._on_socket, self._first_hop)

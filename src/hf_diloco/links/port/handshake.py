@@ -6,22 +6,22 @@ Remote connections set up TLS and verify the certificate before this handshake. 
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import hashlib
 import hmac
 import json
+import math
 import os
 import secrets
 import socket
 import struct
 import time
-from collections.abc import Callable
 from typing import Any
 
 from hf_diloco import __version__
 from hf_diloco.errors import AuthenticationError, ConfigError, LearnerRefusedError, MessageError
 from hf_diloco.links.port import tls
+from hf_diloco.links.port.route import PROXY_VARIABLE, OnSocket, ProxyConfigError, join_address, open_tcp, proxy_for
 from hf_diloco.links.port.token import Token
 
 # Covers the handshake and core.messages. Raise it when the previous release could not take part in a run. The layout
@@ -82,7 +82,8 @@ def connect(host: str, port: int, token: Token, kind: bytes, request: dict[str, 
     requires it, which can happen when the address points to a tunnel or to a published container port.
 
     Raises:
-        OSError: The syncer is unreachable, or the connection was lost.
+        OSError: The syncer or the proxy is unreachable, the proxy refuses, or the connection was lost.
+        ProxyConfigError: The proxy setting is malformed, or the token does not enable TLS.
         AuthenticationError: The client or the server failed to authenticate.
         LearnerRefusedError: The syncer uses a different protocol version.
         MessageError: The server is not a syncer.
@@ -102,20 +103,34 @@ def authenticate(
     token: Token,
     kind: bytes,
     timeout: float,
-    on_socket: Callable[[socket.socket], None] | None = None,
+    on_socket: OnSocket | None = None,
+    first_hop: str | None = None,
 ) -> tuple[socket.socket, float]:
     """Connect and authenticate without sending a request. Return the socket and the round-trip time in seconds.
 
-    ``on_socket`` is called with each socket before it connects.
+    ``on_socket`` is called with each socket before it connects. ``first_hop`` is the IP address of the syncer or of the
+    proxy, if an earlier connection has resolved it.
     """
-    where = f"{host}:{port}"
+    proxy = proxy_for(host)
+    where = f"{host}:{port} (through the proxy {proxy})" if proxy else f"{host}:{port}"
+    if proxy and not token.fingerprint:
+        raise ProxyConfigError(
+            f"Connections through the proxy {proxy} require TLS, but the auth token has no certificate fingerprint. "
+            f"Start the syncer without --no-tls and copy its token again, or unset {PROXY_VARIABLE}."
+        )
+
+    def dial() -> tuple[socket.socket, float]:
+        if proxy is None:
+            return open_tcp(first_hop or host, port, timeout, on_socket)
+        sock = proxy.connect(host, port, lambda: open_tcp(first_hop or proxy.host, proxy.port, timeout, on_socket)[0])
+        return sock, math.inf  # the TCP handshake measures only the distance to the proxy
 
     def attempt(*, requires_tls: bool) -> tuple[socket.socket, float]:
-        sock, connect_seconds = _open_tcp(host, port, timeout, on_socket)
+        sock, connect_seconds = dial()
         try:
             keep_alive(sock, timeout)
             if token.fingerprint and (requires_tls or not tls.is_loopback(sock.getpeername()[0])):
-                sock = tls.secure(sock, token.fingerprint, where)
+                sock = tls.secure(sock, token.fingerprint, where, server_name=host)
             # Both times are upper bounds: a SYN may be lost, and the proof waits for the syncer's CPU.
             return sock, min(connect_seconds, _prove(sock, where, token, kind))
         except BaseException:
@@ -123,34 +138,13 @@ def authenticate(
             raise
 
     try:
-        return attempt(requires_tls=False)
+        return attempt(requires_tls=proxy is not None)
     except _TlsRequired:
         return attempt(requires_tls=True)
 
 
 class _TlsRequired(Exception):
     """Raised when the syncer considers this client remote and requires TLS."""
-
-
-def _open_tcp(
-    host: str, port: int, timeout: float, on_socket: Callable[[socket.socket], None] | None
-) -> tuple[socket.socket, float]:
-    """Connect like `socket.create_connection`, and also return the duration of the TCP handshake."""
-    failure = OSError(f"{host} has no address")
-    for family, kind, protocol, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
-        try:
-            with contextlib.ExitStack() as cleanup:
-                sock = cleanup.enter_context(socket.socket(family, kind, protocol))
-                sock.settimeout(timeout)
-                if on_socket:
-                    on_socket(sock)
-                began = time.monotonic()
-                sock.connect(address)
-                cleanup.pop_all()
-                return sock, time.monotonic() - began
-        except OSError as error:
-            failure = error
-    raise failure
 
 
 def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> float:
@@ -266,11 +260,6 @@ def _receive(sock: socket.socket, size: int) -> bytes:
 
 
 _BIND_SECONDS = 5.0  # the listener of a killed syncer releases the port within this time
-
-
-def join_address(host: str, port: int) -> str:
-    """Return ``host:port``, with brackets around an IPv6 address."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def listen(host: str, port: int) -> socket.socket:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from hf_diloco.config import choose_transport
 from hf_diloco.errors import DiLoCoError, JoinError, MessageError
 from hf_diloco.links.port import speed_test
+from hf_diloco.links.port.address_file import at_current_address
 from hf_diloco.links.port.handshake import INQUIRY, connect
 from hf_diloco.links.port.learner_ids import LearnerIds
 from hf_diloco.links.port.token import Token
@@ -31,9 +32,13 @@ class Answer(NamedTuple):
     run_id: str = ""  # does not change with the syncer's address or credentials; empty if unknown
 
 
+def _connect(host: str, port: int, token: Token, request: dict[str, Any], timeout: float) -> socket.socket:
+    return at_current_address(host, port, lambda host, port: connect(host, port, token, INQUIRY, request, timeout))
+
+
 def ask(host: str, port: int, token: Token, timeout: float, *, megabytes: int = 0) -> Answer:
     """Fetch the run status and optionally time an upload and download. See `handshake.connect` for exceptions."""
-    with connect(host, port, token, INQUIRY, {"megabytes": megabytes}, timeout) as sock:
+    with _connect(host, port, token, {"megabytes": megabytes}, timeout) as sock:
         began = time.monotonic()
         for _ in range(megabytes):
             sock.sendall(_PIECE)
@@ -59,7 +64,7 @@ def request_learner_id(host: str, port: int, token: Token, timeout: float, *, ow
         OSError, EOFError, ValueError: The connection failed. Repeating the request is safe.
     """
     request = {"owner": owner, "wanted": wanted}
-    with connect(host, port, token, INQUIRY, request, timeout) as sock, sock.makefile("rb") as file:
+    with _connect(host, port, token, request, timeout) as sock, sock.makefile("rb") as file:
         reply = json.loads(file.readline())
     if "learner_id" not in reply:
         reason = reply.get("error", "Install the same version of hf-diloco on both machines.")

@@ -11,20 +11,51 @@ import ipaddress
 import socket
 import ssl
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import AuthenticationError, MessageError
+from hf_diloco.links.port.stream import StreamError
 from hf_diloco.links.port.token import fingerprint
 
+MAX_BYTES_PER_KEY = 360 << 30  # AES-GCM may encrypt 2**24.5 records of 16 KiB (RFC 8446, section 5.5)
 _CLIENT_HELLO = b"\x16"  # the first byte of TLS; the plain greeting starts with a letter
 
 
-def is_loopback(address: str) -> bool:
-    """Return whether this IP address is a loopback address."""
-    ip = ipaddress.ip_address(address.partition("%")[0])
+def is_loopback(host: str) -> bool:
+    """Return whether ``host`` is a loopback IP address or "localhost"."""
+    try:
+        ip = ipaddress.ip_address(host.partition("%")[0])
+    except ValueError:
+        return host == "localhost"
     mapped = ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None
     return (mapped or ip).is_loopback
+
+
+class _LimitedSocket(ssl.SSLSocket):
+    """A TLS socket that fails at `MAX_BYTES_PER_KEY`, so that the learner reconnects with new keys.
+
+    Python's ssl module cannot update the keys of an open connection.
+    """
+
+    _num_bytes_sent = _num_bytes_received = 0
+
+    def send(self, data: Any, flags: int = 0) -> int:
+        _check_key_limit(self._num_bytes_sent)
+        count = super().send(data, flags)
+        self._num_bytes_sent += count
+        return count
+
+    def recv_into(self, buffer: Any, nbytes: int | None = None, flags: int = 0) -> int:
+        _check_key_limit(self._num_bytes_received)
+        count = super().recv_into(buffer, nbytes, flags)
+        self._num_bytes_received += count
+        return count
+
+
+def _check_key_limit(num_bytes: int) -> None:
+    if num_bytes > MAX_BYTES_PER_KEY:
+        raise StreamError("a stream has reached the data limit of its TLS keys, and reconnects to renew them")
 
 
 def server_context(certificate: Path) -> ssl.SSLContext:
@@ -41,15 +72,18 @@ def speaks_tls(sock: socket.socket) -> bool:
     return sock.recv(1, socket.MSG_PEEK) == _CLIENT_HELLO
 
 
-def secure(sock: socket.socket, pinned: str, where: str) -> ssl.SSLSocket:
+def secure(sock: socket.socket, pinned: str, where: str, *, server_name: str = "") -> ssl.SSLSocket:
     """Wrap a new socket in TLS, verify the certificate fingerprint and return the wrapped socket.
+
+    ``server_name`` is sent as SNI unless it is an IP address, for ingresses and firewalls that route TLS by name.
 
     Raises:
         AuthenticationError: The peer's certificate does not match the fingerprint ``pinned``.
         MessageError: The peer does not use TLS, or the connection was lost.
         TimeoutError: The peer does not respond.
     """
-    secured = _client_context().wrap_socket(sock, do_handshake_on_connect=False)
+    name = None if ":" in server_name else server_name.rstrip(".") or None  # ssl itself omits IPv4 addresses
+    secured = _client_context().wrap_socket(sock, server_hostname=name, do_handshake_on_connect=False)
     try:
         secured.do_handshake()
         certificate = secured.getpeercert(binary_form=True) or b""
@@ -78,6 +112,7 @@ def secure(sock: socket.socket, pinned: str, where: str) -> ssl.SSLSocket:
 def _client_context() -> ssl.SSLContext:
     """Create a client TLS context that skips CA validation, since :func:`secure` checks the fingerprint instead."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.sslsocket_class = _LimitedSocket
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.minimum_version = ssl.TLSVersion.TLSv1_3

@@ -43,7 +43,7 @@ class RpcDialer:
     """Implements `transports.Dialer` for the RPC transport. Its callbacks run in the event loop thread."""
 
     def __init__(self, destination: Destination) -> None:
-        self._destination = destination
+        self.destination = destination
         self._name = peer_name(destination.identity["learner_id"])
         self._may_bypass_listener = True
         self._timeout = DEFAULT_TIMEOUT_SECONDS
@@ -122,7 +122,7 @@ class RpcDialer:
         client.channel = Channel(
             ours, self._loop, partial(self._on_client_message, client), self._on_client_closed, self._pool
         )
-        args = {"destination": self._destination, "may_bypass_listener": self._may_bypass_listener}
+        args = {"destination": self.destination, "may_bypass_listener": self._may_bypass_listener}
         with theirs:
             self._fork_server.channel.post({"op": "fork", "number": client.number, "args": args}, fds=[theirs.fileno()])
         return client
