@@ -235,7 +235,7 @@ UNSPLITTABLE = {
     "take": lambda: generated().take(300),
     "skip after shuffle": lambda: generated().shuffle(seed=0).skip(10),
     "with_indices": lambda: generated().map(lambda row, index: row, with_indices=True),
-    "too few shards": lambda: generated(files=[0]),
+    "a single shard": lambda: generated(files=[0]),
     "a few rows": lambda: datasets.Dataset.from_dict({"id": range(20)}).to_iterable_dataset(10),
     "stay together": lambda: generated().map(like_grpo, batched=True, batch_size=2),
 }

@@ -187,7 +187,7 @@ def test_repeats_of_a_batch_are_leased_together():
     assert [(spec.step_size, spec.block_size, spec.num_copies) for spec in specs] == [(2, 4, 2), (4, 0, 2), (6, 12, 2)]
 
 
-def test_sampler_with_internal_epoch_counter_is_not_distributable():
+def test_sampler_that_counts_its_passes_has_its_own_order_in_each_epoch():
     class Rotating:
         passes = 0
 
@@ -198,8 +198,37 @@ def test_sampler_with_internal_epoch_counter_is_not_distributable():
             self.passes += 1
             return iter(np.roll(range(SIZE), self.passes).tolist())
 
+    source, plain = (make(DataLoader(ROWS, 4, sampler=Rotating())) for make in (describe, lambda loader: loader))
+    passes = [[batch["input_ids"].flatten().tolist() for batch in plain] for _ in range(3)]
+    assert [read_epoch(source, epoch) for epoch in (2, 0, 1)] == [passes[2], passes[0], passes[1]]
+
+
+def test_sampler_with_an_order_of_its_own_is_not_distributable():
+    class Unseeded:
+        def __len__(self):
+            return SIZE
+
+        def __iter__(self):
+            return iter(np.random.default_rng().permutation(SIZE).tolist())
+
     with pytest.raises(NotDistributableError, match="does not follow from a seed"):
-        describe(DataLoader(ROWS, 4, sampler=Rotating()))
+        describe(DataLoader(ROWS, 4, sampler=Unseeded()))
+
+
+@pytest.mark.parametrize("is_shuffled", [False, True])
+def test_checks_differ_if_learners_shuffle_their_data_between_epochs(is_shuffled):
+    checks = []
+    for learner_id in range(2):
+        rows = list(ROWS)
+        source = describe(DataLoader(rows, batch_sampler=SeededBatches()))
+        reader = TableReader(source, DataPlan(source.spec))
+        if is_shuffled:
+            random.Random(learner_id).shuffle(rows)
+        reader.queue.extend([(source.spec.epoch_size, source.spec.epoch_size + 4)])
+        list(reader.batches())
+        checks.append(dict(reader.checks))
+    assert set() < checks[0].keys() == checks[1].keys()
+    assert (checks[0] != checks[1]) == is_shuffled
 
 
 @pytest.mark.filterwarnings("ignore:The data of learners")

@@ -57,7 +57,8 @@ def sampler_source(
     if not (batches := order.batches(seed, 0)):
         raise ConfigError(f"The sampler {name} yields no batch. Use more data or turn drop_last off.")
     start = order.batches(0, 0, NUM_COMPARED)
-    if not _is_reproducible(order, start):
+    order = replace(order, counts_passes=_counts_passes(order, start))
+    if order.batches(0, 0, NUM_COMPARED) != start:
         raise NotDistributableError(f"the order of the sampler {name} does not follow from a seed and the epoch")
     size = None if loader.batch_sampler is None else uniform_size(batches)
     if is_split and size is None:
@@ -114,17 +115,10 @@ def batch_stream_source(loader: Any, batches_per_step: int) -> Source:
     )
 
 
-def _is_reproducible(order: SamplerOrder, start: list[Any]) -> bool:
-    if order.batches(0, 0, NUM_COMPARED) != start:
-        return False
-    if order.batches(0, 1, NUM_COMPARED) != start:
-        return True
-    # Epochs 0 and 1 match: the sampler either never shuffles, or has an internal epoch counter that a copy loses.
-    sampler = copy_for_epoch(order.sampler, 0, 0)
-    with seeded(0):
-        read_batches(sampler, order.num_batches + 1)
-    with seeded(0):
-        return read_batches(copy_for_epoch(sampler, 0, 0), len(start)) == start
+def _counts_passes(order: SamplerOrder, start: list[Any]) -> bool:
+    """Return whether a sampler that ignores the epoch changes its order by itself after each pass."""
+    is_fixed = order.batches(0, 1, NUM_COMPARED) == start
+    return is_fixed and replace(order, counts_passes=True).batches(0, 1, NUM_COMPARED) != start
 
 
 def _depends_on_seed(sampler: Any) -> bool:

@@ -24,6 +24,7 @@ class SamplerOrder:
         batch_size: The number of items per batch, or None if it varies. In that case, batches are assigned as a whole.
         is_per_rank: Whether each rank has its own sampler. If so, positions are assigned to ranks round-robin.
         seed_offset: The difference between the seed of this rank and the seed of rank 0.
+        counts_passes: Whether the order depends on the sampler's earlier passes, which are then repeated first.
     """
 
     sampler: Any
@@ -31,14 +32,18 @@ class SamplerOrder:
     batch_size: int | None = None
     is_per_rank: bool = False
     seed_offset: int = 0
+    counts_passes: bool = False
 
     def batches(self, seed: int, epoch: int, limit: int | None = None) -> list[Any]:
         """Return the batches of an epoch, or the first ``limit`` of them."""
         seed = (seed + self.seed_offset) % 2**48
+        sampler = self.sampler
+        for earlier in range(epoch if self.counts_passes else 0):
+            with seeded(seed + earlier):
+                sampler = copy_for_epoch(sampler, seed, earlier)
+                read_batches(sampler, self.num_batches + 1)  # one more, so that code after its last yield runs
         with seeded(seed + epoch):
-            return read_batches(
-                copy_for_epoch(self.sampler, seed, epoch), min(limit or self.num_batches, self.num_batches)
-            )
+            return read_batches(copy_for_epoch(sampler, seed, epoch), min(limit or self.num_batches, self.num_batches))
 
     def lookup(self, seed: int, epoch: int) -> Callable[[Sequence[int]], Any]:
         """Return a function that maps offsets in an epoch to a batch of indices, wrapping around at the end."""

@@ -54,9 +54,8 @@ def _may_repeat(source: Source) -> bool:
 def _with_shards(source: Source) -> Source:
     split = SplitStream(source.dataset)
     num_readers = source.num_ranks * max(source.loader.num_workers, 1)
-    num_shards = sum(len(component.shards) for component in split.components)
-    if num_shards < 2 * num_readers:
-        raise NotSplittableError(f"it has too few shards ({num_shards})")
+    if sum(len(component.shards) for component in split.components) == 1:  # otherwise, the syncer decides
+        raise NotSplittableError("it has a single shard")
     keys = tuple("".join(component.shards) for component in split.components)
     shards = ShardList(f"{_FAMILY}-{len(keys)}", keys, split.samples(), num_readers)
     return replace(source, split=split, spec=source.spec._replace(shards=shards))
