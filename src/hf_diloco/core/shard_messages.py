@@ -215,6 +215,7 @@ class Save(_Message, frozen=True):
     outer_step: int
     tape_bytes: int
     final: bool
+    is_hourly: bool = False  # keep it for the rollback window
 
 
 class Saved(_Message, frozen=True):

@@ -93,6 +93,9 @@ class Status(Struct, kw_only=True):
     eval_loss: Annotated[float | None, _help("Latest evaluation loss of the global model.")] = None
     evaluations: list[tuple[int, float]] = field(default_factory=list)  # global step and loss of the latest ones
     best_evaluation: tuple[int, float] | None = None
+    mirror_step: Annotated[int | None, _help("Global step of the newest copy in the mirror.")] = None
+    mirror_age_seconds: Annotated[float | None, _help("Age of the newest copy in the mirror.")] = None
+    mirror_error: str | None = None  # why the last upload failed
     coverage: tuple[Coverage, ...] = ()  # per dataset; empty if coverage is not tracked
     learners: list[LearnerStatus] = field(default_factory=list)
     host: str | None = None
