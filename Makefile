@@ -6,7 +6,7 @@ RUN := $(BIN)/python -m
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: venv demo test test-all test-direct test-old-tapes test-reverts test-scripts test-frameworks test-benchmarks test-gpu test-emulated test-ray test-installs test-slurm wheel docs lint clean
+.PHONY: venv demo test test-all test-direct test-old-tapes test-reverts test-scripts test-frameworks test-benchmarks test-gpu test-emulated test-ray test-installs test-slurm test-kubernetes wheel docs lint clean
 
 venv: $(STAMP)
 
@@ -65,6 +65,9 @@ test-installs: $(STAMP)  ## train with the committed code on conda-forge's Pytho
 
 test-slurm: $(STAMP)  ## run examples/cluster/slurm on a private three-node Slurm; requires root
 	PATH="$(abspath $(BIN)):$$PATH" bash tests/platforms/check_slurm.sh
+
+test-kubernetes: $(STAMP)  ## the Helm chart on an API server, and its pods in namespaces; needs root and micromamba
+	$(RUN) pytest -rP --show-capture=stdout tests/platforms/check_kubernetes.py
 
 test-ray: $(STAMP)  ## Ray clusters in network namespaces, with a Hub model; needs root
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,ray]'
