@@ -19,6 +19,7 @@ from hf_diloco.learner.agreement import Ranks
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.rank import never
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.links.port.address_file import published_address
 from hf_diloco.links.port.token import with_fingerprint
 from hf_diloco.links.sharded import ShardedLink
 from hf_diloco.model.parameters import ModelParameters
@@ -233,13 +234,16 @@ def rpc_link(plugin: DiLoCoPlugin, incarnation: str) -> LearnerLink:
     from hf_diloco.links.learner_end import NetworkLearnerLink
 
     assert plugin.learner_id is not None
-    host, port = plugin.address
     transport = plugin.transport
     token = plugin.read_token()
     learner_id = plugin.learner_id
+    link = partial(NetworkLearnerLink, learner_id=learner_id, incarnation=incarnation, transport=transport)
+    coordinator = link(*plugin.address, token, locate=published_address)
 
     def connect(shard: ms.ShardEndpoint) -> LearnerLink:
-        pinned = with_fingerprint(token, shard.fingerprint)
-        return NetworkLearnerLink(shard.host or host, shard.port, pinned, learner_id, incarnation, transport=transport)
+        def locate() -> tuple[str, int]:
+            return shard.host or coordinator.host, shard.port
 
-    return ShardedLink(NetworkLearnerLink(host, port, token, learner_id, incarnation, transport=transport), connect)
+        return link(*locate(), with_fingerprint(token, shard.fingerprint), locate=locate)
+
+    return ShardedLink(coordinator, connect)

@@ -12,6 +12,7 @@ from hf_diloco.core.shards import FIRST_SHARD_LINK_ID
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.links.learner_end import NetworkLearnerLink
+from hf_diloco.links.port.address_file import published_address
 from hf_diloco.links.port.token import read_token, write_token
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -69,7 +70,8 @@ def rpc_shard(
         public_port = public_port or split_address(links.address)[1]
         return links, ShardEndpoint(shard_index, public_host, public_port, read_token(own_token).fingerprint)
 
-    link = NetworkLearnerLink(*coordinator, token, FIRST_SHARD_LINK_ID + shard_index, secrets.token_hex(8))
+    link_id = FIRST_SHARD_LINK_ID + shard_index
+    link = NetworkLearnerLink(*coordinator, token, link_id, secrets.token_hex(8), locate=published_address)
     return ShardService(shard_index, directory, link, open_links)
 
 
