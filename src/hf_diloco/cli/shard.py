@@ -40,6 +40,12 @@ def shard(
         Path | None,
         typer.Option(metavar="FILE", help="The run's auth token. Default: HF_DILOCO_TOKEN or HF_DILOCO_TOKEN_FILE."),
     ] = None,
+    stopped_exit_code: Annotated[
+        int,
+        typer.Option(
+            metavar="CODE", min=0, max=125, help="Exit code after SIGTERM, so that a scheduler can replace the shard."
+        ),
+    ] = 0,
 ) -> None:
     """Run one shard of a syncer that was started with --syncer-shards N.
 
@@ -64,6 +70,14 @@ def shard(
     logging.getLogger("hf_diloco.syncer").setLevel(logging.INFO)
     with RunDirectory(shard_dir) as directory:
         service = rpc_shard(index, directory, address, token, listen=listen_address, advertise=advertised)
+        exit_code = 0
+
+        def stop(*_: object) -> None:
+            nonlocal exit_code
+            exit_code = stopped_exit_code
+            service.stop()
+
         for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda *_: service.stop())
+            signal.signal(number, stop)
         service.run()
+    raise typer.Exit(exit_code)
