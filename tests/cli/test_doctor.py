@@ -58,7 +58,7 @@ def address(tmp_path, monkeypatch):
 def test_status_can_be_queried_remotely(hf_diloco, address, monkeypatch):
     code, out, error = hf_diloco("status", address)
     assert (code, error) == (0, "")
-    assert out.startswith("training · step 7 of -")
+    assert out.startswith("training · step 7 · 0 merges")
     monkeypatch.setenv("HF_DILOCO_TOKEN_FILE", "their token")
     _, out, _ = hf_diloco("status", address, "--join")
     assert f"hf-diloco join {address} --token-file 'their token' train.py" in out

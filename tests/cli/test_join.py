@@ -57,13 +57,13 @@ def start_syncer(start):
 def test_learner_ids_are_unique_and_survive_restarts(start, tmp_path):
     (tmp_path / "stand_in.py").write_text(STAND_IN)
     _, join = start_syncer(start)
-    command = [*join, "--no-attach", "-m", "stand_in", "--learner-id", "a b"]
-    running = r"running as (\d) with \['--learner-id', 'a b'\]"
+    command = [*join, "--stopped-exit-code=75", "--no-attach", "-m", "stand_in", "--learner-id", "a {learner_id}"]
+    running = r"running as (\d) with \['--learner-id', 'a \1'\]"
     learners = {printed(learner, running): learner for learner in [start(*command, forks=True) for _ in range(3)]}
     assert sorted(learners) == ["0", "1", "2"]
     assert all(f"Learner {number} is restarting." in learner.tail() for number, learner in learners.items())
     learners["1"].signal(signal.SIGTERM)
-    assert learners["1"].wait() == 1
+    assert learners["1"].wait() == 75
     learners["1"] = start(*command, forks=True)
     assert printed(learners["1"], running) == "1"
     (tmp_path / "exit").touch()
@@ -95,7 +95,9 @@ def test_unreachable_syncer_is_reported(hf_diloco, tmp_path, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_JOIN_TIMEOUT_SECONDS", "0")
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        code, _, error = hf_diloco("join", f"127.0.0.1:{closed.getsockname()[1]}", TRAIN)
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        code, _, error = hf_diloco("join", address, TRAIN)
+        assert hf_diloco("join", address, "--no-syncer-exit-code", 69, TRAIN)[0] == 69
     assert code == 1
     assert "did not respond within 0 s" in error
     assert not list(tmp_path.iterdir())

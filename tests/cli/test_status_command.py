@@ -2,13 +2,14 @@
 
 import json
 import os
+import shlex
 import socket
 import subprocess
 import time
 
 import pytest
 
-from hf_diloco.monitoring.status import statuses
+from hf_diloco.monitoring.status import remember_resume_command, statuses
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
@@ -25,7 +26,7 @@ def run(tmp_path):
 def test_status_shows_run_and_learner_progress(hf_diloco, run):
     code, out, error = hf_diloco("status", run.path)
     assert (code, error) == (0, "")
-    assert out.startswith("training · step 7 of -")
+    assert out.startswith("training · step 7 · 0 merges")
     assert "learner 0: training, step 7" in out
 
 
@@ -63,6 +64,9 @@ def test_stopped_run_shows_the_resume_command(hf_diloco, run):
     assert (code, out.partition(" ")[0]) == (0, "stopped")
     assert error.startswith("To resume, run `hf-diloco launch --resume")
     assert "there is no syncer to join" in hf_diloco("status", run.path, "--join")[2]
+    remember_resume_command(run.path, "hf-diloco launch --resume train.py")
+    expected = f"To resume the run: cd {shlex.quote(os.getcwd())} && hf-diloco launch --resume train.py\n"
+    assert hf_diloco("status", run.path)[2] == expected
 
 
 def test_watch_exits_when_the_run_ends(run, capsys, monkeypatch):

@@ -12,13 +12,15 @@ import os, sys
 print("begins", flush=True)
 if "--change" in sys.argv:
     os.environ.setdefault("HF_HUB_ETAG_TIMEOUT", "7")
+if "--dotenv" in sys.argv:
+    exec("os.environ['HF_HUB_ETAG_TIMEOUT'] = '7'", {"__name__": "dotenv.main", "os": os})
 from huggingface_hub import constants
 print(__name__, constants.HF_HUB_ETAG_TIMEOUT, sys.argv)
 """
 
 
 @pytest.mark.distributed
-@pytest.mark.parametrize("word", ["--keep", "--change"])
+@pytest.mark.parametrize("word", ["--keep", "--change", "--dotenv"])
 def test_libraries_see_environment_changes_made_by_script(tmp_path, word):
     """A script that changes the environment is restarted in a fresh process."""
     script = tmp_path / "script.py"
@@ -26,5 +28,5 @@ def test_libraries_see_environment_changes_made_by_script(tmp_path, word):
     command = [sys.executable, "-m", "hf_diloco.integrations.standby", script, word]
     process = Process(command, tmp_path / "log")
     assert process.wait() == 0
-    begins = ["begins"] * (1 + (word == "--change"))
-    assert process.tail().splitlines() == [*begins, f"__main__ {7 if word == '--change' else 10} {[str(script), word]}"]
+    begins = ["begins"] * (1 + (word != "--keep"))
+    assert process.tail().splitlines() == [*begins, f"__main__ {10 if word == '--keep' else 7} {[str(script), word]}"]

@@ -1,11 +1,12 @@
 """Tests that automatically assigned learner ids are unique and stable."""
 
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.launcher.join import hold_identity
+from hf_diloco.launcher.join import default_state_dir, hold_identity
 from hf_diloco.links.port.learner_ids import LearnerIds
 
 pytestmark = pytest.mark.fast
@@ -41,3 +42,15 @@ def test_identity_is_reused_only_after_release(tmp_path):
             assert first != second
         with hold_identity(tmp_path) as third:
             assert third == second
+
+
+def test_state_directory_survives_an_upgrade_and_a_token_rotation(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    named_by_token = default_state_dir("", "old secret")
+    named_by_token.mkdir(parents=True)
+    names = []
+    for path in (lambda: named_by_token, *(partial(default_state_dir, "abc", one) for one in ("old secret", "new"))):
+        with hold_identity(path()) as name:
+            names.append(name)
+    assert len(set(names)) == 1
+    assert default_state_dir("another", "new") != default_state_dir("abc", "new")

@@ -43,6 +43,9 @@ class Scripted:
     def failure(self):
         return Failure()
 
+    def local_saves(self):
+        return []
+
     def stop(self):
         if self._code is None:
             self._code = self._on_stop()

@@ -33,7 +33,7 @@ def test_learners_are_not_shown_as_training_after_syncer_exits(tmp_path, written
     os.utime(path, (0, 0))
     status = ask_status(str(tmp_path))
     assert plain_lines(status)[1:] == [
-        f"  learner 0: {shown}, step -, loss -, - tokens/s, 7 tokens merged",
-        "  learner 1: left, step -, loss -, - tokens/s, 0 tokens merged",
+        f"  learner 0: {shown}, 7 tokens merged",
+        "  learner 1: left, 0 tokens merged",
     ]
     assert not {"ends_in_seconds", "learner_tokens_per_second"} & numbers(status).keys()

@@ -32,15 +32,13 @@ def rendered(status, width=60):
 
 
 def test_plain_output_shows_run_and_learner_status():
-    run, first, second = plain_lines(STATUS)
-    assert run == (
-        "training · step 1,200 of 3,000 · 0:05:12 left · 7 merges, the last from learners 0, 2 · "
-        "network: 1.5 MB received (12.3 kB/s), 2.0 GB sent (0 bytes/s) · global model: set --eval-every to evaluate it"
-    )
-    assert first == ("  learner 0: training, step 1,200, loss 2.5000, 1,234 tokens/s, 1,500 tokens merged, 500 pending")
-    assert second == (
-        "  learner 2: disconnected, step -, loss -, - tokens/s, 0 tokens merged, its process ended, lost tokens 4,096"
-    )
+    assert plain_lines(STATUS) == [
+        "training · step 1,200 of 3,000 · 0:05:12 left · 7 merges, the last from learners 0, 2",
+        "  network: 1.5 MB received (12.3 kB/s), 2.0 GB sent (0 bytes/s)",
+        "  global model: set --eval-every to evaluate it",
+        "  learner 0: training, step 1,200, loss 2.5000, 1,234 tokens/s, 1,500 tokens merged, 500 pending",
+        "  learner 2: disconnected, 0 tokens merged, its process ended, lost tokens 4,096",
+    ]
 
 
 def test_table_fits_60_columns():
@@ -56,7 +54,7 @@ def test_table_fits_60_columns():
 @pytest.mark.parametrize(("loss", "shown"), [(1.276e38, "1.28e+38"), (-2e9, "-2.00e+09"), (99999.5, "99999.5000")])
 def test_huge_loss_uses_scientific_notation(loss, shown):
     learner = {**STATUS["learners"][0], "loss": loss}
-    assert f"loss {shown}," in plain_lines({**STATUS, "learners": [learner]})[1]
+    assert f"loss {shown}," in plain_lines({**STATUS, "learners": [learner]})[-1]
 
 
 def test_effective_sync_interval_is_shown_when_merges_lag():
@@ -77,7 +75,7 @@ def test_status_shows_ready_learners_and_timeout_before_start():
 
 
 def test_missing_quorum_is_shown():
-    waiting = {**STATUS, "learners_needed": 2, "learners_here": 1}
+    waiting = {**STATUS, "last_participants": [], "learners_needed": 2, "learners_here": 1}
     assert "· waiting for 2 learners (min_quorum), 1 ready" in plain_lines(waiting)[0]
 
 
@@ -122,7 +120,7 @@ def test_plain_output_prints_only_changes():
     file = io.StringIO()
     with Display(Console(file=file, width=40)) as display:
         display.update({})
-        display.update(STATUS)
+        display.update(STATUS, now=True)
         display.update(STATUS, now=True)
         display.update({**STATUS, "merges": 8})  # too soon
         display.update({**STATUS, "merges": 9}, now=True)
@@ -166,8 +164,9 @@ def test_exit_codes_have_readable_descriptions():
 
 
 def test_restarts_are_shown():
-    run, learner = plain_lines({**STATUS, "syncer_restarts": 1, "learners": [{**STATUS["learners"][0], "restarts": 3}]})
-    assert "· syncer restarts 1 ·" in run
+    learners = [{**STATUS["learners"][0], "restarts": 3}]
+    run, *_, learner = plain_lines({**STATUS, "syncer_restarts": 1, "learners": learners})
+    assert run.endswith("· syncer restarts 1")
     assert learner.endswith("pending, restarts 3")
 
 
@@ -181,10 +180,8 @@ def test_display_does_not_crash_on_full_disk():
 
 
 def test_next_evaluation_is_shown():
-    run, *_ = plain_lines({**STATUS, "evaluations": [], "eval_every": 20, "outer_step": 213})
-    assert run.endswith("global model: next evaluation at step 220")
-    run, *_ = plain_lines({**STATUS, "evaluations": [], "eval_every": None})
-    assert run.endswith("set --eval-every to evaluate it")
+    lines = plain_lines({**STATUS, "evaluations": [], "eval_every": 20, "outer_step": 213})
+    assert "  global model: next evaluation at step 220" in lines
 
 
 @pytest.mark.parametrize(
@@ -198,7 +195,7 @@ def test_next_evaluation_is_shown():
 )
 def test_exited_learner_is_shown_as_finished(run_state, finished, shown):
     status = {"state": run_state, "learners": [{"state": "left", "finished": finished}]}
-    assert plain_lines(status)[1].startswith(f"  learner 0: {shown},")
+    assert plain_lines(status)[-1].startswith(f"  learner 0: {shown},")
 
 
 def test_data_coverage_is_shown_during_and_after_run():

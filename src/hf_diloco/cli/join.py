@@ -13,13 +13,36 @@ from rich.console import Console
 from hf_diloco.cli import options
 from hf_diloco.cli.signals import on_stop_signal
 from hf_diloco.config import DiLoCoPlugin, split_address
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, SyncerUnreachableError
 from hf_diloco.launcher.commands import plan_launchers, training_command
 from hf_diloco.launcher.config_file import read_config_file
 from hf_diloco.launcher.devices import names_of_gpus
-from hf_diloco.launcher.join import JoinedLearner
+from hf_diloco.launcher.join import Ending, JoinedLearner
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 from hf_diloco.monitoring.display import Display
+from hf_diloco.processes.target import NOT_ATTACHABLE
+
+Attach = Annotated[
+    str | None,
+    typer.Option(
+        metavar="loop|trainer",
+        show_default="predicted from the script",
+        help="Which training joins the run if the script has several stages: its first Accelerate loop or its first "
+        "Trainer.",
+        rich_help_panel=options.LEARNERS,
+    ),
+]
+
+
+def attach_argument(attach: str | None, no_attach: bool) -> bool | str:
+    """Combine `--attach` and `--no-attach`, which exclude each other."""
+    if attach and no_attach:
+        raise ConfigError("--attach and --no-attach contradict each other. Pass only one of them.")
+    return attach or not no_attach
+
+
+def _exit_code_option(text: str) -> Any:
+    return typer.Option(metavar="CODE", min=0, max=125, help=text, rich_help_panel=options.LEARNERS)
 
 
 def join(
@@ -79,16 +102,21 @@ def join(
             help="GPUs of this learner, with one process on each unless --nproc-per-learner is lower.",
         ),
     ] = None,
+    attach: Attach = None,
+    stopped_exit_code: Annotated[int, _exit_code_option("Exit code after a graceful stop, such as a preemption.")] = 1,
+    no_syncer_exit_code: Annotated[
+        int, _exit_code_option("Exit code if no syncer responds within the join timeout, as after the end of a run.")
+    ] = 1,
 ) -> None:
     """Add a learner on this machine to a run, and restart it if it fails.
 
     Example: hf-diloco join 10.0.0.5:29600 --token-file token train.py
 
     The syncer assigns a learner id. The learner keeps it across restarts, and when you repeat the command on the same
-    machine in the same directory.
+    machine in the same directory. In ARGS, {learner_id} is replaced by the id.
 
     Ctrl-C or SIGTERM makes the learner send its updates, save and leave. The exit code is 0 if the script ran to
-    completion, and 1 otherwise.
+    completion, 78 if a restart would not help, and by default 1 otherwise.
     """
     split_address(address, name="HOST:PORT")
     command = training_command(options.script_words(script, script_args, module), attach=not no_attach)
@@ -118,10 +146,22 @@ def join(
         max_restarts=max_restarts,
         grace_seconds=shutdown_seconds,
         has_fixed_ranks=nproc_per_learner is not None,
+        attach=attach_argument(attach, no_attach),
     )
-    with on_stop_signal(learner.request_stop):
-        if not learner.run(Display(Console(highlight=False)), _echo):
-            raise typer.Exit(1)
+    try:
+        with on_stop_signal(learner.request_stop):
+            ending = learner.run(Display(Console(highlight=False)), _echo)
+    except SyncerUnreachableError as error:
+        typer.echo(f"Error: {error}", err=True)
+        ending = Ending.NO_SYNCER
+    codes = {
+        Ending.FINISHED: 0,
+        Ending.STOPPED: stopped_exit_code,
+        Ending.NO_SYNCER: no_syncer_exit_code,
+        Ending.REFUSED: NOT_ATTACHABLE,
+        Ending.FAILED: 1,
+    }
+    raise typer.Exit(codes[ending])
 
 
 def _echo(output: bytes) -> None:

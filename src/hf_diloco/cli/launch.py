@@ -11,13 +11,16 @@ import typer
 from rich.console import Console
 
 from hf_diloco.cli import options
+from hf_diloco.cli.join import Attach, attach_argument
 from hf_diloco.cli.signals import on_stop_signal
+from hf_diloco.config import TRANSPORT_VARIABLE
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.ray.backend import RayBackend
 from hf_diloco.launcher.run import Run
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.formatting import shorter
+from hf_diloco.monitoring.status import remember_resume_command
 
 _RAY = "Ray cluster"
 
@@ -135,13 +138,14 @@ def launch(
     report_to: options.ReportTo = None,
     metrics_port: options.MetricsPort = None,
     epochs: options.Epochs = None,
+    attach: Attach = None,
 ) -> None:
     """Start a syncer and learners, and train.
 
     Example: hf-diloco launch --num-learners 2 train.py --learning_rate 1e-4
 
     A Trainer script or Accelerate loop needs no changes. Put options before SCRIPT: everything after it is passed to
-    the script.
+    the script, with {learner_id} replaced by each learner's id.
 
     Ctrl-C or SIGTERM stops the run gracefully and saves the global model. A second Ctrl-C kills the learners. The exit
     code is 0 if the run finished and no learner failed permanently, and 1 otherwise.
@@ -180,29 +184,34 @@ def launch(
         gpus_per_learner=gpus_per_learner,
         max_restarts=DEFAULT_MAX_RESTARTS if restart and max_restarts is None else max_restarts,
         shutdown_seconds=shutdown_seconds,
-        attach=not no_attach,
+        attach=attach_argument(attach, no_attach),
         env=dict(map(_parse_variable, env or ())),
         listen=listen,
         advertise=advertise,
         report_to=report_to,
         metrics_port=metrics_port,
+        transport=os.environ.get(TRANSPORT_VARIABLE) or None,  # set by --transport
     )
     with Display(Console(highlight=False), run.run_dir) as display, on_stop_signal(run.request_stop):
-        result = run.start(display).wait()
+        run.start(display)
+        added = ([] if resume else ["--resume"]) + ([] if run_dir else ["--run-dir", str(shorter(run.run_dir))])
+        words = [*added, *sys.argv[sys.argv.index("launch") + 1 :]] if "launch" in sys.argv else added
+        resume_command = shlex.join(["hf-diloco", "launch", *_without_rollback(words, rollback_to)])
+        remember_resume_command(run.run_dir, resume_command)
+        result = run.wait()
         if result.resumable:
-            added = ([] if resume else ["--resume"]) + ([] if run_dir else ["--run-dir", str(shorter(run.run_dir))])
-            words = [*added, *sys.argv[sys.argv.index("launch") + 1 :]]
-            if rollback_to is not None:
-                words = _without_option(words, "--rollback-to")
             has_failures = result.failed_syncers or result.failed_learners
             advice = "Fix the cause of the failure first. " if has_failures else ""
-            display.message(f"{advice}To resume the run: hf-diloco launch {shlex.join(words)}")
+            display.message(f"{advice}To resume the run: {resume_command}")
     if not result.ok:
         raise typer.Exit(1)
 
 
-def _without_option(words: list[str], flag: str) -> list[str]:
-    """Remove the first occurrence of an option and its value, keeping any that are arguments of the script."""
+def _without_rollback(words: list[str], rollback_to: int | None) -> list[str]:
+    """Remove `--rollback-to` and its value from a command line, unless it is an argument of the script."""
+    flag = "--rollback-to"
+    if rollback_to is None:
+        return words
     index = next(index for index, word in enumerate(words) if word.partition("=")[0] == flag)
     return words[:index] + words[index + (2 if words[index] == flag else 1) :]
 

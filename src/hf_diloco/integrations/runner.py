@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from argparse import Namespace
 from collections.abc import Sequence
@@ -12,13 +13,15 @@ from hf_diloco.integrations.autoattach.hooks import install, program, reject
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.autoattach.processes import begin_rank
 from hf_diloco.processes import lifecycle
-from hf_diloco.processes.target import NOT_ATTACHABLE, Target
+from hf_diloco.processes.target import LEARNER_ID_PLACEHOLDER, NOT_ATTACHABLE, Target
 
 _PROGRAM_OPTIONS = ("training_script", "training_script_args", "module", "no_python", "quiet")
 
 
 def find_target(words: Sequence[str]) -> Target:
-    """Parse the training command, and exit with an error if the program does not exist."""
+    """Parse the training command, expanding ``{learner_id}``. Exit with an error if the program does not exist."""
+    if learner_id := os.environ.get("HF_DILOCO_LEARNER_ID"):
+        words = [word.replace(LEARNER_ID_PLACEHOLDER, learner_id) for word in words]
     try:
         return Target.parse(words)
     except ConfigError as error:

@@ -10,12 +10,18 @@ import importlib
 import os
 import sys
 from functools import partial
+from typing import Any
 
 from hf_diloco.config import choose_transport
 from hf_diloco.integrations.runner import find_target, run
 from hf_diloco.links.host import helper
 from hf_diloco.links.torch_rpc import CLIENT_ROLE, FORK_SERVER
 from hf_diloco.processes.target import RUNNER
+
+# The preloaded libraries read variables with these prefixes when they are imported.
+_READ_AT_IMPORT = (
+    "HF_", "HUGGINGFACE_", "TRANSFORMERS_", "TORCH_", "PYTORCH_", "CUDA_", "OMP_", "MKL_", "OPENBLAS_", "XDG_", "USE_",
+)  # fmt: skip
 
 
 def main() -> None:
@@ -32,13 +38,21 @@ def main() -> None:
     sys.stdin.read()
     helper.set_name("learner")
     if target.kind != "executable":
-        sys.addaudithook(partial(_restart_if_environment_changes, words, os.getcwd(), sys.path[0]))
+        sys.addaudithook(partial(_restart_if_environment_changes, words, os.getcwd(), sys.path[0], set(sys.modules)))
     run(target)
 
 
-def _restart_if_environment_changes(words: list[str], directory: str, sources: str, event: str, _: object) -> None:
-    """Restart the process if the script sets an environment variable that a preloaded library may have read."""
+def _restart_if_environment_changes(
+    words: list[str], directory: str, sources: str, preloaded: set[str], event: str, arguments: tuple[Any, ...]
+) -> None:
+    """Restart the process if the script sets an environment variable that a preloaded library may have read.
+
+    The script may also set it through another library, such as python-dotenv.
+    """
     if event != "os.putenv" or helper.has_opened_link.is_set():
+        return
+    name, value = map(os.fsdecode, arguments)
+    if os.environ.get(name) == value:
         return
     frame = sys._getframe(1)
     while frame.f_back and frame.f_globals.get("__name__") in ("os", "_collections_abc", "collections.abc"):
@@ -46,7 +60,8 @@ def _restart_if_environment_changes(words: list[str], directory: str, sources: s
     path = frame.f_code.co_filename
     module = frame.f_globals.get("__name__", "")
     is_library = "-packages" in path or module.startswith("hf_diloco.")
-    if module == "__main__" or (path.startswith(sources) and not is_library):
+    is_script = module == "__main__" or (path.startswith(sources) and not is_library)
+    if is_script or (name.startswith(_READ_AT_IMPORT) and module.partition(".")[0] not in preloaded):
         os.chdir(directory)
         os.execv(sys.executable, [sys.executable, "-m", RUNNER, *words])
 

@@ -31,10 +31,14 @@ _OUTER_JOB = (
     "SLURM_NTASKS_PER_NODE", "SLURM_STEP_NUM_TASKS", "SLURM_STEP_TASKS_PER_NODE", "SLURM_GTIDS",
 )  # fmt: skip
 _OUTER_PREFIXES = (
-    "TORCHELASTIC_", "PET_", "OMPI_COMM_WORLD_", "MV2_COMM_WORLD_", "PMI_", "PMIX_", "PALS_", "HF_DILOCO_",
+    "TORCHELASTIC_", "PET_", "OMPI_COMM_WORLD_", "MV2_COMM_WORLD_", "PMI_", "PMIX_", "PALS_",
 )  # fmt: skip
-# These describe the host, so they apply to every process of a run.
-_INHERITED = ("HF_DILOCO_KERNELS", "HF_DILOCO_SYNCER_THREADS", "HF_DILOCO_LEARNER_THREADS", "HF_DILOCO_TRANSPORT")
+# These belong to another run, or to the learner that this process is part of. All other settings are inherited.
+_OTHER_RUN = (
+    "HF_DILOCO_SYNCER", "HF_DILOCO_LEARNER_ID", "HF_DILOCO_TOKEN", "HF_DILOCO_TOKEN_FILE", "HF_DILOCO_NUM_RANKS",
+    "HF_DILOCO_LIFECYCLE_FILE", "HF_DILOCO_TURN_HOLDER",
+)  # fmt: skip
+_SYNCER_ONLY = ("HF_DILOCO_SYNCER_SECRET", "HF_DILOCO_SYNCER_SECRET_FILE")
 
 
 class AccelerateConfig(msgspec.Struct, frozen=True):
@@ -205,11 +209,11 @@ def describe_devices(launchers: Sequence[Launcher]) -> str:
 
 
 def clean_environment() -> dict[str, str]:
-    """Return the current environment without rank variables inherited from torchrun, MPI or Slurm."""
+    """Return the current environment without the syncer's secret and the variables of an enclosing job or run."""
     return {
         name: value
         for name, value in os.environ.items()
-        if name not in _OUTER_JOB and (name in _INHERITED or not name.startswith(_OUTER_PREFIXES))
+        if name not in (*_OUTER_JOB, *_OTHER_RUN, *_SYNCER_ONLY) and not name.startswith(_OUTER_PREFIXES)
     }
 
 
@@ -223,7 +227,8 @@ def shared_environment(launchers: Sequence[Launcher]) -> dict[str, str]:
 
 def syncer_environment() -> dict[str, str]:
     """Return the environment for a syncer process. Disables OpenMP busy-waiting, which would slow down learners."""
-    return {"OMP_WAIT_POLICY": "PASSIVE", **clean_environment(), "PYTHONUNBUFFERED": "1"}
+    secret = {name: os.environ[name] for name in _SYNCER_ONLY if name in os.environ}
+    return {"OMP_WAIT_POLICY": "PASSIVE", **clean_environment(), **secret, "PYTHONUNBUFFERED": "1"}
 
 
 def shard_arguments(address: str, index: int, run_dir: Path, host: str) -> list[str]:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import enum
 import fcntl
 import hashlib
 import itertools
 import os
 import secrets
 import socket
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -17,19 +17,31 @@ from pathlib import Path
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import DiLoCoError, JoinError, SyncerUnreachableError
-from hf_diloco.launcher.commands import Launcher, describe_devices, drain_environment, shared_environment
-from hf_diloco.launcher.config_file import learner_settings
+from hf_diloco.launcher.commands import Launcher, describe_devices, shared_environment
+from hf_diloco.launcher.learner import as_variables, attach_variable, start_learner
+from hf_diloco.launcher.outcome import local_save_warning
 from hf_diloco.launcher.reporter import Reporter
 from hf_diloco.launcher.worker import POLL_SECONDS, Worker, stop_workers, wait_for_exit
 from hf_diloco.links.port.inquiry import ask, check_transport, request_learner_id
 from hf_diloco.links.port.token import read_token
 from hf_diloco.processes.child import Child
+from hf_diloco.processes.learner_processes import TERMINATED
 from hf_diloco.processes.output import LogFollower
-from hf_diloco.processes.target import NUM_RANKS
+from hf_diloco.processes.target import NOT_ATTACHABLE
 from hf_diloco.syncer.disk.status_file import Status, as_status
 
 _REQUEST_SECONDS = 5.0
 _STATUS_EVERY_SECONDS = 2.0
+
+
+class Ending(enum.Enum):
+    """How a joined learner ended."""
+
+    FINISHED = enum.auto()  # it completed its training, or the run had already finished
+    STOPPED = enum.auto()  # gracefully, on request
+    NO_SYNCER = enum.auto()  # it failed, and the syncer no longer responds
+    REFUSED = enum.auto()  # it failed, and a restart would not help
+    FAILED = enum.auto()
 
 
 class JoinedLearner:
@@ -45,6 +57,7 @@ class JoinedLearner:
         max_restarts: Maximum number of consecutive restarts without a merge in between.
         grace_seconds: Time from SIGTERM to SIGKILL when the learner is stopped.
         has_fixed_ranks: Whether the user set the number of processes, which the training command must not change.
+        attach: `"loop"` or `"trainer"` to select which training of the script joins the run.
 
     Raises:
         ConfigError: The auth token is missing or malformed.
@@ -61,17 +74,25 @@ class JoinedLearner:
         max_restarts: int,
         grace_seconds: float,
         has_fixed_ranks: bool = False,
+        attach: bool | str = True,
     ) -> None:
         self._connection = connection
         self._token = read_token(connection.read_token())
         self._launcher = launcher
         self._script = script
         self._learner_id = learner_id
-        run_name = hashlib.sha256(self._token.secret.encode()).hexdigest()[:8]
-        self._state_dir = state_dir or Path("runs", f"joined-{run_name}")
+        self._state_dir = state_dir
+        self._run_id = ""
         self._max_restarts = max_restarts
         self._grace_seconds = grace_seconds
-        self._has_fixed_ranks = has_fixed_ranks
+        num_ranks = launcher.num_processes if has_fixed_ranks else None
+        self._variables = attach_variable(attach) | as_variables(
+            syncer=connection.syncer,
+            token=connection.token,
+            token_file=connection.token_file and os.path.abspath(os.path.expanduser(connection.token_file)),
+            epochs=connection.epochs,
+            num_ranks=num_ranks,
+        )
         self._num_stop_requests = 0
         self._status = Status()
         self._status_at = time.monotonic()
@@ -80,8 +101,8 @@ class JoinedLearner:
         """Request a graceful stop. A second request skips the grace period. Safe to call from signal handlers."""
         self._num_stop_requests += 1
 
-    def run(self, reporter: Reporter, echo: Callable[[bytes], object]) -> bool:
-        """Run the learner. Return True if it completed training or the run had already finished.
+    def run(self, reporter: Reporter, echo: Callable[[bytes], object]) -> Ending:
+        """Run the learner until it has ended for good.
 
         Args:
             reporter: Receives messages about the learner.
@@ -92,20 +113,23 @@ class JoinedLearner:
             DiLoCoError: The state directory is not usable.
         """
         if not self._retry(self._refresh_status, reporter):
-            return False
+            return Ending.STOPPED
         if self._run_is_over():
             reporter.message("The run has already finished training. There is nothing to join.")
-            return True
+            return Ending.FINISHED
+        state_dir = self._state_dir or default_state_dir(self._run_id, self._token.secret)
         with contextlib.ExitStack() as stack:
             try:
-                self._state_dir.mkdir(parents=True, exist_ok=True)
-                owner = stack.enter_context(hold_identity(self._state_dir)) if self._learner_id is None else "manual"
+                state_dir.mkdir(parents=True, exist_ok=True)
+                owner = stack.enter_context(hold_identity(state_dir)) if self._learner_id is None else "manual"
             except OSError as error:
                 raise DiLoCoError(
-                    f"Cannot use {self._state_dir}: {error}. Set --state-dir to a writable directory on a file system "
-                    "that supports locks."
+                    f"Cannot use {state_dir}: {error}. Set --state-dir to a writable directory on a file system that "
+                    "supports locks."
                 ) from error
-            return self._retry(lambda: self._request_id(owner), reporter) and self._supervise(reporter, echo)
+            if not self._retry(lambda: self._request_id(owner), reporter):
+                return Ending.STOPPED
+            return self._supervise(state_dir / f"learner-{self._learner_id}.log", reporter, echo)
 
     def _retry(self, request: Callable[[], None], reporter: Reporter) -> bool:
         """Retry a request until the syncer responds. Return False if the user requests a stop in the meantime."""
@@ -125,17 +149,17 @@ class JoinedLearner:
                         f"The syncer at {address} did not respond within {timeout:g} s ({error}). Check the address "
                         "with `hf-diloco doctor`, or raise HF_DILOCO_JOIN_TIMEOUT_SECONDS."
                     ) from error
-            if not has_reported:
-                reporter.message(f"Waiting up to {timeout:g} s for the syncer at {address}...")
-                has_reported = True
+                if not has_reported:
+                    reporter.message(f"Waiting up to {timeout:g} s for the syncer at {address} ({error})...")
+                    has_reported = True
             time.sleep(POLL_SECONDS)
         return False
 
     def _refresh_status(self) -> None:
-        status = ask(*self._connection.address, self._token, _REQUEST_SECONDS).status
-        if not status:
+        answer = ask(*self._connection.address, self._token, _REQUEST_SECONDS)
+        if not answer.status:
             raise ConnectionError("it is still starting")
-        self._status = as_status(status)
+        self._status, self._run_id = as_status(answer.status), answer.run_id
         self._status_at = time.monotonic()
 
     def _request_id(self, owner: str) -> None:
@@ -159,8 +183,7 @@ class JoinedLearner:
             with contextlib.suppress(OSError, EOFError, ValueError, DiLoCoError):  # the learner reports outages
                 self._refresh_status()
 
-    def _supervise(self, reporter: Reporter, echo: Callable[[bytes], object]) -> bool:
-        log = self._state_dir / f"learner-{self._learner_id}.log"
+    def _supervise(self, log: Path, reporter: Reporter, echo: Callable[[bytes], object]) -> Ending:
         reporter.message(f"Joining as learner {self._learner_id}: {describe_devices([self._launcher])}. Log: {log}")
         output = LogFollower(log)
         worker = Worker(self._start(log), max_restarts=self._max_restarts, last_merged=self._tokens_merged)
@@ -183,35 +206,29 @@ class JoinedLearner:
             for text in stop_workers([worker], lambda: self._num_stop_requests, lambda: echo(output.read())):
                 echo(output.read())
                 reporter.message(text)
-        return worker.exit_code == 0 and not self._num_stop_requests
+        if paths := worker.process.local_saves():
+            reporter.message(local_save_warning(paths), "yellow")
+        if self._num_stop_requests and worker.exit_code in (0, TERMINATED):
+            return Ending.STOPPED
+        if worker.exit_code in (0, NOT_ATTACHABLE):
+            return Ending.REFUSED if worker.exit_code else Ending.FINISHED
+        return Ending.NO_SYNCER if self._syncer_is_gone() and not self._num_stop_requests else Ending.FAILED
 
     def _start(self, log: Path) -> Child:
-        environment = {
-            **shared_environment([self._launcher]),
-            **drain_environment(self._grace_seconds),
-            "HF_DILOCO_NUM_SHARDS": str(self._status.num_shards or ""),
-            **learner_settings(self._launcher.config_file),
-            **{name: value for name, value in os.environ.items() if name.startswith("HF_DILOCO_")},
-            "HF_DILOCO_SYNCER": str(self._connection.syncer),
-            "HF_DILOCO_LEARNER_ID": str(self._learner_id),
-            "HF_DILOCO_TOKEN": self._connection.token or "",
-            **self._launcher.environment,
-        }
-        if self._has_fixed_ranks:
-            environment[NUM_RANKS] = str(self._launcher.num_processes)
-        if self._connection.epochs is not None:
-            environment["HF_DILOCO_EPOCHS"] = str(self._connection.epochs)
-        if self._connection.token_file:
-            environment["HF_DILOCO_TOKEN_FILE"] = os.path.abspath(self._connection.token_file)
-        standby = self._launcher.standby_command(self._script)
-        return Child(
-            f"Learner {self._learner_id}",
-            [sys.executable, *self._launcher.command(self._script)],
-            log,
-            environment,
-            grace_seconds=self._grace_seconds,
-            standby=standby and [sys.executable, *standby],
-        )
+        launcher = self._launcher
+        environment = as_variables(num_shards=self._status.num_shards) | shared_environment([launcher])
+        environment |= self._variables | as_variables(learner_id=self._learner_id) | launcher.environment
+        name = f"Learner {self._learner_id}"
+        return start_learner(name, launcher, self._script, log, environment, grace_seconds=self._grace_seconds)
+
+
+def default_state_dir(run_id: str, secret: str) -> Path:
+    """Return the state directory of a run. A directory that an earlier release named after the token is renamed."""
+    by_token = Path("runs", f"joined-{hashlib.sha256(secret.encode()).hexdigest()[:8]}")
+    path = Path("runs", f"joined-{run_id[:8]}") if run_id else by_token
+    with contextlib.suppress(OSError):  # there is none, or the new directory is already in use
+        by_token.rename(path)
+    return path
 
 
 @contextlib.contextmanager

@@ -20,10 +20,10 @@ from hf_diloco.launcher.commands import (
     shared_environment,
     syncer_environment,
 )
-from hf_diloco.launcher.config_file import learner_settings
 from hf_diloco.launcher.devices import names_of_gpus
 from hf_diloco.launcher.epochs import epochs_option
 from hf_diloco.launcher.instructions import dial_address, join_command
+from hf_diloco.launcher.learner import as_variables, sharing_variable, start_learner
 from hf_diloco.launcher.supervisor import SYNCER_GRACE_SECONDS, Supervisor
 from hf_diloco.processes.child import Child
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -77,7 +77,8 @@ class LocalRun(Supervisor):
         )
         self._launchers = launchers
         self._script = script
-        self._environment = {**shared_environment(launchers), **(environment or {})}
+        self._environment = sharing_variable(script, len(launchers)) | shared_environment(launchers)
+        self._environment |= environment or {}
         self._working_directory = Path.cwd()  # a caller of the Python API may change it while the run continues
         self._address = ""
 
@@ -88,20 +89,17 @@ class LocalRun(Supervisor):
     def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> Child:
         """Start a learner as a child process."""
         launcher = self._launchers[learner_id]
-        python = [sys.executable, *self.around(learner_id)]
         self._address = dial_address(environment["HF_DILOCO_SYNCER"])
-        connection = {"HF_DILOCO_SYNCER": self._address, "HF_DILOCO_TOKEN_FILE": str(self.directory.token)}
-        in_file = learner_settings(launcher.config_file)
-        settings = {name: value for name, value in in_file.items() if name not in self._environment}
-        standby = launcher.standby_command(self._script)
-        return Child(
+        connection = as_variables(syncer=self._address, token_file=self.directory.token)
+        return start_learner(
             f"Learner {learner_id}",
-            [*python, *launcher.command(self._script)],
+            launcher,
+            self._script,
             log,
-            self._environment | environment | settings | connection | launcher.environment,
+            self._environment | environment | connection | launcher.environment,
             grace_seconds=self._grace_seconds,
+            wrapper=self.around(learner_id),
             keeps_alive=self._leashes[:1],
-            standby=standby and [*python, *standby],
             working_directory=self._working_directory,
         )
 
@@ -112,7 +110,7 @@ class LocalRun(Supervisor):
             f"Syncer shard {index}",
             [sys.executable, *CLI, *arguments, "--token-file", str(self.directory.token)],
             log,
-            syncer_environment(),
+            syncer_environment() | as_variables(transport=self._transport),
             grace_seconds=SYNCER_GRACE_SECONDS,
             leash=self._leashes[index],
         )

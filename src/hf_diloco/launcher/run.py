@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from hf_diloco.config import split_address
+from hf_diloco.config import DiLoCoPlugin, choose_transport, split_address
 from hf_diloco.core.settings import SyncerConfig, config_from_dict, minimal_settings
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.launcher.backend import Backend, LaunchPlan
@@ -19,11 +19,11 @@ from hf_diloco.launcher.commands import training_command
 from hf_diloco.launcher.config_file import job_defaults, run_settings
 from hf_diloco.launcher.epochs import store_epochs, stored_epochs
 from hf_diloco.launcher.instructions import advertised_address
+from hf_diloco.launcher.learner import as_variables, attach_variable
 from hf_diloco.launcher.local import LocalBackend
 from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.supervisor import RunResult, Supervisor, new_run_dir
-from hf_diloco.launcher.worker import POLL_SECONDS
-from hf_diloco.processes.target import NUM_RANKS
+from hf_diloco.launcher.worker import DEFAULT_SHUTDOWN_SECONDS, POLL_SECONDS
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.status_file import Status
 
@@ -48,8 +48,8 @@ class Run:
 
     Args:
         command: The path of a script, or a list such as `["train.py", ...]`, `["-m", "module", ...]` or
-            `["trl", "sft", ...]`.
-        num_learners: Number of learners to start.
+            `["trl", "sft", ...]`. In its arguments, `{learner_id}` is replaced by each learner's id.
+        num_learners: Number of learners to start. Required, unless the config file sets it.
         run_dir: Directory for logs, checkpoints and the global model. Defaults to `runs/<date-time>`.
         config: A `SyncerConfig` or a dict of its fields. Only the non-default fields of a `SyncerConfig` are used.
             `expected_learners` and `num_shards` default to `num_learners`.
@@ -66,13 +66,15 @@ class Run:
         max_restarts: Maximum number of consecutive restarts of each learner without a merge in between. Defaults to
             0, or 10 on Ray.
         shutdown_seconds: Time allowed for learners to send their updates and save at shutdown before they are killed.
-            The syncer is then allowed the same time, but at least 300 s, to collect and save the model.
+            The syncer is then allowed the same time, but at least 300 s, to collect and save the model. Defaults to 30.
         attach: Whether to add DiLoCo to the script's `Trainer` or Accelerate loop, if the script does not do so itself.
+            For a script with several stages, `"loop"` or `"trainer"` selects the one that joins the run.
         env: Additional environment variables for the learners.
         listen: The syncer's address. Use `0.0.0.0:29600` to let other machines join.
         advertise: The host or `host:port` to show in join commands.
         report_to: Comma-separated experiment trackers for run-level metrics, such as `"tensorboard,wandb"`.
         metrics_port: Port for Prometheus metrics.
+        transport: `"rpc"`, `"direct"` or `"auto"`. Defaults to `HF_DILOCO_TRANSPORT`, or `"auto"`.
 
     Attributes:
         run_dir: Absolute path of the run directory.
@@ -85,7 +87,7 @@ class Run:
         self,
         command: StrPath | Sequence[StrPath],
         *,
-        num_learners: int,
+        num_learners: int | None = None,
         run_dir: StrPath | None = None,
         config: SyncerConfig | Mapping[str, Any] | None = None,
         epochs: float | None = None,
@@ -96,16 +98,19 @@ class Run:
         nproc_per_learner: int | None = None,
         gpus_per_learner: int | None = None,
         max_restarts: int | None = None,
-        shutdown_seconds: float = 30.0,
-        attach: bool = True,
+        shutdown_seconds: float | None = None,
+        attach: bool | str = True,
         env: Mapping[str, str] | None = None,
         listen: str | None = None,
         advertise: str | None = None,
         report_to: str | None = None,
         metrics_port: int | None = None,
+        transport: str | None = None,
     ) -> None:
         config_files = [Path(path) for path in _as_list(accelerate_config)]
-        defaults = job_defaults(config_files)
+        inherited = DiLoCoPlugin(syncer=None)
+        defaults = {"shutdown_seconds": DEFAULT_SHUTDOWN_SECONDS} | job_defaults(config_files)
+        defaults |= _without_none({"epochs": inherited.epochs, "num_shards": inherited.num_shards})
         settings = _explicit_settings(config)
         # either argument overrides the run length in the config file
         if epochs is not None or "total_steps" in settings:
@@ -114,6 +119,10 @@ class Run:
         def option(name: str, value: Any) -> Any:
             return defaults.get(name) if value is None else value
 
+        num_learners = option("num_learners", num_learners)
+        shutdown_seconds = option("shutdown_seconds", shutdown_seconds)
+        transport = option("transport", transport)
+        choose_transport(transport)
         run_dir = option("run_dir", run_dir)
         epochs = option("epochs", epochs)
         listen = option("listen", listen)
@@ -131,7 +140,7 @@ class Run:
         if advertise is not None:
             advertised_address(advertise, 0)
         self._plan = LaunchPlan(
-            script=training_command(_as_list(command), attach=attach),
+            script=training_command(_as_list(command), attach=bool(attach)),
             num_learners=num_learners,
             config_files=config_files,
             nproc_per_learner=option("nproc_per_learner", nproc_per_learner),
@@ -141,6 +150,7 @@ class Run:
             listen=listen,
             environment={name: str(value) for name, value in (env or {}).items()},
         )
+        self._variables = attach_variable(attach) | as_variables(num_ranks=self._plan.num_processes)
         self._backend: Backend = backend or LocalBackend()
         self._settings = run_settings(defaults) | settings
         if epochs is not None and "total_steps" in self._settings:
@@ -151,11 +161,12 @@ class Run:
             "advertise": advertise,
             "report_to": option("report_to", report_to),
             "metrics_port": option("metrics_port", metrics_port),
+            "transport": transport,
             "rollback_to": rollback_to,
             "extend": (resume and rollback_to is None) or None,
         }
         if not resume:
-            self._new_settings(num_learners)
+            self._new_settings(self._plan.num_learners)
         self.run_dir = Path(run_dir or new_run_dir()).absolute()
         self._supervisor: Supervisor | None = None
         self._result: concurrent.futures.Future[RunResult] = concurrent.futures.Future()
@@ -180,9 +191,7 @@ class Run:
         with RunDirectory(self.run_dir) as directory:  # a new directory is removed again after an error
             stored = self._stored_settings(directory)
             epochs = str(self._epochs or "") or (stored_epochs(directory) if self._resume else "")
-            environment = self._plan.environment | ({"HF_DILOCO_EPOCHS": epochs} if epochs else {})
-            if self._plan.num_processes:
-                environment[NUM_RANKS] = str(self._plan.num_processes)
+            environment = self._plan.environment | self._variables | as_variables(epochs=epochs)
             supervisor = self._backend.supervisor(directory, dataclasses.replace(self._plan, environment=environment))
             settings = stored or self._new_settings(supervisor.num_startable_learners)
             store_epochs(directory, epochs)

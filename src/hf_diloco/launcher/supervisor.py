@@ -5,11 +5,9 @@ from __future__ import annotations
 import abc
 import datetime
 import itertools
-import re
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,52 +15,25 @@ from typing import Any
 import msgspec
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.launcher.commands import CLI, as_flags, drain_environment, syncer_environment
+from hf_diloco.launcher.commands import CLI, as_flags, syncer_environment
+from hf_diloco.launcher.learner import as_variables
+from hf_diloco.launcher.outcome import RunResult as RunResult
+from hf_diloco.launcher.outcome import caveats, model_line, progress_lines
 from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS, POLL_SECONDS, Process, Worker, stop_workers, wait_for_exit
 from hf_diloco.links.port.learner_ids import LearnerIds
-from hf_diloco.monitoring.formatting import count, shorter, start_gate
+from hf_diloco.monitoring.formatting import shorter, start_gate
+from hf_diloco.monitoring.learner_messages import LearnerMessages
 from hf_diloco.monitoring.notices import Notices
 from hf_diloco.processes.child import Child, Leash, meaning
 from hf_diloco.processes.guard import stop_signals
-from hf_diloco.processes.output import LogFollower, size_of
-from hf_diloco.processes.target import ATTACHED, LOOP_ATTACHED
-from hf_diloco.syncer.disk.events import Join
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import read_events
 
 SYNCER_GRACE_SECONDS = 300.0  # to write a checkpoint and the model
 _SYNCER_START_SECONDS = 180.0  # importing torch from a cold disk is slow
 _DISCONNECT_SECONDS = 3.0  # until the syncer's status shows that the last learner is gone
 _SHARD_EXIT_SECONDS = 30.0
 _named_run_dirs: set[Path] = set()  # names already handed out, whose directories may not exist yet
-
-
-@dataclass(frozen=True, kw_only=True)
-class RunResult:
-    """The outcome of a run.
-
-    Attributes:
-        finished: Whether training ran to completion.
-        failed_learners: Exit codes of the learners that failed permanently, by learner id.
-        failed_syncers: Exit codes of the syncer processes that failed or exited early, by shard index (0 is the
-            coordinator). Learners that were stopped as a result are not included in `failed_learners`.
-        model_dir: Directory of the global model, which is also saved after a stop. None if there is no model.
-        model_is_stale: Whether the run is unfinished and `model_dir` still contains the model from an earlier launch.
-        resumable: Whether the run is unfinished and has a checkpoint to resume from.
-    """
-
-    finished: bool
-    failed_learners: dict[int, int]
-    model_dir: Path | None
-    resumable: bool
-    failed_syncers: dict[int, int] = field(default_factory=dict)
-    model_is_stale: bool = False
-
-    @property
-    def ok(self) -> bool:
-        """Whether the run finished and no learner failed."""
-        return self.finished and not self.failed_learners
 
 
 class Supervisor(abc.ABC):
@@ -92,9 +63,8 @@ class Supervisor(abc.ABC):
         self._max_restarts = max_restarts
         self._listen = listen
         self._num_stop_requests = 0
-        self._startup_logs: list[LogFollower] = []
-        self._runner_messages: set[str] = set()
-        self._earlier_tape_bytes = 0  # size of the event tape before the learners were started
+        self._transport: str | None = None
+        self._learner_messages = LearnerMessages()
         self._earlier_model = self._model_files()
 
     @abc.abstractmethod
@@ -128,6 +98,8 @@ class Supervisor(abc.ABC):
             DiLoCoError: The syncer or a learner could not be started.
         """
         self.reporter = reporter
+        self._transport = options.get("transport")
+        started_at = time.monotonic()
         self._leashes = [Leash() for _ in range(options.get("syncer_shards", 1))]
         try:
             LearnerIds(self.directory.path).reserve(range(self._num_learners))
@@ -145,13 +117,13 @@ class Supervisor(abc.ABC):
             self.stop_all()
         result = self._result()
         if self.learners or not result.finished:
-            self._summarize(result)
+            self._summarize(result, time.monotonic() - started_at)
         return result
 
     def _start_syncer(self, options: Mapping[str, Any]) -> str | None:
         """Start the syncer and return its address, or None if the run had already finished or a stop was requested."""
         last_written = self.directory.load_status().time  # by the syncer of an earlier launch
-        settings = dict(options)
+        settings = {name: value for name, value in options.items() if name != "transport"}
         rollback_to = settings.pop("rollback_to", None)
         extend = ["--extend"] if settings.pop("extend", False) else []
         flags = [*as_flags(settings), *extend]
@@ -160,7 +132,7 @@ class Supervisor(abc.ABC):
             "The syncer",
             [*command, "--run-dir", str(self.directory.path), *flags],  # it keeps its port across restarts
             self.directory.logs / "syncer.log",
-            syncer_environment(),
+            syncer_environment() | as_variables(transport=self._transport),
             leash=self._leashes[0],
             keeps_alive=self._leashes[1:],
             grace_seconds=max(SYNCER_GRACE_SECONDS, self._grace_seconds),
@@ -205,16 +177,12 @@ class Supervisor(abc.ABC):
         logs = shorter(self.directory.logs)
         self.reporter.message(f"The syncer is listening on {address}. Logs: {logs}\n{self.describe_learners()}")
         shown_errors: set[str] = set()
-        self._earlier_tape_bytes = size_of(self.directory.tape)
         for learner_id in range(self._num_learners):
             log = self.directory.logs / f"learner-{learner_id}.log"
-            self._startup_logs.append(LogFollower(log))
-            environment = {
-                "HF_DILOCO_SYNCER": address,
-                "HF_DILOCO_LEARNER_ID": str(learner_id),
-                "HF_DILOCO_NUM_SHARDS": str(num_shards),
-                **drain_environment(self._grace_seconds),
-            }
+            self._learner_messages.follow(learner_id, log)
+            environment = as_variables(
+                syncer=address, learner_id=learner_id, num_shards=num_shards, transport=self._transport
+            )
             worker = Worker(
                 self.start_learner(learner_id, log, environment),
                 max_restarts=self._max_restarts,
@@ -254,7 +222,6 @@ class Supervisor(abc.ABC):
     def check(self) -> None:
         """Report warnings and process exits, and perform scheduled restarts."""
         assert self.syncer is not None
-        self._report_attachment()
         self._report_notices()
         for worker in self._syncers():
             if (text := worker.check()) and not worker.cancelled:
@@ -267,25 +234,20 @@ class Supervisor(abc.ABC):
                 text += f"\n{self._consequence_of_failure(learner_id)}"
             self.reporter.message(text, learner.style)
 
-    def _report_attachment(self) -> None:
-        """Show the unique `hf-diloco:` startup messages from the learner logs, until the first merge has happened."""
-        output = b"\n".join(log.read() for log in self._startup_logs).decode(errors="replace")
-        for line in re.findall(r"hf-diloco: [^\r\n]*", output):
-            if line not in self._runner_messages:
-                self._runner_messages.add(line)
-                self.reporter.message(line, "" if line.startswith((ATTACHED, LOOP_ATTACHED)) else "yellow")
-        if self.notices.merged:
-            self._startup_logs.clear()
-
     def _report_notices(self) -> None:
+        for text, style in self._learner_messages.poll():
+            self.reporter.message(text, style)
         for notice in self.notices.poll():
             self.reporter.message(notice, "yellow")
 
     def _consequence_of_failure(self, learner_id: int) -> str:
         if self._all_learners_exited():
             return "No launched learner is left. The run stops unless other learners have joined."
-        text = "The other learners continue."
-        if gate := start_gate(self.directory.load_status()):
+        status = self.directory.load_status()
+        exited = [index for index, learner in enumerate(self.learners) if learner.exit_code is not None]
+        is_training = any(row.state == "training" and row.learner_id not in exited for row in status.learners)
+        text = "The other learners continue." if is_training else "No other learner is training at the moment."
+        if gate := start_gate(status):
             text = f"Training has not started: the run is waiting{gate}. Press Ctrl-C to stop."
         was_killed = (self.learners[learner_id].exit_code or 0) > 128
         if was_killed and (command := self.restart_command(learner_id)):
@@ -306,11 +268,10 @@ class Supervisor(abc.ABC):
         """Cancel learners that are still starting, because they would wait for a syncer that has exited."""
         status = self.directory.load_status()
         states = {row.learner_id: row.state for row in status.learners}
-        recorded = read_events(self.directory.tape, self._earlier_tape_bytes) if self.directory.has_tape else ()
-        joined = {event.learner_id for event in recorded if isinstance(event, Join)}
+        self._report_notices()
         for learner_id, learner in enumerate(self.learners):
             is_restarting = learner.awaits_restart or (learner.num_restarts and states.get(learner_id) == "absent")
-            never_connected = status.state == "finished" and learner_id not in joined
+            never_connected = status.state == "finished" and learner_id not in self.notices.joined
             if learner.exit_code is None and (is_restarting or never_connected):
                 learner.cancel()
                 self.reporter.message(f"{learner.name} was cancelled: the run finished before it connected.")
@@ -327,7 +288,8 @@ class Supervisor(abc.ABC):
         self._stop(self.learners)
         if self.syncer is not None:
             if self.syncer.process.poll() is None:
-                self.reporter.message("Stopping the syncer and saving the global model...")
+                saving = " and saving the global model" if self.directory.load_status().merges else ""
+                self.reporter.message(f"Stopping the syncer{saving}...")
             self._stop([self.syncer])
         self._stop(self.shards)
         for leash in self._leashes:
@@ -372,25 +334,16 @@ class Supervisor(abc.ABC):
             failed_syncers=failed_syncers,
             model_is_stale=not finished and bool(self._earlier_model) and self._model_files() == self._earlier_model,
             model_dir=self.directory.model if self.directory.model.is_dir() else None,
+            local_saves=tuple(dict.fromkeys(path for one in self.learners for path in one.process.local_saves())),
             resumable=not finished and self.directory.has_checkpoints,
         )
 
-    def _summarize(self, result: RunResult) -> None:
+    def _summarize(self, result: RunResult, seconds: float) -> None:
         status = self.directory.load_status()
         self.reporter.end(status if result.finished else msgspec.structs.replace(status, state="stopped"))
-        mean = status.mean_participants
-        step = status.outer_step
-        total_steps = status.total_steps
-        lines = [
-            f"The run {'has finished' if result.finished else 'stopped early'}: global step {count(step)} of "
-            f"{count(total_steps)}, {count(status.merges)} merges, mean participants "
-            f"{'-' if mean is None else f'{mean:.2f}'}"
-        ]
-        if result.finished and step < (total_steps or 0):
-            lines.append(
-                "Training ended before the last step because the data ran out or a learner stopped early. See the "
-                "learners' logs."
-            )
+        interrupted = [index for index, one in enumerate(self.learners) if one.num_restarts or one.has_failed]
+        warnings = caveats(result, status, [] if self.notices.counts_epochs else interrupted)
+        lines = [*progress_lines(result, status, seconds), *warnings]
         for index, code in result.failed_syncers.items():
             worker = self._syncers()[index]
             outcome = f"failed: {meaning(code)}" if code else "exited before the run finished"
@@ -404,13 +357,9 @@ class Supervisor(abc.ABC):
             )
         for learner_id, code in result.failed_learners.items():
             lines.append(f"Learner {learner_id} failed: {meaning(code)}. See {self.learners[learner_id].process.log}")
-        model = shorter(result.model_dir) if result.model_dir else "none"
-        if result.model_is_stale:
-            lines.append(f"No new model was written. {model} is from an earlier launch.")
-        else:
-            lines.append(f"model: {model}")
-        was_requested = self._num_stop_requests > 0 and not has_failures
-        self.reporter.message("\n".join(lines), "green" if result.ok else "yellow" if was_requested else "red")
+        is_as_requested = result.ok or (self._num_stop_requests > 0 and not has_failures)
+        style = "green" if result.ok and not warnings else "yellow" if is_as_requested else "red"
+        self.reporter.message("\n".join([*lines, model_line(result)]), style)
 
 
 def new_run_dir() -> Path:

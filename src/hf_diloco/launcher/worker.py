@@ -16,6 +16,7 @@ from hf_diloco.processes.output import LogTail
 from hf_diloco.processes.target import NOT_ATTACHABLE
 
 DEFAULT_MAX_RESTARTS = 10
+DEFAULT_SHUTDOWN_SECONDS = 30.0
 POLL_SECONDS = 0.25
 _EXIT_POLL_SECONDS = 0.02
 _MAX_DELAY_SECONDS = 60.0
@@ -39,6 +40,9 @@ class Process(Protocol):
 
     def failure(self) -> Failure:
         """Return the cause of the last failure, as reported by the command's processes."""
+
+    def local_saves(self) -> list[str]:
+        """Return the paths to which the command has saved local parameters since it was last started."""
 
     def prepare_restart(self) -> None:
         """Do setup work ahead of time so that a later `restart` is faster."""
@@ -202,6 +206,8 @@ class Worker:
             self._restart_at = time.monotonic() + delay
             return f"{failed} Restart {policy.num_failures} of {policy.max_restarts} is in {delay:.0f} s. {details}"
         self._finish(code)
+        if code == NOT_ATTACHABLE and policy.max_restarts:
+            return f"{failed} Not restarting: this exit code means that a restart would not help. {details}"
         if policy.is_deterministic:
             return f"{failed} Not restarting: the same error occurred {_MAX_SAME_ERRORS} times in a row. {details}"
         if policy.num_failures > policy.max_restarts > 0:

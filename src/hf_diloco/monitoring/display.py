@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-import time
 from pathlib import Path
 
 from rich.console import Console, ConsoleRenderable, Group
@@ -22,15 +21,14 @@ from hf_diloco.monitoring.formatting import (
     merges_line,
     network_line,
     note,
-    plain_lines,
     shorter,
     start_gate,
     steps_line,
     word,
 )
+from hf_diloco.monitoring.periodic import PeriodicStatus
 from hf_diloco.syncer.disk.status_file import NO_SYNCER, OVER, LearnerStatus, Status, StatusLike, as_status
 
-_PLAIN_EVERY_SECONDS = 5.0
 _COLORS = {"training": "green", "finished": "cyan", "disconnected": "red", "left": "dim", "idle": "yellow"}
 _WIDTH = 100  # columns, at most
 _MAX_ROWS = 14  # fits a terminal of 24 lines
@@ -52,8 +50,7 @@ class Display:
         )
         is_interactive = console.is_terminal and not console.is_dumb_terminal
         self._live = Live(console=console, auto_refresh=False) if is_interactive else None
-        self._next_line = 0.0
-        self._last_lines: list[str] = []
+        self._periodic = PeriodicStatus()
         self._last_status = Status()
 
     def __enter__(self) -> Display:
@@ -75,7 +72,7 @@ class Display:
             self.message(warning, "yellow")
 
     def update(self, status: StatusLike, *, now: bool = False) -> None:
-        """Show the status if it has changed. Plain-text output is rate-limited unless ``now`` is set."""
+        """Show the status if it has changed. Plain-text output is brief and rate-limited unless ``now`` is set."""
         status = as_status(status)
         if not status:
             return
@@ -83,12 +80,8 @@ class Display:
             if status != self._last_status:
                 self._live.update(render(status, self._footer), refresh=True)
             self._last_status = status
-        elif now or time.monotonic() >= self._next_line:
-            lines = plain_lines(status)
-            if lines != self._last_lines:
-                self.message("\n".join(lines))
-            self._last_lines = lines
-            self._next_line = time.monotonic() + _PLAIN_EVERY_SECONDS
+        elif lines := self._periodic.complete(status) if now else self._periodic.due(status):
+            self.message("\n".join(lines))
 
     def message(self, text: str, style: str = "") -> None:
         """Print a message, above the table if there is one."""

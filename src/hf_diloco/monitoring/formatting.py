@@ -5,7 +5,9 @@ from __future__ import annotations
 import datetime
 import math
 import os
-from collections.abc import Mapping
+import statistics
+import textwrap
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,8 @@ from rich.filesize import decimal
 from hf_diloco.syncer.disk.status_file import LearnerStatus, Status, StatusLike, as_status
 
 _MAX_NAMES = 4
+_MAX_COLUMNS = 120
+_MISSING = "-"
 _MIN_MERGES = 3  # per fragment; with fewer, a second learner does not help (docs/quality.md)
 _BARS = "▁▂▃▄▅▆▇█"
 _BOTTLENECKS: dict[str | None, str] = {
@@ -24,23 +28,46 @@ _BOTTLENECKS: dict[str | None, str] = {
 
 
 def plain_lines(status: StatusLike) -> list[str]:
-    """Format the status as plain text, with one line for the run and one per learner and dataset."""
+    """Format the whole status as plain text: the run's progress, and one line per learner and dataset."""
     status = as_status(status)
-    run = [f"{word(status.state)}{start_gate(status)}", steps_line(status), merges_line(status)]
-    lines = [" · ".join(part for part in (*run, network_line(status), evaluation_line(status)) if part)]
-    for learner in status.learners:
-        row = cells(learner, status)
-        remark = note(learner)
-        lines.append(
-            f"  learner {row['learner']}: {row['state']}, step {row['step']}, loss {row['loss']}, "
-            f"{row['tokens/s']} tokens/s, {tokens(learner)}{remark and f', {remark}'}"
-        )
-    return lines + [f"  {line}" for line in coverage_lines(status)]
+    learners = [_learner_line(learner, status) for learner in status.learners]
+    return _below_headline(status, [network_line(status), evaluation_line(status), *learners, *coverage_lines(status)])
+
+
+def brief_lines(status: Status) -> list[str]:
+    """Format the run's progress as plain text, with totals in place of the learners that are training normally."""
+    training = [learner for learner in status.learners if learner.state == "training"]
+    totals = [f"{len(training)} learner{'s' * (len(training) > 1)} training"] if training else []
+    if losses := [value for learner in training if (value := number(learner.loss)) is not None]:
+        totals.append(f"loss {loss(statistics.fmean(losses))}")
+    if tokens_per_second := sum(learner.tokens_per_second or 0 for learner in training):
+        totals.append(f"{rate(tokens_per_second)} tokens/s")
+    others = [_learner_line(one, status) for one in status.learners if one.note or one.state != "training"]
+    return _below_headline(status, [", ".join(totals), evaluation_line(status), *others])
+
+
+def _below_headline(status: Status, details: Iterable[str]) -> list[str]:
+    headline = [f"{word(status.state)}{start_gate(status)}", steps_line(status), merges_line(status)]
+    lines = [" · ".join(headline), *(f"  {line}" for line in details if line)]
+    wrapper = textwrap.TextWrapper(_MAX_COLUMNS, subsequent_indent="    ", break_on_hyphens=False)
+    return [part for line in lines for part in wrapper.wrap(line)]
+
+
+def _learner_line(learner: LearnerStatus, status: Status) -> str:
+    row = cells(learner, status)
+    forms = {"state": "{}", "step": "step {}", "loss": "loss {}", "tokens/s": "{} tokens/s"}
+    known = [form.format(row[name]) for name, form in forms.items() if row[name] != _MISSING]
+    return f"learner {row['learner']}: {', '.join(filter(None, [*known, tokens(learner), note(learner)]))}"
+
+
+def steps(status: Status) -> str:
+    """Format the global step, and the last step if it is known."""
+    return f"step {count(status.outer_step)}{f' of {count(status.total_steps)}' if status.total_steps else ''}"
 
 
 def steps_line(status: Status) -> str:
     """Format the step progress and the estimated time remaining."""
-    line = f"step {count(status.outer_step)} of {count(status.total_steps)}"
+    line = steps(status)
     seconds = number(status.ends_in_seconds)
     if seconds and status.state == "training" and 0 < seconds < datetime.timedelta.max.total_seconds():
         line += f" · {datetime.timedelta(seconds=round(seconds))} left"
@@ -114,7 +141,7 @@ def network_of_learner(status: StatusLike) -> tuple[float, float, str]:
 
 def evaluation_line(status: Status) -> str:
     """Describe the latest and best evaluation of the global model, or when the first one is due."""
-    losses = [loss for _, loss in status.evaluations if math.isfinite(loss)]
+    losses = [value for _, value in status.evaluations if math.isfinite(value)]
     if not losses or status.best_evaluation is None:
         if status.state != "training":
             return ""
@@ -123,7 +150,7 @@ def evaluation_line(status: Status) -> str:
         return f"global model: next evaluation at step {count(every * (status.outer_step // every + 1))}"
     best_step, best = status.best_evaluation
     scale = (len(_BARS) - 1) / ((max(losses) - min(losses)) or 1)
-    curve = "".join(_BARS[round((loss - min(losses)) * scale)] for loss in losses)
+    curve = "".join(_BARS[round((value - min(losses)) * scale)] for value in losses)
     return f"global model: loss {losses[-1]:.4f} {curve} best {best:.4f} at step {count(best_step)}"
 
 
@@ -153,7 +180,6 @@ def learner_state(learner: LearnerStatus, status: Status) -> str:
 
 def cells(learner: LearnerStatus, status: Status) -> dict[str, str]:
     """Return the table cells for a learner, keyed by column name."""
-    loss = number(learner.loss)
     computing = number(learner.computing)
     trains = learner.is_connected and learner.state not in ("joining", "unknown")
     return {
@@ -162,7 +188,7 @@ def cells(learner: LearnerStatus, status: Status) -> dict[str, str]:
         "step": count(learner.global_step),
         "tokens/s": rate(learner.tokens_per_second) if trains else "-",
         "computing": f"{computing:.1%}" if trains and computing is not None else "-",
-        "loss": "-" if loss is None else f"{loss:.4f}" if abs(loss) < 1e6 else f"{loss:.2e}",
+        "loss": loss(learner.loss),
     }
 
 
@@ -171,7 +197,7 @@ def note(learner: LearnerStatus) -> str:
     counts = {
         "restarts": learner.restarts,
         "lost tokens": learner.tokens_lost,
-        "late updates": learner.updates_late,
+        "late updates": learner.updates_late if learner.note else 0,  # a few are normal
         "rejected updates": learner.updates_refused,
     }
     parts = [word(learner.note, 200)] if learner.note else []
@@ -200,6 +226,12 @@ def count(value: object) -> str:
     """Format an integer with thousands separators. Return a dash if the value is missing."""
     found = number(value)
     return "-" if found is None else f"{found:,.0f}"
+
+
+def loss(value: object) -> str:
+    """Format a loss with four decimals, or in scientific notation if it is huge."""
+    found = number(value)
+    return _MISSING if found is None else f"{found:.4f}" if abs(found) < 1e6 else f"{found:.2e}"
 
 
 def rate(value: object) -> str:

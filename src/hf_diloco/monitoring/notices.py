@@ -17,11 +17,15 @@ class Notices:
     Attributes:
         merged: Maps each learner id to the identifier of the process that contributed to its latest merge. The
             identifier changes when the learner restarts. The syncer's identifier is stored under the key None.
+        joined: The learners that have connected.
+        counts_epochs: Whether the length of the run is set in epochs of distributed data.
         has_stopped: Whether the syncer has shut down cleanly before the end of the run.
     """
 
     def __init__(self, tape: Path) -> None:
         self.merged: dict[int | None, object] = {}
+        self.joined: set[int] = set()
+        self.counts_epochs = False
         self.has_stopped = False
         self._lost_shards: set[int] = set()
         self._tape = tape
@@ -36,6 +40,10 @@ class Notices:
                 if isinstance(event, events.Round):
                     self.merged |= {update.learner_id: update.incarnation for update in event.participants}
                     self.merged[None] = event.version.incarnation
+                elif isinstance(event, events.Join):
+                    self.joined.add(event.learner_id)
+                elif isinstance(event, events.DataJoin):
+                    self.counts_epochs = event.plan.spec.num_epochs is not None
                 elif isinstance(event, events.Start | events.Finish):
                     self.has_stopped = isinstance(event, events.Finish) and event.stopped
                 texts += [f"Syncer shard {index} is back." for index in self._returned_shards(event)]

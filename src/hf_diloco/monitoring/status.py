@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import shlex
 import sys
 import time
@@ -13,11 +14,13 @@ from typing import Any
 
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.monitoring.formatting import plain_lines
+from hf_diloco.monitoring.periodic import PeriodicStatus
 from hf_diloco.syncer.disk import status_file
 from hf_diloco.syncer.disk.run_format import check_format
 from hf_diloco.syncer.disk.status_file import Status, as_status
 
 _ANSWER_SECONDS = 5.0
+_RESUME_FILE = "resume-command"
 
 
 def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None:
@@ -34,6 +37,7 @@ def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None
     """
     run_dir = Path(run)
     was_silent = False
+    periodic = PeriodicStatus()
     new_notices: Callable[[], list[str]] = list
     if watch:
         from hf_diloco.monitoring.notices import Notices
@@ -53,7 +57,9 @@ def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None
                 continue
             status = as_status(found)
             if display is None:
-                print(*new_notices(), *plain_lines(status), sep="\n", flush=True)
+                is_last = not watch or status.state in status_file.OVER
+                for line in (*new_notices(), *(plain_lines(status) if is_last else periodic.due(status))):
+                    print(line, flush=True)
             else:
                 for notice in new_notices():
                     display.message(notice, style="yellow")
@@ -64,10 +70,19 @@ def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None
             was_silent = is_silent
 
 
+def remember_resume_command(run_dir: Path, command: str) -> None:
+    """Store the command that resumes a launched run. Only the owner can read it, because arguments may be secret."""
+    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
+    with contextlib.suppress(OSError), open(os.open(run_dir / _RESUME_FILE, flags, 0o600), "wb") as file:
+        file.write(os.fsencode(f"cd {shlex.quote(os.getcwd())} && {command}"))
+
+
 def _resume_hint(run_dir: Path, status: Status) -> str:
     silence = ""
     if status.written_at is not None:
         silence = f"The syncer last reported {time.time() - status.written_at:,.0f} s ago. "
+    with contextlib.suppress(OSError):
+        return f"{silence}To resume the run: {(run_dir / _RESUME_FILE).read_text('utf-8', errors='replace')}"
     option = f"--run-dir {shlex.quote(str(run_dir))}"
     return (
         f"{silence}To resume, run `hf-diloco launch --resume {option}` with the same options and script. If you "

@@ -132,6 +132,10 @@ class Child:
         """Return the cause of the last failure, as reported by the command's processes."""
         return lifecycle.find_failure(lifecycle.read(self._events))
 
+    def local_saves(self) -> list[str]:
+        """Return the paths to which the command has saved local parameters since it was last started."""
+        return lifecycle.local_saves(lifecycle.read(self._events))
+
     def prepare_restart(self) -> None:
         """Pre-start a standby process to speed up the next restart, if one is configured and not yet running."""
         if self._standby_command and not self._standby:

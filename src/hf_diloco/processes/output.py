@@ -7,6 +7,9 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
+NOTICE_PREFIX = "hf-diloco: "  # marks the lines of a learner's log that `launch` shows
+WARNING_PREFIX = f"{NOTICE_PREFIX}warning: "
+
 _TAIL_BYTES = 2**16
 _TAIL_LINES = 15
 _TRACEBACK_LINES = 40

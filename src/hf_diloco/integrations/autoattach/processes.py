@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import functools
+import logging
 import os
+from typing import Any
 
 from hf_diloco.integrations.autoattach.nested_launchers import limit_nested_launchers
 from hf_diloco.integrations.autoattach.turns import take_turns_in_main_process_blocks
 from hf_diloco.processes import lifecycle
+from hf_diloco.processes.output import WARNING_PREFIX
 from hf_diloco.processes.target import NUM_RANKS, Target
 
 
@@ -22,7 +25,21 @@ def begin_rank(target: Target) -> None:
 
 @functools.cache
 def install_process_hooks() -> None:
-    """Install the hooks for exit reporting, nested launchers and ``main_process_first()``. Idempotent."""
+    """Install the hooks for exit reporting, warnings, nested launchers and ``main_process_first()``. Idempotent."""
     lifecycle.watch_exit()
     limit_nested_launchers()
     take_turns_in_main_process_blocks()
+    _mark_warnings()
+
+
+def _mark_warnings() -> None:
+    """Prefix the warnings of hf-diloco, so that the launcher finds them however the script formats its log."""
+    create = logging.getLogRecordFactory()
+
+    def create_marked(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = create(*args, **kwargs)
+        if str(record.name).startswith("hf_diloco.") and record.levelno >= logging.WARNING:
+            record.msg = f"{WARNING_PREFIX}{record.msg}"
+        return record
+
+    logging.setLogRecordFactory(create_marked)

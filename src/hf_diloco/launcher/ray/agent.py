@@ -14,7 +14,7 @@ import psutil
 import ray
 
 from hf_diloco.launcher.commands import Launcher, clean_environment, read_accelerate_config, syncer_environment
-from hf_diloco.launcher.config_file import learner_settings
+from hf_diloco.launcher.learner import start_learner
 from hf_diloco.launcher.ray.outputs import Workspace
 from hf_diloco.launcher.ray.resources import LearnerSpec
 from hf_diloco.processes.child import Child
@@ -47,6 +47,7 @@ class Agent:
         self._config_file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
         self._log = _path_of(self._log_file.fileno())
         self._output = LogFollower(self._log)
+        self._name = f"The process on {self._host}"
         self._child: Child | None = None
 
     def endpoint(self) -> Endpoint:
@@ -89,26 +90,25 @@ class Agent:
                     defaults.setdefault("GLOO_SOCKET_IFNAME", name)  # the host name may resolve to loopback
         node_id = ray.get_runtime_context().get_node_id()
         workspace = Workspace(node_id, self._host, working_directory or Path.cwd(), time.time_ns())
-        defaults |= learner_settings(config_file)
-        self._start(launcher.command(script, options), defaults | environment, working_directory)
+        self._child = start_learner(
+            self._name,
+            launcher,
+            script,
+            self._log,
+            defaults | environment,
+            grace_seconds=self._grace_seconds,
+            accelerate_options=options,
+            working_directory=working_directory,
+        )
         return workspace
 
     def start_shard(self, arguments: list[str], environment: dict[str, str]) -> None:
         """Start a syncer shard with the given Python interpreter arguments."""
-        self._start(arguments, syncer_environment() | environment, None)
+        command, environment = [sys.executable, *arguments], syncer_environment() | environment
+        self._child = Child(self._name, command, self._log, environment, grace_seconds=self._grace_seconds)
 
-    def _start(self, arguments: list[str], environment: dict[str, str], working_directory: Path | None) -> None:
-        self._child = Child(
-            f"The process on {self._host}",
-            [sys.executable, *arguments],
-            self._log,
-            environment,
-            grace_seconds=self._grace_seconds,
-            working_directory=working_directory,
-        )
-
-    def poll(self, request: Request) -> tuple[int | None, bytes, Failure]:
-        """Stop or kill the process if requested, and return `(exit_code, new_output, failure)`."""
+    def poll(self, request: Request) -> tuple[int | None, bytes, Failure, list[str]]:
+        """Stop or kill the process if requested, and return `(exit_code, new_output, failure, local_saves)`."""
         assert self._child is not None
         if request >= Request.STOP:
             self._child.stop()
@@ -117,7 +117,7 @@ class Agent:
         code = self._child.poll()
         if code is not None:
             self._child.kill()
-        return code, self._output.read(), self._child.failure() if code else Failure()
+        return code, self._output.read(), self._child.failure() if code else Failure(), self._child.local_saves()
 
 
 def _path_of(descriptor: int) -> Path:

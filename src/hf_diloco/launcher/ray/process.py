@@ -70,6 +70,7 @@ class RayProcess:
         """Start the command as soon as Ray has resources for it."""
         self._exit_code = None
         self._failure = Failure()
+        self._local_saves: dict[str, None] = {}
         self._log_offset = size_of(self.log)
         self._thread = threading.Thread(target=self._run, name=self.name, daemon=True)
         self._thread.start()
@@ -85,6 +86,10 @@ class RayProcess:
     def failure(self) -> Failure:
         """Return the cause of the last failure, as reported by the command's processes."""
         return self._failure
+
+    def local_saves(self) -> list[str]:
+        """Return the paths to which the command has saved local parameters since it was last started."""
+        return list(self._local_saves)
 
     def stop(self) -> None:
         """Start a graceful shutdown. Resources are released once the command exits."""
@@ -155,7 +160,8 @@ class RayProcess:
             request = Request.KILL if failure else self._request  # the other ranks would hang in a collective
             for agent, call in [(agent, agent.poll.remote(request)) for agent in running]:
                 try:
-                    code, output, cause = self._get(call, self._abandoned.is_set)
+                    code, output, cause, saves = self._get(call, self._abandoned.is_set)
+                    self._local_saves |= dict.fromkeys(saves)
                     if request != Request.KILL:
                         self._failure = max(self._failure, cause)
                 except (ray.exceptions.RayActorError, ray.exceptions.OutOfMemoryError) as error:

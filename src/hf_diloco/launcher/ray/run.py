@@ -10,10 +10,11 @@ from typing import Any
 
 import ray
 
-from hf_diloco.config import TRANSPORT_VARIABLE, choose_transport, read_secret_file
+from hf_diloco.config import choose_transport, read_secret_file
 from hf_diloco.launcher.backend import LaunchPlan
-from hf_diloco.launcher.commands import CLI, shard_arguments
+from hf_diloco.launcher.commands import CLI, clean_environment, shard_arguments
 from hf_diloco.launcher.instructions import dial_address
+from hf_diloco.launcher.learner import as_variables, sharing_variable
 from hf_diloco.launcher.ray.agent import Endpoint
 from hf_diloco.launcher.ray.collector import Collector
 from hf_diloco.launcher.ray.connection import connected
@@ -27,6 +28,8 @@ from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 from hf_diloco.links.port.handshake import join_address
 from hf_diloco.processes.target import Target
 from hf_diloco.syncer.disk.run_directory import RunDirectory
+
+_HOST_SETTINGS = ("HF_DILOCO_KERNELS", "HF_DILOCO_LEARNER_THREADS", "HF_DILOCO_SYNCER_THREADS")  # each node has its own
 
 
 class RayRun(Supervisor):
@@ -59,14 +62,14 @@ class RayRun(Supervisor):
         self._destination = Path.cwd() if backend.upload else directory.path / "outputs"
         self._workspaces: list[Workspace] = []  # one for each start of a learner on a node
         self._script = _relative_to_working_directory(plan.script)
-        self._environment = plan.environment
+        self._environment = sharing_variable(plan.script, plan.num_learners) | _settings() | plan.environment
         self._placements: queue.SimpleQueue[str] = queue.SimpleQueue()
 
     def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> RayProcess:
         """Request a placement group, and start the learner when it is ready."""
         spec = self._specs[learner_id]
         address = dial_address(environment["HF_DILOCO_SYNCER"], self._host)
-        environment = _transport() | self._environment | environment | self._token() | {"HF_DILOCO_SYNCER": address}
+        environment = self._common() | self._environment | environment | as_variables(syncer=address)
 
         def start(agent: Any, node_rank: int, main: Endpoint) -> Any:
             return agent.start_learner.remote(spec, self._script, environment, self._working_directory, node_rank, main)
@@ -88,7 +91,7 @@ class RayRun(Supervisor):
 
         def start(agent: Any, _node_rank: int, node: Endpoint) -> Any:
             arguments = shard_arguments(dial_address(address, self._host), index, self.directory.path, node[0])
-            return agent.start_shard.remote([*CLI, *arguments], _transport() | self._token())
+            return agent.start_shard.remote([*CLI, *arguments], self._common())
 
         name = f"Syncer shard {index}"
         placement = ShardPlacement(index, self.directory.path)
@@ -130,15 +133,16 @@ class RayRun(Supervisor):
         collector = Collector(self.directory.path, self.reporter, lambda: self._num_stop_requests > num_requests)
         collector.collect(list(first_of_node.values()), self._destination)
 
-    def _token(self) -> dict[str, str]:
-        """Return the environment variable that contains the auth token."""
-        # Pass this as a call argument, because runtime environments are visible in Ray's dashboard and logs.
-        return {"HF_DILOCO_TOKEN": read_secret_file(self.directory.token)}
+    def _common(self) -> dict[str, str]:
+        """Return the variables that every remote process needs: the auth token and the transport."""
+        # Pass these as a call argument, because runtime environments are visible in Ray's dashboard and logs.
+        return as_variables(token=read_secret_file(self.directory.token), transport=choose_transport(self._transport))
 
 
-def _transport() -> dict[str, str]:
-    """Return the environment variable that makes remote processes use the same transport as this process."""
-    return {TRANSPORT_VARIABLE: choose_transport()}
+def _settings() -> dict[str, str]:
+    """Return the `HF_DILOCO_*` variables of this process that apply to learners on other nodes."""
+    ours = {name: value for name, value in clean_environment().items() if name.startswith("HF_DILOCO_")}
+    return {name: value for name, value in ours.items() if name not in _HOST_SETTINGS}
 
 
 def _relative_to_working_directory(script: list[str]) -> list[str]:

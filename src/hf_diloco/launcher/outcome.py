@@ -1,0 +1,100 @@
+"""The outcome of a run, and its summary for the user."""
+
+from __future__ import annotations
+
+import datetime
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from hf_diloco.monitoring.formatting import count, loss, number, shorter, steps
+from hf_diloco.syncer.disk.status_file import Status
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunResult:
+    """The outcome of a run.
+
+    Attributes:
+        finished: Whether training ran to completion.
+        failed_learners: Exit codes of the learners that failed permanently, by learner id.
+        failed_syncers: Exit codes of the syncer processes that failed or exited early, by shard index (0 is the
+            coordinator). Learners that were stopped as a result are not included in `failed_learners`.
+        model_dir: Directory of the global model, which is also saved after a stop. None if there is no model.
+        model_is_stale: Whether the run is unfinished and `model_dir` still contains the model from an earlier launch.
+        resumable: Whether the run is unfinished and has a checkpoint to resume from.
+        local_saves: Paths to which the script saved a learner's local parameters instead of the global model.
+    """
+
+    finished: bool
+    failed_learners: dict[int, int]
+    model_dir: Path | None
+    resumable: bool
+    failed_syncers: dict[int, int] = field(default_factory=dict)
+    model_is_stale: bool = False
+    local_saves: tuple[str, ...] = ()
+
+    @property
+    def ok(self) -> bool:
+        """Whether the run finished and no learner failed."""
+        return self.finished and not self.failed_learners
+
+
+def progress_lines(result: RunResult, status: Status, seconds: float) -> list[str]:
+    """Describe how far the run got, how much it trained and how long this launch took."""
+    ending = "has finished" if result.finished else "stopped early"
+    elapsed = datetime.timedelta(seconds=round(seconds))
+    lines = [f"The run {ending} after {elapsed}: global {steps(status)}"]
+    if not status.merges:
+        return lines
+    trained = f"Trained on {count(sum(row.tokens_merged for row in status.learners))} tokens"
+    if status.coverage:
+        trained += f" in {count(sum(dataset.num_trained for dataset in status.coverage))} examples"
+    if losses := [value for row in status.learners if (value := number(row.loss)) is not None]:
+        trained += f"; last training loss {loss(statistics.fmean(losses))}"
+    if status.eval_loss is not None:
+        trained += f"; last evaluation loss {loss(status.eval_loss)}"
+    return [*lines, trained, f"{count(status.merges)} merges, mean participants {status.mean_participants or 0:.2f}"]
+
+
+def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> list[str]:
+    """Describe how the result differs from what the user asked for.
+
+    Args:
+        result: The outcome.
+        status: The final status.
+        interrupted: The learners that failed at some point, in a run whose length is set in steps. In a run by epochs,
+            the other learners take over their data.
+    """
+    lines = [local_save_warning(result.local_saves)] if result.local_saves else []
+    if not result.finished:
+        return lines
+    left = [row.learner_id for row in status.learners if row.state == "left" and row.finished is False]
+    if left and not result.local_saves:
+        lines.append(f"{_learners(left)} left early. A model that the script saved there holds local parameters.")
+    if status.outer_step < (status.total_steps or 0):
+        lines.append("Training ended before the last step: the data ran out or a learner stopped early. See the logs.")
+    elif interrupted:
+        lines.append(
+            f"{_learners(interrupted)} failed during the run, so it trained on fewer tokens than planned. To make up "
+            "for them, resume it with more steps."
+        )
+    return lines
+
+
+def local_save_warning(paths: Sequence[str]) -> str:
+    """Return the warning that the files in `paths` are not the result of the run."""
+    return f"The script saved a learner's local parameters, not the global model, to {', '.join(paths)}."
+
+
+def model_line(result: RunResult) -> str:
+    """Say where the global model is."""
+    model = shorter(result.model_dir) if result.model_dir else "none"
+    if result.model_is_stale:
+        return f"No new model was written. {model} is from an earlier launch."
+    return f"model: {model}"
+
+
+def _learners(learner_ids: Sequence[int]) -> str:
+    return f"Learner{'s' * (len(learner_ids) > 1)} {', '.join(map(str, learner_ids))}"

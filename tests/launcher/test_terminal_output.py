@@ -1,0 +1,118 @@
+"""Tests for what a piped `hf-diloco launch` prints during a long run, using fake processes and a fake clock."""
+
+import io
+import time
+from unittest.mock import Mock
+
+import pytest
+from rich.console import Console
+
+from hf_diloco.core.coverage import Coverage
+from hf_diloco.launcher import local, supervisor
+from hf_diloco.launcher.commands import plan_launchers
+from hf_diloco.monitoring.display import Display
+from hf_diloco.processes.lifecycle import Failure
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
+from hf_diloco.syncer.disk.tape import Tape
+
+pytestmark = pytest.mark.fast
+
+DAY = 86_400
+
+
+class World:
+    """A run that takes one step per second. Learner 1 is killed at `killed_at`."""
+
+    def __init__(self, seconds, num_learners, *, killed_at=None, eval_every=None, local_saves=()):
+        self.now, self.seconds, self.num_learners = 0, seconds, num_learners
+        self.killed_at, self.eval_every, self.local_saves = killed_at, eval_every, local_saves
+
+    def exit_code(self, learner_id):
+        if learner_id == 1 and self.killed_at and self.now >= self.killed_at:
+            return 137
+        return 0 if self.now >= self.seconds else None
+
+    def process(self, name, learner_id=None):
+        process = Mock(log="log", grace_seconds=1, failure=Failure, local_saves=lambda: self.local_saves)
+        process.name, process.poll = name, lambda: self.exit_code(learner_id)
+        return process
+
+    def status(self):
+        step = min(self.now, self.seconds)
+        states = {None: "training", 0: "left", 137: "absent"}
+        learners = [
+            LearnerStatus(
+                learner_id=index, state=states[self.exit_code(index)], global_step=step, loss=2 + 1 / (1 + step),
+                tokens_trained=500_000 * step, tokens_merged=500_000 * step, tokens_per_second=500_000.0 + step % 7,
+                updates_late=step // 1000,
+            )
+            for index in range(self.num_learners if step else 0)
+        ]  # fmt: skip
+        evaluated_at = self.eval_every and step - step % self.eval_every
+        evaluation = (evaluated_at, 3 - evaluated_at / DAY) if evaluated_at else None
+        return Status(
+            state="finished" if step == self.seconds else "training" if step else "waiting", address="127.0.0.1:1",
+            time=time.perf_counter(), outer_step=step, total_steps=self.seconds if step else None,
+            ends_in_seconds=self.seconds - step, merges=step, mean_participants=7.9 if step else None,
+            last_participants=list(range(len(learners))), bytes_received=10**8 * step, bytes_sent=10**8 * step,
+            eval_every=self.eval_every, eval_loss=evaluation and evaluation[1], best_evaluation=evaluation,
+            evaluations=[evaluation] * 30 if evaluation else [], learners=learners,
+            coverage=(Coverage(dataset="a", learner_ids=(0, 1), num_trained=1000 * step),) if step else (),
+        )  # fmt: skip
+
+
+@pytest.fixture
+def output_of(tmp_path, monkeypatch):
+    def run(world):
+        def wait(*_):
+            world.now += 5 if world.now < 600 else 60
+
+        def start_learner(self, learner_id, *_):
+            tape = Tape(self.directory.tape)
+            tape.record(events.Join(learner_id=learner_id, incarnation="a"))
+            tape.close()
+            return world.process(f"Learner {learner_id}", learner_id)
+
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.setattr(time, "monotonic", lambda: world.now)
+        monkeypatch.setattr(supervisor, "wait_for_exit", wait)
+        monkeypatch.setattr(supervisor, "Child", lambda name, *_, **__: world.process(name))
+        monkeypatch.setattr(local.LocalRun, "start_learner", start_learner)
+        monkeypatch.setattr(RunDirectory, "load_status", lambda _: world.status())
+        directory, file = RunDirectory(tmp_path / "run"), io.StringIO()
+        directory.model.mkdir()
+        launchers = plan_launchers(world.num_learners, [], None, [])
+        local.LocalRun(directory, launchers, ["train.py"]).run(Display(Console(file=file)), {})
+        return file.getvalue()
+
+    return run
+
+
+@pytest.mark.parametrize("eval_every", [None, 600])
+def test_healthy_day_prints_at_most_500_lines_of_120_columns(output_of, eval_every):
+    output = output_of(World(DAY, 16, eval_every=eval_every))
+    lines = output.splitlines()
+    assert 96 <= output.count("training · step") < len(lines) <= 500, "at least every 15 minutes"
+    assert max(map(len, lines)) <= 120
+    assert output.count("set --eval-every") == (eval_every is None)
+    assert not [text for text in (" -,", "of -", "late", "restart", "failed", "Stopping") if text in output]
+    assert lines[-4:] == [
+        "The run has finished after 1 day, 0:01:00: global step 86,400 of 86,400",
+        "Trained on 691,200,000,000 tokens in 86,400,000 examples; last training loss 2.0000"
+        + ("; last evaluation loss 2.0000" if eval_every else ""),
+        "86,400 merges, mean participants 7.90",
+        "model: run/model",
+    ]
+
+
+def test_failure_is_shown_promptly_and_in_the_summary(output_of):
+    output = output_of(World(7200, 2, killed_at=6000))
+    assert "The other learners continue." in output
+    assert "training · step 6,000 of 7,200" in output.partition("learner 1: disconnected")[0].splitlines()[-3]
+    assert "Learner 1 failed during the run, so it trained on fewer tokens than planned." in output
+
+
+def test_local_save_is_no_plain_success(output_of):
+    assert "local parameters, not the global model, to out/final." in output_of(World(60, 2, local_saves=["out/final"]))
