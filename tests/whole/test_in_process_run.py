@@ -169,7 +169,8 @@ def test_diverged_learner_resets_to_the_global_model(tmp_path: Path, factor: flo
     assert all(says in line["reason"] and line["learner_id"] == 1 for line in refusals)
     assert [line["start_over"] for line in refusals].count(True) >= 1
     row = world.accounts()[1]
-    assert row["updates_refused"] == len(refusals) >= 3
+    assert row["updates_refused"] == len(refusals)
+    assert row["resets"] == len(world.tape("reset")) == 1
     assert row["tokens_overwritten"] > 0
     last_refusal = refusals[-1]["seconds"]
     later = [line for line in world.tape("round") if line["seconds"] > last_refusal]

@@ -424,6 +424,7 @@ class Progress:
                 actions.append(operation.offer)
             if operation.kind is Kind.START_OVER:
                 self._is_resetting = False
+                actions.append(ms.WasReset(at_step=self.steps))
         is_due = self.halts or self._stepped_at - self._reported_at >= _REPORT_EVERY_SECONDS
         if steps and not self._finished and is_due:
             self._reported_at = self._stepped_at

@@ -28,7 +28,7 @@ from hf_diloco.core.memory import BufferRecycler
 from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, Operation, Progress
-from hf_diloco.errors import DiLoCoError, LearnerRefusedError, MessageError
+from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError, MessageError
 from hf_diloco.kernels import arithmetic_for, check_environment
 from hf_diloco.learner.constants import ConstantsClient
 from hf_diloco.learner.data_client import DataClient
@@ -312,9 +312,11 @@ class Exchange:
         elif isinstance(message, ms.Released) and payload is not None:
             self.final_buffers = payload.numpy().tobytes()
         elif isinstance(message, ms.Refused):
-            self._fail(LearnerRefusedError(f"The syncer rejected learner {self._learner_id}: {message.reason}"))
+            kind = LearnerEvictedError if message.is_evicted else LearnerRefusedError
+            self._fail(kind(f"The syncer rejected learner {self._learner_id}: {message.reason}"))
         elif isinstance(message, ms.UpdateRefused):
-            logger.error(
+            logger.log(
+                logging.ERROR if message.start_over else logging.INFO,  # otherwise its steps are sent again
                 "[learner %d] the syncer rejected an update of fragment %d: %s%s",
                 self._learner_id,
                 message.fragment_index,

@@ -21,6 +21,7 @@ from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.codec import digest, encode, encoded_size
 from hf_diloco.core.ending import SaveFinal
+from hf_diloco.core.fault_detection import FaultDetector, Verdict
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.merge import token_weight
@@ -29,16 +30,20 @@ from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, Kind, Operation, Progress
 from hf_diloco.core.rounds import Rounds
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.errors import MessageError
 from hf_diloco.learner.exchange import decoded
 from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.merging import MergeExecutor
+from hf_diloco.syncer.merging import CheckedUpdate, MergeExecutor
 from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.updates import participant, round_event
+from hf_diloco.syncer.updates import participant, refusal_event, round_event
 
 
 class Model(Protocol):
-    """Interface for a simulated learner's model. Fragments are flat fp32 vectors."""
+    """Interface for a simulated learner's model. Fragments are flat fp32 vectors.
+
+    If the model has a ``loss`` attribute, it is reported to the syncer after each step.
+    """
 
     shapes: dict[str, tuple[int, ...]]  # of the trainable tensors
 
@@ -86,6 +91,7 @@ class VirtualRun:
         self.now = 0.0
         self._write_line = record
         self.participants: Counter[int] = Counter()  # merges by number of learners
+        self.verdicts: list[tuple[int, Verdict]] = []  # of all rejected updates, with their learner
         hello = ms.Hello(
             incarnation="0", host="", shapes=tuple(models[0].shapes.items()), held=(), constants_digest="",
             library_version=hf_diloco.__version__, num_shards=len(models), total_steps=config.total_steps, global_step=0
@@ -94,8 +100,10 @@ class VirtualRun:
         self.state = GlobalState(self.run_spec.layout, self.run_spec.config)
         self._rounds = Rounds(self.run_spec.config)
         self._executor = MergeExecutor(self.state)
+        self._detector = FaultDetector(self.run_spec.config.num_fragments, config.sync_every)
+        self._losses: dict[int, float | None] = {}
         self._participants: dict[ms.RoundId, list[events.Participant]] = {}  # for the tape
-        self._arrived: tuple[VirtualLearner, ms.Update, Tensor | None] | None = None  # the update that is being handled
+        self._arrived: tuple[VirtualLearner, CheckedUpdate] | None = None  # the update that is being handled
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
         self._ticks_at: float | None = None
@@ -180,14 +188,43 @@ class VirtualRun:
             self._record(events.Values(learner_id=learner.learner_id, digests=list(self.state.digests)))
             self._perform(self._rounds.saved(self.now))
             return
-        elif isinstance(message, ms.Update):
-            self._arrived = learner, message, payload
+        elif isinstance(message, ms.Update) and message.steps:
+            if verdict := self._judge(learner, message, payload):
+                self._refuse(learner, message, verdict)
+                return
+        elif isinstance(message, ms.Progress):
+            self._losses[learner.learner_id] = message.loss
+        elif isinstance(message, ms.WasReset):
+            self._record(events.Reset(learner_id=learner.learner_id, at_step=message.at_step))
         elif isinstance(message, ms.Applied):
             self._record(events.Applied.from_message(learner.learner_id, message))
         elif isinstance(message, ms.Goodbye):
             self._leave(learner.learner_id, message)
             return
         self._perform(self._rounds.handle(learner.learner_id, message, self.now))
+
+    def _judge(self, learner: VirtualLearner, update: ms.Update, payload: Tensor | None) -> Verdict | None:
+        norm, problem = 0.0, None
+        try:
+            checked = self._executor.check(update, payload)
+            self._arrived = learner, checked
+            norm = checked.norm
+        except (MessageError, ValueError) as error:
+            problem = str(error)
+        loss = self._losses.get(learner.learner_id)
+        return self._detector.judge(learner.learner_id, update, norm, loss=loss, problem=problem)
+
+    def _refuse(self, learner: VirtualLearner, update: ms.Update, verdict: Verdict) -> None:
+        learner_id = learner.learner_id
+        self.verdicts.append((learner_id, verdict))
+        self._record(refusal_event(learner_id, update, verdict))
+        learner.send(verdict.message_for(update), None)
+        self._perform(self._rounds.handle(learner_id, replace(update, steps=0, tokens=0), self.now))
+        if verdict.action == "exclude" and (goodbye := self._rounds.eviction(learner_id, verdict.reason)):
+            learner.is_alive = False
+            learner.disconnect()
+            self._detector.forget(learner_id)
+            self._leave(learner_id, goodbye)
 
     def _leave(self, learner_id: int, goodbye: ms.Goodbye) -> None:
         self._record(events.Leave(learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good))
@@ -202,11 +239,13 @@ class VirtualRun:
             elif isinstance(action, AcceptUpdate):
                 self._accept(stale_anchor=action.stale_anchor)
             elif isinstance(action, MergeRound):
+                self._detector.close(action.round)
                 self._executor.merge(action.round, action.fragment_index, action.version, dict(action.participants))
                 self._record_merge(action)
                 self.participants[len(action.participants)] += 1
                 actions.extend(self._rounds.merged(action.round, self.now))
             elif isinstance(action, DiscardRound):
+                self._detector.close(action.round)
                 self._executor.discard(action.round)
                 self._participants.pop(action.round, None)
             elif isinstance(action, SaveFinal):
@@ -216,11 +255,12 @@ class VirtualRun:
 
     def _accept(self, *, stale_anchor: bool) -> None:
         assert self._arrived is not None
-        learner, update, payload = self._arrived
+        learner, checked = self._arrived
+        update, loss = checked.update, self._losses.get(learner.learner_id)
         weight = token_weight(update.tokens, update.steps)
-        norm = self._executor.add(self._executor.check(update, payload), weight, stale_anchor=stale_anchor)
+        norm = self._executor.add(checked, weight, stale_anchor=stale_anchor)
         self._participants.setdefault(update.round, []).append(
-            participant(learner.learner_id, update, tokens_trained=learner.tokens, loss=None, weight=weight, norm=norm)
+            participant(learner.learner_id, update, tokens_trained=learner.tokens, loss=loss, weight=weight, norm=norm)
         )
 
     def _record(self, event: events.Event) -> None:
@@ -320,7 +360,10 @@ class VirtualLearner:
             self._send_to_syncer(action.update, action.payload)
         elif isinstance(action, PendingUpdate):
             assert action.update is not None
-            payload = encode(action.anchor, action.update.wire_format, minus=action.live)
+            try:
+                payload = encode(action.anchor, action.update.wire_format, minus=action.live)
+            except ValueError:  # NaN or infinite values, which the syncer rejects
+                payload = None
             self._perform(self._progress.encoded(action, payload))
         elif isinstance(action, Arrival):
             is_known = digest(action.live) == action.publication.digest
@@ -362,7 +405,7 @@ class VirtualLearner:
             return
         progress = self._progress
         tokens = self.model.end_step()
-        progress.step(None, self._run.now)
+        progress.step(getattr(self.model, "loss", None), self._run.now)
         self._boundary(steps=1, tokens=tokens)
         if progress.stopped or progress.released or progress.clock.global_step >= progress.clock.total_steps:
             self._is_training = False
@@ -391,6 +434,9 @@ class VirtualLearner:
         elif operation.kind is Kind.MIX:
             assert progress.welcome is not None
             self.model.write_(fragment, operation.payload.lerp(self.model.read(fragment), progress.welcome.local_mix))
+        elif operation.kind is Kind.START_OVER:
+            for one, local in zip(self._fragments, progress.fragments, strict=True):
+                self.model.write_(one, local.anchor)
         elif operation.kind is Kind.WRITE:
             self.model.write_(fragment, operation.payload)
         progress.clock.advance_to(operation.outer_step)

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from hf_diloco.core.fault_detection import Verdict
 from hf_diloco.core.messages import Hello, Progress
 from hf_diloco.syncer.bottleneck import RecentMerges
 from hf_diloco.syncer.disk import events
@@ -18,6 +19,7 @@ from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
 _RATE_SECONDS = 120.0  # long enough to span several steps of a large model
 _MIN_RATE_SECONDS = 2.0  # reports arrive in bursts
 _LATE_SECONDS = 10.0  # how long the status shows that a learner was late
+_REFUSED_SECONDS = 3600.0  # and why its updates were rejected
 _SHOWN_EVALUATIONS = 30
 
 
@@ -51,6 +53,7 @@ class Account:
     loss: float | None = None
     num_late: int = 0
     num_refused: int = 0
+    num_resets: int = 0
     incarnation: str = ""  # of the latest process
     has_ended: bool = False  # that process has left or the run is over, so none of its tokens are pending
     trained: dict[str, int] = field(default_factory=dict)
@@ -58,6 +61,7 @@ class Account:
     overwritten: dict[str, int] = field(default_factory=dict)  # discarded by the learner itself
     paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
+    refused: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # likewise
 
     def save(self) -> dict[str, Any]:
         """Return the fields to store in a checkpoint, as keyword arguments for the constructor."""
@@ -116,12 +120,19 @@ class Account:
         self.num_late += 1
         self.late = now, reason
 
+    def refuse(self, verdict: Verdict, now: float) -> None:
+        """Record that an update was rejected as faulty."""
+        self.num_refused += 1
+        self.num_resets += verdict.action == "reset"
+        self.refused = now, f"an update was rejected: {verdict.reason}"
+
     def status(self, state: str, note: str, now: float) -> LearnerStatus:
         was_late = self.late[1] if now < self.late[0] + _LATE_SECONDS else ""
+        was_refused = self.refused[1] if now < self.refused[0] + _REFUSED_SECONDS else ""
         return LearnerStatus(
             learner_id=self.learner_id,
             state=state,
-            note=note or was_late,
+            note=note or was_refused or was_late,
             host=self.host,
             global_step=self.global_step,
             steps=self.steps,
@@ -133,6 +144,7 @@ class Account:
             restarts=len({*self.trained, self.incarnation}) - 1,
             updates_late=self.num_late,
             updates_refused=self.num_refused,
+            resets=self.num_resets,
         )
 
 

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import logging
-import math
-import statistics
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
-from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.fault_detection import FaultDetector, Verdict
 from hf_diloco.core.merge import token_weight
 from hf_diloco.core.open_rounds import MergeRound
 from hf_diloco.errors import MessageError
@@ -26,7 +25,7 @@ from hf_diloco.syncer.state import GlobalState
 
 logger = logging.getLogger(__name__)
 
-_START_OVER_AFTER = 3  # consecutive rejections after which a learner reloads the global parameters
+_WARN_EVERY_SECONDS = 60.0  # about the resets of one learner
 
 
 @dataclass
@@ -77,6 +76,13 @@ def round_event(
     )
 
 
+def refusal_event(learner_id: int, update: ms.Update, verdict: Verdict) -> events.Refusal:
+    """Build the tape event for a rejected update."""
+    return events.Refusal(
+        learner_id=learner_id, update_id=update.update_id, reason=verdict.reason, start_over=verdict.resets
+    )
+
+
 class Updates:
     """Tracks the updates of all open rounds and sends merge commands to the shard that owns each fragment.
 
@@ -90,6 +96,7 @@ class Updates:
         tape: Tape,
         journal: Journal,
         ledger: Ledger,
+        sync_every: int,
         outer_step: Callable[[], int],
         send_remote: Callable[[int, sm.MergeCommand], None] | None = None,
     ) -> None:
@@ -100,8 +107,8 @@ class Updates:
         self._outer_step = outer_step
         self._send_remote = send_remote
         self.owner = FragmentOwner(state, journal)  # shard 0
-        self.inspector = Inspector(state.layout)
-        self._refused_in_a_row: dict[int, int] = {}  # by learner
+        self.detector = FaultDetector(state.layout.num_fragments, sync_every)
+        self._quiet_until: dict[int, float] = {}  # by learner
         self._arrived: sm.UpdateArrived | None = None  # the update that is being handled
         self._collected: dict[ms.RoundId, _Collected] = {}
         self._merging: dict[ms.RoundId, MergeRound] = {}
@@ -111,8 +118,8 @@ class Updates:
         """Whether a merge has started and is not committed yet."""
         return bool(self._merging)
 
-    def judge(self, arrived: sm.UpdateArrived) -> ms.Update:
-        """Validate an update and return it. If the update is rejected, its step and token counts are set to zero.
+    def judge(self, arrived: sm.UpdateArrived) -> tuple[ms.Update, Verdict | None]:
+        """Validate an update. If it is rejected, return it with zero steps and tokens, together with the verdict.
 
         Must be followed by :meth:`accept` or :meth:`drop`. Raises ``MessageError`` if the update is malformed.
         """
@@ -121,28 +128,34 @@ class Updates:
         if message.steps < 0 or message.tokens < 0:
             raise MessageError(f"an update cannot have {message.steps} steps and {message.tokens} tokens")
         if not message.steps:
-            return message
-        if reason := arrived.problem or self.inspector.judge(message.fragment_index, arrived.norm / message.steps):
-            self._refuse(arrived.learner_id, message, reason)
-            return replace(message, steps=0, tokens=0)
-        self._refused_in_a_row[arrived.learner_id] = 0
-        return message
+            return message, None
+        loss = self._ledger.account(arrived.learner_id).loss
+        verdict = self.detector.judge(arrived.learner_id, message, arrived.norm, loss=loss, problem=arrived.problem)
+        if verdict is None:
+            return message, None
+        self._refuse(arrived.learner_id, message, verdict)
+        return replace(message, steps=0, tokens=0), verdict
 
-    def _refuse(self, learner_id: int, message: ms.Update, reason: str) -> None:
-        self._ledger.account(learner_id).num_refused += 1
-        in_a_row = self._refused_in_a_row.get(learner_id, 0) + 1
-        start_over = in_a_row >= _START_OVER_AFTER
-        self._refused_in_a_row[learner_id] = 0 if start_over else in_a_row
-        logger.warning(
-            "[syncer · step %d] Rejected an update of learner %d: %s", self._outer_step(), learner_id, reason
+    def _refuse(self, learner_id: int, message: ms.Update, verdict: Verdict) -> None:
+        self._ledger.account(learner_id).refuse(verdict, time.monotonic())
+        logger.info(
+            "[syncer · step %d] Rejected an update of learner %d: %s", self._outer_step(), learner_id, verdict.reason
         )
-        self._tape.record(
-            events.Refusal(learner_id=learner_id, update_id=message.update_id, reason=reason, start_over=start_over)
-        )
-        refused = ms.UpdateRefused(
-            round=message.round, fragment_index=message.fragment_index, reason=reason, start_over=start_over
-        )
-        self._links.send([learner_id], refused)
+        self._tape.record(refusal_event(learner_id, message, verdict))
+        if verdict.action == "reset" and time.monotonic() >= self._quiet_until.get(learner_id, 0.0):
+            self._quiet_until[learner_id] = time.monotonic() + _WARN_EVERY_SECONDS
+            text = f"Learner {learner_id} is reset to the global parameters, because {verdict.reason}."
+            self._tape.warn(text, [learner_id])
+        self._links.send([learner_id], verdict.message_for(message))
+
+    def _compare(self, round_id: ms.RoundId) -> None:
+        if undecided := self.detector.close(round_id):
+            self._tape.warn(
+                f"The updates of learner {undecided[0]} are much larger than those of learner {undecided[1]}, and "
+                "neither their history nor their losses show which is wrong. Both are still merged. Compare their "
+                "learning rates, and stop the faulty one or use `hf-diloco evict`.",
+                sorted(undecided),
+            )
 
     def accept(self, *, stale_anchor: bool) -> None:
         """Add the update last passed to :meth:`judge` to its round."""
@@ -172,6 +185,7 @@ class Updates:
 
     def merge(self, action: MergeRound) -> list[events.Round]:
         """Start a merge and return any merges that have completed, as :meth:`poll` does."""
+        self._compare(action.round)
         self._merging[action.round] = action
         index = action.fragment_index
         self._command(index, sm.Merge(action.round, index, action.version, dict(action.participants)))
@@ -211,6 +225,7 @@ class Updates:
 
     def discard(self, round_id: ms.RoundId) -> None:
         """Discard a round that closed without a merge."""
+        self._compare(round_id)
         if collected := self._collected.pop(round_id, None):
             self._command(collected.fragment_index, sm.Discard(round_id))
 
@@ -222,46 +237,5 @@ class Updates:
             self.owner.handle(command)
 
 
-_WINDOW = 32  # recent updates per fragment that determine the bound
-_MIN_UPDATES = 8  # updates needed for a bound
-_TIMES_MEDIAN = 100.0  # the bound; a learning rate that warms up or restarts stays well below
-_RESET_AFTER = 8  # consecutive rejections that reset a fragment's bound, since all norms have shifted
-
-
-class Inspector:
-    """Detects updates with an abnormally large norm, which indicates a diverged or corrupted learner.
-
-    An update is rejected if its norm per inner step exceeds 100 times the median of the fragment's recent updates.
-    """
-
-    def __init__(self, layout: FragmentLayout) -> None:
-        self._norms: list[deque[float]] = [deque(maxlen=_WINDOW) for _ in layout.fragments]
-        self._refused_in_a_row = [0] * layout.num_fragments
-
-    @property
-    def norms(self) -> list[list[float]]:
-        """The norms of recently accepted updates, normalized per inner step and grouped by fragment."""
-        return [list(norms) for norms in self._norms]
-
-    def restore(self, *earlier: Sequence[Sequence[float]]) -> None:
-        """Restore the history of update norms from one or more saved :attr:`norms` lists, oldest first."""
-        for norms in earlier:
-            for own, given in zip(self._norms, norms, strict=False):
-                own.extend(given)
-
-    def judge(self, fragment_index: int, norm_per_step: float) -> str | None:
-        """Return the reason for rejecting an update with this norm, or ``None`` if it is acceptable."""
-        norms = self._norms[fragment_index]
-        median = statistics.median(norms) if len(norms) >= _MIN_UPDATES else math.inf
-        if norm_per_step <= _TIMES_MEDIAN * median or median == 0:
-            norms.append(norm_per_step)
-            self._refused_in_a_row[fragment_index] = 0
-            return None
-        self._refused_in_a_row[fragment_index] += 1
-        if self._refused_in_a_row[fragment_index] >= _RESET_AFTER:
-            norms.clear()
-            self._refused_in_a_row[fragment_index] = 0
-        return (
-            f"its norm of {norm_per_step:.3g} per inner step is more than {_TIMES_MEDIAN:g} times the usual "
-            f"{median:.3g} of fragment {fragment_index}"
-        )
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -1,0 +1,339 @@
+"""Detects faulty learners by comparing their updates and losses with those of the other learners. Performs no I/O.
+
+An update is added to its round on arrival, before the others are known, so it is examined twice. On arrival, it is
+rejected if it is invalid, far larger than any update so far, or from a suspect. When its round closes, it is compared
+with the other updates of that round, which were trained at the same learning rate. That makes or clears suspects.
+
+The response escalates. A rejection loses nothing, because the learner's next update includes the same steps. A reset
+discards the learner's unmerged steps, whose data is trained again. A learner is excluded if resets do not help.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+from hf_diloco.core.messages import RoundId, Update, UpdateRefused
+
+_OUTLIER_RATIO = 3.0  # to the norm of the other learners' updates
+_PEAK_RATIO = 10.0  # to the largest norm that was usual at any time
+_PEAK_RATIO_ALONE = 100.0  # without a second opinion, only corruption is acted on
+_SUSPECT_STRIKES = 2  # outliers, less the normal updates since then
+_RESET_STRIKES = 4
+_MAX_RESETS = 2
+_PROBATION_INTERVALS = 8  # normal updates per fragment after which earlier resets are forgotten
+_WARM_UP_STEPS = 20  # a new process takes smaller steps for this long, so it is no standard for the others
+_UNDECIDED_ROUNDS = 8  # in a row, before a warning
+
+_NUM_LOSSES, _MIN_LOSSES = 32, 8
+_LOSS_RISE = 0.5  # relative to the learner's usual loss
+_LOSS_SPREADS = 6.0  # the same in units of its noise; the larger one applies
+_LOSS_MARGIN = 0.25  # relative to the losses of other learners
+_HIGH_LOSS_STEPS = 5
+
+
+class Verdict(NamedTuple):
+    """The decision not to merge an update, what else happens to its learner, and the evidence."""
+
+    action: Literal["reject", "reset", "exclude"]
+    reason: str
+
+    @property
+    def resets(self) -> bool:
+        """Whether the learner is reset. An excluded one is too, so that it does not save faulty parameters."""
+        return self.action != "reject"
+
+    def message_for(self, update: Update) -> UpdateRefused:
+        """Return the message that tells the sender of ``update``."""
+        return UpdateRefused(
+            round=update.round, fragment_index=update.fragment_index, reason=self.reason, start_over=self.resets
+        )
+
+
+class _Size(NamedTuple):
+    """The norm of an update, normalized in two ways.
+
+    A norm grows with the number of steps if they point in one direction, and with its square root if they are noise.
+    Training is in between, so an update only counts as larger if it is larger by both measures.
+    """
+
+    per_step: float
+    per_root: float
+
+    def ratio(self, *others: _Size) -> float:
+        """Return how many times larger this size is than the largest of ``others``, or 0 if they are all zero."""
+        per_step, per_root = map(max, zip(*others, strict=True))
+        return min(self.per_step / per_step, self.per_root / per_root) if per_step and per_root else 0.0
+
+
+def _median(sizes: Sequence[_Size]) -> _Size:
+    # The upper median: it takes a majority of smaller updates to make an outlier.
+    return _Size(*map(statistics.median_high, zip(*sizes, strict=True)))
+
+
+def _plus(loss: float, fraction: float) -> float:
+    return loss + fraction * abs(loss)
+
+
+class _Losses:
+    """The recent training losses of one learner. Learners may read different data, so each has its own level."""
+
+    def __init__(self) -> None:
+        self.latest: float | None = None
+        self.high_since: int | None = None  # the inner step since which the loss has been above its usual range
+        self.explained = -float("inf")  # the highest loss that was caused by the data or by the global model
+        self._usual: deque[float] = deque(maxlen=_NUM_LOSSES)
+        self._num_until_checked = 0  # values until it is known whether a reset lowered the loss
+
+    @property
+    def usual(self) -> float:
+        return statistics.median(self._usual)
+
+    def add(self, loss: float | None, at_step: int) -> None:
+        if loss is None or loss == self.latest:  # a learner repeats the mean of several steps
+            return
+        self.latest = loss
+        if self._num_until_checked:
+            self._num_until_checked -= 1
+            if not self._num_until_checked and self._is_high(loss):
+                self.explained = max(self.explained, loss)  # the global parameters do no better on this data
+        elif not self._is_high(loss):
+            self.accept()
+        elif self.high_since is None:
+            self.high_since = at_step
+
+    def accept(self) -> None:
+        """Count the latest loss as usual."""
+        assert self.latest is not None
+        self._usual.append(self.latest)
+        self.high_since = None
+
+    def on_reset(self) -> None:
+        self.high_since = None
+        self._num_until_checked = 2  # the first value may include steps from before the reset
+
+    def _is_high(self, loss: float) -> bool:
+        if len(self._usual) < _MIN_LOSSES:
+            return False
+        _, median, upper_quartile = statistics.quantiles(self._usual, n=4)
+        return loss > max(_plus(median, _LOSS_RISE), median + _LOSS_SPREADS * (upper_quartile - median))
+
+
+@dataclass
+class _Record:
+    """The evidence against one learner process."""
+
+    incarnation: str
+    losses: _Losses = field(default_factory=_Losses)
+    num_strikes: int = 0
+    struck_at: int | None = None  # the inner step of the last strike
+    reason: str = ""
+    num_resets: int = 0
+    num_normal: int = 0  # updates since the last reset
+    invalid_since: int | None = None  # the inner step of the first invalid update after a normal interval
+    reset_at: int | None = None  # the inner step of the update that caused it
+    outdated: set[int] = field(default_factory=set)  # fragments that have since sent steps from before it
+
+
+class _Sample(NamedTuple):
+    learner_id: int
+    record: _Record
+    update: Update
+    norm: float
+
+    @property
+    def size(self) -> _Size:
+        return _Size(self.norm / self.update.steps, self.norm / self.update.steps**0.5)
+
+    @property
+    def first_step(self) -> int:
+        return max(self.update.at_step - self.update.steps, 0)
+
+
+class FaultDetector:
+    """Decides which updates are merged, and which learners are reset or excluded."""
+
+    def __init__(self, num_fragments: int, sync_every: int) -> None:
+        self._sync_every = sync_every
+        self._records: dict[int, _Record] = {}
+        self._open: dict[RoundId, dict[int, _Sample]] = {}
+        self._levels: dict[int, _Size] = {}  # by fragment, the usual size in its last round
+        self._peaks: list[list[float]] = [[] for _ in range(num_fragments)]  # its two largest usual norms per step
+        self._healthy: set[int] = set()  # the learners of the last round against which nothing is known
+        self._num_undecided = 0
+
+    @property
+    def norms(self) -> list[list[float]]:
+        """The largest usual norms per inner step, by fragment, to store in a checkpoint."""
+        return [list(peaks) for peaks in self._peaks]
+
+    def restore(self, *earlier: Sequence[Sequence[float]]) -> None:
+        """Restore the bound on the norm from one or more saved :attr:`norms`."""
+        for norms in earlier:
+            for index, given in enumerate(norms[: len(self._peaks)]):
+                self._add_peaks(index, given)
+
+    def forget(self, learner_id: int) -> None:
+        """Drop the evidence about a learner that has left."""
+        self._records.pop(learner_id, None)
+        self._healthy.discard(learner_id)
+
+    def judge(
+        self, learner_id: int, update: Update, norm: float, *, loss: float | None, problem: str | None = None
+    ) -> Verdict | None:
+        """Examine an update with at least one step, and return ``None`` if it may be merged.
+
+        Args:
+            learner_id: The sender.
+            update: The update.
+            norm: The norm of its pseudogradient.
+            loss: The sender's latest training loss.
+            problem: Why the payload is invalid, if it is.
+        """
+        incarnation = update.update_id.partition("/")[0]
+        record = self._records.get(learner_id)
+        if record is None or record.incarnation != incarnation:
+            record = self._records[learner_id] = _Record(incarnation)
+        sample = _Sample(learner_id, record, update, norm)
+        if record.reset_at is not None and sample.first_step < record.reset_at:
+            # Each fragment can have one update in flight. A second one shows that the order to reset was lost.
+            if update.fragment_index in record.outdated:
+                return self._reset(sample)
+            record.outdated.add(update.fragment_index)
+            return Verdict("reject", record.reason)
+        is_lasting = True
+        if problem:
+            record.reason = f"its update is invalid ({problem})"
+            if record.invalid_since is None or record.num_normal >= len(self._peaks):
+                record.invalid_since = update.at_step
+            # Bad examples also cause NaN, which never reaches the global model. So there is time to get past them.
+            is_lasting = update.at_step >= record.invalid_since + _PROBATION_INTERVALS * self._sync_every
+        if problem or record.num_strikes >= _RESET_STRIKES:
+            if record.num_resets >= _MAX_RESETS and is_lasting and self._healthy - {learner_id}:
+                return Verdict("exclude", f"{record.reason}, and {record.num_resets} resets did not help")
+            record.num_resets += 1
+            return self._reset(sample)
+        record.losses.add(loss, update.at_step)
+        self._open.setdefault(update.round, {})[learner_id] = sample
+        reason = self._above_peak(sample) or (record.reason if record.num_strikes >= _SUSPECT_STRIKES else "")
+        return Verdict("reject", reason) if reason else None
+
+    def _reset(self, sample: _Sample) -> Verdict:
+        record = sample.record
+        record.reset_at = sample.update.at_step
+        record.outdated = {sample.update.fragment_index}
+        record.num_strikes = _SUSPECT_STRIKES  # it is merged again after one normal update
+        record.num_normal = 0
+        record.losses.on_reset()
+        self._healthy.discard(sample.learner_id)
+        return Verdict("reset", record.reason)
+
+    def close(self, round_id: RoundId) -> tuple[int, int] | None:
+        """Compare the updates of a round that was merged or discarded.
+
+        Returns:
+            Two learners, the one with the larger updates first, if they keep disagreeing and neither can be blamed.
+        """
+        received = list(self._open.pop(round_id, {}).values())
+        if not received:
+            return None
+        index = received[0].update.fragment_index
+        for other in [other for other in self._open if other < round_id]:
+            if next(iter(self._open[other].values())).update.fragment_index == index:
+                del self._open[other]  # updates that arrived after their round had closed
+        samples = [one for one in received if one.first_step >= (one.record.reset_at or 0)]
+        if not samples:
+            return None
+        min_first_step = min(_WARM_UP_STEPS, max(one.first_step for one in samples) // 2)
+        witnesses = [one for one in samples if one.first_step >= min_first_step]
+        undecided = None
+        if len(witnesses) == 2:
+            witnesses, undecided = self._compare_pair(index, witnesses)
+        self._compare_norms(index, samples, witnesses, keeps_level=undecided is not None)
+        self._compare_losses(samples)
+        self._healthy = {one.learner_id for one in samples if not (one.record.num_strikes or one.record.num_resets)}
+        self._num_undecided = self._num_undecided + 1 if undecided else 0
+        return undecided if self._num_undecided == _UNDECIDED_ROUNDS else None
+
+    def _compare_pair(self, index: int, pair: list[_Sample]) -> tuple[list[_Sample], tuple[int, int] | None]:
+        """Break a tie with the history and the losses. Return the trusted updates, and the learners if undecided."""
+        low, high = sorted(pair, key=lambda one: one.size.per_root)
+        if high.size.ratio(low.size) <= _OUTLIER_RATIO:
+            return pair, None
+        before = self._levels.get(index)
+        has_grown = before and before.ratio(low.size) <= _OUTLIER_RATIO < high.size.ratio(before)
+        low_loss, high_loss = low.record.losses.latest, high.record.losses.latest
+        is_worse = low_loss is not None and high_loss is not None and high_loss > _plus(low_loss, _LOSS_MARGIN)
+        if has_grown or is_worse or high.record.num_resets > low.record.num_resets:
+            return [low], None
+        return pair, (high.learner_id, low.learner_id)
+
+    def _compare_norms(
+        self, index: int, samples: list[_Sample], witnesses: list[_Sample], *, keeps_level: bool
+    ) -> None:
+        level = _median([one.size for one in witnesses])
+        # The previous level covers a falling learning rate. The other fragments cover parameters that only one
+        # learner's data trains, such as rare embeddings or experts.
+        standards = [level, self._levels.get(index, level), _median([level, *self._levels.values()])]
+        first = witnesses[0]
+        was_just_reset = first.record.num_resets and first.record.num_normal < len(self._peaks)
+        # A jump is accepted as a change of the training itself if learners agree on it, or if it survives a reset.
+        if len(witnesses) > 1 or was_just_reset or not self._above_peak(first):
+            self._add_peaks(index, [statistics.median_high(map(self._norm_per_step, witnesses))])
+            if not keeps_level:
+                self._levels[index] = level
+        for sample in samples:
+            record = sample.record
+            if reason := self._above_peak(sample):
+                record.num_strikes, record.reason = _RESET_STRIKES, reason
+            elif (ratio := sample.size.ratio(*standards)) > _OUTLIER_RATIO:
+                # Early in a run every fragment is merged at each step, and one step is only one piece of evidence.
+                if sample.update.at_step != record.struck_at or record.num_strikes >= _SUSPECT_STRIKES:
+                    record.num_strikes += 1
+                record.struck_at = sample.update.at_step
+                record.reason = f"its updates are {ratio:.1f} times as large as those of the other learners"
+            elif record.num_strikes < _RESET_STRIKES:
+                record.num_strikes = max(record.num_strikes - 1, 0)
+                record.num_normal += 1
+                if record.num_normal >= _PROBATION_INTERVALS * len(self._peaks):
+                    record.num_resets = 0
+
+    def _compare_losses(self, samples: list[_Sample]) -> None:
+        high = [one for one in samples if one.record.losses.high_since is not None]
+        if not high:
+            return
+        others = [one.record.losses for one in samples if one.record.losses.high_since is None]
+        normal = [losses.latest for losses in others if losses.latest is not None]
+        explained = max((record.losses.explained for record in self._records.values()), default=0.0)
+        for sample in high:
+            losses = sample.record.losses
+            assert losses.latest is not None
+            assert losses.high_since is not None
+            if len(normal) < len(high) or losses.latest <= _plus(max(explained, *normal), _LOSS_MARGIN):
+                losses.accept()
+            elif sample.update.at_step >= losses.high_since + _HIGH_LOSS_STEPS:
+                sample.record.num_strikes = _RESET_STRIKES
+                sample.record.reason = (
+                    f"its loss rose from {losses.usual:.3g} to {losses.latest:.3g}, while that of the other learners "
+                    f"is {statistics.median(normal):.3g}"
+                )
+
+    def _norm_per_step(self, sample: _Sample) -> float:
+        # A short update moves further per step than a whole interval does, but cannot do more harm.
+        return sample.norm / max(sample.update.steps, self._sync_every)
+
+    def _add_peaks(self, index: int, norms: Sequence[float]) -> None:
+        self._peaks[index] = sorted([*self._peaks[index], *filter(None, norms)])[-2:]
+
+    def _above_peak(self, sample: _Sample) -> str:
+        """Return the evidence if an update is far larger than any that was ever usual, or an empty string."""
+        index = sample.update.fragment_index
+        if len(self._peaks[index]) < 2:
+            return ""
+        ratio = self._norm_per_step(sample) / max(peaks[-1] for peaks in self._peaks if peaks)
+        if ratio <= (_PEAK_RATIO if len(self._records) > 1 else _PEAK_RATIO_ALONE):
+            return ""
+        return f"its update of fragment {index} is at least {ratio:.3g} times the usual size"

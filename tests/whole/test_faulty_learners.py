@@ -1,0 +1,96 @@
+"""Tests that a real syncer excludes faulty and evicted learners."""
+
+import threading
+
+import pytest
+import torch
+from children import wait_until
+from in_process_world import RestartWorld, World, parameters, train, wait_for_merges
+from typer.testing import CliRunner
+
+from hf_diloco.cli.app import make_app
+from hf_diloco.errors import ConfigError, DiLoCoError, LearnerEvictedError
+
+pytestmark = pytest.mark.fast
+
+ENDLESS = 100_000
+
+
+def evict(*words):
+    return CliRunner().invoke(make_app("evict"), ["evict", *map(str, words)])
+
+
+def test_learner_that_stays_faulty_is_excluded_and_named(tmp_path):
+    world = World(tmp_path, expected_learners=3, min_quorum=3, num_fragments=2, sync_every=4)
+    done = threading.Event()
+
+    def corrupt():
+        with torch.no_grad():
+            world.models[2][0].weight.add_(1e6)
+            world.models[2][2].weight.add_(1e6)
+
+    class Corrupting(torch.optim.SGD):
+        def step(self):
+            super().step()
+            if len(world.tape("round")) >= 8:
+                corrupt()
+
+    for learner_id in (0, 1):
+        world.start(train, world, learner_id, steps=ENDLESS, until=done)
+    try:
+        with pytest.raises(LearnerEvictedError, match=r"2 resets did not help.*hf-diloco evict RUN_DIR 2 --undo"):
+            train(world, 2, steps=ENDLESS, optimizer_class=Corrupting)
+        wait_for_merges(world, len(world.tape("round")) + 2)  # the quorum no longer counts it
+    finally:
+        done.set()
+    world.join()
+    row = world.accounts()[2]
+    assert (row["state"], row["evicted"], row["resets"]) == ("left", True, 2)
+    assert row["note"].startswith("evicted: its update")
+    assert sum(line["learner_ids"] == [2] for line in world.tape("warning")) >= 2
+    assert {line["learner_id"] for line in world.tape("reset")} == {2}
+    assert float(parameters(world.models[0]).norm()) < 100
+
+
+def test_eviction_outlasts_a_restart_and_can_be_undone(tmp_path):
+    world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
+    path = world.directory.path
+
+    def assert_evicted(**options):
+        with pytest.raises(LearnerEvictedError, match="evicted: bad memory") as raised:
+            train(world, 0, steps=ENDLESS, **options)
+        assert raised.value.exit_code == 78
+        for link in list(world.hub._ends):
+            link.close()
+
+    assert_evicted(at={10: lambda: evict(path, 0, "--reason", "bad\nmemory")})
+    assert world.syncer.status()["state"] == "no learners", "the run waits for a replacement"
+    world.kill_syncer()
+    world.restart_syncer()
+    assert_evicted()
+    assert evict(path, 0, "--undo").output == "Learner 0 may join again.\n"
+    done = threading.Event()
+    train(world, 0, steps=ENDLESS, at={10: done.set}, until=done)
+    world.join()
+    assert not world.accounts()[0]["evicted"]
+
+
+def test_evict_reports_mistakes(tmp_path):
+    assert "has no run" in str(evict(tmp_path, 0).exception)
+    (tmp_path / "tape.jsonl").write_text("\n")
+    assert isinstance(evict(tmp_path, 7, "--undo").exception, ConfigError)
+    assert "lists no learner with this id" in evict(tmp_path, 7).output
+
+
+def test_failure_to_receive_stops_the_learner(tmp_path):
+    world = World(tmp_path, num_fragments=2, sync_every=4)
+    learner = world.learner(0, steps=ENDLESS)
+    learner.join()
+    learner._exchange._link.receive = lambda seconds: 1 / 0
+    wait_until(lambda: learner._exchange.fatal, "the failure")
+    with pytest.raises(DiLoCoError, match="ZeroDivisionError"):
+        learner.step(tokens=1)
+    assert learner.has_failed
+    learner.close()
+    world.syncer.stop()
+    world.join()
