@@ -78,3 +78,9 @@ def test_frozen_digest_benchmark_runs(tmp_path):
     output = run_benchmark("frozen_digest.py --millions 4", tmp_path, may_miss_target=True)
     for dtype in ("bfloat16", "float32"):
         assert min(figures(output, f"{dtype}: # ns per parameter, # copies")) > 0
+
+
+def test_faulty_learner_benchmark_runs(tmp_path):
+    output = run_benchmark("faulty_learner.py --seeds 1 --steps 16 --fragments 2", tmp_path, may_miss_target=True)
+    assert figures(output, "^30x rate from the start: .* # exclusions; healthy") == [1]
+    assert figures(output, "^equal learners: loss #, # updates merged")[1] > 50

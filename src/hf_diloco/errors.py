@@ -58,6 +58,12 @@ class LearnerRefusedError(JoinError):
     """The syncer rejected the learner, for example because its model, run length or version differs."""
 
 
+class LearnerEvictedError(LearnerRefusedError):
+    """The learner was removed from the run, as faulty or by ``hf-diloco evict``. Restarting it does not help."""
+
+    exit_code = 78
+
+
 class MessageError(DiLoCoError):
     """A peer sent an invalid message."""
 

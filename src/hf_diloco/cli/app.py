@@ -63,6 +63,7 @@ COMMANDS: dict[str, dict[str, Any]] = {
     "token": {"no_args_is_help": True},
     "shard": {"no_args_is_help": True},
     "status": {"no_args_is_help": True},
+    "evict": {"no_args_is_help": True},
     "report": {"no_args_is_help": True},
     "doctor": {},
     "replay": {"no_args_is_help": True},

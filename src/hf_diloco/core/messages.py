@@ -139,6 +139,13 @@ class Applied:
 
 
 @dataclass(frozen=True, kw_only=True)
+class WasReset:
+    """Reports when the learner was reset to the global parameters, so that a replay can repeat it."""
+
+    at_step: int  # inner steps completed by this process
+
+
+@dataclass(frozen=True, kw_only=True)
 class NeedFull:
     """Requests a full copy of a fragment. Sent when a global update has a mismatched base version or checksum."""
 
@@ -236,6 +243,7 @@ class Refused:
     """Tells a learner that the syncer has rejected it, and why."""
 
     reason: str  # the cause and the remedy
+    is_evicted: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -281,7 +289,7 @@ class UpdateRefused:
     round: RoundId
     fragment_index: int
     reason: str
-    start_over: bool  # after repeated rejections: discard local progress and continue from the global parameters
+    start_over: bool  # discard local progress and continue from the global parameters
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -386,7 +394,7 @@ class ShardControl:
 
 
 Message = (
-    Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | NeedFull
+    Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | WasReset | NeedFull
     | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease
     | Welcome | SendValues | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice

@@ -39,6 +39,7 @@ from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.disk.tape import Tape, read_events
 from hf_diloco.syncer.distribution import Distribution
 from hf_diloco.syncer.evaluation import EvaluationSchedule
+from hf_diloco.syncer.evictions import Evictions, eviction_notice
 from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.recovery import recover
@@ -82,6 +83,7 @@ class Run:
         self.saved = False
         self.ledger = Ledger(run_spec.layout.num_fragments)
         self.data = Distribution(run_spec, links, tape)
+        self._evictions = Evictions(run_directory.path)
         self._links = links
         self._tape = tape
         self._lost_until = 0  # step of the last merge that could not be restored
@@ -91,8 +93,9 @@ class Run:
             num_discarded = len([*run_directory.gone_back.glob("*/*")])  # results from before a rollback are obsolete
             self._run_key_prefix = f"{run_directory.read_or_make_run_id()}/{num_discarded}"
         journal = Journal(run_directory.journal, tape, overlap=True)
+        sync_every = run_spec.config.sync_every
         self._updates = Updates(
-            self.state, links, tape, journal, self.ledger, lambda: self.outer_step, self._shards.command
+            self.state, links, tape, journal, self.ledger, sync_every, lambda: self.outer_step, self._shards.command
         )
         self._actions: deque[Action] = deque()
         earlier = saved[0].checkpoint.path if saved is not None else None
@@ -121,7 +124,7 @@ class Run:
             merges = read_history(directory.tape).merges
             self.ledger.recount(merges)
             self.data.restore(DataState(), read_events(directory.tape), merges)
-        self._updates.inspector.restore(saved.facts.norms, recovery.norms())
+        self._updates.detector.restore(saved.facts.norms, recovery.norms())
         self._lost_until = recovery.lost_until
         return recovery.protocol
 
@@ -138,6 +141,10 @@ class Run:
 
     def join(self, learner_id: int, hello: ms.Hello) -> None:
         """Add a learner to the run after it has passed the compatibility checks."""
+        self._evictions.read()
+        if learner_id in self._evictions.reasons:
+            self._refuse_evicted(learner_id)
+            return
         tokens_lost = self.ledger.account(learner_id).begin(hello)
         lost = f" Its previous process lost {tokens_lost:,} unmerged tokens." if tokens_lost else ""
         logger.info("[syncer · step %d] Learner %d connected from %s.%s", self.outer_step, learner_id, hello.host, lost)
@@ -172,9 +179,12 @@ class Run:
 
     def leave(self, learner_id: int, goodbye: ms.Goodbye) -> None:
         """Record that a learner left or disconnected."""
-        if not self._is_connected(learner_id):
-            return
+        if self._is_connected(learner_id):
+            self._remove(learner_id, goodbye)
+
+    def _remove(self, learner_id: int, goodbye: ms.Goodbye) -> None:
         if goodbye.for_good:
+            self._updates.detector.forget(learner_id)
             self._unsharded.discard(learner_id)
         how = "left" if goodbye.for_good else "disconnected"
         logger.info("[syncer · step %d] Learner %d %s: %s", self.outer_step, learner_id, how, goodbye.reason)
@@ -196,6 +206,17 @@ class Run:
                 waits_for["learners_here"],
             )
 
+    def _evict(self, learner_id: int) -> None:
+        if goodbye := self.rounds.eviction(learner_id, self._evictions.reasons[learner_id]):
+            self._refuse_evicted(learner_id)
+            self.ledger.account(learner_id).has_ended = True
+            self._remove(learner_id, goodbye)
+
+    def _refuse_evicted(self, learner_id: int) -> None:
+        notice = eviction_notice(learner_id, self._evictions.reasons[learner_id])
+        self._tape.warn(notice, [learner_id])
+        self._links.send([learner_id], ms.Refused(reason=notice, is_evicted=True))
+
     def take(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
         """Handle a message from an admitted learner. Raise ``MessageError`` if it is invalid."""
         if not self._is_connected(learner_id):
@@ -215,6 +236,8 @@ class Run:
                     self._on_update(self._updates.owner.receive(learner_id, message, payload))
             case ms.Applied():
                 self._on_applied(learner_id, message)
+            case ms.WasReset(at_step=at_step):
+                self._tape.record(events.Reset(learner_id=learner_id, at_step=at_step))
             case ms.NeedFull(fragment_index=index):
                 if 0 <= index < len(self.rounds.current) and self.rounds.members[learner_id].fragments[index].version:
                     self._tape.record(events.Refusal(learner_id=learner_id, fragment_index=index, reason="misfit"))
@@ -242,12 +265,16 @@ class Run:
 
     def _on_update(self, arrived: sm.UpdateArrived) -> None:
         try:
-            update = self._updates.judge(arrived)
-            if update.steps < arrived.update.steps:
+            update, verdict = self._updates.judge(arrived)
+            if verdict is not None:
                 self.data.rejected(arrived.learner_id)
             self._handle(arrived.learner_id, update)
         finally:
             self._updates.drop()
+        if verdict is not None and verdict.action == "exclude":
+            with contextlib.suppress(OSError):  # on a full disk, the eviction lasts until the syncer restarts
+                self._evictions.add(arrived.learner_id, verdict.reason)
+            self._evict(arrived.learner_id)
 
     def _on_applied(self, learner_id: int, message: ms.Applied) -> None:
         if not 0 <= message.fragment_index < len(self.rounds.current):
@@ -270,6 +297,9 @@ class Run:
         """Process pending shard reports. Call this after every event and at :meth:`wake_at`."""
         arrivals = self._take_reports()
         self._perform(())
+        if self._evictions.poll(time.monotonic()):
+            for learner_id in self._evictions.reasons:
+                self._evict(learner_id)
         for arrived in arrivals:
             self.ledger.bytes_received += arrived.num_bytes
             try:
@@ -376,7 +406,7 @@ class Run:
             tape_bytes=self._tape.size_bytes,
             final=self.rounds.phase == "saving",
             running_statistics=sorted(self.initial_model.running),
-            norms=self._updates.inspector.norms,
+            norms=self._updates.detector.norms,
             evaluations=list(self.ledger.evaluations),
             bytes_received=self.ledger.bytes_received,
             bytes_sent=self.ledger.bytes_sent,
@@ -429,6 +459,8 @@ class Run:
         status = self.ledger.status(members, now)
         status.coverage = self.data.coverage()
         for learner in status.learners:
+            if (reason := self._evictions.reasons.get(learner.learner_id)) is not None:
+                learner.evicted, learner.note = True, f"evicted: {reason}"
             if (member := self.rounds.members.get(learner.learner_id)) and member.incarnation:
                 learner.finished = member.finished  # unknown for a learner that left under an earlier syncer
         return msgspec.structs.replace(

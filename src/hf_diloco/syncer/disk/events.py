@@ -192,6 +192,13 @@ class Refusal(Event, kw_only=True, tag="refusal"):
         return self.update_id is UNSET and self.fragment_index is UNSET
 
 
+class Reset(Event, kw_only=True, tag="reset"):
+    """Records that a learner replaced its parameters with the global ones, as a ``Refusal`` told it to."""
+
+    learner_id: int
+    at_step: int
+
+
 class Warned(Event, kw_only=True, tag="warning"):
     """Records a warning for the user."""
 

@@ -46,7 +46,9 @@ class LearnerStatus(Struct, kw_only=True):
     tokens_overwritten: Annotated[int, _help("Lost tokens whose progress a merged fragment overwrote.")] = 0
     restarts: Annotated[int, _help("Restarts of the learner.")] = 0
     updates_late: Annotated[int, _help("Updates that missed their merge and were sent again.")] = 0
-    updates_refused: Annotated[int, _help("Updates rejected as invalid.")] = 0
+    updates_refused: Annotated[int, _help("Updates rejected as invalid or faulty.")] = 0
+    resets: Annotated[int, _help("Resets to the global parameters because of a fault.")] = 0
+    evicted: Annotated[bool, _help("Whether the learner is evicted, as faulty or by the user.")] = False
     tokens_per_second: Annotated[float | None, _help("Training throughput over the last two minutes.")] = None
     computing: Annotated[float | None, _help("Fraction of time not spent on synchronization.")] = None
 
