@@ -26,7 +26,6 @@ STEP = "weight = torch.ones(1, requires_grad=True)\nweight.sum().backward()\ntor
 TWO_STAGES = """
 from trainers import Trainer, TrainingArguments, make_data, make_model
 make_trainer(Path()).train()
-{}
 second = Trainer(make_model(), TrainingArguments("two", use_cpu=True), train_dataset=make_data())
 second.train()
 """
@@ -35,9 +34,9 @@ LEARNER = {"HF_DILOCO_SYNCER": "127.0.0.1:29600", "HF_DILOCO_LEARNER_ID": "1"}
 
 @pytest.fixture
 def start(tmp_path):
-    def start(body, words=("train.py",), module=RUNNER):
+    def start(body, words=("train.py",), module=RUNNER, **variables):
         (tmp_path / "train.py").write_text(PRELUDE + body + REPORT)
-        environment = {**LEARNER, "HF_DILOCO_TOKEN_FILE": str(directory.token)}
+        environment = {**LEARNER, "HF_DILOCO_TOKEN_FILE": str(directory.token), **variables}
         process = Process([sys.executable, "-m", module, *words], tmp_path / "log", environment, directory=tmp_path)
         return process.wait(), process.tail(20_000)
 
@@ -101,6 +100,13 @@ def test_fails_if_script_only_trains_locally(start):
     assert "ended without joining the run" in log
 
 
+def test_attach_option_overrides_the_prediction(start):
+    body = STEP + "make_trainer(Path()).train()\nif '--diloco' in sys.argv:\n    DiLoCoCallback()"
+    code, log = start(body, HF_DILOCO_ATTACH="trainer")
+    assert code == 0, log
+    assert "joined for [6]" in log
+
+
 def test_optimizer_use_before_trainer_is_allowed(start):
     code, log = start(STEP + "Trainer = make_trainer\nTrainer(Path()).train()")
     assert code == 0, log
@@ -114,7 +120,6 @@ def test_optimizer_use_before_trainer_is_allowed(start):
         ("def unused():\n    DiLoCoCallback(), make_trainer(Path()).train()\n" + STEP, ["train.py"], "--epochs"),
         ("DiLoCo = dict\n" + STEP + "DiLoCo()", ["train.py"], "--epochs"),
         ("make_trainer(Path()).train(trial={})", ["train.py"], "one run per trial"),
-        (TWO_STAGES.format("pass"), ["train.py"], "one run per stage"),
         ("", ["accelerate-launch", "--num_processes", "2", "train.py"], "passes --num_processes to"),
     ],
 )
@@ -127,10 +132,10 @@ def test_unsupported_script_is_rejected(start, body, words, remedy):
 
 
 @pytest.mark.conformance
-def test_conditional_second_stage_is_rejected_at_runtime(start):
-    code, log = start(TWO_STAGES.format("if '--one' in sys.argv: sys.exit()"))
+def test_second_stage_is_announced_and_rejected(start):
+    code, log = start(TWO_STAGES)
     assert code == NOT_ATTACHABLE, log
-    assert "The first one's model is in RUN_DIR/model" in log
+    assert log.index("may train a second Trainer") < log.index(ATTACHED) < log.index("model is in RUN_DIR/model")
 
 
 def test_get_last_checkpoint_is_per_learner(start, tmp_path):

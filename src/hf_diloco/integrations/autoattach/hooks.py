@@ -11,20 +11,23 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hf_diloco.integrations.autoattach import stages
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.shared import refusals
 from hf_diloco.integrations.shared.joined import has_joined, until_joined
 from hf_diloco.integrations.shared.joined import mark_joined as mark_joined
-from hf_diloco.integrations.shared.lookahead import joins_later
+from hf_diloco.integrations.shared.lookahead import chosen_stage, joins_later, trains_later
 from hf_diloco.integrations.shared.refusals import reject as reject
 from hf_diloco.integrations.trainer.directories import redirect_get_last_checkpoint, use_learner_directory
-from hf_diloco.processes.target import ATTACHED
+from hf_diloco.processes.target import ATTACHED, NO_ATTACH
 
 if TYPE_CHECKING:
     from hf_diloco.integrations.loop.attached import AttachedLoop
 
 _STARTUP = str(Path(__file__).with_name("startup"))
+_ONE_STAGE = (
+    "A run is one train() call. Launch one run per stage or fold, and start each stage from the previous run's "
+    f"RUN_DIR/model. To distribute one stage only, pass {NO_ATTACH} and give that Trainer a DiLoCoCallback."
+)
 
 
 class _Hooks:
@@ -47,7 +50,7 @@ class _Hooks:
             with self._inside_trainer():
                 original_init(trainer, *args, **kwargs)
             # Scripts search args.output_dir for checkpoints before they call train().
-            if trainer.train_dataset is not None and self._needs_callback(trainer) and not joins_later():
+            if trainer.train_dataset is not None and self._needs_callback(trainer) and not _stays_local():
                 from hf_diloco.config import DiLoCoPlugin
                 from hf_diloco.integrations.trainer.user_files import mirror
 
@@ -57,7 +60,7 @@ class _Hooks:
         @functools.wraps(original_train)
         def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
             if self._needs_callback(trainer):
-                if joins_later():
+                if _stays_local():
                     refusals.announce_earlier_stage()
                 else:
                     self._attach(trainer, is_search=kwargs.get("trial") is not None)
@@ -92,9 +95,9 @@ class _Hooks:
         if is_search:
             reject("hyperparameter_search() trains several models, but a run trains one. Launch one run per trial.")
         if self._trained_with == os.environ["HF_DILOCO_SYNCER"]:
-            reject(f"the script trains a second Trainer. The first one's model is in RUN_DIR/model. {stages.REMEDY}")
-        if place := stages.next_stage():
-            reject(f"the script trains a second Trainer at {place}. {stages.REMEDY}")
+            reject(f"the script trains a second Trainer. The first one's model is in RUN_DIR/model. {_ONE_STAGE}")
+        if trains_later():
+            refusals.say_once(f"the script may train a second Trainer, which would be refused. {_ONE_STAGE}")
         DiLoCoCallback().attach(trainer)
         self._has_attached = True
         if trainer.is_world_process_zero():
@@ -138,6 +141,11 @@ class _Hooks:
 _hooks = _Hooks()
 
 
+def _stays_local() -> bool:
+    """Return whether a Trainer without a ``DiLoCoCallback`` trains before the stage that joins the run."""
+    return chosen_stage() == "loop" if chosen_stage() else joins_later()
+
+
 @functools.cache
 def install() -> None:
     """Install the hooks in this process, and in any Python subprocess started before it joins the run."""
@@ -165,7 +173,7 @@ def _after_success() -> None:
     for loop in list(_hooks.loops):
         loop.leave(permanently=True)
     if refusals.has_earlier_stage() and not has_joined():
-        reject("the script ended without joining the run, so nothing that it trained was synchronized.")
+        reject(f"the script ended without joining the run, so nothing was synchronized. {refusals.CHOOSE_STAGE}")
 
 
 def _set_python_path(*first: str) -> None:

@@ -1,119 +1,135 @@
-"""Inspects the bytecode of the running script to predict whether it will join the run later.
+"""Predicts from the script's source whether a later training stage joins the run.
 
 For example, a script may train a teacher model or calibrate a quantizer before it creates its ``DiLoCoCallback``. That
-training should run locally without an error. Only code reachable from the current call stack is inspected, and names
-are resolved to objects, so unused functions, skipped branches and unrelated classes with the same name are ignored.
+training should run locally. Only the statements after the current one are read, together with the script's own
+functions and classes that they name. ``--attach`` overrides the prediction.
 """
 
 from __future__ import annotations
 
-import dis
+import ast
+import functools
+import inspect
+import linecache
+import os
 import sys
 import traceback
-from collections.abc import Iterator, Mapping
-from types import CodeType, FunctionType, ModuleType
+import warnings
+from collections.abc import Iterator
+from types import FunctionType, ModuleType
 from typing import Any
 
 _INTEGRATIONS = ("DiLoCo", "DiLoCoCallback")
 _LIBRARIES = {"hf_diloco", "torch", "accelerate", "transformers", "runpy", "pytest", "_pytest", "pluggy"}
-_JUMPS = {*dis.hasjrel, *dis.hasjabs}
-_NO_NEXT = ("RETURN_", "RAISE_", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
-_VARIABLES = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF")
+
+_Names = dict[str, Any]  # the globals of a module
+
+
+def chosen_stage() -> str | None:
+    """Return ``"loop"`` or ``"trainer"`` if ``--attach`` chooses the training that joins the run."""
+    return os.environ.get("HF_DILOCO_ATTACH") or None
 
 
 def joins_later() -> bool:
     """Return whether the rest of the program may create a ``DiLoCoCallback`` or a ``DiLoCo``."""
-    return any(_derives(one, "hf_diloco", _INTEGRATIONS) or one is _LATER_IMPORT for one in _objects_ahead())
+    for node, names in _nodes_ahead():
+        value = _value_of(node, names)
+        kinds = value.__mro__ if issubclass(type(value), type) else type(value).__mro__
+        if any(kind.__name__ in _INTEGRATIONS and kind.__module__.startswith("hf_diloco.") for kind in kinds):
+            return True
+        if value is None and _name_of(node) in _INTEGRATIONS:  # not imported yet
+            return True
+    return False
 
 
 def trains_later() -> bool:
-    """Return whether the rest of the program may call ``Trainer.train``."""
-    ahead = list(_objects_ahead())
-    has_trainer = any(_derives(one, "transformers", ("Trainer",)) for one in ahead)
-    return has_trainer and any(one is _TRAIN_METHOD for one in ahead)
+    """Return whether the rest of the program may call ``train()`` on an object that is named or built as a trainer."""
+    nodes = [node for node, _ in _nodes_ahead()]
+    built = (node for node in nodes if isinstance(node, ast.Assign) and "trainer" in _name_of(node.value).lower())
+    trainers = {_name_of(target) for node in built for target in node.targets}
+    receivers = (_name_of(node.value) for node in nodes if isinstance(node, ast.Attribute) and node.attr == "train")
+    return any(name in trainers or "trainer" in name.lower() for name in receivers)
 
 
-_LATER_IMPORT = object()  # stands for an integration that is not imported yet
-_TRAIN_METHOD = object()
+def running_source() -> str:
+    """Return the text of the program's files that are on the call stack."""
+    return "".join(line for path in {path for path, _, _ in _callers()} for line in linecache.getlines(path))
 
 
-def _derives(value: object, package: str, names: tuple[str, ...]) -> bool:
-    kind = value if issubclass(type(value), type) else type(value)
-    return any(base.__name__ in names and _package(base.__module__) == package for base in kind.__mro__)  # type: ignore[attr-defined]
+def _callers() -> Iterator[tuple[str, int, _Names]]:
+    for frame, line in traceback.walk_stack(sys._getframe()):
+        if _is_program(frame.f_globals):
+            yield frame.f_code.co_filename, line, frame.f_globals
 
 
-def _package(module_name: object) -> str:
-    return str(module_name).partition(".")[0]
-
-
-def _is_program(names: Mapping[str, Any]) -> bool:
+def _is_program(names: _Names) -> bool:
     """Return whether a module's globals belong to the user's program rather than to a library."""
-    package = _package(names.get("__package__") or names.get("__name__"))
+    package = str(names.get("__package__") or names.get("__name__")).partition(".")[0]
     return package not in _LIBRARIES and package not in sys.stdlib_module_names
 
 
-def _objects_ahead() -> Iterator[object]:
-    """Yield the objects referenced by the remaining code of each calling frame, and by the functions it may call."""
-    pending: list[tuple[CodeType, int, Mapping[str, Any]]] = [
-        (frame.f_code, frame.f_lasti, frame.f_globals)
-        for frame, _ in traceback.walk_stack(sys._getframe())
-        if _is_program(frame.f_globals)
-    ]
-    seen = {code for code, _, _ in pending}
+def _nodes_ahead() -> Iterator[tuple[ast.AST, _Names]]:
+    """Yield the syntax that may run after the current call, each node with the globals of its module."""
+    pending = [(one, names) for path, line, names in _callers() for one in _statements_after(_parse(path), line)]
+    followed = set()
     while pending:
-        code, offset, names = pending.pop()
-        for value in _objects_in(code, offset, names):
-            yield value
-            for inner, scope in _code_of(value, names):
-                if inner not in seen:
-                    seen.add(inner)
-                    pending.append((inner, 0, scope))
+        statement, names = pending.pop()
+        for node in ast.walk(statement):
+            yield node, names
+            for function in set(_own_functions(_value_of(node, names))) - followed:
+                followed.add(function)
+                pending += [(one, function.__globals__) for one in _body_of(function)]
 
 
-def _code_of(value: Any, names: Mapping[str, Any]) -> Iterator[tuple[CodeType, Mapping[str, Any]]]:
-    """Yield the code objects and globals of a user-defined function or class. Installed packages are skipped."""
-    if type(value) is CodeType:
-        yield value, names
+def _statements_after(tree: ast.AST, line: int) -> list[ast.stmt]:
+    """Return the statements of the enclosing function that may run after the one at ``line``."""
+    found: list[ast.stmt] = []
+    for node in ast.walk(tree):  # from the outermost block to the innermost
+        for block in (value for _, value in ast.iter_fields(node) if isinstance(value, list)):
+            for index, one in enumerate(block):
+                if not isinstance(one, ast.stmt) or not one.lineno <= line <= (one.end_lineno or 0):
+                    continue
+                if isinstance(node, ast.FunctionDef) or isinstance(block[-1], ast.Return | ast.Raise):
+                    found = []
+                elif isinstance(node, ast.For | ast.While):
+                    found += block[:index]  # in the next iteration
+                found += block[index + 1 :]
+    return found
+
+
+def _own_functions(value: Any) -> Iterator[FunctionType]:
+    """Yield a function or the methods of a class, unless they belong to an installed package."""
     for member in vars(value).values() if issubclass(type(value), type) else [value]:
-        while type(member) is FunctionType:
-            if _is_program(member.__globals__) and "-packages" not in member.__code__.co_filename:
-                yield member.__code__, member.__globals__
-            member = vars(member).get("__wrapped__")
+        function = inspect.unwrap(member) if type(member) is FunctionType else None
+        is_own = type(function) is FunctionType and _is_program(function.__globals__)
+        if function and is_own and "-packages" not in function.__code__.co_filename:
+            yield function
 
 
-def _objects_in(code: CodeType, offset: int, names: Mapping[str, Any]) -> Iterator[object]:
-    value: Any = None
-    imported = ""
-    for instruction in _reachable(code, offset):
-        operation, name = instruction.opname, instruction.argval
-        if operation in ("LOAD_ATTR", "LOAD_METHOD"):
-            is_module = issubclass(type(value), ModuleType)
-            if is_module and value.__name__ == "hf_diloco" and name in _INTEGRATIONS:
-                value = _LATER_IMPORT
-            else:
-                value = _TRAIN_METHOD if name == "train" else vars(value).get(name) if is_module else None
-        elif operation == "IMPORT_NAME":
-            imported = _package(name)
-        elif operation == "IMPORT_FROM":
-            value = _LATER_IMPORT if imported == "hf_diloco" and name in _INTEGRATIONS else None
-        else:
-            value = names.get(name) if operation in _VARIABLES else name if operation == "LOAD_CONST" else None
-        yield value
+def _body_of(function: FunctionType) -> list[ast.stmt]:
+    nodes = ast.walk(_parse(function.__code__.co_filename))
+    return [node for node in nodes if isinstance(node, ast.FunctionDef) and node.name == function.__name__]
 
 
-def _reachable(code: CodeType, offset: int) -> list[dis.Instruction]:
-    """Return the bytecode instructions reachable from ``offset``, ignoring exception handlers."""
-    instructions = list(dis.get_instructions(code))
-    index_of = {instruction.offset: index for index, instruction in enumerate(instructions)}
-    pending = [max(index for start, index in index_of.items() if start <= max(offset, 0))]
-    found: set[int] = set()
-    while pending:
-        index = pending.pop()
-        if index not in found and index < len(instructions):
-            found.add(index)
-            instruction = instructions[index]
-            if instruction.opcode in _JUMPS:
-                pending.append(index_of[instruction.argval])
-            if instruction.opname == "RETURN_GENERATOR" or not instruction.opname.startswith(_NO_NEXT):
-                pending.append(index + 1)
-    return [instructions[index] for index in sorted(found)]
+@functools.cache
+def _parse(path: str) -> ast.AST:
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # Python reported them when it compiled the file
+            return ast.parse("".join(linecache.getlines(path)))
+    except (SyntaxError, ValueError):
+        return ast.parse("")
+
+
+def _value_of(node: ast.AST, names: _Names) -> Any:
+    """Return the object that a global name or a module's attribute refers to now, or None."""
+    if isinstance(node, ast.Attribute) and issubclass(type(module := _value_of(node.value, names)), ModuleType):
+        return vars(module).get(node.attr)
+    return names.get(node.id) if isinstance(node, ast.Name) else None
+
+
+def _name_of(node: ast.AST) -> str:
+    """Return the last name in a variable, attribute, import or call, or an empty string."""
+    if isinstance(node, ast.Call):
+        return _name_of(node.func)
+    return node.name if isinstance(node, ast.alias) else getattr(node, "id", getattr(node, "attr", ""))

@@ -23,7 +23,8 @@ Train with Accelerate, one optimizer (with parameter groups for several models) 
 
 Then launch with `--epochs 3`."""
 
-_EARLIER_STAGE = "this training stage is not synchronized, because the script may join the run later."
+CHOOSE_STAGE = "To choose the stage that joins the run, pass `--attach loop` or `--attach trainer`."
+_EARLIER_STAGE = f"this training stage is not synchronized, because the script may join the run later. {CHOOSE_STAGE}"
 
 _notices: set[str] = set()
 
@@ -48,7 +49,7 @@ def reject(reason: str) -> NoReturn:
 
 def reject_loop(problem: str) -> NoReturn:
     """Exit with an error that explains how to write a supported training loop."""
-    otherwise = f"If this stage is meant to stay local, pass {NO_ATTACH} and join the run in the script."
+    otherwise = f"To keep this stage local, pass `--attach trainer`, or {NO_ATTACH} and join explicitly."
     reject(f"cannot attach to the training loop, because {problem}. {RECIPE} {otherwise}")
 
 
@@ -60,7 +61,8 @@ def is_training_step(optimizer: Any) -> bool:
 
 def is_earlier_stage() -> bool:
     """Return whether the script may join the run later. If so, report that the current training is local only."""
-    is_earlier = lookahead.joins_later() or lookahead.trains_later()
+    chosen = lookahead.chosen_stage()
+    is_earlier = chosen == "trainer" if chosen else lookahead.joins_later() or lookahead.trains_later()
     if is_earlier:
         announce_earlier_stage()
     return is_earlier
