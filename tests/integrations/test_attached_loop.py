@@ -23,7 +23,7 @@ from transformers import get_scheduler
 
 from hf_diloco import DiLoCoPlugin
 from hf_diloco.core.messages import Update
-from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.loop import attached, state_directories
 from hf_diloco.integrations.loop.length import inferred_length
 from hf_diloco.integrations.shared import refusals
@@ -197,6 +197,8 @@ def test_one_learner_equals_plain_training(run, accelerator, loop):
         (functools.partial(linear, num_steps=6), 4, (6, 3)),  # rounded up in each epoch
         (functools.partial(linear, num_steps=3 * 6 // 4), 4, (4, 2)),
         (functools.partial(linear, num_steps=17), 1, (17, None)),
+        (functools.partial(linear, num_steps=3 * SIZE // BATCH_SIZE), 1, (18, 3)),
+        (functools.partial(linear, num_steps=3 * (SIZE // BATCH_SIZE)), 1, (18, 3)),
         (lambda optimizer: get_scheduler("constant", optimizer), 1, (None, None)),
         (lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=12), 1, (12, 2)),
         (lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, 12), 1, (12, 2)),
@@ -463,12 +465,13 @@ def test_early_stopping_merges_remaining_steps_and_warns(run, accelerator, capsy
     assert coverage(run)[0][0] == 4 * BATCH_SIZE
 
 
-def test_load_state_during_training_raises(run, accelerator, tmp_path):
+def test_training_after_load_state_is_rejected(run, accelerator, tmp_path, capsys):
     script = Script(accelerator(run()))
     script.train_on(next(iter(script.loader)))
     script.accelerator.save_state(tmp_path / "state")
-    with pytest.raises(DiLoCoError, match="before the first loop"):
-        script.accelerator.load_state(tmp_path / "state")
+    script.accelerator.load_state(tmp_path / "state")
+    assert_rejected(capsys, lambda: epochs(script), "before the first loop")
+    assert len(script.rates) == 2
 
 
 def test_training_after_run_ends_warns(run, accelerator, capsys):

@@ -20,7 +20,8 @@ from hf_diloco.data.sharding import num_shards_of
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.length import given_length
-from hf_diloco.integrations.loop.loaders import OwnBatches, find_original, intercept
+from hf_diloco.integrations.loop.loaders import OwnBatches, find_original, intercept, set_pass_length
+from hf_diloco.integrations.loop.schedule import fixed_phases
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.shared.arguments import check_loop, epochs_of, plugin_of, updates_of
 from hf_diloco.integrations.shared.distribution import wants_distribution
@@ -124,6 +125,7 @@ class DiLoCo:
             length=length,
             distributes=wants_distribution(distribute_data) and dataloader is not None and not manages_data,
             scheduler=scheduler,
+            phases=fixed_phases(accelerator, scheduler),
             processing_class=processing_class,
             save_checkpoint=save_checkpoint,
             evaluate=evaluate,
@@ -155,6 +157,8 @@ class DiLoCo:
             cleanup.callback(session.close)
             warn_if_stuck(setup.scheduler, stacklevel=2)
             cleanup.callback(intercept(self._batches))
+            if session.data is not None:
+                cleanup.callback(set_pass_length, setup.dataloader, None)
             cleanup.callback(Override(setup.accelerator, "backward", self._backward).remove)
             self._cleanup = cleanup.pop_all()
         self._session = session
@@ -253,6 +257,7 @@ class DiLoCo:
         original, num_skipped = find_original(self._setup.accelerator, loader)
         # Without gradients, the script evaluates on its training set.
         is_training = original is self._setup.dataloader and torch.is_grad_enabled()
+        set_pass_length(loader, None)
         return data.batches(num_skipped) if data and is_training else None
 
     def _backward(self, backward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

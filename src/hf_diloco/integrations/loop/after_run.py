@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 from accelerate.utils import DistributedType
 
-from hf_diloco.integrations.loop.loaders import OwnBatches
+from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
 from hf_diloco.integrations.loop.session import LoopSetup
 from hf_diloco.integrations.shared.membership import inner_optimizer
 from hf_diloco.integrations.shared.refusals import say_once
@@ -32,6 +33,8 @@ class AfterRun:
     def batches(self, own_batches: OwnBatches, num_extra_passes: int) -> Iterator[Any]:
         """Yield the batches for one optimizer step, or exponentially more if the script keeps starting new epochs."""
         num_batches = self._setup.accelerator.gradient_accumulation_steps << min(max(num_extra_passes - 2, 0), 30)
+        with suppress(TypeError):  # a stream has no length
+            set_pass_length(self._setup.dataloader, min(num_batches, len(self._setup.dataloader)))
         yield from islice(own_batches(), num_batches)
         self._setup.dataloader.end()
 

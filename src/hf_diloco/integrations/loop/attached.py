@@ -19,18 +19,27 @@ from accelerate.utils import DistributedType
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.errors import DiLoCoError
+from hf_diloco.errors import DiLoCoError, LearnerRefusedError
 from hf_diloco.integrations.loop import state_directories
 from hf_diloco.integrations.loop.checkpoints import LoopCheckpoints
-from hf_diloco.integrations.loop.loaders import OwnBatches, find_original, intercept, likely_training_loader
+from hf_diloco.integrations.loop.contract import MAX_LOCAL_STEPS
+from hf_diloco.integrations.loop.loaders import (
+    OwnBatches,
+    find_original,
+    intercept,
+    likely_training_loader,
+    set_pass_length,
+)
+from hf_diloco.integrations.loop.models import frozen_for_now, trainable
+from hf_diloco.integrations.loop.trackers import init_trackers
 from hf_diloco.integrations.loop.training import AttachedTraining
 from hf_diloco.integrations.shared.membership import check_token, inner_optimizer
 from hf_diloco.integrations.shared.overrides import Override
-from hf_diloco.integrations.shared.refusals import is_earlier_stage, is_training_step, reject_loop, say_once
+from hf_diloco.integrations.shared.refusals import is_earlier_stage, is_training_step, reject, reject_loop, say_once
 from hf_diloco.links.base import LearnerLink
 
 _ATTRIBUTE = "_hf_diloco_loop"  # set on the accelerator, which keeps the loop alive
-_MAX_STEPS_BEFORE_JOINING = 2
+_OVERRIDDEN = ("prepare", "backward", "save_state", "load_state", "free_memory", "end_training", "init_trackers", "log")
 
 
 def attach(
@@ -78,7 +87,8 @@ class AttachedLoop:
         self._thread = threading.get_ident()
         self._loaded: dict[str, int] | None = None  # from load_state, for the next join
         self._is_joining = False
-        self._is_reading = False  # a loop over a prepared dataloader is running
+        self._reading: list[Any] = []  # the prepared dataloader of each loop that is running
+        self._trainable: set[int] = set()  # ids of the parameters that were trainable when they were prepared
         self._has_trained = False  # on the last batch
         self._num_local_steps = 0  # before joining
         self._trains_on_others = False  # whether the script also trains on other dataloaders
@@ -87,13 +97,13 @@ class AttachedLoop:
         self._max_lookahead: int | None = accelerator.gradient_accumulation_steps + 1  # batches
         self._hooks = ExitStack()
         self._hooks.callback(intercept(self._intercept))
-        for name in ("prepare", "backward", "save_state", "load_state", "free_memory", "end_training", "log"):
+        for name in _OVERRIDDEN:
             self._hooks.callback(Override(accelerator, name, getattr(self, f"_{name}")).remove)
         check_step = weakref.WeakMethod(self._check_step)
         handle = register_optimizer_step_pre_hook(lambda optimizer, *_: (check := check_step()) and check(optimizer))
         self._hooks.callback(weakref.finalize(self, handle.remove))
         self._hooks.callback(state_directories.show_only, None)
-        self._in_training_mode()
+        self._note_prepared()
 
     def configure(self, plugin: DiLoCoPlugin, options: dict[str, Any], *, is_automatic: bool) -> None:
         """Set the plugin and options. An ``attach`` call in the script overrides the launcher's settings."""
@@ -130,16 +140,16 @@ class AttachedLoop:
     def _batches(self, loader: Any, num_skipped: int, own_batches: OwnBatches) -> Generator[Any, None, None]:
         """Yield the batches assigned to this learner when training, and the dataloader's own batches otherwise."""
         self._end_batch(loader, is_fed=False)
+        set_pass_length(loader, None)
         is_fed = self._expects_training(loader) and self._join(loader)
         number = 0
-        was_reading = self._is_reading
+        self._reading.append(loader)
         try:
             while True:
                 source = self._source(is_fed, own_batches, num_skipped, number)
                 with closing(source):
                     for batch in source:
                         number += 1
-                        self._is_reading = True
                         self._has_trained = False
                         yield batch
                         self._end_batch(loader, is_fed=is_fed)
@@ -149,13 +159,14 @@ class AttachedLoop:
                         return
                 if not is_fed:
                     loader.end()  # Accelerate does this only after the last batch
+                set_pass_length(loader, None)
                 is_fed = not is_fed
         except GeneratorExit:
             if is_fed and self.training is not None:
                 self.training.after_break()
             raise
         finally:
-            self._is_reading = was_reading
+            self._reading.remove(loader)
 
     def _end_batch(self, loader: Any, *, is_fed: bool) -> None:
         # A step involves all ranks, but rank 0 may evaluate alone.
@@ -213,17 +224,26 @@ class AttachedLoop:
         if not self.is_attached or (self._is_automatic and is_earlier_stage()):
             self.detach()
             return False
+        start = partial(
+            AttachedTraining,
+            self._accelerator,
+            self._plugin,
+            loader,
+            reading=self._reading,
+            loaded=self._loaded,
+            num_updates=min(self._num_local_steps, 1),
+            save_checkpoint=self._save_unasked,
+            **self._options,
+        )
+        frozen = frozen_for_now(self._accelerator, self._trainable)
         self._is_joining = True
         try:
-            self.training = AttachedTraining(
-                self._accelerator,
-                self._plugin,
-                loader,
-                loaded=self._loaded,
-                num_updates=min(self._num_local_steps, 1),
-                save_checkpoint=self._save_unasked,
-                **self._options,
-            )
+            with trainable(frozen):
+                self.training = start()
+        except LearnerRefusedError:
+            if not frozen:
+                raise
+            self.training = start()  # releases before 0.4.0 started runs without the frozen parameters
         finally:
             self._is_joining = False
         state_directories.show_only(self._plugin.learner_id)  # detaching an idle loop resets this filter
@@ -243,7 +263,7 @@ class AttachedLoop:
             reject_loop(f"a second optimizer ({type(optimizer).__name__}) trains outside the run")
         is_deepspeed = self._accelerator.distributed_type == DistributedType.DEEPSPEED
         is_prepared = is_deepspeed or any(inner_optimizer(one) is optimizer for one in self._accelerator._optimizers)
-        if is_prepared and self._is_reading and (is_deepspeed or self._num_local_steps < _MAX_STEPS_BEFORE_JOINING):
+        if is_prepared and self._reading and (is_deepspeed or self._num_local_steps < MAX_LOCAL_STEPS):
             self._num_local_steps += 1  # the loop joins when it asks for its next batch
         elif self._is_automatic and is_earlier_stage():
             self.detach()
@@ -254,8 +274,13 @@ class AttachedLoop:
 
     def _prepare(self, prepare: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         prepared = prepare(*args, **kwargs)
-        self._in_training_mode()
+        self._note_prepared()
         return prepared
+
+    def _note_prepared(self) -> None:
+        self._in_training_mode()
+        for model in self._accelerator._models:
+            self._trainable.update(id(one) for one in model.parameters() if one.requires_grad)
 
     def _backward(self, backward: Callable[..., Any], loss: Any, **kwargs: Any) -> Any:
         self._has_trained = True
@@ -281,12 +306,15 @@ class AttachedLoop:
     def _load_state(self, load_state: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         training = self.training
         if training is not None and training.is_open:
-            if not training.can_restart:
-                raise DiLoCoError(
-                    "accelerator.load_state would overwrite the global parameters, because this learner has joined "
-                    "the run. Call it before the first loop over the training dataloader."
+            if training.has_stepped:
+                training.leave_to_load()
+            elif training.can_restart:
+                self._reset()
+            else:
+                reject(
+                    "accelerator.load_state would overwrite the parameters that the run has started from. Call it "
+                    "before the first loop over the training dataloader, and start a new run."
                 )
-            self._reset()
         self._loaded = self._checkpoints.load(
             self._accelerator, lambda path: load_state(path, *args, **kwargs), input_dir
         )
@@ -298,6 +326,9 @@ class AttachedLoop:
         elif self.training is not None:
             self.detach()
         return free_memory(*objects)
+
+    def _init_trackers(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        init_trackers(self._accelerator, self._plugin.learner_id, original, *args, **kwargs)
 
     def _log(self, log: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
         return log({**(self.training.metrics() if self.training else {}), **values}, *args, **kwargs)
@@ -313,6 +344,8 @@ class AttachedLoop:
         """Send the unmerged steps to the syncer and disconnect. Does nothing if the run has already ended."""
         if self.training is not None and (self.training.num_ranks == 1 or dist.is_initialized()):
             self.training.leave(permanently=permanently)
+            if permanently:
+                self.training.check_end()
 
     def _at_exit(self) -> None:
         # The exit code is unknown here, so the run must expect a restart. Skip leaving after an exception, because the

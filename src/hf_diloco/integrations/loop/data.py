@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 from collections import deque
 from collections.abc import Generator
 from itertools import count
 from typing import Any
 
 from hf_diloco.data.readers import Batch
+from hf_diloco.integrations.loop.loaders import set_pass_length
 from hf_diloco.integrations.shared.membership import Membership
 
 logger = logging.getLogger(__name__)
@@ -18,8 +20,8 @@ logger = logging.getLogger(__name__)
 class LoopData:
     """Splits the batches assigned to this learner into dataloader passes, one per ``for batch in dataloader`` loop.
 
-    If the run length is set in epochs, a pass covers this learner's share of one epoch. If it is set in steps, a pass
-    has ``len(dataloader)`` batches, so that the script reaches its planned number of steps.
+    If the run length is set in epochs, a pass covers this learner's share of one epoch, and ``len(dataloader)``
+    describes that share. If it is set in steps, a pass keeps its length, so that the script reaches its planned steps.
 
     Batches that are fetched at the start of a pass but not trained on are yielded again later. As a result, no data is
     lost if a script inspects a batch before training, or skips batches when it resumes from a checkpoint.
@@ -43,6 +45,7 @@ class LoopData:
         self._epoch = first_epoch  # of the current pass
         self._accelerator = accelerator
         self._loader = dataloader
+        self._own_length = len(dataloader) if member.is_by_epochs else 0
         self._member = member
         self._feed = member.feed
         self._untrained: list[Batch] = []  # served in a pass that has not trained yet
@@ -101,6 +104,10 @@ class LoopData:
                     return
                 is_last = self._is_last(batch, number)
                 self._loader.end_of_dataloader = is_last  # accelerator.accumulate then completes the step
+                if self._member.is_by_epochs:
+                    num_left = self._num_batches_after(batch, number)
+                    # A script that only inspects a batch may still compute its length from the dataloader.
+                    set_pass_length(self._loader, None if self._is_probing and num_left else number + num_left)
                 self._has_stepped = False
                 self._is_reading_ahead = True
                 if self._is_probing:
@@ -123,6 +130,17 @@ class LoopData:
             return self._returned.popleft()
         return self._member.next_batch()
 
+    def _num_batches_after(self, batch: Batch, number: int) -> int:
+        """Estimate how many batches follow in this pass. The estimate is 0 only at the last batch."""
+        feed = self._feed
+        if batch.epoch > self._epoch:  # the pass borrows one step
+            return 0 if self.is_at_break else -number % self._accelerator.gradient_accumulation_steps
+        if self.is_at_break and not 0 <= feed.next_epoch <= self._epoch:
+            return 0
+        assert feed.spec.epoch_size is not None
+        num_left = min((batch.epoch + 1) * feed.spec.epoch_size, feed.spec.limit) - batch.spans[-1][1]
+        return max(math.ceil(num_left / (feed.source.batch_size * feed.num_readers)), 1)
+
     def _is_last(self, batch: Batch, number: int) -> bool:
         feed = self._feed
         if self._member.is_by_epochs:
@@ -135,7 +153,7 @@ class LoopData:
         if not self._member.is_by_epochs:
             return is_last
         if self.may_skip and self._is_probing:
-            return number >= len(self._loader)
+            return number >= self._own_length
         if is_last and self._is_reading_ahead and self._feed.has_read and self._feed.next_epoch < 0:
             return True  # waiting for more data would end the run before the loop trains on its prefetched batches
         return self._feed.next_epoch > self._epoch and (is_last or self._has_stepped)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import inspect
 import math
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 from dataclasses import dataclass
-from numbers import Integral
 from typing import Any
 
 from accelerate import Accelerator
@@ -15,6 +13,7 @@ from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, PolynomialLR
 
 from hf_diloco.errors import ConfigError
+from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, declared_steps
 
 
 @dataclass(frozen=True)
@@ -73,7 +72,7 @@ def steps_per_update(accelerator: Accelerator, scheduler: Any) -> int:
 def _length_of(accelerator: Accelerator, dataloader: Any, scheduler: Any) -> Length:
     per_update = steps_per_update(accelerator, scheduler)
     scheduler = scheduler.scheduler if isinstance(scheduler, AcceleratedScheduler) else scheduler
-    declared = _declared_steps(scheduler)
+    declared = declared_steps(scheduler, "num_training_steps", "total_steps", "total_num_steps")
     steps = declared or _decay_steps(scheduler)
     if not steps:
         return Length()
@@ -82,16 +81,6 @@ def _length_of(accelerator: Accelerator, dataloader: Any, scheduler: Any) -> Len
     if declared and steps % per_update == 0:
         return Length(steps // per_update, is_inferred=True)
     return Length()
-
-
-def _declared_steps(scheduler: Any) -> int | None:
-    """Read the number of training steps from a Transformers, diffusers, DeepSpeed or one-cycle scheduler."""
-    found = [getattr(scheduler, name, None) for name in ("total_steps", "total_num_steps")]
-    for function in getattr(scheduler, "lr_lambdas", ()):
-        variables = inspect.getclosurevars(function).nonlocals if inspect.isfunction(function) else {}
-        found.append(getattr(function, "keywords", variables).get("num_training_steps"))
-    steps = {int(value) for value in found if isinstance(value, Integral) and int(value) > 0}
-    return steps.pop() if len(steps) == 1 else None
 
 
 def _decay_steps(scheduler: Any) -> int | None:
@@ -117,4 +106,11 @@ def _whole_epochs(accelerator: Accelerator, dataloader: Any, steps: int, per_upd
             num_epochs = round(steps / (rate * factor)) if rate else 0
             if num_epochs and math.floor(num_epochs * rate + 1e-9) * factor == steps:
                 return num_epochs
-    return None
+    # Others divide the number of examples by the batch size, which leaves out part of each epoch's last step.
+    batch_size = getattr(undivided or dataloader.batch_sampler, "batch_size", None)
+    if not batch_size or not isinstance(dataloader.dataset, Sized):
+        return None
+    rate = len(dataloader.dataset) / (batch_size * accumulation)
+    num_epochs = math.ceil(steps / math.ceil(rate))
+    is_rounded_up = steps == math.ceil(num_epochs * rate) and rate > 1 / LENGTH_TOLERANCE  # else likely by chance
+    return num_epochs if is_rounded_up or steps in (math.floor(num_epochs * rate), num_epochs * int(rate)) else None

@@ -14,6 +14,8 @@ from torch.utils.data import IterableDataset, SequentialSampler
 OwnBatches = Callable[[], Iterator[Any]]
 Handler = Callable[[Any, OwnBatches], Iterator[Any] | None]
 
+_PASS_LENGTH = "_hf_diloco_pass_length"  # set on a dataloader
+
 _handlers: list[weakref.WeakMethod[Handler]] = []
 
 
@@ -39,6 +41,16 @@ def _patch_classes() -> None:
     # Patch the classes, because skip_first_batches creates dataloaders that the accelerator does not track.
     for kind in (DataLoaderShard, DataLoaderDispatcher):
         kind.__iter__ = _intercepted(kind.__iter__)
+        kind.__len__ = _of_pass(kind.__len__)
+
+
+def set_pass_length(loader: Any, num_batches: int | None) -> None:
+    """Make ``len(loader)`` return ``num_batches``, or the loader's own length if it is None."""
+    vars(loader)[_PASS_LENGTH] = num_batches
+
+
+def _of_pass(original: Callable[[Any], int]) -> Callable[[Any], int]:
+    return lambda loader: vars(loader).get(_PASS_LENGTH) or original(loader)
 
 
 def _intercepted(original: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -41,6 +43,29 @@ def trained_model(accelerator: Accelerator, optimizer: Any) -> nn.Module | None:
         for index, tensor in enumerate(optimized.values()):
             others._parameters[str(index)] = tensor  # register_parameter rejects plain tensors
     return ModelGroup(named)
+
+
+def frozen_for_now(accelerator: Accelerator, prepared: set[int]) -> list[nn.Parameter]:
+    """Return the optimizer's frozen parameters that DDP would train once the script unfreezes them.
+
+    These were trainable in ``accelerator.prepare``, where their ids were added to ``prepared``.
+    """
+    if not getattr(accelerator.ddp_handler, "find_unused_parameters", False):
+        return []
+    groups = (group for optimizer in accelerator._optimizers for group in optimizer.param_groups)
+    return [one for group in groups for one in group["params"] if not one.requires_grad and id(one) in prepared]
+
+
+@contextmanager
+def trainable(parameters: list[nn.Parameter]) -> Iterator[None]:
+    """Unfreeze parameters inside the block."""
+    for parameter in parameters:
+        parameter.requires_grad_(True)
+    try:
+        yield
+    finally:
+        for parameter in parameters:
+            parameter.requires_grad_(False)
 
 
 def _has_low_precision(models: list[nn.Module]) -> bool:

@@ -38,6 +38,7 @@ class LoopSetup:
     length: Length
     distributes: bool
     scheduler: Any = None
+    phases: tuple[int, int] = (0, 0)  # the steps of the warm-up and of the final decay, if they are fixed
     processing_class: Any = None
     save_checkpoint: Callable[[], str | None] | None = None
     evaluate: Callable[[], float] | None = None
@@ -147,7 +148,8 @@ class LoopSession:
         source = source_of(setup.dataloader, setup.accelerator, setup.accelerator.gradient_accumulation_steps)
         step = self._resumed.get("global_step", 0)
         start = step and (self._resumed.get("position") or source.spec.position_after(step))
-        return replace(source, spec=source.spec._replace(num_epochs=setup.length.num_epochs, start=start))
+        spec = source.spec._replace(num_epochs=setup.length.num_epochs, start=start)
+        return replace(source, spec=spec, warmup_steps=setup.phases[0], decay_steps=setup.phases[1])
 
     def _count_update(self) -> None:
         if not getattr(inner_optimizer(self.setup.optimizer), "overflow", False):  # DeepSpeed with fp16

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -15,13 +14,14 @@ from accelerate import Accelerator
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.errors import ConfigError, LearnerRefusedError
+from hf_diloco.errors import ConfigError, LearnerRefusedError, UnsupportedError
 from hf_diloco.integrations.loop.after_run import AfterRun
-from hf_diloco.integrations.loop.length import Length, given_length, inferred_length, steps_per_epoch
-from hf_diloco.integrations.loop.loaders import OwnBatches
+from hf_diloco.integrations.loop.contract import MAX_LOCAL_STEPS, SET_LENGTH, Contract
+from hf_diloco.integrations.loop.length import Length, given_length, inferred_length
+from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
 from hf_diloco.integrations.loop.models import trained_model
 from hf_diloco.integrations.loop.outputs import LoopOutputs
-from hf_diloco.integrations.loop.schedule import LoopSchedule, find_schedulers
+from hf_diloco.integrations.loop.schedule import LoopSchedule, find_schedulers, fixed_phases, position_of
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import inner_optimizer
@@ -29,8 +29,6 @@ from hf_diloco.integrations.shared.model_group import ModelGroup
 from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.shared.refusals import is_training_step, reject, reject_loop, say
 from hf_diloco.processes.target import LOOP_ATTACHED
-
-_SET_LENGTH = "Pass --epochs or --total-steps to `hf-diloco launch`, or num_epochs or total_steps to DiLoCoPlugin."
 
 
 class AttachedTraining:
@@ -43,6 +41,7 @@ class AttachedTraining:
         accelerator: The script's accelerator.
         plugin: The learner's settings.
         dataloader: The prepared training dataloader.
+        reading: The prepared dataloaders that the script is iterating over, kept up to date by the caller.
         loaded: The state of the checkpoint that the script has loaded, if any.
         num_updates: The number of optimizer steps that the script took before joining.
         distribute_data: Whether the syncer distributes the training data. See ``DiLoCo``.
@@ -50,6 +49,7 @@ class AttachedTraining:
 
     Attributes:
         num_updates: The number of optimizer steps that the script has taken, including those before it resumed.
+        has_stepped: Whether the script has trained since it joined the run.
     """
 
     def __init__(
@@ -58,6 +58,7 @@ class AttachedTraining:
         plugin: DiLoCoPlugin,
         dataloader: Any,
         *,
+        reading: list[Any],
         loaded: dict[str, int] | None,
         num_updates: int,
         distribute_data: bool | None = None,
@@ -79,14 +80,19 @@ class AttachedTraining:
             dataloader=dataloader,
             length=_length(accelerator, plugin, dataloader, scheduled),
             distributes=wants_distribution(distribute_data),
+            phases=fixed_phases(accelerator, next(iter(schedulers), None)),
             **options,
         )
+        position = position_of(accelerator, schedulers)
+        spans_run = scheduled.total_steps is not None and scheduled.total_steps == setup.length.total_steps
+        if loaded is None and spans_run and position > MAX_LOCAL_STEPS:  # the script has restored its scheduler itself
+            loaded = {"num_updates": position, "global_step": position}
         try:
             session = self._session = LoopSession(setup, loaded or {})
         except LearnerRefusedError as error:
             if setup.length != Length():
                 raise
-            reject(f"the syncer rejected this learner, whose scheduler gives no run length. {_SET_LENGTH} ({error})")
+            reject(f"the syncer rejected this learner, whose scheduler gives no run length. {SET_LENGTH} ({error})")
         member = session.member
         self.model = model
         self.dataloader = dataloader
@@ -94,11 +100,10 @@ class AttachedTraining:
         self.num_updates = (loaded or {}).get("num_updates", 0) + num_updates
         self.outputs = LoopOutputs(accelerator, plugin.learner_id, member.result)
         self._accelerator = accelerator
-        self._planned_updates = (setup.length.total_steps if member.is_by_epochs else member.learner.total_steps) or 1
-        self._planned_passes = math.ceil(self._planned_updates / (steps_per_epoch(accelerator, dataloader) or math.inf))
-        self._is_inferred = setup.length.is_inferred and self._planned_updates == setup.length.total_steps
-        self._starts_with_run = member.is_by_epochs and loaded is None and not member.learner.global_step
-        self._schedule = LoopSchedule(schedulers, member, accelerator.gradient_accumulation_steps)
+        self._reading = reading
+        self._schedule = LoopSchedule(schedulers, member, accelerator)
+        self._contract = Contract(session, self._schedule, scheduled, loaded)
+        self._planned_updates = self._contract.planned_updates
         self._after_run: AfterRun | None = None
         self._error: BaseException | None = None  # deferred, because it was raised during generator cleanup
         self._loss: torch.Tensor | None = None
@@ -106,9 +111,10 @@ class AttachedTraining:
         self._num_passes = 0
         self._num_batches = 0  # of the current update
         self._num_unscheduled = 0  # batches in the update not yet reported to the schedule
-        self._has_trained = self._has_stepped = self._uses_backward = False
+        self._has_trained = self.has_stepped = self._uses_backward = False
         self._hooks = ExitStack()
         self._hooks.callback(self.outputs.close)
+        self._hooks.callback(set_pass_length, dataloader, None)
         self._hooks.callback(Override(optimizer, "step", self._optimizer_step).remove)
         vars(optimizer.step)["_wrapped_by_lr_sched"] = True  # otherwise a scheduler warns that step() was replaced
         for handle in model.relay_inputs() if isinstance(model, ModelGroup) else ():
@@ -118,11 +124,11 @@ class AttachedTraining:
                 session.reseed(other)
         if session.data is not None:
             session.data.may_skip = loaded is not None
-            session.data.counts_passes = self._starts_with_run
+            session.data.counts_passes = self._contract.starts_with_run
         if scheduled.total_steps == self._planned_updates:
             self._schedule.trust()
         if accelerator.is_main_process:
-            self._announce(setup.length, scheduled)
+            self._announce(setup.length)
         if member.has_ended:
             self._finish()
 
@@ -133,11 +139,8 @@ class AttachedTraining:
 
     @property
     def can_restart(self) -> bool:
-        """Whether the learner can still disconnect, load a checkpoint and join the run again.
-
-        This is only allowed if it joined a run that was already past step 0, and has not taken a training step since.
-        """
-        return not self._has_stepped and self._session.member.learner.global_step > 0
+        """Whether the run was past step 0 on joining, so that a checkpoint cannot change what it started from."""
+        return self._session.member.learner.global_step > 0
 
     @property
     def num_untrained(self) -> int:
@@ -166,7 +169,9 @@ class AttachedTraining:
         """Yield the batches of one pass over the training dataloader, skipping the first ``number`` batches."""
         data = self._session.data
         self._num_passes += not number
-        if self.is_open:
+        if not self.is_open and self._after_run is None:  # this learner has left the run
+            yield from islice(own_batches(), number, None)
+        elif self.is_open:
             for batch in data.batches(num_skipped + number) if data else islice(own_batches(), number, None):
                 number += 1
                 yield batch
@@ -174,9 +179,9 @@ class AttachedTraining:
                     break
         if self.is_open and self._session.member.has_ended:
             self._finish()
-        num_extra_passes = self._num_passes - self._planned_passes
+        num_extra_passes = self._num_passes - self._contract.planned_passes
         # A learner that received no data in the last epochs must not reread examples that others trained on.
-        if self._after_run and not number and (num_extra_passes > 0 or not self._starts_with_run):
+        if self._after_run and not number and (num_extra_passes > 0 or not self._contract.starts_with_run):
             for batch in self._after_run.batches(own_batches, num_extra_passes):
                 self._schedule.follow()  # a finite scheduler raises if it is stepped past its end
                 yield batch
@@ -202,13 +207,14 @@ class AttachedTraining:
         if self.is_open and self._num_unscheduled:
             self._schedule.after_update(self._num_unscheduled)
             self._num_unscheduled = 0
-            self._check_inferred_length()
+            if self._schedule.num_updates <= 2:
+                self._contract.check_schedule()
         if self.is_open and self._accelerator.sync_gradients:
             self._session.exit_if_preempted()
 
     def after_break(self) -> None:
         """Wait for the run to end if the script exited its loop with ``break`` after its last planned step."""
-        if self.is_open and self.num_updates >= self._planned_updates and self._has_stepped:
+        if self.is_open and self.num_updates >= self._planned_updates and self.has_stepped:
             try:
                 self._finish()
             except BaseException as error:  # Python ignores exceptions raised while a generator is collected
@@ -229,6 +235,15 @@ class AttachedTraining:
             "the run the same length as the script."
         )
 
+    def leave_to_load(self) -> None:
+        """Leave the run, because the script is about to load a checkpoint after training, such as its best one."""
+        self.leave(permanently=True)
+        self._contract.after_load()
+
+    def check_end(self) -> None:
+        """Exit with an error if the script, which has ended, did not have the length of the run."""
+        self._contract.check_end(self.num_updates)
+
     def close(self) -> None:
         """Disconnect from the syncer. Safe to call more than once."""
         self._session.close()
@@ -238,36 +253,25 @@ class AttachedTraining:
         self.close()
         self._hooks.close()
 
-    def _announce(self, length: Length, scheduled: Length) -> None:
+    def _announce(self, length: Length) -> None:
         member = self._session.member
         what = f"{length.num_epochs:g} epochs" if member.is_by_epochs else f"{self._planned_updates} steps"
-        origin = ", as its scheduler implies (--epochs or --total-steps overrides this)" if self._is_inferred else ""
+        if self._contract.is_inferred:
+            what += ", as its scheduler implies (--epochs or --total-steps overrides this)"
         names = " and ".join(self.model) if isinstance(self.model, ModelGroup) else type(self.model).__name__
-        print(f"{LOOP_ATTACHED} of {names}. The run has {what}{origin}.", file=sys.stderr, flush=True)
-        if scheduled.total_steps not in (None, self._planned_updates):
-            say(
-                f"the scheduler is built for {scheduled.total_steps} steps, but the run takes {self._planned_updates} "
-                "steps of a single learner. Check that the script and the run have the same length."
-            )
-
-    def _check_inferred_length(self) -> None:
-        schedule = self._schedule
-        if self._is_inferred and (schedule.accumulation > 1 or not schedule.per_step):
-            problem = "accumulates gradients by hand" if schedule.per_step else "does not step it with the optimizer"
-            reject(
-                f"the run's length was taken from the scheduler, but that is ambiguous, because the script {problem}. "
-                f"Start a new run with an explicit length. {_SET_LENGTH}"
-            )
+        print(f"{LOOP_ATTACHED} of {names}. The run has {what}.", file=sys.stderr, flush=True)
 
     def _optimizer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._contract.check_step(self._num_passes, self._reading)
         with self._inside():
             result = step(*args, **kwargs)
         session = self._session
+        self.num_updates += self._accelerator.sync_gradients
         if not self.is_open:
             return result
         self._mark_trained()
+        self.has_stepped = True
         if self._accelerator.sync_gradients:
-            self.num_updates += 1
             may_be_last = self.num_updates >= self._planned_updates or (session.data and session.data.is_at_break)
             if may_be_last or session.num_pending > 1:  # several updates have passed without a request for a batch
                 self._step()
@@ -284,13 +288,16 @@ class AttachedTraining:
             return
         is_update = session.num_pending > 0
         self._has_trained = False
-        self._has_stepped = True
+        self.has_stepped = True
         self._num_batches += 1
         if is_update:
             self._num_unscheduled = self._num_batches
         if is_update or getattr(session.setup.optimizer, "step_was_skipped", False):
             self._num_batches = 0
-        continues = session.step(self._loss if is_update else None)
+        try:
+            continues = session.step(self._loss if is_update else None)
+        except UnsupportedError as error:  # no tokens are counted, or a frozen parameter became trainable
+            reject(str(error))
         if not continues or (not session.member.is_by_epochs and self.num_updates >= self._planned_updates):
             self._finish()
 

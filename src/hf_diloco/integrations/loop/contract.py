@@ -1,0 +1,146 @@
+"""Compares what an attached loop does with the plan of its run, and stops the loop at the first contradiction.
+
+``docs/accelerate.md`` states the contract. A new shape of loop that the run cannot follow gets a rule here.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from hf_diloco.integrations.loop.length import Length, steps_per_epoch
+from hf_diloco.integrations.loop.schedule import LoopSchedule
+from hf_diloco.integrations.loop.session import LoopSession
+from hf_diloco.integrations.shared.refusals import reject, say
+from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE
+
+SET_LENGTH = "Pass --epochs or --total-steps to `hf-diloco launch`, or num_epochs or total_steps to DiLoCoPlugin."
+MAX_LOCAL_STEPS = 2  # that a loop may take before it joins the run
+
+
+class Contract:
+    """The plan of a run, and the rules that a loop must keep. A broken rule ends the process with exit code 78.
+
+    Args:
+        session: The learner, which has just joined the run.
+        schedule: The loop's schedulers, which have not followed the run yet.
+        scheduled: The length that the schedulers are built for.
+        loaded: The state of the checkpoint that the script resumes from, if any.
+
+    Attributes:
+        planned_updates: The length of the run, in optimizer steps of a single learner.
+        planned_passes: The number of passes over the dataloader that these steps take, or 0 for a stream.
+        is_inferred: Whether the length of the run was taken from the scheduler.
+        starts_with_run: Whether the script's first pass is the first epoch of a run by epochs.
+    """
+
+    def __init__(
+        self, session: LoopSession, schedule: LoopSchedule, scheduled: Length, loaded: dict[str, int] | None
+    ) -> None:
+        setup, member = session.setup, session.member
+        self._session = session
+        self._schedule = schedule
+        self._scheduled = scheduled
+        self._per_epoch = steps_per_epoch(setup.accelerator, setup.dataloader) or math.inf
+        self.planned_updates = (setup.length.total_steps if member.is_by_epochs else member.learner.total_steps) or 1
+        self.planned_passes = math.ceil(self.planned_updates / self._per_epoch)
+        self.is_inferred = setup.length.is_inferred and self.planned_updates == setup.length.total_steps
+        self.starts_with_run = member.is_by_epochs and loaded is None and not member.learner.global_step
+        # A learner that rejoins takes the run's position, whatever it has restored. So does a run by steps.
+        is_first = member.learner.global_step == (loaded or {}).get("global_step", 0)
+        sets_position = is_first and (loaded is None or (member.is_by_epochs and "seed" not in loaded))
+        self._restored_step = schedule.restored_step if sets_position else 0
+        self._first_step = member.schedule_step
+        self._num_loaders = len(setup.accelerator._dataloaders)
+        self._num_groups = len(setup.optimizer.param_groups)
+        self._num_passes = 0  # that trained
+        self._last_pass = 0
+        self._has_loaded = False
+
+    def check_step(self, pass_number: int, reading: list[Any]) -> None:
+        """Check an optimizer step before it is taken. ``reading`` holds the dataloaders that are being read."""
+        self._num_passes += pass_number != self._last_pass
+        self._last_pass = pass_number
+        if self._has_loaded:
+            reject(
+                "the loop trains after accelerator.load_state replaced the global parameters. Load a checkpoint "
+                "before the first loop over the training dataloader or after the last. To go back in a run, resume it "
+                "from an earlier step."
+            )
+        if self._session.is_open:
+            self._check_loaders(reading)
+            self._check_parameters()
+
+    def check_schedule(self) -> None:
+        """Check the schedulers after the loop's first two updates, which show how they are stepped."""
+        schedule = self._schedule
+        if self.is_inferred and (schedule.accumulation > 1 or not schedule.per_step):
+            problem = "accumulates gradients by hand" if schedule.per_step else "does not step it with the optimizer"
+            reject(
+                f"the run's length was taken from the scheduler, but that is ambiguous, because the script {problem}. "
+                f"Start a new run with an explicit length. {SET_LENGTH}"
+            )
+        if schedule.num_updates < 2 or not schedule.per_step:
+            return
+        slack = max(LENGTH_TOLERANCE * self.planned_updates, self.planned_passes * (schedule.accumulation - 1))
+        if self._in_run_steps(self._restored_step - MAX_LOCAL_STEPS) - self._first_step > slack:
+            reject(
+                f"the scheduler was restored to step {self._restored_step}, but the run starts earlier, so the "
+                "learning rate would jump. Start a new run, and either resume with accelerator.load_state and "
+                "accumulate with accelerator.accumulate, or load only the weights and schedule the remaining steps."
+            )
+        steps = self._in_run_steps(self._scheduled.total_steps or 0)
+        if steps and abs(steps - self.planned_updates) > slack and self._session.setup.accelerator.is_main_process:
+            say(
+                f"the scheduler is built for {steps} steps, but the run takes {self.planned_updates} steps of a "
+                "single learner. Check that the script and the run have the same length."
+            )
+
+    def check_end(self, num_updates: int) -> None:
+        """Check the number of passes and steps of a script that has ended without an error."""
+        member = self._session.member
+        steps = self._in_run_steps(self._scheduled.total_steps or 0) if self._schedule.per_step else 0
+        if member.is_by_epochs:
+            ends_with_schedule = self._num_passes == math.ceil(steps / self._per_epoch) < self.planned_passes
+        else:
+            ends_with_schedule = num_updates == steps < self.planned_updates
+        if steps and ends_with_schedule and not (member.holds_global or member.stop_requested):
+            reject(
+                f"the script ended with its schedule of {steps} steps, but the run takes {self.planned_updates}, so "
+                f"its model is not the run's. Start a new run with the length of the script. {SET_LENGTH}"
+            )
+        # A loop that counts its steps makes more passes with several learners, but ends at the planned step.
+        has_more_epochs = self._num_passes > self.planned_passes and num_updates != self.planned_updates
+        if has_more_epochs and self.is_inferred and self.starts_with_run and self._schedule.is_periodic:
+            reject(
+                f"the run ended after {self.planned_passes} epochs, as T_max implies, but the script made "
+                f"{self._num_passes} passes. To train the others, launch it again with --epochs {self._num_passes}."
+            )
+
+    def after_load(self) -> None:
+        """Record that the script has replaced its parameters after training, so that it may not train again."""
+        self._has_loaded = True
+
+    def _in_run_steps(self, scheduler_steps: int) -> int:
+        """Convert scheduler steps to the steps of the run, in which each batch accumulated by hand counts."""
+        return scheduler_steps * (self._schedule.accumulation if self._session.member.is_by_epochs else 1)
+
+    def _check_loaders(self, reading: list[Any]) -> None:
+        later = self._session.setup.accelerator._dataloaders[self._num_loaders :]
+        if self._session.member.is_by_epochs and reading and all(loader in later for loader in reading):
+            reject(
+                "the loop trains on a dataloader that it prepared after joining the run, so its epochs cannot be "
+                "divided among the learners. Prepare one dataloader before the loop, or start a new run with "
+                "--total-steps, in which each learner reads later dataloaders in full."
+            )
+
+    def _check_parameters(self) -> None:
+        setup = self._session.setup
+        groups = setup.optimizer.param_groups
+        added = {id(one) for group in groups[self._num_groups :] for one in group["params"] if one.requires_grad}
+        self._num_groups = len(groups)
+        if added and added - set(map(id, setup.model.parameters())):
+            reject(
+                "the optimizer gained parameters that are not in the run's model. Give them to the optimizer "
+                "before the loop with a learning rate of 0, or use a separate run for each stage."
+            )
