@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence, Sized
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -76,7 +76,10 @@ def _length_of(accelerator: Accelerator, dataloader: Any, scheduler: Any) -> Len
     steps = declared or _decay_steps(scheduler)
     if not steps:
         return Length()
-    if num_epochs := _whole_epochs(accelerator, dataloader, steps, per_update):
+    num_epochs = _whole_epochs(accelerator, dataloader, steps, per_update)
+    if declared and per_update == accelerator.num_processes:  # the scheduler counts the batches of all ranks
+        num_epochs = num_epochs or _rounded_epochs(accelerator, dataloader, steps)
+    if num_epochs:
         return Length(given_length(accelerator, dataloader, num_epochs, None).total_steps, num_epochs, is_inferred=True)
     if declared and steps % per_update == 0:
         return Length(steps // per_update, is_inferred=True)
@@ -106,11 +109,15 @@ def _whole_epochs(accelerator: Accelerator, dataloader: Any, steps: int, per_upd
             num_epochs = round(steps / (rate * factor)) if rate else 0
             if num_epochs and math.floor(num_epochs * rate + 1e-9) * factor == steps:
                 return num_epochs
-    # Others divide the number of examples by the batch size, which leaves out part of each epoch's last step.
-    batch_size = getattr(undivided or dataloader.batch_sampler, "batch_size", None)
-    if not batch_size or not isinstance(dataloader.dataset, Sized):
+    return None
+
+
+def _rounded_epochs(accelerator: Accelerator, dataloader: Any, steps: int) -> int | None:
+    """Return the epochs of a length such as ``epochs * len(dataset) // batch_size``, or None."""
+    batches = getattr(dataloader.batch_sampler, "batch_sampler", dataloader.batch_sampler)
+    if not getattr(batches, "batch_size", None) or not steps_per_epoch(accelerator, dataloader):
         return None
-    rate = len(dataloader.dataset) / (batch_size * accumulation)
+    rate = len(dataloader.dataset) / (batches.batch_size * accelerator.gradient_accumulation_steps)
     num_epochs = math.ceil(steps / math.ceil(rate))
     is_rounded_up = steps == math.ceil(num_epochs * rate) and rate > 1 / LENGTH_TOLERANCE  # else likely by chance
     return num_epochs if is_rounded_up or steps in (math.floor(num_epochs * rate), num_epochs * int(rate)) else None

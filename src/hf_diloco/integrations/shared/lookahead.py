@@ -37,7 +37,7 @@ def joins_later() -> bool:
         kinds = value.__mro__ if issubclass(type(value), type) else type(value).__mro__
         if any(kind.__name__ in _INTEGRATIONS and kind.__module__.startswith("hf_diloco.") for kind in kinds):
             return True
-        if value is None and _name_of(node) in _INTEGRATIONS:  # not imported yet
+        if value is None and not isinstance(node, ast.Call) and _name_of(node) in _INTEGRATIONS:  # not imported yet
             return True
     return False
 

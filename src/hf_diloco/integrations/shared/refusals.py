@@ -6,6 +6,7 @@ import sys
 from typing import Any, NoReturn
 
 from hf_diloco.integrations.shared import lookahead
+from hf_diloco.processes import lifecycle
 from hf_diloco.processes.target import NO_ATTACH, NOT_ATTACHABLE
 
 RECIPE = """\
@@ -44,6 +45,7 @@ def say_once(text: str) -> None:
 def reject(reason: str) -> NoReturn:
     """Print an error message and exit with a status code that prevents the launcher from restarting the script."""
     say(reason)
+    lifecycle.report_exit_code(NOT_ATTACHABLE)  # torchrun hides the exit code
     raise SystemExit(NOT_ATTACHABLE)
 
 
