@@ -67,8 +67,9 @@ class Contract:
                 "before the first loop over the training dataloader or after the last. To go back in a run, resume it "
                 "from an earlier step."
             )
-        if self._session.is_open:
+        if self._session.is_open or self.is_inferred:  # else the user has chosen to end the run here
             self._check_loaders(reading)
+        if self._session.is_open:
             self._check_parameters()
 
     def check_schedule(self) -> None:
