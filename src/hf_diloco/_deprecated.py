@@ -39,6 +39,7 @@ MOVED_MODULES: dict[str, list[str]] = {
     "core.own_fragment": ["core.local_fragment"],
     "integrations.arguments": ["integrations.shared.arguments"],
     "integrations.autoattach.source": ["integrations.shared.lookahead"],
+    "integrations.autoattach.stages": ["integrations.shared.lookahead"],
     "integrations.checkpoints": ["integrations.trainer.checkpoints"],
     "integrations.directories": ["integrations.trainer.directories"],
     "integrations.distribution": ["integrations.shared.distribution"],

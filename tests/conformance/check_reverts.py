@@ -130,8 +130,8 @@ REVERTS = {
     "refusals: AdaLoRA": Revert(
         SHARED + "arguments.py", "None if tuner is None else", "None if True else", ADAPTER, "adalora"
     ),
-    "refusals: a second Trainer, before the first trains": Revert(
-        AUTOATTACH + "hooks.py", "stages.next_stage()", "None", "integrations/test_runner.py", "unsupported and stage"
+    "refusals: a second Trainer is announced before the first trains": Revert(
+        AUTOATTACH + "hooks.py", "if trains_later():", "if False:", "integrations/test_runner.py", "second_stage"
     ),
     "secrets: other runs are not uploaded to Ray": Revert(
         "launcher/ray/upload.py",
