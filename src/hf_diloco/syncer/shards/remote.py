@@ -346,7 +346,9 @@ class RemoteShards:
         if saving is not None:
             saving.result.set_exception(DiLoCoError("The syncer shut down during a checkpoint."))
 
-    def save(self, state: GlobalState, facts: Facts, *, collect: bool = False) -> Future[dict[int, RemoteFragment]]:
+    def save(
+        self, state: GlobalState, facts: Facts, *, collect: bool = False, is_hourly: bool = False
+    ) -> Future[dict[int, RemoteFragment]]:
         """Start a checkpoint on every available shard, and return a future that resolves to their fragment metadata.
 
         Unavailable shards are skipped, because they can be restored from their last checkpoint and their journal. If
@@ -360,7 +362,7 @@ class RemoteShards:
         }
         saving = _Saving(fragments, {index for index, phase in self.phases.items() if phase == "serving"}, collect)
         for index in saving.pending:
-            self._send(index, sm.Save(facts.outer_step, facts.tape_bytes, facts.final))
+            self._send(index, sm.Save(facts.outer_step, facts.tape_bytes, facts.final, is_hourly))
         if saving.pending:
             self._saving = saving
         else:
