@@ -74,6 +74,7 @@ def syncer(
         config = config_from_dict(settings)
         console = Console(highlight=False)
         token = directory.read_or_make_token(tls=not no_tls)
+        directory.read_or_make_run_id()  # `join` asks for it before the first learner connects
         with Display(console, directory.path) as display:
             _set_up_logging(console, directory)
             if no_tls and not is_loopback(host):
