@@ -99,3 +99,23 @@ def test_token_counts_are_restored_from_recorded_merges():
 def test_token_rate_excludes_tokens_before_first_report():
     rate = Rate()
     assert [rate.of(total, now) for now, total in ((0, 80), (5, 80), (10, 300), (15, 310))] == [None, 0, None, 2]
+
+
+def test_resume_after_a_graceful_stop_is_not_a_restart():
+    account = Account(1)
+    begin(account, "a")
+    report(account, 100)
+    account.has_ended = True
+    account = Account(**account.save())
+    for incarnation, num_restarts in (("b", 0), ("c", 1)):
+        begin(account, incarnation)
+        report(account, 100)
+        assert account.status("training", "", 0.0).restarts == num_restarts
+
+
+def test_only_repeatedly_late_updates_are_noted():
+    ledger, notes = Ledger(2), []
+    for is_late in (True, True, False, True, True, True):
+        ledger.account(1).reject("late", 0.0) if is_late else merge(ledger, "a", 1)
+        notes.append(ledger.account(1).status("training", "", 0.0).note)
+    assert notes == ["", "", "", "", "", "late"]
