@@ -20,6 +20,7 @@ _RATE_SECONDS = 120.0  # long enough to span several steps of a large model
 _MIN_RATE_SECONDS = 2.0  # reports arrive in bursts
 _LATE_SECONDS = 10.0  # how long the status shows that a learner was late
 _REFUSED_SECONDS = 3600.0  # and why its updates were rejected
+_MIN_LATE_UPDATES = 3  # in a row, before the status shows it; single late updates are normal
 _SHOWN_EVALUATIONS = 30
 
 
@@ -54,6 +55,7 @@ class Account:
     num_late: int = 0
     num_refused: int = 0
     num_resets: int = 0
+    num_resumes: int = 0  # processes that followed one that had left gracefully
     incarnation: str = ""  # of the latest process
     has_ended: bool = False  # that process has left or the run is over, so none of its tokens are pending
     trained: dict[str, int] = field(default_factory=dict)
@@ -62,6 +64,7 @@ class Account:
     paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
     refused: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # likewise
+    num_late_in_a_row: int = field(default=0, init=False)
 
     def save(self) -> dict[str, Any]:
         """Return the fields to store in a checkpoint, as keyword arguments for the constructor."""
@@ -72,8 +75,9 @@ class Account:
         """Record that the learner connected, and return the number of tokens lost if its process was restarted."""
         lost_before = self.tokens_lost
         self.host = hello.host
-        self.has_ended = False
+        has_left, self.has_ended = self.has_ended, False
         if hello.incarnation != self.incarnation:  # a new process
+            self.num_resumes += has_left and self.incarnation in self.trained
             self.incarnation = hello.incarnation
             self.paused_seconds = 0.0
             self.loss = None
@@ -91,6 +95,7 @@ class Account:
         return self.trained.get(update_id.partition("/")[0], 0)
 
     def merge(self, participant: events.Participant, num_fragments: int) -> None:
+        self.num_late_in_a_row = 0
         process = participant.incarnation
         merged = self.merged[process] = self.merged.get(process, 0.0) + participant.tokens / num_fragments
         # The learner may have died before reporting its last steps, or the count may come from an older checkpoint.
@@ -118,6 +123,7 @@ class Account:
     def reject(self, reason: str, now: float) -> None:
         """Record that an update arrived too late to be merged. The learner's next update includes its changes."""
         self.num_late += 1
+        self.num_late_in_a_row += 1
         self.late = now, reason
 
     def refuse(self, verdict: Verdict, now: float) -> None:
@@ -127,7 +133,8 @@ class Account:
         self.refused = now, f"an update was rejected: {verdict.reason}"
 
     def status(self, state: str, note: str, now: float) -> LearnerStatus:
-        was_late = self.late[1] if now < self.late[0] + _LATE_SECONDS else ""
+        is_late = self.num_late_in_a_row >= _MIN_LATE_UPDATES and now < self.late[0] + _LATE_SECONDS
+        was_late = self.late[1] if is_late else ""
         was_refused = self.refused[1] if now < self.refused[0] + _REFUSED_SECONDS else ""
         return LearnerStatus(
             learner_id=self.learner_id,
@@ -141,7 +148,7 @@ class Account:
             tokens_merged=self.tokens_merged,
             tokens_lost=self.tokens_lost,
             tokens_overwritten=sum(self.overwritten.values()),
-            restarts=len({*self.trained, self.incarnation}) - 1,
+            restarts=len({*self.trained, self.incarnation}) - 1 - self.num_resumes,
             updates_late=self.num_late,
             updates_refused=self.num_refused,
             resets=self.num_resets,

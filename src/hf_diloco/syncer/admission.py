@@ -180,6 +180,6 @@ def unsharded_data_warning(first: int, second: int) -> str:
     """Build the warning that two learners may be training on the same data."""
     return (
         f"The data of learners {first} and {second} is neither distributed nor sharded. If they have the same "
-        "dataset, they repeat each other's work: use train_dataset=shard_dataset(dataset) with HF_DILOCO_NUM_SHARDS "
-        "set to the number of learners, or pass dataloader= to DiLoCo. Ignore this if you split the data yourself."
+        "dataset, they repeat each other's work. Give each its own data with {learner_id} in the program's arguments, "
+        "or with shard_dataset in your own script. Ignore this if you split the data yourself."
     )

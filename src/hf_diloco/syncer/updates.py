@@ -211,7 +211,7 @@ class Updates:
         self._state.note_merge(action.fragment_index, journal_entry(event).result)
         self._command(action.fragment_index, sm.Commit(action.fragment_index))
         self._ledger.add_merge(collected.participants)
-        logger.info(
+        logger.debug(
             "[syncer · step %d] Merged fragment %d from learners %s.",
             self._outer_step(),
             action.fragment_index,
