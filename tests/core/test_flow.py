@@ -71,6 +71,15 @@ def test_default_layout_limits_fragment_size(billions, num_fragments):
     assert max(4 * fragment.num_parameters for fragment in layout.fragments) <= 1 << 30
 
 
+@pytest.mark.parametrize(
+    ("millions", "given", "num_fragments"),
+    [(1, {}, 4), (11, {}, 10), (26, {}, 24), (1, {"syncer_shards": 6}, 6), (1, {"preset": "paper"}, 24)],
+)
+def test_small_models_get_fewer_fragments(millions, given, num_fragments):
+    layout = layout_of(SyncerConfig(**given), {f"layer.{index}": (100, 100 * millions) for index in range(100)})
+    assert layout.num_fragments == num_fragments
+
+
 def test_old_run_without_size_limit_keeps_its_layout():
     with patch.object(flow, "MAX_FRAGMENT_BYTES", 1 << 60):
         stored = RunSpec.from_first(SyncerConfig(total_steps=1), 0, replace(make_hello("a"), shapes=SHAPES)).to_dict()

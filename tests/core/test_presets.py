@@ -41,7 +41,10 @@ def test_merge_rule_is_inferred_and_survives_serialization(given, rule):
 @pytest.mark.parametrize(
     ("given", "num_learners", "length"),
     [
-        ({}, 4, 1.0),
+        ({}, 1, 1.0),
+        ({}, 4, 1.5),
+        ({"outer_lr": 1.0}, 4, 1.0),
+        ({"preset": "paper", "outer_momentum": 0.0}, 4, 0.7),
         ({"preset": "low-bandwidth"}, 1, 1.0),
         ({"preset": "low-bandwidth"}, 4, 1.5),
         ({"preset": "low-bandwidth"}, 100, 1.9),
@@ -71,6 +74,10 @@ def test_stored_run_keeps_its_preset_values(tmp_path):
     directory.tape.write_text(json.dumps({"at": 0.0, **started}) + "\n")
     resumed = config_from_dict(directory.settings_of_run(minimal_settings(SyncerConfig(preset="low-bandwidth"))))
     assert (resumed.sync_every, resumed.wire_format, resumed.outer_boost, resumed.merge) == (100, "int4", 0, "auto")
+
+
+def test_paper_settings_have_no_boost():
+    assert SyncerConfig(preset="paper").outer_boost == SyncerConfig.paper().outer_boost == 0
 
 
 def test_explicit_setting_overrides_the_preset():

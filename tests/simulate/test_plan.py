@@ -82,7 +82,8 @@ def test_stopped_run_needs_extra_disk_space():
 
 
 def test_paused_learner_needs_extra_memory_only_with_small_fragments():
-    small, large = (Needs({"all": (size,)}, SyncerConfig(sync_every=24), 2) for size in (24 * 10**6, 10**9))
+    config = SyncerConfig(sync_every=24, num_fragments=24)
+    small, large = (Needs({"all": (size,)}, config, 2) for size in (24 * 10**6, 10**9))
     fragment, payload = 4e6, 2e6  # 24 instead of 2 fragments arrive, and 24 instead of 4 updates await their merge
     assert small.paused_learner_memory - small.learner_memory == pytest.approx(22 * 2 * fragment + 20 * payload)
     assert large.paused_learner_memory == large.learner_memory

@@ -41,6 +41,7 @@ class Counting:
 
 
 def run(speeds, **settings):
+    settings = {"outer_boost": 0, **settings}  # each merged step then adds exactly 1
     config = SyncerConfig(
         total_steps=60, num_fragments=4, sync_every=8, wire_format="fp32", expected_learners=len(speeds), **settings
     )

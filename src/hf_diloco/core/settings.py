@@ -40,7 +40,7 @@ class _DefaultRate(float):
 
 MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average")
 PRESETS: dict[str, dict[str, Any]] = {
-    "low-bandwidth": {"sync_every": 40, "wire_format": "int2", "outer_boost": 1.0},
+    "low-bandwidth": {"sync_every": 40, "wire_format": "int2"},
     # The paper does not publish its outer learning rate and momentum; these are DiLoCo's.
     "paper": {
         "merge": "rda-per-tensor",
@@ -48,6 +48,7 @@ PRESETS: dict[str, dict[str, Any]] = {
         "sync_every": 24,
         "outer_lr": 0.7,
         "outer_momentum": 0.9,
+        "outer_boost": 0.0,
     },
 }
 MAX_SYNCER_SHARDS = 512
@@ -69,13 +70,13 @@ class SyncerConfig:
 
     preset: str | None = _setting(
         None,
-        "A named group of settings: low-bandwidth (int2, a merge every 40 steps, longer outer steps) or paper (the "
+        "A named group of settings: low-bandwidth (int2, a merge every 40 steps) or paper (the "
         "algorithm of the Decoupled DiLoCo paper). Explicit settings override it.",
     )
     num_fragments: int = _setting(
         DEFAULT_NUM_FRAGMENTS,
-        "Number of fragments (P) that the parameters are split into. The default adapts to the model's size. An "
-        "explicit value that the model is too small for is an error.",
+        "Number of fragments (P) that the parameters are split into. The default adapts to the model's size, from "
+        "4 for a small model or adapter. An explicit value that the model is too small for is an error.",
     )
     sync_every: int = _setting(
         DEFAULT_SYNC_EVERY,
@@ -116,9 +117,9 @@ class SyncerConfig:
         "changes the direction of the outer step but not its length.",
     )
     outer_boost: float = _setting(
-        _DefaultRate(0.0),
-        "Multiply the outer step of a merge of M learners by 1 + outer_boost * (1 - 1/sqrt(M)), which suits infrequent "
-        "merges. A preset does not set it if outer_lr or outer_momentum is given.",
+        _DefaultRate(1.0),
+        "Multiply the outer step of a merge of M learners by 1 + outer_boost * (1 - 1/sqrt(M)). If outer_lr or "
+        "outer_momentum is given, the default is 0.",
     )
     wire_format: str = _setting(
         _DefaultText("bf16"), "Compression of transferred updates, both ways: fp32, bf16, int8, int4 or int2."
@@ -220,7 +221,7 @@ class SyncerConfig:
 def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     """Fill in the settings that are implied by the explicit ones in ``given``.
 
-    A preset supplies its values, and configuring the outer optimizer makes "rda" the default merge rule.
+    A preset supplies its values, and configuring the outer optimizer selects "rda" and no boost.
 
     Raises:
         ConfigError: The preset is unknown.
@@ -231,7 +232,7 @@ def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     implied = dict(PRESETS[preset]) if preset else {}
     if given.keys() & {"outer_lr", "outer_momentum"}:  # true of every stored run, even one without outer_boost
         implied.setdefault("merge", "rda")
-        implied.pop("outer_boost", None)
+        implied["outer_boost"] = 0.0
     return {**implied, **given}
 
 

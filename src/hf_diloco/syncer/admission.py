@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -18,6 +19,9 @@ from hf_diloco.core.settings import DefaultNumber, SyncerConfig, config_from_dic
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.syncer.disk import events
 
+_MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
+_MIN_NUM_FRAGMENTS = 4
+
 
 @renamed(objection="rejection_reason", lengthen="extend")
 @dataclass
@@ -28,7 +32,6 @@ class RunSpec:
     layout: FragmentLayout
     hello: Hello  # from the first learner; steps_from_epochs is set only if total_steps was derived from it
     learner_id: int
-    lowered_from: int | None = None  # the requested num_fragments, if the model allows fewer
 
     @classmethod
     def from_first(cls, config: SyncerConfig, learner_id: int, hello: Hello) -> RunSpec:
@@ -49,8 +52,7 @@ class RunSpec:
             total_steps=total_steps,
             num_shards=config.num_shards or hello.num_shards,
         )
-        lowered_from = config.num_fragments if layout.num_fragments < config.num_fragments else None
-        return cls(resolved, layout, hello, learner_id, lowered_from)
+        return cls(resolved, layout, hello, learner_id)
 
     def to_dict(self) -> dict[str, Any]:
         return {"config": config_to_dict(self.config), "hello": to_wire(self.hello), "learner_id": self.learner_id}
@@ -154,13 +156,17 @@ class RunSpec:
 
 
 def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> FragmentLayout:
-    """Split a model into fragments. The default fragment count is adjusted for very small or very large models.
+    """Split a model into fragments. The default fragment count is adjusted for small and very large models.
 
     Raises ``ConfigError`` if an explicit ``num_fragments`` is too large.
     """
     num_fragments = config.num_fragments
     if isinstance(num_fragments, DefaultNumber):
-        num_fragments = min(max(int(num_fragments), min_num_fragments(shapes.values())), most_fragments(shapes))
+        if config.preset != "paper":
+            num_parameters = sum(math.prod(shape) for shape in shapes.values())
+            num_fragments = min(num_fragments, max(num_parameters // _MIN_FRAGMENT_PARAMETERS, _MIN_NUM_FRAGMENTS))
+        num_needed = max(config.syncer_shards, min_num_fragments(shapes.values()))
+        num_fragments = min(max(int(num_fragments), num_needed), most_fragments(shapes))
     return FragmentLayout.build(shapes, num_fragments)
 
 

@@ -324,12 +324,6 @@ class Syncer:
             raise
 
     def _begin(self, run_spec: RunSpec) -> Run:
-        if run_spec.lowered_from:
-            logger.info(
-                "[syncer] Lowered num_fragments from %d to %d, the maximum for this model.",
-                run_spec.lowered_from,
-                run_spec.config.num_fragments,
-            )
         self._tape.record(run_spec.layout_event())
         return Run(run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation)
 
