@@ -80,7 +80,7 @@ class RunDirectory:
 
     def _create(self) -> None:
         own = [self.checkpoints, self.logs, self._lock, self.token, self.certificate, self.tape, self.format]
-        own += [self.status, self.address, self.advertised, self.path, *self.path.parents]
+        own += [self.status, self.address, self.advertised, self.path / "run-id", self.path, *self.path.parents]
         self._created = [path for path in own if not path.exists()]
         try:
             for directory in (self.checkpoints, self.logs):
