@@ -4,9 +4,19 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from hf_diloco.core.data_records import Allotment, DataPlan, DataSpec, StepData
+from hf_diloco.core.data_records import (
+    KEY_LENGTH,
+    SHARD_SIZE,
+    Allotment,
+    DataFault,
+    DataPlan,
+    DataSpec,
+    ShardLease,
+    StepData,
+)
+from hf_diloco.core.data_shard_leases import ShardStock
 from hf_diloco.core.messages import DataLease, DataReport, DataRequest
 from hf_diloco.core.progress import Progress
 from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
@@ -51,14 +61,30 @@ class DataCursor:
         self._requested_at = -math.inf
         self._round_trip_seconds = 0.0
         self._num_read = self._num_read_at_request = self._num_read_elsewhere = 0
+        self._stock = ShardStock(len(spec.shards.keys)) if spec.shards and plan.spec.shards else None
+        self._attempt: DataFault | None = None
+        self._faults: list[DataFault] = []  # since the last request
+        self.has_news = False  # the attempt or the faults have changed since the last request
 
     @property
     def is_complete(self) -> bool:
         """Whether the run has completed all its epochs."""
         return self.lease is not None and self.lease.is_complete
 
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the syncer has received the latest attempt and faults."""
+        return self._script is not None or self.is_complete or not (self.has_news or self._request)
+
+    @property
+    def has_attempt(self) -> bool:
+        """Whether the syncer would blame announced positions if this process were lost."""
+        return self._attempt is not None and bool(self._attempt.spans)
+
     def link_up(self) -> None:
         """Reset the request state after connecting, since messages may have been lost or the syncer restarted."""
+        if self._request is not None:  # other faults happen again if they were lost
+            self._faults += [fault for fault in self._request.faults if fault.kind == "row"]
         self._request = None
         self._must_request = True
         self._num_sent = self._num_confirmed = self._first_record
@@ -71,6 +97,8 @@ class DataCursor:
         self.lease, self._request, self._round_trip_seconds = lease, None, now - self._requested_at
         self._leased.extend(self._unleased.missing(lease.spans))
         self._spare = _own_share(lease, self._learner_id, self.plan.spec, SpanSet.of(self._unleased))
+        if self._stock is not None:
+            self._stock.add(lease.shards, lease.spare_shards)
         self._num_read_elsewhere = lease.progress - self._num_read_at_request
         self._num_confirmed = request.first_record + len(request.steps)
         num_resolved = max(min(lease.num_resolved, self._num_confirmed) - self._first_record, 0)
@@ -80,6 +108,8 @@ class DataCursor:
 
     def has_data(self, count: int = 1, *, is_linked: bool) -> bool:
         """Return whether data is available, using up to ``count`` unassigned examples if the syncer's reply is late."""
+        if self._stock is not None:
+            return self._stock.has_missing(uses_spare=not is_linked) or self._script is not None
         # Near the end of a run, spare positions would be read twice, so a connected learner waits for a lease.
         if not (is_linked and self.lease is not None and self.lease.is_scarce):
             while len(self._leased) < count and (span := next(self._spare, None)):
@@ -87,17 +117,60 @@ class DataCursor:
                 self._unleased.add([span])
         return bool(self._leased) or self._script is not None
 
-    def allot(self, count: int, *, is_linked: bool, global_step: int = 0, warmup_steps: int = 0) -> Allotment:
+    def allot(
+        self, count: int, *, is_linked: bool, global_step: int = 0, warmup_steps: int = 0, decay_steps: int = 0
+    ) -> Allotment:
         """Remove up to ``count`` assigned dataset positions from the queue and return them for the dataloader."""
         if self._script is not None:  # steps after the recorded ones were never merged, so any data will do
             return self._script.popleft() if self._script else Allotment(((0, self.spec.step_size),), 0, 0)
         self.has_data(count, is_linked=is_linked)
-        progress = min(self._num_read_elsewhere + self._num_read, self.plan.spec.limit)
-        schedule_step = self._schedule_step(progress, global_step, warmup_steps)
+        schedule_step = self._schedule_step(self._run_progress, global_step, warmup_steps, decay_steps)
+        return self._allot(self._leased.take(count), (), schedule_step)
+
+    def allot_shards(self, counts: Sequence[int]) -> Allotment:
+        """Remove and return up to the given number of assigned shards of each component, for the readers."""
+        assert self._stock is not None
+        assert self.spec.shards is not None
+        if self._script is not None:
+            keys = enumerate(self.spec.shards.keys)
+            firsts = (ShardLease(number, key[:KEY_LENGTH], 0, ((0, SHARD_SIZE),)) for number, key in keys)
+            shards = tuple(shard for shard in firsts for _ in range(counts[shard.component]))
+            return self._script.popleft() if self._script else Allotment((), 0, 0, shards=shards)
+        return self._allot((), self._stock.take(counts), 0)
+
+    @property
+    def _run_progress(self) -> int:
+        return min(self._num_read_elsewhere + self._num_read, self.plan.spec.limit)
+
+    def _allot(self, spans: Spans, shards: tuple[ShardLease, ...], schedule_step: int) -> Allotment:
+        for allotted in (spans, *(shard.spans for shard in shards)):
+            self._allotted.add(allotted)
         num_readers = max(len(self.lease.readers), 1) if self.lease else 1
-        self._allotments.append(Allotment(self._leased.take(count), progress, schedule_step, num_readers))
-        self._allotted.add(self._allotments[-1].spans)
+        is_watched = bool(self.watched())
+        self._allotments.append(Allotment(spans, self._run_progress, schedule_step, num_readers, shards, is_watched))
         return self._allotments[-1]
+
+    def watched(self, spans: Spans | None = None) -> Spans:
+        """Return the positions among ``spans``, or in the dataloader, that must be announced before they are used."""
+        if self.lease is None or not self.lease.watched:
+            return ()
+        return tuple((self._allotted if spans is None else SpanSet.of(spans)).common(self.lease.watched))
+
+    def announce(self, fault: DataFault) -> None:
+        """Queue an attempt (a fault of the kind ``lost``) or a failure for the next request."""
+        if fault.kind == "lost" and fault.spans:
+            self.has_news |= fault != self._attempt
+            self._attempt = fault
+        elif self._script is None:
+            self.has_news = True
+            self._faults.append(fault)
+            if fault.kind in ("shard", "load"):  # the reader has given up on these positions
+                self._release(fault.spans)
+
+    def _release(self, spans: Spans) -> None:
+        self._allotted.remove(spans)
+        if self._attempt is not None:
+            self._attempt = self._attempt.within(SpanSet.of(spans).missing(self._attempt.spans))
 
     def read(
         self,
@@ -107,14 +180,17 @@ class DataCursor:
         num_padded: int = 0,
         dropped: Spans = (),
         epoch_ends: tuple[int, ...] = (),
+        checks: tuple[tuple[int, int], ...] = (),
     ) -> None:
         """Record the data consumed by an optimizer step. Data of a skipped step (``is_step=False``) is not reread."""
         self.num_steps += is_step
-        self._num_read += size_of(spans + dropped)
-        self._allotted.remove(spans + dropped)
+        self._num_read += size_of(spans + dropped if self._stock is None else spans)
+        if self._stock is not None:
+            self._stock.record_ends(dropped)
+        self._release(spans + dropped)
         self._epoch_ends = epoch_ends
         if self._script is None:
-            self._records.append(StepData(self.num_steps, spans, tuple(self._allotments), num_padded, dropped))
+            self._records.append(StepData(self.num_steps, spans, tuple(self._allotments), num_padded, dropped, checks))
         self._allotments.clear()
 
     def report(self, *, is_last: bool = False) -> DataReport | None:
@@ -136,13 +212,16 @@ class DataCursor:
         step_size = self.spec.step_size
         steps_left = progress.clock.total_steps - progress.clock.global_step
         lead = min(lead_steps * step_size, max(steps_left, 1) * step_size - size_of(self._allotted))
-        is_empty = not self._leased and not self._allotted
+        is_empty = not self._leased and not self._allotted and self._stock is None
         is_waiting = is_empty and self.lease is not None and self.lease.is_scarce and not self.lease.spans
-        if not self._must_request and self.lease is not None:
+        num_shards_wanted = () if self._stock is None else self._stock.wanted(lead_steps * step_size)
+        lead = lead if self._stock is None else 0
+        if not (self._must_request or self.has_news) and self.lease is not None:
             num_new = self._num_read - self._num_read_at_request
             is_stale = num_new * len(self.lease.readers) * _PROGRESS_UPDATES >= self.plan.spec.limit
-            is_low = 2 * len(self._leased) < lead
-            is_early = is_waiting and not num_new and now < self._requested_at + _POLL_SECONDS
+            is_low = 2 * len(self._leased) < lead or any(num_shards_wanted)
+            is_denied = is_waiting or (self._stock is not None and self.lease.is_scarce)
+            is_early = is_denied and not num_new and now < self._requested_at + _POLL_SECONDS
             if is_early or not (is_low or is_stale):
                 return None
         # Compare tokens rather than steps, because steps without tokens are never merged.
@@ -153,13 +232,17 @@ class DataCursor:
             number=self._num_requests,
             first_record=self._num_confirmed,
             steps=self._records_from(self._num_confirmed),
-            held=tuple(SpanSet.of([*self._allotted, *self._leased])),
+            held=tuple(SpanSet.of([*self._allotted, *self._leased, *(self._stock.spans if self._stock else ())])),
             epoch_ends=self._new_ends(),
             num_wanted=max(lead - len(self._leased), 0),
             is_waiting=is_waiting,
             is_settled=is_waiting and is_settled and progress.steps == self.num_steps,
             global_step=progress.clock.global_step,
+            num_shards_wanted=num_shards_wanted,
+            attempt=self._attempt if self.has_attempt else None,
+            faults=tuple(self._faults),
         )
+        self._faults, self.has_news = [], False
         return self._request
 
     def _records_from(self, first: int) -> tuple[StepData, ...]:
@@ -171,21 +254,26 @@ class DataCursor:
         self._num_ends_sent = len(self._epoch_ends)
         return self._epoch_ends if len(self._epoch_ends) > num_sent else ()
 
-    def _schedule_step(self, progress: int, global_step: int, warmup_steps: int) -> int:
+    def _schedule_step(self, progress: int, global_step: int, warmup_steps: int, decay_steps: int) -> int:
         """Return the learning rate scheduler step for a run that has read ``progress`` examples in total.
 
-        This is the step that a single learner would have reached. A warmup specified in steps keeps its length, as it
-        does under DDP, and the rest of the schedule is compressed to compensate.
+        This is the step that a single learner would have reached. A warmup or final decay specified in steps keeps its
+        length, as it does under DDP, and the rest of the schedule is compressed to compensate.
         """
         if self.plan.spec.num_epochs is None:
             return 0
         step = self.spec.steps_until(progress)
         total = self.spec.steps_until(self.plan.spec.limit)
-        if warmup_steps and global_step < step < total:
+        if (warmup_steps or decay_steps) and global_step < step < total:
             if global_step <= warmup_steps:
                 return global_step
-            warmed_up_at = step * warmup_steps / global_step
-            step = warmup_steps + int((step - warmed_up_at) * (total - warmup_steps) / (total - warmed_up_at))
+            rate = step / global_step  # steps of a single learner per global step
+            warmed_up_at, decays_at = rate * warmup_steps, total - rate * decay_steps
+            if step >= decays_at:
+                step = total - math.ceil((total - step) / rate)
+            else:
+                num_stable = total - warmup_steps - decay_steps
+                step = warmup_steps + int((step - warmed_up_at) * num_stable / (decays_at - warmed_up_at))
         return max(min(step, total - 1), 0)
 
 
@@ -197,7 +285,7 @@ def _own_share(lease: DataLease, learner_id: int, spec: DataSpec, used: SpanSet)
     """
     readers = sorted({*lease.readers, learner_id})
     turn = readers.index(learner_id)
-    size = spec.step_size
+    size = spec.block_size or spec.step_size
     is_stream = spec.order == "stream"
     for start, stop in lease.spare:
         while start < stop:

@@ -1,89 +1,37 @@
 """Syncer-side state machine that tracks which examples are unassigned, assigned, awaiting a merge or trained on.
 
 An example is considered trained once its step has been merged in every fragment. Until then it is assigned to one
-learner process, and it is reassigned if that process fails or discards the step. Only ``join``, ``record`` and
-``merged`` modify the stored state, so it can be restored from a checkpoint and the event tape. The size of the state
-depends on the number of learners and failures, not on the number of examples.
+learner process, and it is reassigned if that process fails or discards the step. The counts follow from ``join``,
+``record``, ``merged`` and ``skip``, so they can be restored from a checkpoint and the event tape. The size of the state
+depends on the number of learners, failures and shards, not on the number of examples.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import replace
+from itertools import chain
 
 from hf_diloco.core.coverage import Coverage
-from hf_diloco.core.data_records import UNLIMITED, DataPlan, DataSpec, StepData
+from hf_diloco.core.data_quarantine import Skipped, Suspect
+from hf_diloco.core.data_records import SHARD_SIZE, UNLIMITED, DataFault, DataPlan, DataSpec, ShardLease, StepData
+from hf_diloco.core.data_shard_leases import pick_shards
+from hf_diloco.core.data_shards import Catalog, Component, span_of
+from hf_diloco.core.data_state import DatasetState, DataState, Reader
 from hf_diloco.core.members import IDLE_SECONDS, IDLE_STEPS, Member
 from hf_diloco.core.messages import DataLease, DataReport, DataRequest
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
+from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
 
 _MAX_REWIND = 50_000  # examples that a learner re-reads from the start of a stream to fill a gap in mid-epoch
 _MAX_STALL_SECONDS = 600.0  # how long the end of a run waits for a stalled learner that has its own dataset
-
-
-@dataclass
-class Reader:
-    """Tracks the examples that a learner's current process has been assigned or has read."""
-
-    incarnation: str
-    dataset: str
-    step_size: int
-    merged_until: list[int]  # by fragment, the last inner step that is merged
-    held: SpanSet = field(default_factory=SpanSet)  # leased and not yet read
-    unmerged: list[StepData] = field(default_factory=list)
-    num_records: int = 0
-    read_until: int = 0  # the position after its latest step
-    discarded_steps: SpanSet = field(default_factory=SpanSet)  # missing from the merges of some fragment
-    failed_once: SpanSet = field(default_factory=SpanSet)  # positions of discarded steps
-    failed_twice: SpanSet = field(default_factory=SpanSet)  # never leased to it again, so a broken learner stops
-
-
-@dataclass
-class DatasetState:
-    """The reading and training progress of one dataset."""
-
-    spec: DataSpec
-    learner_ids: list[int] = field(default_factory=list)
-    trained: SpanSet = field(default_factory=SpanSet)
-    read: SpanSet = field(default_factory=SpanSet)
-    dropped: SpanSet = field(default_factory=SpanSet)
-    num_repeated: int = 0
-    epoch_ends: tuple[int, ...] = ()
-
-    def epoch_span(self, position: int) -> Span:
-        return self.spec.epoch_at(position, self.epoch_ends)[1]
-
-    def unread(self, span: Span) -> int:
-        return size_of(self.dropped.missing(self.trained.missing([span])))
-
-    def coverage(self) -> Coverage:
-        size = self.epoch_ends[0] if self.epoch_ends else self.spec.epoch_size
-        num_unread = None
-        if self.spec.num_epochs is not None:
-            num_unread = self.unread((0, self.spec.limit))
-        elif size is not None:
-            # The most complete epoch contains the start of a trained range, or follows one that does.
-            epochs = {self.epoch_span(start) for start, _ in self.trained}
-            epochs |= {self.epoch_span(stop) for _, stop in epochs}
-            num_unread = min(map(self.unread, {(0, size), *epochs}))
-        return Coverage(
-            dataset=self.spec.dataset,
-            learner_ids=tuple(self.learner_ids),
-            num_examples=size,
-            num_trained=size_of(self.trained),
-            num_repeated=self.num_repeated,
-            num_unread=num_unread,
-        )
-
-
-@dataclass
-class DataState:
-    """The data distribution state that is saved in checkpoints."""
-
-    datasets: dict[str, DatasetState] = field(default_factory=dict)
-    readers: dict[int, Reader] = field(default_factory=dict)
+_MAX_OPEN_SHARDS = 8
+_WATCHED_STEPS = 8  # how much of each open shard is watched after its reader is lost
+_MAX_TRIAL_STEP = 200  # see DataLedger._trial
+_MAX_TRIALS_PER_STEP = 4  # every trial is a chance for an unrelated failure to be blamed on the data
+_MAX_LAST_SUSPECTS = 2  # see DataLedger._blame
+_EXPLAINED = DataFault("lost", ())  # the attempt of a process that has reported why it ends
 
 
 class DataLedger:
@@ -97,15 +45,21 @@ class DataLedger:
         self._heard_at: dict[int, float] = {}
         self._rejected_until: dict[int, float] = {}  # by learner, the last inner step that may have been rejected
         self._taken: dict[str, SpanSet] = {}  # cache, by dataset, of the positions that are not free
+        self._machines: dict[int, str] = {}
+        self._attempts: dict[int, DataFault] = {}  # by learner, what is blamed if its process is lost
+        self.confirmed: list[Skipped] = []  # bad data; the caller removes each item and may pass it to `skip`
 
-    def join(self, learner_id: int, incarnation: str, spec: DataSpec) -> DataPlan:
+    def join(self, learner_id: int, incarnation: str, spec: DataSpec, machine: str = "") -> DataPlan:
         """Register a learner process. Unmerged data of the learner's previous process becomes available again."""
         if spec.dataset not in self._datasets:
-            self._datasets[spec.dataset] = DatasetState(spec, trained=SpanSet.of([(0, min(spec.start, spec.limit))]))
+            self._datasets[spec.dataset] = _new_dataset(spec)
         data = self._datasets[spec.dataset]
         reader = self._readers.get(learner_id)
         data.learner_ids = sorted({*data.learner_ids, learner_id})
         if reader is None or reader.incarnation != incarnation:
+            if reader is not None and learner_id not in self._expired:
+                self._on_lost(learner_id)
+            self._attempts.pop(learner_id, None)
             self._rejected_until.pop(learner_id, None)
             merged_until = [0] * self._config.num_fragments
             self._readers[learner_id] = Reader(incarnation, spec.dataset, spec.step_size, merged_until)
@@ -117,7 +71,14 @@ class DataLedger:
                 del self._datasets[reader.dataset]
         self._expired.discard(learner_id)
         self._taken.clear()
-        return DataPlan(data.spec, data.epoch_ends)
+        self._machines[learner_id] = machine
+        if data.catalog is None or spec.shards is None:
+            return DataPlan(data.spec, data.epoch_ends)
+        self._readers[learner_id].shards = spec.shards.digest
+        data.catalog.register(spec.shards, (one.shards for one in self._readers.values()))
+        num_shards = sum(size_of(one.listed[spec.shards.digest]) for one in data.catalog.components)
+        num_readers = max(self._config.expected_learners, len(data.learner_ids)) * spec.shards.num_readers
+        return DataPlan(data.spec, num_open_shards=min(max(num_shards // (2 * num_readers), 1), _MAX_OPEN_SHARDS))
 
     def record(self, learner_id: int, report: DataReport) -> None:
         """Record which of its assigned examples a learner has read. Duplicate records are ignored."""
@@ -133,12 +94,22 @@ class DataLedger:
         for step in report.steps[max(reader.num_records - report.first_record, 0) :]:
             data.num_repeated += size_of(step.spans) - size_of(data.read.missing(step.spans)) + step.num_padded
             data.read.add(step.spans)
-            data.dropped.add(step.dropped)
+            data.compare(step.checks)
+            if data.catalog is None:
+                data.dropped.add(step.dropped)
+            elif step.dropped:
+                data.close(step.dropped, is_empty=True)
             taken.add(step.spans + step.dropped)
             reader.held.remove(step.spans + step.dropped)
             reader.unmerged.append(StepData(step.step, step.spans))
             reader.read_until = step.spans[-1][1] if step.spans else reader.read_until
+            if (attempt := self._attempts.get(learner_id)) and attempt.spans:
+                self._attempts[learner_id] = attempt.within(SpanSet.of(step.spans).missing(attempt.spans))
         reader.num_records = max(reader.num_records, report.first_record + len(report.steps))
+        if isinstance(report, DataRequest):
+            self._record_faults(learner_id, report)
+        elif report.held is not None:  # the learner is leaving
+            self._attempts.pop(learner_id, None)
         if report.held is not None:
             previous = reader.held
             reader.held = SpanSet.of(report.held)
@@ -149,14 +120,14 @@ class DataLedger:
             last = reader.unmerged[-1].step
             for index in range(self._config.num_fragments):
                 self._advance(reader, index, last, 0)
-        self._resolve(reader)
+        self._resolve(learner_id)
 
     def merged(self, learner_id: int, incarnation: str, fragment_index: int, at_step: int, num_steps: int) -> None:
         """Record that the ``num_steps`` inner steps up to ``at_step`` are durably merged in one fragment."""
         reader = self._readers.get(learner_id)
         if reader is not None and reader.incarnation == incarnation:
             self._advance(reader, fragment_index, at_step, num_steps)
-            self._resolve(reader)
+            self._resolve(learner_id)
             if self._rejected_until.get(learner_id) == math.inf:
                 self._rejected_until[learner_id] = at_step
 
@@ -171,25 +142,58 @@ class DataLedger:
         self._heard_at[learner_id] = now
         self._expire(members, now, wanted=reader.dataset if request.is_waiting else None)
         peers = self._active(reader.dataset)
-        free = self._free(reader)
-        count = request.num_wanted
-        if len(peers) > 1:  # leases shrink towards the end, so that all learners finish together
-            share = max(size_of(free) // (2 * len(peers)), 2 * reader.step_size)
-            count = min(count, share - size_of(reader.held))
-        spans = _first(count, free, data, reader.step_size)
         taken = self._taken_of(reader.dataset)
-        reader.held.add(spans)
-        taken.add(spans)
+        spans: Spans = ()
+        shards: tuple[ShardLease, ...] = ()
+        spare_shards: tuple[ShardLease, ...] = ()
+        if data.catalog is None:
+            spans = self._pick_spans(learner_id, request.num_wanted, len(peers))
+        else:
+            shards, spare_shards = pick_shards(
+                data, taken, peers, learner_id, request.num_shards_wanted, self._trial(learner_id)
+            )
+        for leased in (spans, *(shard.spans for shard in shards)):
+            reader.held.add(leased)
+            taken.add(leased)
+        unavailable = SpanSet.of([*taken, *data.quarantine.withheld]) if data.quarantine.suspects else taken
         return DataLease(
             number=request.number,
             spans=spans,
-            is_scarce=size_of(spans) < request.num_wanted,
-            spare=_spare(data, taken),
+            is_scarce=size_of(spans) < request.num_wanted or len(shards) < sum(request.num_shards_wanted),
+            spare=() if data.catalog else _spare(data, unavailable),
             readers=tuple(peers),
-            progress=max(size_of(taken) - sum(map(self._num_pending, peers)), 0),
+            progress=max(size_of(taken) - data.num_empty - sum(map(self._num_pending, peers)), 0),
             num_resolved=reader.num_records - len(reader.unmerged),
             is_complete=all(self._is_done(one, members, now) for one in self._datasets.values()),
+            shards=shards,
+            spare_shards=spare_shards,
+            watched=data.quarantine.announced(reader.held),
         )
+
+    def skip(self, item: Skipped) -> None:
+        """Exclude bad data from training. A shard that cannot be read stays excluded in later epochs."""
+        data = self._datasets[item.dataset]
+        data.quarantine.skip(item)
+        if item.fault.kind != "row":
+            data.close(item.fault.spans, is_empty=item.fault.is_shard)
+        if item.fault.is_shard and data.catalog is not None:
+            _, shard = next(data.catalog.shards_in(item.fault.spans))
+            data.catalog.components[shard.component].readable[shard.key] = shard.offsets[0][0]
+        self._taken.clear()
+
+    def skip_until(self, later: DataState) -> None:
+        """Skip the examples that a later state of this run, which was rolled back, had trained on."""
+        for name, data in later.datasets.items():
+            num_kept = self._datasets[name].num_trained if name in self._datasets else 0
+            self._datasets[name] = replace(data, num_skipped=data.num_skipped + max(data.num_trained - num_kept, 0))
+        self._taken.clear()
+
+    def shard_epochs(self, dataset: str) -> tuple[int, ...]:
+        """Return the latest epoch that any learner has been assigned, for each component of a stream of shards."""
+        data = self._datasets[dataset]
+        assert data.catalog is not None
+        held = (reader.held for reader in self._readers.values() if reader.dataset == dataset)
+        return data.catalog.current_epochs(SpanSet.of(chain(data.read, *held)))
 
     def coverage(self) -> tuple[Coverage, ...]:
         return tuple(data.coverage() for data in self._datasets.values())
@@ -217,20 +221,105 @@ class DataLedger:
             reader.discarded_steps.add([(reader.merged_until[fragment_index] + 1, at_step - num_steps + 1)])
         reader.merged_until[fragment_index] = max(reader.merged_until[fragment_index], at_step)
 
-    def _resolve(self, reader: Reader) -> None:
+    def _resolve(self, learner_id: int) -> None:
         """Finalize the steps that are no longer pending: mark their data as trained, or release it if discarded."""
+        reader = self._readers[learner_id]
         until = min(reader.merged_until)
         resolved = [step for step in reader.unmerged if step.step <= until]
         del reader.unmerged[: len(resolved)]
+        data = self._datasets[reader.dataset]
         for step in resolved:
             if reader.discarded_steps.missing([(step.step, step.step + 1)]):
-                self._datasets[reader.dataset].trained.add(step.spans)
+                data.trained.add(step.spans)
+                data.quarantine.clear(step.spans)
                 self._taken_of(reader.dataset).add(step.spans)
-            else:
-                first_time = SpanSet.of(reader.failed_once.missing(step.spans))
-                reader.failed_twice.add(first_time.missing(step.spans))
+                if step.spans and step.step > reader.fault_step:
+                    reader.has_trained, reader.num_faults = True, 0
+                continue
+            self._taken.clear()
+            if reader.num_faults != 1:  # one bad batch explains the loss; after a second, the learner may be broken
+                reader.failed_twice.add(reader.failed_once.common(step.spans))
                 reader.failed_once.add(step.spans)
-                self._taken.clear()
+                if learner_id in self._rejected_until:
+                    data.quarantine.watched.add(step.spans)
+
+    def _record_faults(self, learner_id: int, request: DataRequest) -> None:
+        reader = self._readers[learner_id]
+        self._attempts.pop(learner_id, None)
+        if request.attempt is not None and request.attempt.spans:
+            self._attempts[learner_id] = request.attempt
+        for fault in request.faults:
+            if fault.kind == "row" and fault.spans:
+                self.confirmed.append(Skipped(reader.dataset, fault, (learner_id,)))
+            elif fault.spans:
+                self._blame(learner_id, fault)
+                reader.num_faults += 1
+                reader.fault_step = reader.unmerged[-1].step if reader.unmerged else min(reader.merged_until)
+            if fault.is_fatal:
+                self._attempts[learner_id] = _EXPLAINED
+
+    def _on_lost(self, learner_id: int) -> None:
+        """Record that a process ended or stalled. One that left in good order holds no data and implicates none."""
+        reader = self._readers[learner_id]
+        data = self._datasets[reader.dataset]
+        attempt = self._attempts.pop(learner_id, None)
+        if attempt is not None and attempt.spans:
+            self._blame(learner_id, attempt)
+        elif attempt is not _EXPLAINED and reader.held:
+            spans = tuple(reader.held)
+            if data.catalog is not None:
+                firsts = (shard.spans[0] for _, shard in data.catalog.shards_in(spans))
+                spans = tuple((start, min(stop, start + _WATCHED_STEPS * reader.step_size)) for start, stop in firsts)
+            data.quarantine.watch(spans)
+
+    def _blame(self, learner_id: int, fault: DataFault) -> None:
+        reader = self._readers[learner_id]
+        data = self._datasets[reader.dataset]
+        quarantine = data.quarantine
+        # At the end of the data, a new process has nothing else on which to show that it is healthy.
+        is_last = len(quarantine.suspects) <= _MAX_LAST_SUSPECTS and data.num_trained > 0 and not self._free(reader)
+        is_healthy = reader.is_healthy or is_last
+        at_step = reader.num_records if fault.is_fatal else 0
+        suspect = quarantine.blame(fault, learner_id, at_step, is_healthy=is_healthy)
+        if is_healthy and quarantine.is_confirmed(suspect, data.num_trained // reader.step_size):
+            self.confirmed.append(Skipped(reader.dataset, suspect.fault, tuple(suspect.learner_ids)))
+
+    def _trial(self, learner_id: int, *, is_last: bool = False) -> Spans:
+        """Return one batch of suspect data, or one suspect shard, that a learner should try, if there is any."""
+        reader = self._readers[learner_id]
+        quarantine = self._datasets[reader.dataset].quarantine
+        if reader.held.common(quarantine.withheld):
+            return ()
+        for suspect in quarantine.suspects:
+            # A script that always fails at the same step never gets past it, so it is not given the suspect.
+            is_ready = reader.is_healthy and reader.num_records > min(suspect.at_step, _MAX_TRIAL_STEP)
+            if (is_ready or is_last) and self._is_best_judge(learner_id, suspect):
+                free = SpanQueue()
+                free.extend(self._taken_of(reader.dataset).missing(suspect.fault.spans))
+                if free and (reader.is_healthy or not reader.failed_twice.common(free)):
+                    size = max(suspect.fault.batch_size, reader.step_size // _MAX_TRIALS_PER_STEP)
+                    return free.take(SHARD_SIZE if suspect.fault.is_shard else size)
+        return ()
+
+    def _is_best_judge(self, learner_id: int, suspect: Suspect) -> bool:
+        """Return whether no other learner is more independent of those that have failed on a suspect."""
+        machines = {self._machines.get(who) for who in suspect.learner_ids}
+
+        def dependence(who: int) -> tuple[bool, bool]:
+            return who in suspect.learner_ids, self._machines.get(who) in machines
+
+        return dependence(learner_id) == min(map(dependence, self._active(self._readers[learner_id].dataset)))
+
+    def _pick_spans(self, learner_id: int, count: int, num_peers: int) -> Spans:
+        reader = self._readers[learner_id]
+        data = self._datasets[reader.dataset]
+        free = self._free(reader)
+        trial = self._trial(learner_id, is_last=not free and not reader.held) if count > 0 else ()
+        if num_peers > 1:  # leases shrink towards the end, so that all learners finish together
+            share = max(size_of(free) // (2 * num_peers), 2 * reader.step_size)
+            count = min(count, share - size_of(reader.held))
+        trial = () if free and self._out_of_reach(reader).common(trial) else trial
+        return trial + _first(count - size_of(trial), free, data, data.spec.block_size or reader.step_size)
 
     def _expire(self, members: Mapping[int, Member], now: float, *, wanted: str | None) -> None:
         """Release the data of disconnected or stalled learners, using a shorter timeout for the ``wanted`` dataset."""
@@ -246,6 +335,8 @@ class DataLedger:
                 active_at = max(member.linked_at, member.progressed_at or 0.0, self._heard_at.get(learner_id, 0.0))
                 has_expired = now >= active_at + patience
             if has_expired:
+                if member is not None and not (member.left or member.finished):
+                    self._on_lost(learner_id)
                 self._expired.add(learner_id)
                 self._taken.clear()
 
@@ -265,12 +356,17 @@ class DataLedger:
     def _free(self, reader: Reader) -> list[Span]:
         """Return the ranges of examples that may be assigned to a learner, in ascending order."""
         data = self._datasets[reader.dataset]
-        free = reader.failed_twice.missing(self._taken_of(reader.dataset).missing([(0, data.spec.limit)]))
+        free = self._taken_of(reader.dataset).missing([(0, data.spec.limit) if not data.catalog else span_of(0)])
+        free = data.quarantine.withheld.missing(reader.failed_twice.missing(free))
+        return self._out_of_reach(reader).missing(free) or free
+
+    def _out_of_reach(self, reader: Reader) -> SpanSet:
+        """Return the positions of a stream that wait for a new process or the epoch's end, since it cannot seek."""
+        data = self._datasets[reader.dataset]
         if data.spec.order != "stream":
-            return free
-        # A stream cannot seek backwards. A gap far into the epoch waits for a new process or for the epoch's end.
+            return SpanSet()
         cursor = max(reader.read_until, reader.held.stop)
-        return SpanSet.of([(data.epoch_span(cursor)[0] + _MAX_REWIND, cursor)]).missing(free) or free
+        return SpanSet.of([(data.epoch_span(cursor)[0] + _MAX_REWIND, cursor)])
 
     def _is_done(self, data: DatasetState, members: Mapping[int, Member], now: float) -> bool:
         """Return whether the requested epochs are complete, or no remaining learner can train on the rest."""
@@ -278,12 +374,22 @@ class DataLedger:
             return False
         if not data.unread((0, data.spec.limit)):
             return True
-        if readers := self._active(data.spec.dataset).values():
-            return not any(reader.held or reader.unmerged or self._free(reader) for reader in readers)
+        if readers := self._active(data.spec.dataset):
+            return not any(
+                reader.held or reader.unmerged or self._free(reader) or self._trial(who, is_last=True)
+                for who, reader in readers.items()
+            )
         return all(
             member.left or member.linked or now >= member.absent_since + self._config.finish_wait_seconds
             for member in filter(None, map(members.get, data.learner_ids))
         )
+
+
+def _new_dataset(spec: DataSpec) -> DatasetState:
+    if spec.shards is None:
+        return DatasetState(spec, trained=SpanSet.of([(0, min(spec.start, spec.limit))]))
+    catalog = Catalog(spec.shards.family, spec.seed + spec.start, [Component() for _ in spec.shards.keys])
+    return DatasetState(spec._replace(shards=spec.shards._replace(keys=(), samples=())), catalog=catalog)
 
 
 def _first(count: int, free: Sequence[Span], data: DatasetState, step_size: int) -> Spans:

@@ -11,10 +11,10 @@ import base64
 import hashlib
 import math
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
-from hf_diloco.core.spans import Span, Spans
+from hf_diloco.core.spans import Span, Spans, positions_of
 
 UNLIMITED = 1 << 52  # more positions or steps than any run has
 
@@ -45,6 +45,8 @@ class ShardList(NamedTuple):
     keys: tuple[str, ...]  # for each component of a mixture, the concatenated keys of its shards; empty in a plan
     samples: tuple[tuple[str, str], ...] = ()  # key and content digest of a few shards
     num_readers: int = 1  # ranks times DataLoader workers
+    digest: str = ""  # set by the syncer, which then omits keys that it already has from the event tape
+    epochs: tuple[int, ...] = ()  # set by the syncer: for each component, the epoch that new shards are added to
 
 
 class ShardLease(NamedTuple):
@@ -60,6 +62,37 @@ class ShardLease(NamedTuple):
     def spans(self) -> Spans:
         """The leased positions."""
         return tuple((self.base + start, self.base + stop) for start, stop in self.offsets)
+
+
+FaultKind = Literal["lost", "load", "non_finite", "shard", "row"]
+
+
+class DataFault(NamedTuple):
+    """Positions that were in use when a learner failed, or that would be if it were lost now.
+
+    The kinds are: ``lost``, the process ends for any reason; ``load``, loading a batch raised; ``non_finite``, a step
+    made the parameters NaN or infinite; ``shard``, the rest of a shard cannot be read; and ``row``, preprocessing
+    raised on a row near this position, which every reader leaves out.
+    """
+
+    kind: FaultKind
+    spans: Spans  # ascending; empty if the data is not to blame
+    names: tuple[str, ...] = ()  # of each position, or of the shard
+    error: str = ""
+    batch_size: int = 1
+    is_fatal: bool = True  # the process ends
+
+    @property
+    def is_shard(self) -> bool:
+        return self.kind == "shard"
+
+    def within(self, spans: Iterable[Span]) -> DataFault:
+        """Return this fault, narrowed down to some of its positions."""
+        spans = tuple(spans)
+        if self.is_shard:
+            return self._replace(spans=spans)
+        names = dict(zip(positions_of(self.spans), self.names, strict=False))
+        return self._replace(spans=spans, names=tuple(names[at] for at in positions_of(spans) if at in names))
 
 
 class DataSpec(NamedTuple):
@@ -118,6 +151,7 @@ class Allotment(NamedTuple):
     schedule_step: int  # step of the learning-rate schedule, in an epoch-based run
     num_readers: int = 1  # learners that share the dataset
     shards: tuple[ShardLease, ...] = ()  # instead of spans, for a stream that is leased by shard
+    is_watched: bool = False  # the dataloader now holds data that may have caused a failure
 
 
 class StepData(NamedTuple):

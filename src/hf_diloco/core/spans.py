@@ -16,6 +16,11 @@ def size_of(spans: Iterable[Span]) -> int:
     return sum(stop - start for start, stop in spans)
 
 
+def positions_of(spans: Iterable[Span]) -> Iterator[int]:
+    """Yield the integers in the given ranges."""
+    return (position for span in spans for position in range(*span))
+
+
 @dataclass
 class SpanSet:
     """A set of integers stored as ranges, so that memory use grows only with the number of gaps."""
@@ -34,6 +39,9 @@ class SpanSet:
     def __bool__(self) -> bool:
         return bool(self.edges)
 
+    def __contains__(self, number: int) -> bool:
+        return bool(bisect_right(self.edges, number) % 2)
+
     @property
     def stop(self) -> int:
         """The exclusive upper bound of the set, or 0 if it is empty."""
@@ -47,14 +55,21 @@ class SpanSet:
 
     def missing(self, spans: Iterable[Span]) -> list[Span]:
         """Return the parts of ``spans`` that are not in the set, in order."""
-        gaps: list[Span] = []
+        return self._select(spans, is_member=False)
+
+    def common(self, spans: Iterable[Span]) -> list[Span]:
+        """Return the parts of ``spans`` that are in the set, in order."""
+        return self._select(spans, is_member=True)
+
+    def _select(self, spans: Iterable[Span], *, is_member: bool) -> list[Span]:
+        parts: list[Span] = []
         for start, stop in spans:
             if start < stop:
                 first = bisect_right(self.edges, start)
                 last = bisect_left(self.edges, stop)
-                cuts = [start, *self.edges[first:last], stop][first % 2 :]
-                gaps += zip(cuts[::2], cuts[1::2], strict=False)
-        return gaps
+                cuts = [start, *self.edges[first:last], stop][(first + is_member) % 2 :]
+                parts += zip(cuts[::2], cuts[1::2], strict=False)
+        return parts
 
     def _assign(self, spans: Iterable[Span], *, is_member: bool) -> None:
         for start, stop in spans:

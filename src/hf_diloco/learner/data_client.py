@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_cursor import DataCursor
-from hf_diloco.core.data_records import Allotment
+from hf_diloco.core.data_records import Allotment, DataFault
 from hf_diloco.core.progress import Progress
 from hf_diloco.core.spans import Spans
 
+_CONFIRM_SECONDS = 1.0  # longest wait for the syncer to confirm an announcement
+
 
 class DataClient:
-    """Non-blocking client that requests ranges of training data from the syncer and reports which examples were read.
+    """Requests training data from the syncer and reports which examples were read. Only :meth:`announce` blocks.
 
     Args:
         cursor: Tracks the data that is assigned to this learner.
@@ -31,8 +33,9 @@ class DataClient:
         self._progress = progress
         self._lock = lock
         self._send = send
+        self._unanswered: ms.DataLease | None = None  # the latest lease when a wait for the next one timed out
 
-    def allot(self, count: int, num_queued: int, warmup_steps: int) -> Allotment:
+    def allot(self, count: int, num_queued: int, warmup_steps: int, decay_steps: int = 0) -> Allotment:
         """Reserve up to ``count`` of the examples assigned to this learner, and request more if they run low."""
         cursor = self.cursor
         progress = self._progress
@@ -40,10 +43,41 @@ class DataClient:
             if cursor.lease is not None and len(cursor.lease.readers) > 1:  # leave surplus data to other learners
                 count = min(count, self._steps_left * cursor.spec.step_size - num_queued)
             allotment = cursor.allot(
-                count, is_linked=progress.linked, global_step=progress.clock.global_step, warmup_steps=warmup_steps
+                count,
+                is_linked=progress.linked,
+                global_step=progress.clock.global_step,
+                warmup_steps=warmup_steps,
+                decay_steps=decay_steps,
             )
             self._request()
         return allotment
+
+    def allot_shards(self, counts: Sequence[int]) -> Allotment:
+        """Reserve up to the given number of assigned shards of each component, and request more."""
+        with self._lock:
+            allotment = self.cursor.allot_shards(counts)
+            self._request()
+        return allotment
+
+    def watched(self, spans: Spans | None = None) -> Spans:
+        """Return the positions that must be announced; see :meth:`DataCursor.watched`."""
+        with self._lock:
+            return self.cursor.watched(spans)
+
+    def announce(self, fault: DataFault) -> None:
+        """Send an attempt or a failure to the syncer. If the process may end next, wait briefly for the receipt."""
+        deadline = time.monotonic() + _CONFIRM_SECONDS
+        with self._lock:
+            self.cursor.announce(fault)
+            self._request()
+            is_answering = self.cursor.lease is not self._unanswered
+            while fault.is_fatal and is_answering and self._progress.linked and not self.cursor.is_confirmed:
+                if (seconds := deadline - time.monotonic()) <= 0:
+                    self._unanswered = self.cursor.lease
+                    return
+                self._lock.wait(seconds)
+                if self.cursor.has_news:
+                    self._request()
 
     def poll(self) -> bool:
         """Return whether this learner has data left to read, and request more from the syncer if it does not."""
@@ -56,7 +90,12 @@ class DataClient:
     def read(self, spans: Spans, **details: Any) -> None:
         """Record the examples read in a step; see :meth:`DataCursor.read`."""
         with self._lock:
+            has_attempt = self.cursor.has_attempt
             self.cursor.read(spans, **details)
+            if has_attempt:  # so that a later failure is not blamed on this step
+                self.report()
+            if self.cursor.plan.spec.shards is not None:  # its readers do not ask for data at every step
+                self._request()
 
     def report(self, *, is_last: bool = False) -> None:
         """Notify the syncer of the examples that were read since the last report."""

@@ -2,20 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from typing import Any
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator, Iterable
+from functools import lru_cache, partial
+from typing import Any, TypeVar
 
 import torch.distributed as dist
 from accelerate.utils import send_to_device
+from torch import Tensor
+from torch.distributed.tensor import DTensor
 
-from hf_diloco.core.spans import SpanQueue, size_of
+from hf_diloco.core.data_records import Allotment, DataFault, DataSpec, FaultKind
+from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, positions_of, size_of
+from hf_diloco.data.orders import epoch_order
 from hf_diloco.data.readers import Batch, Source, StreamReader, TableReader
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.learner.data_client import DataClient
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
 
+logger = logging.getLogger(__name__)
 
-class DataFeed:
-    """Loads the training batches for one rank, using the data ranges that rank 0 broadcasts once per step.
+_T = TypeVar("_T")
+_NOT_FROM_DATA = (ConnectionError, TimeoutError, DiLoCoError)
+_MAX_ERROR_CHARACTERS = 500
+
+
+class DataFeed(ABC):
+    """Loads the training batches for one rank, and tells the syncer which data was in use when training fails.
 
     All ranks must call the same methods in the same order.
 
@@ -23,30 +38,38 @@ class DataFeed:
         source: The training set and its batching settings.
         learner: The learner object of this rank. It must have joined a run in which the syncer distributes the data.
         group: A gloo group of the learner's ranks, or None for a single-process learner.
+        parameters: The trainable parameters, checked for NaN around steps on data that may have caused a failure.
     """
 
-    def __init__(self, source: Source, learner: Leader | Follower, group: dist.ProcessGroup | None) -> None:
-        plan = learner.data_plan
-        assert plan is not None
+    def __init__(
+        self,
+        source: Source,
+        learner: Leader | Follower,
+        group: dist.ProcessGroup | None,
+        parameters: Iterable[Tensor] = (),
+    ) -> None:
+        assert learner.data_plan is not None
+        self._plan = learner.data_plan
         self.source = source
-        self.spec = plan.spec
+        self.spec = self._plan.spec
         self.progress = 0  # positions that the whole run has read
         self.schedule_step = 0  # step of the learning-rate schedule, in an epoch-based run
         self.num_readers = 1  # learners that share the dataset
         self._learner = learner
         self._group = group
-        self._reader = (StreamReader if plan.spec.order == "stream" else TableReader)(source, plan)
-        self._batches: Generator[Batch, None, None] | None = None
+        self._parameters = parameters
         self._ahead: Batch | None = None  # as in Accelerate's dataloaders, which read one batch ahead
-        self._reserve = (1 + self._reader.num_prefetched) * source.batch_size  # positions needed for prefetching
-        self._num_queued = 0  # allotted positions that the loop has not received
-        self._is_short = False  # the last allotment was smaller than requested
-        self._read, self._dropped, self._num_padded = SpanQueue(), SpanQueue(), 0  # since the last step
+        self._read, self._num_padded = SpanQueue(), 0  # since the last step
+        self._dropped: list[Span] = []  # likewise
+        self._checks: list[tuple[int, int]] = []  # likewise
+        self._epoch_ends = self._plan.epoch_ends
+        self._attempt: DataFault | None = None  # announced in this step
+        self._was_finite = False  # before this step, if it has an attempt
 
     @property
+    @abstractmethod
     def is_at_break(self) -> bool:
         """Whether the end of the epoch or of the assigned data was reached, which ends gradient accumulation."""
-        return self._ahead is None
 
     @property
     def has_read(self) -> bool:
@@ -54,18 +77,137 @@ class DataFeed:
         return bool(self._read)
 
     @property
+    @abstractmethod
     def next_epoch(self) -> int:
         """The epoch of the next batch, or -1 if none is queued."""
+
+    @abstractmethod
+    def epoch_size(self, batch: Batch) -> int:
+        """Return the size of the epoch that contains ``batch``, or a very large number if the size is unknown."""
+
+    @abstractmethod
+    def refill(self) -> bool:
+        """Queue the data for the next step, waiting for the syncer if needed. Return False if training has ended."""
+
+    @abstractmethod
+    def next_batch(self) -> Batch | None:
+        """Return the next batch, moved to the training device, or None if training has ended."""
+
+    def commit(self, *, is_step: bool) -> None:
+        """Mark the batches fetched since the last call as read. Pass ``is_step=False`` if they were not trained on."""
+        self.progress += len(self._read)
+        if isinstance(self._learner, Leader):
+            fault = None
+            if self._attempt and self._was_finite and is_step and not self._is_finite():
+                spans = tuple(SpanSet.of(self._read))
+                fault = self._fault("non_finite", spans, "The step made the parameters NaN or infinite.")
+            self._learner.data.read(
+                tuple(self._read),
+                is_step=is_step,
+                num_padded=self._num_padded,
+                dropped=tuple(self._dropped),
+                epoch_ends=self._epoch_ends,
+                checks=tuple(self._checks),
+            )
+            if fault is not None:
+                self._report(fault._replace(is_fatal=False))
+        self._read, self._num_padded = SpanQueue(), 0
+        self._dropped, self._checks, self._attempt = [], [], None
+
+    def fail(self, error: BaseException) -> None:
+        """Tell the syncer about an exception that ends training, so that it can name the error of bad data."""
+        is_blameless = isinstance(error, _NOT_FROM_DATA) or not isinstance(error, Exception)
+        self._report_end(DataFault("lost", (), error="" if is_blameless else describe(error)))
+
+    def close(self) -> None:
+        """Stop the DataLoader workers. Idempotent."""
+        self._ahead = self._group = None
+
+    @abstractmethod
+    def _names(self, spans: Spans) -> tuple[str, ...]:
+        """Return a name for the example at each position, by which a user can find it."""
+
+    def _is_finite(self) -> bool:
+        """Return whether this rank's part of the parameters is finite. This waits for the device."""
+        held = (getattr(tensor, "ds_tensor", tensor).detach() for tensor in self._parameters)  # the ZeRO-3 partition
+        return all(bool((one.to_local() if isinstance(one, DTensor) else one).isfinite().all()) for one in held)
+
+    def _fault(self, kind: FaultKind, spans: Spans, error: str = "") -> DataFault:
+        return DataFault(kind, spans, self._names(spans), error, self.source.batch_size)
+
+    def _report(self, fault: DataFault) -> None:
+        if isinstance(self._learner, Leader):
+            self._learner.data.announce(fault)
+
+    def _report_end(self, fault: DataFault) -> None:
+        """Report a fatal fault. An error without positions is blamed on the announced ones, if there are any."""
+        if fault.spans or not fault.error:
+            self._report(fault)
+        elif self._attempt is not None:
+            self._report(self._attempt._replace(error=fault.error))
+
+    def _announce(self, spans: Spans | None = None) -> None:
+        """Announce the watched positions among ``spans`` (default: all that are queued) before they are used."""
+        if isinstance(self._learner, Leader) and (watched := self._learner.data.watched(spans)):
+            if self._attempt is None:
+                self._was_finite = self._is_finite()
+            self._attempt = self._fault("lost", watched)
+            self._report(self._attempt)
+
+    def _on_device(self, batch: Batch) -> Batch:
+        if self.source.device is None:
+            return batch
+        inputs = send_to_device(batch.inputs, self.source.device, non_blocking=self.source.non_blocking)
+        return batch._replace(inputs=inputs)
+
+    def _share(self, allot: Callable[[DataClient], Allotment]) -> Allotment:
+        """Make an allotment on rank 0, and return it on all ranks."""
+        shared: list[Any] = [allot(self._learner.data) if isinstance(self._learner, Leader) else None]
+        if self._group is not None:
+            dist.broadcast_object_list(shared, src=0, group=self._group)
+        allotment: Allotment = shared[0]
+        self.progress, self.schedule_step = allotment.progress, allotment.schedule_step
+        self.num_readers = allotment.num_readers
+        return allotment
+
+    def _all_gather(self, own: _T) -> list[_T]:
+        if self._group is None:
+            return [own]
+        gathered = [own] * self._group.size()
+        dist.all_gather_object(gathered, own, group=self._group)
+        return gathered
+
+
+class SpanFeed(DataFeed):
+    """Loads the batches of one rank from the ranges of positions that rank 0 broadcasts once per step."""
+
+    def __init__(
+        self, source: Source, learner: Leader | Follower, group: dist.ProcessGroup | None, parameters: Iterable[Tensor]
+    ) -> None:
+        super().__init__(source, learner, group, parameters)
+        self._reader = (StreamReader if self.spec.order == "stream" else TableReader)(source, self._plan)
+        self._batches: Generator[Batch, None, None] | None = None
+        self._reserve = (1 + self._reader.num_prefetched) * source.batch_size  # positions needed for prefetching
+        self._unloaded = SpanQueue()  # allotted positions that the reader has not returned
+        self._is_short = False  # the last allotment was smaller than requested
+        self._is_watched = False  # some queued data may have caused a failure
+        self._may_recover = True  # from an error in loading such data; once between two steps
+        self._order = lru_cache(2)(partial(_order_of, source, self.spec))
+
+    @property
+    def is_at_break(self) -> bool:
+        return self._ahead is None
+
+    @property
+    def next_epoch(self) -> int:
         if self._ahead is not None:
             return self._ahead.epoch
         return self.spec.epoch_at(self._reader.queue.head, self._reader.epoch_ends)[0] if self._reader.queue else -1
 
     def epoch_size(self, batch: Batch) -> int:
-        """Return the size of the epoch that contains ``batch``, or a very large number if the size is unknown."""
         return size_of([self.spec.epoch_at(batch.spans[0][0], self._reader.epoch_ends)[1]])
 
     def refill(self) -> bool:
-        """Queue the data for the next step, waiting for the syncer if needed. Return False if training has ended."""
         self._allot()
         while not self._num_queued:
             if self._read or self._dropped:
@@ -77,7 +219,6 @@ class DataFeed:
         return True
 
     def next_batch(self) -> Batch | None:
-        """Return the next batch, moved to the training device, or None if training has ended."""
         if self._num_queued < self.source.batch_size + self._reserve and not self._is_short:
             self._allot()  # the loop takes more batches per step than it declared
         while self._ahead is None:
@@ -85,51 +226,106 @@ class DataFeed:
                 return None
             self._batches = self._reader.batches()
             self._read_ahead()
-        batch = self._ahead
-        inputs = batch.inputs
-        if self.source.device is not None:
-            inputs = send_to_device(inputs, self.source.device, non_blocking=self.source.non_blocking)
+        batch = self._on_device(self._ahead)
         self._read_ahead()
-        self._num_queued -= size_of(batch.spans)
         self._num_padded += batch.num_padded
         self._read.extend(batch.spans)
-        return batch._replace(inputs=inputs)
+        return batch
 
     def commit(self, *, is_step: bool) -> None:
-        """Mark the batches fetched since the last call as read. Pass ``is_step=False`` if they were not trained on."""
-        self.progress += len(self._read)
-        if isinstance(self._learner, Leader):
-            self._learner.data.read(
-                tuple(self._read),
-                is_step=is_step,
-                num_padded=self._num_padded,
-                dropped=tuple(self._dropped),
-                epoch_ends=self._reader.epoch_ends,
-            )
-        self._read = SpanQueue()
-        self._dropped = SpanQueue()
-        self._num_padded = 0
+        super().commit(is_step=is_step)
+        self._may_recover |= is_step
 
     def close(self) -> None:
-        """Stop the DataLoader workers. Idempotent."""
-        self._batches = self._ahead = self._group = None
+        super().close()
+        self._batches = None
         self._reader.close()
+
+    @property
+    def _num_queued(self) -> int:
+        """The number of allotted positions that the loop has not received."""
+        return len(self._unloaded) + (size_of(self._ahead.spans) if self._ahead else 0)
+
+    def _allot(self) -> None:
+        source = self.source
+        count = source.spec.step_size + self._reserve - self._num_queued
+        allotment = self._share(
+            lambda data: data.allot(count, self._num_queued, source.warmup_steps, source.decay_steps)
+        )
+        self._reader.queue.extend(allotment.spans)
+        self._unloaded.extend(allotment.spans)
+        self._is_short = size_of(allotment.spans) < count
+        self._is_watched = allotment.is_watched
 
     def _read_ahead(self) -> None:
         assert self._batches is not None
-        self._ahead = next(self._batches, None)
-        if num_dropped := len(self._reader.dropped):
-            self._num_queued -= num_dropped
-            self._dropped.extend(self._reader.dropped.take(num_dropped))
+        reader = self._reader
+        if self._is_watched:
+            self._announce()
+        self._ahead = None
+        try:
+            self._ahead = next(self._batches, None)
+        except Exception as error:
+            if not self._recovers(error):
+                raise
+            return
+        if self._is_watched and self._group is not None and self._recovers(None):
+            return
+        self._unloaded.take(len(reader.dropped) + (size_of(self._ahead.spans) if self._ahead else 0))
+        self._dropped.extend(reader.dropped.take(len(reader.dropped)))
+        self._epoch_ends = reader.epoch_ends
+        self._checks += reader.checks
+        reader.checks.clear()
 
-    def _allot(self) -> None:
-        count = self.source.spec.step_size + self._reserve - self._num_queued
-        shared: list[Any] = [None]
-        if isinstance(self._learner, Leader):
-            shared = [self._learner.data.allot(count, self._num_queued, self.source.warmup_steps)]
-        if self._group is not None:
-            dist.broadcast_object_list(shared, src=0, group=self._group)
-        spans, self.progress, self.schedule_step, self.num_readers = shared[0][:4]
-        self._reader.queue.extend(spans)
-        self._num_queued += size_of(spans)
-        self._is_short = size_of(spans) < count
+    def _recovers(self, error: Exception | None) -> bool:
+        """Report a batch that a rank could not load, and return whether all ranks continue without it.
+
+        They do so only for data that has failed before, because only then do the ranks compare their results.
+        """
+        own = None if error is None else self._load_fault(error)
+        fault = next(filter(None, self._all_gather(own) if self._is_watched else [own]), None)
+        if fault is None:
+            return False
+        is_skippable = fault.kind == "load" and isinstance(self._reader, TableReader)
+        if not (is_skippable and self._is_watched and self._may_recover):
+            self._report_end(fault)
+            if error is None:
+                raise RuntimeError(f"Another rank of this learner could not load a batch: {fault.error}")
+            return False
+        logger.warning("[learner %d] sets aside a batch that fails to load: %s", self._learner.learner_id, fault.error)
+        self._report(fault._replace(is_fatal=False))
+        self._may_recover, self._ahead = False, None
+        self._unloaded.take(size_of(fault.spans))
+        self._reader.close()
+        self._reader = TableReader(self.source, self._plan)
+        self._reader.queue.extend(self._unloaded)
+        return True
+
+    def _load_fault(self, error: Exception) -> DataFault:
+        if isinstance(error, _NOT_FROM_DATA) or not self._reader.loading:
+            return DataFault("lost", ())
+        if self.source.loader.num_workers and type(error) is RuntimeError:  # may be a worker that died on a later batch
+            return DataFault("lost", (), error=describe(error))
+        return self._fault("load", tuple(SpanSet.of(self._reader.loading)), describe(error))
+
+    def _names(self, spans: Spans) -> tuple[str, ...]:
+        names = []
+        for position in positions_of(spans):
+            epoch, (first, _) = self.spec.epoch_at(position, self._reader.epoch_ends)
+            order = self._order(epoch)
+            names.append(
+                f"index {order(position - first)}" if order else f"position {position - first} of epoch {epoch}"
+            )
+        return tuple(names)
+
+
+def _order_of(source: Source, spec: DataSpec, epoch: int) -> Callable[[int], int] | None:
+    """Return a function from a position in an epoch to its dataset index, unless a stream or a sampler decides that."""
+    if spec.order == "stream" or source.order is not None:
+        return None
+    return epoch_order(spec, epoch, len(source.dataset), source.lengths)
+
+
+def describe(error: BaseException) -> str:
+    """Return the type of an exception and the end of its message, where a DataLoader worker puts the original one."""
+    return f"{type(error).__name__}: {str(error).strip()[-_MAX_ERROR_CHARACTERS:]}"

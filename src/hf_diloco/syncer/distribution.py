@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import copy
+import json
 import logging
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.coverage import Coverage
-from hf_diloco.core.data_ledger import DataLedger, DataState
-from hf_diloco.core.data_records import DataPlan, DataSpec
+from hf_diloco.core.data_ledger import DataLedger
+from hf_diloco.core.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
+from hf_diloco.core.data_shards import digest_of
+from hf_diloco.core.data_state import DataState
 from hf_diloco.core.rounds import Rounds
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
@@ -22,6 +26,8 @@ from hf_diloco.syncer.disk.tape import Tape
 logger = logging.getLogger(__name__)
 
 _ESTIMATE_EVERY_SECONDS = 0.5  # an estimate visits every learner
+_MIN_SHARDS_PER_READER = 2
+_QUARANTINE_FILE = "quarantine.jsonl"
 
 
 class Distribution:
@@ -30,11 +36,13 @@ class Distribution:
     Every change to the assignments is recorded on the event tape, so they can be recovered together with the merges.
     """
 
-    def __init__(self, run_spec: RunSpec, links: SyncerLinks, tape: Tape) -> None:
+    def __init__(self, run_spec: RunSpec, links: SyncerLinks, tape: Tape, directory: Path | None = None) -> None:
         self._run_spec = run_spec
         self._links = links
         self._tape = tape
+        self._directory = directory
         self._ledger = DataLedger(run_spec.config)
+        self._stop_reason: str | None = None  # set if bad data exceeds max_quarantined
         self._estimated_at = -math.inf
         self._unsharded: dict[str, int] = {}  # the first learner of each dataset that is not from shard_dataset
 
@@ -62,6 +70,14 @@ class Distribution:
                     ledger.join(event.learner_id, event.incarnation, event.spec)
                 case events.Data() if not is_void and event.learner_id in ledger.state.readers:
                     ledger.record(event.learner_id, event.report)
+                case events.Quarantined() if event.item.dataset in ledger.state.datasets:
+                    ledger.skip(event.item)
+        self._write_quarantine()
+
+    def skip(self, later: DataState) -> None:
+        """Skip the examples that a rollback undid. Call this after :meth:`restore`, with the state before it."""
+        self._ledger.skip_until(copy.deepcopy(later))
+        self._write_quarantine()
 
     def rejection_reason(self, learner_id: int, hello: ms.Hello) -> str | None:
         """Return an error message if a learner's data does not match the run, otherwise ``None``."""
@@ -74,8 +90,8 @@ class Distribution:
                 "or does not distribute its data. Give every learner the same length (--epochs) and distribute_data "
                 "setting."
             )
-        if spec is None:
-            return None
+        if spec is None or self._stop_reason:
+            return self._stop_reason
         spec = self._as_stored(spec)
         if known := state.datasets.get(spec.dataset):
             if spec.order != known.spec.order:
@@ -99,21 +115,28 @@ class Distribution:
         """Register a learner and return its data plan, or ``None`` if it does not use data distribution."""
         if hello.data is None or self._run_spec.hello.data is None:
             return None
+        # A run that starts from checkpoints learns the position in each static shard from its first reader.
+        is_new = learner_id not in self._ledger.state.readers
+        keeps_start = not has_started or (is_new and hello.num_shards is not None and self._run_spec.hello.data.start)
         spec = self._as_stored(hello.data)._replace(
-            num_epochs=self._run_spec.num_epochs and hello.data.num_epochs, start=0 if has_started else hello.data.start
+            num_epochs=self._run_spec.num_epochs and hello.data.num_epochs, start=hello.data.start if keeps_start else 0
         )
-        if spec.step_size < 1 or (spec.order != "stream" and (spec.epoch_size or 0) < 1):
-            raise MessageError(f"Invalid description of the training data: {spec}")
+        if not _is_valid(spec):
+            raise MessageError(f"Invalid description of the training data: {str(spec)[:400]}")
         if spec.dataset not in self._ledger.state.datasets:
             self._warn_of_new_dataset(learner_id, spec, is_shard=hello.num_shards is not None)
-        is_new = learner_id not in self._ledger.state.readers
-        plan = self._ledger.join(learner_id, hello.incarnation, spec)
+        if spec.shards is not None:
+            spec = self._with_shard_changes(learner_id, spec)
+        plan = self._ledger.join(learner_id, hello.incarnation, spec, machine=hello.host.partition(",")[0])
+        if spec.shards is not None:  # a replay recognizes the learner's data by its own fingerprint
+            plan = plan._replace(spec=plan.spec._replace(dataset=hello.data.dataset))
         self._tape.record(events.DataJoin(learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan))
         others = [who for who in self._ledger.state.datasets[spec.dataset].learner_ids if who != learner_id]
         if is_new and len(others) == 1 and (warning := self._epochs_given_as_steps(spec)):
             self._tape.warn(warning, sorted([*others, learner_id]))
         case = f"shares its dataset with learners {others}" if others else "is so far the only reader of its dataset"
         logger.info("[syncer] Learner %d %s (%s).", learner_id, case, _describe(spec))
+        self._skip_confirmed()
         return plan
 
     def take(self, learner_id: int, message: ms.DataReport, rounds: Rounds, now: float) -> ms.DataReport:
@@ -124,10 +147,25 @@ class Distribution:
         num_known = reader.num_records
         held = tuple(reader.held)
         num_unmerged = len(reader.unmerged)
+        data = self._ledger.state.datasets[reader.dataset]
+        was_consistent = data.is_consistent
         self._ledger.record(learner_id, message)
+        self._skip_confirmed()
+        if was_consistent and not data.is_consistent:
+            self._tape.warn(
+                f"Learner {learner_id} read other examples than an earlier reader at the same positions, so some may "
+                "be repeated or missed, and coverage is unknown. Seed every random choice in the dataset.",
+                [learner_id],
+            )
         lease = None
         if isinstance(message, ms.DataRequest):
+            for fault in message.faults:
+                if fault.is_shard:
+                    self._tape.warn(
+                        f"Learner {learner_id} cannot read {', '.join(fault.names)}: {fault.error}", [learner_id]
+                    )
             lease = self._ledger.lease(learner_id, message, rounds.members, now)
+            self._skip_confirmed()
             message = replace(message, is_waiting=message.is_waiting and not lease.spans and not lease.is_complete)
             is_due = lease.is_scarce or now >= self._estimated_at + _ESTIMATE_EVERY_SECONDS
             if is_due and message.steps and self._run_spec.num_epochs is not None:
@@ -183,9 +221,81 @@ class Distribution:
                 learner_ids,
             )
 
+    def _skip_confirmed(self) -> None:
+        """Skip the data that the ledger has found to be bad, or stop the learners if that is too much."""
+        while self._ledger.confirmed:
+            item = self._ledger.confirmed.pop(0)
+            if self._ledger.state.datasets[item.dataset].quarantine.has_skipped(item.fault):
+                continue
+            limit = self._run_spec.config.max_quarantined
+            if sum(len(data.quarantine.skipped) for data in self._ledger.state.datasets.values()) < limit:
+                self._ledger.skip(item)
+                self._tape.record(events.Quarantined(item=item), durable=True)
+                self._tape.warn(f"Skipping {item} (listed in {_QUARANTINE_FILE})", item.learner_ids)
+                self._write_quarantine()
+            elif self._stop_reason is None:
+                self._stop_reason = (
+                    f"The run is stopped, because it may skip no more bad data (max_quarantined={limit}). Fix the data "
+                    f"or raise --max-quarantined, and restart the syncer. The bad data is {item}"
+                )
+                self._tape.warn(self._stop_reason, item.learner_ids)
+                self._links.send(sorted(self._ledger.state.readers), ms.Refused(reason=self._stop_reason))
+
+    def _write_quarantine(self) -> None:
+        """List the skipped data in the run directory. A failure is only logged, since the ledger keeps the list."""
+        if self._directory is None:
+            return
+        path = self._directory / _QUARANTINE_FILE
+        items = [item for data in self._ledger.state.datasets.values() for item in data.quarantine.skipped]
+        try:
+            if items:
+                path.with_suffix(".tmp").write_text("".join(json.dumps(item.to_line()) + "\n" for item in items))
+                path.with_suffix(".tmp").replace(path)
+            else:
+                path.unlink(missing_ok=True)
+        except OSError as error:
+            logger.warning("[syncer] %s cannot be written: %s", path, error)
+
     def _as_stored(self, spec: DataSpec) -> DataSpec:
-        """Substitute the dataset's legacy fingerprint if the run was saved with that fingerprint."""
-        return spec._replace(dataset=spec.alias) if spec.alias in self._ledger.state.datasets else spec
+        """Name a learner's dataset as the ledger does, and keep its shards only if it is leased by shard."""
+        datasets = self._ledger.state.datasets
+        for name in (spec.alias, spec.dataset):  # the alias is the fingerprint of an earlier release
+            if name in datasets and datasets[name].catalog is None:
+                return spec._replace(dataset=name, shards=None)
+        if spec.shards is None:
+            return spec._replace(dataset=f"{spec.dataset}-whole") if spec.dataset in datasets else spec
+        shards = spec.shards._replace(digest=digest_of(spec.shards.keys))
+        for name, data in datasets.items():
+            if data.catalog is not None and data.catalog.matches(shards):
+                return spec._replace(dataset=name, shards=shards)
+        num_readers = self._run_spec.config.expected_learners * shards.num_readers
+        if sum(map(len, shards.keys)) // KEY_LENGTH < _MIN_SHARDS_PER_READER * num_readers:
+            return self._as_stored(spec._replace(shards=None))
+        name = f"{spec.dataset}-{len(datasets)}" if spec.dataset in datasets else spec.dataset
+        return spec._replace(dataset=name, shards=shards)
+
+    def _with_shard_changes(self, learner_id: int, spec: DataSpec) -> DataSpec:
+        """Complete a learner's list of shards for the ledger and the tape, and say how it changes the stream."""
+        assert spec.shards is not None
+        shards, data = spec.shards, self._ledger.state.datasets.get(spec.dataset)
+        if data is None or data.catalog is None:
+            if spec.start:
+                self._tape.warn(
+                    "A checkpoint does not hold the position in each file of a stream, so this new run reads the "
+                    "stream from its start, in a new order. To keep the position, resume the earlier run.",
+                    [learner_id],
+                )
+            return spec._replace(shards=shards._replace(epochs=(0,) * len(shards.keys)))
+        if data.catalog.knows(shards.digest):
+            return spec._replace(shards=shards._replace(keys=("",) * len(shards.keys)))
+        num_added, num_removed = data.catalog.changes(shards)
+        if num_added or num_removed:
+            self._tape.warn(
+                f"Learner {learner_id} has {num_added:,} new files in its training stream, and {num_removed:,} were "
+                "removed. The other files keep their positions.",
+                [learner_id],
+            )
+        return spec._replace(shards=shards._replace(epochs=self._ledger.shard_epochs(spec.dataset)))
 
     def _epochs_given_as_steps(self, spec: DataSpec) -> str | None:
         """Return a warning if ``max_steps`` seems to be derived from an epoch count that assumes a single learner.
@@ -245,6 +355,16 @@ class Distribution:
                     "they should share one, seed every split and shuffle, as in train_test_split(seed=42).",
                     [first, second],
                 )
+
+
+def _is_valid(spec: DataSpec) -> bool:
+    if spec.shards is not None:
+        keys = spec.shards.keys
+        is_well_formed = all(one and len(one) % KEY_LENGTH == 0 for one in keys)
+        if not (is_well_formed and 0 < len(keys) <= MAX_COMPONENTS and spec.shards.num_readers > 0):
+            return False
+    has_size = spec.order == "stream" or (spec.epoch_size or 0) > 0
+    return has_size and spec.step_size > 0 and spec.num_copies > 0 and spec.block_size >= 0
 
 
 def _describe(spec: DataSpec) -> str:

@@ -1,0 +1,153 @@
+"""Decides which training data is bad, from the failures of the learners that read it.
+
+| State | Entered when | Leased to |
+|---|---|---|
+| watched | A process that held it was lost, or its steps were rejected. | Anyone. Each use is announced first. |
+| suspect | A learner reported an error on it, or was lost after announcing it. | A healthy learner, batch by batch. |
+| skipped | It failed too often for a coincidence, the last time on a healthy learner. | Nobody. |
+
+Data leaves the first two states when it is trained. A learner is healthy if it has trained other data since its last
+failure, so a script that fails on every batch only collects suspects.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from hf_diloco.core.data_records import SHARD_SIZE, DataFault
+from hf_diloco.core.spans import Spans, SpanSet, size_of
+
+_MIN_FAILURES = 3
+_MIN_SHARD_FAILURES = 2  # a kill cannot be mistaken for an error in reading a shard
+_MAX_SUSPECTS = 64  # older ones are released
+_EXPOSED_STEPS = 8  # steps during which an unrelated failure would be blamed on a suspect
+_MAX_COINCIDENCE = 1e-3  # accepted probability that unrelated failures confirm a suspect
+_NUM_NAMED = 8  # examples in a message
+_NO_ERROR = "The process ended or stalled without reporting an error. See the logs of the learners."
+
+
+class Skipped(NamedTuple):
+    """A batch, a row or the rest of a shard that is not trained on."""
+
+    dataset: str
+    fault: DataFault
+    learner_ids: tuple[int, ...]  # that failed on it
+
+    def __str__(self) -> str:
+        fault = self.fault
+        names = ", ".join([*fault.names[:_NUM_NAMED], *["..."] * (len(fault.names) > _NUM_NAMED)])
+        what = f"a batch of {size_of(fault.spans):,} ({names})"
+        if fault.kind in ("shard", "row"):
+            what = f"{'the rest' if fault.is_shard else 'a row'} of {names} at example {self._offset:,}"
+        return f"{what}, on which learners {list(self.learner_ids)} failed: {fault.error or _NO_ERROR}"
+
+    def to_line(self) -> dict[str, object]:
+        """Return the entry of this item in the list that is written for the user."""
+        fault = self.fault
+        what: dict[str, object] = {"kind": "batch", "examples": fault.names}
+        if fault.kind in ("shard", "row"):
+            what = {"kind": "file" if fault.is_shard else "row", "file": "".join(fault.names), "offset": self._offset}
+        return {**what, "error": fault.error or _NO_ERROR, "dataset": self.dataset, "learner_ids": self.learner_ids}
+
+    @property
+    def _offset(self) -> int:
+        return self.fault.spans[0][0] % SHARD_SIZE
+
+
+@dataclass
+class Suspect:
+    """Data that was in use during every one of a series of failures."""
+
+    fault: DataFault
+    learner_ids: list[int]
+    num_failures: int
+    at_step: int  # steps that the last process had completed, if the failure ended it
+
+
+@dataclass
+class Quarantine:
+    """The watched, suspect and skipped positions of one dataset."""
+
+    watched: SpanSet = field(default_factory=SpanSet)
+    suspects: list[Suspect] = field(default_factory=list)
+    skipped: list[Skipped] = field(default_factory=list)
+    num_unrelated: int = 0  # failures that no suspect or skipped data accounts for
+
+    @property
+    def withheld(self) -> SpanSet:
+        """The positions of all suspects."""
+        return SpanSet.of(span for suspect in self.suspects for span in suspect.fault.spans)
+
+    def announced(self, held: SpanSet) -> Spans:
+        """Return the part of ``held`` that a learner must announce before it uses it."""
+        spans = [span for suspect in self.suspects if not suspect.fault.is_shard for span in suspect.fault.spans]
+        return tuple(held.common(SpanSet.of([*self.watched, *spans])))
+
+    def watch(self, spans: Spans) -> None:
+        """Record a failure that any of the given positions may have caused."""
+        self.watched.add(spans)
+        self.num_unrelated += 1
+
+    def blame(self, fault: DataFault, learner_id: int, at_step: int, *, is_healthy: bool) -> Suspect:
+        """Record a failure on specific positions, and return the suspect that it creates or narrows down."""
+        for suspect in self.suspects:
+            common = SpanSet.of(suspect.fault.spans).common(fault.spans)
+            if common and suspect.fault.is_shard == fault.is_shard:
+                suspect.fault = fault._replace(error=fault.error or suspect.fault.error).within(common)
+                suspect.learner_ids = sorted({*suspect.learner_ids, learner_id})
+                suspect.num_failures += is_healthy
+                suspect.at_step = at_step
+                return suspect
+        suspect = Suspect(fault, [learner_id], 1, at_step)
+        if not fault.is_shard and (common := self.watched.common(fault.spans)):
+            suspect = Suspect(fault.within(common), [learner_id], 2, at_step)
+            self.num_unrelated = max(self.num_unrelated - 1, 0)
+        self.suspects = [*self.suspects, suspect][-_MAX_SUSPECTS:]
+        return suspect
+
+    def is_confirmed(self, suspect: Suspect, num_steps: int) -> bool:
+        """Return whether a suspect is bad. This takes more failures if processes are often lost for other reasons.
+
+        Args:
+            suspect: One of :attr:`suspects`.
+            num_steps: The number of steps that all learners together have trained.
+        """
+        if suspect.fault.is_shard:
+            return suspect.num_failures >= _MIN_SHARD_FAILURES
+        if suspect.fault.kind != "lost":
+            return suspect.num_failures >= _MIN_FAILURES
+        chance = min(_EXPOSED_STEPS * self.num_unrelated / max(num_steps, 1), 0.25)
+        num_trials = suspect.num_failures - _MIN_FAILURES + 1
+        return num_trials > 0 and chance**num_trials <= _MAX_COINCIDENCE
+
+    def clear(self, spans: Spans) -> None:
+        """Stop suspecting positions that were trained on."""
+        self.watched.remove(spans)
+        for suspect in list(self.suspects):
+            rest = tuple(SpanSet.of(spans).missing(suspect.fault.spans))
+            if rest == suspect.fault.spans:
+                continue
+            if rest and not suspect.fault.is_shard:
+                suspect.fault = suspect.fault.within(rest)
+            else:
+                self.suspects.remove(suspect)
+                self.num_unrelated += 0 if suspect.fault.is_shard else suspect.num_failures
+
+    def has_skipped(self, fault: DataFault) -> bool:
+        """Return whether a fault is already recorded. A row is found again, at another offset, in every epoch."""
+
+        def is_same(other: DataFault) -> bool:
+            if (other.kind, other.names, other.error) != (fault.kind, fault.names, fault.error):
+                return False
+            is_other_epoch = other.spans[0][0] // SHARD_SIZE != fault.spans[0][0] // SHARD_SIZE
+            return other.spans == fault.spans or (fault.kind == "row" and is_other_epoch)
+
+        return any(is_same(item.fault) for item in self.skipped)
+
+    def skip(self, item: Skipped) -> None:
+        """Record bad data."""
+        self.skipped.append(item)
+        if item.fault.kind != "row":
+            spans = SpanSet.of(item.fault.spans)
+            self.suspects = [suspect for suspect in self.suspects if not spans.common(suspect.fault.spans)]

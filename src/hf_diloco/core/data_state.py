@@ -1,0 +1,130 @@
+"""The state of data distribution that is saved in checkpoints."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from hf_diloco.core.coverage import Coverage
+from hf_diloco.core.data_quarantine import Quarantine
+from hf_diloco.core.data_records import SHARD_SIZE, DataSpec, StepData
+from hf_diloco.core.data_shards import Catalog
+from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
+
+_MAX_CHECKS = 256
+
+
+@dataclass
+class Reader:
+    """Tracks the examples that a learner's current process has been assigned or has read."""
+
+    incarnation: str
+    dataset: str
+    step_size: int
+    merged_until: list[int]  # by fragment, the last inner step that is merged
+    held: SpanSet = field(default_factory=SpanSet)  # leased and not yet read
+    unmerged: list[StepData] = field(default_factory=list)
+    num_records: int = 0
+    read_until: int = 0  # the position after its latest step
+    discarded_steps: SpanSet = field(default_factory=SpanSet)  # missing from the merges of some fragment
+    failed_once: SpanSet = field(default_factory=SpanSet)  # positions of discarded steps
+    failed_twice: SpanSet = field(default_factory=SpanSet)  # never leased to it again, so a broken learner stops
+    shards: str = ""  # digest of its list of shards
+    has_trained: bool = False  # one of its steps has been merged in every fragment
+    num_faults: int = 0  # since the last such step
+    fault_step: int = 0  # the step of its latest fault
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether the process has trained since its last fault, so that a further failure implicates the data."""
+        return self.has_trained and not self.num_faults
+
+
+@dataclass
+class DatasetState:
+    """The reading and training progress of one dataset."""
+
+    spec: DataSpec
+    learner_ids: list[int] = field(default_factory=list)
+    trained: SpanSet = field(default_factory=SpanSet)  # includes the skipped and empty positions
+    read: SpanSet = field(default_factory=SpanSet)
+    dropped: SpanSet = field(default_factory=SpanSet)
+    num_repeated: int = 0
+    epoch_ends: tuple[int, ...] = ()
+    num_skipped: int = 0
+    num_empty: int = 0  # positions beyond the end of a shard, or in a shard that was removed
+    num_empty_first: int = 0  # those of the first epoch
+    catalog: Catalog | None = None  # of a stream that is leased by shard
+    quarantine: Quarantine = field(default_factory=Quarantine)
+    checks: dict[int, int] = field(default_factory=dict)  # the latest of StepData.checks
+    is_consistent: bool = True  # no check has differed
+
+    @property
+    def num_trained(self) -> int:
+        return size_of(self.trained) - self.num_skipped - self.num_empty
+
+    def close(self, spans: Spans, *, is_empty: bool) -> None:
+        """Exclude positions from training, either because they hold no example or to skip them."""
+        new = self.trained.missing(spans)
+        if is_empty:
+            self.num_empty += size_of(new)
+            self.num_empty_first += size_of(SpanSet.of(self._first_shards()).common(new))
+        else:
+            self.num_skipped += size_of(new)
+        self.trained.add(new)
+        self.read.add(new)
+        self.quarantine.clear(spans)
+
+    def compare(self, checks: tuple[tuple[int, int], ...]) -> None:
+        """Compare digests of the data with those that were reported earlier."""
+        for key, digest in checks:
+            self.is_consistent &= self.checks.setdefault(key, digest) == digest
+            if len(self.checks) > _MAX_CHECKS:
+                del self.checks[next(iter(self.checks))]
+
+    def _first_shards(self) -> Spans:
+        """Return the positions of the first epoch of a stream of shards. A mixture has no epochs."""
+        if self.catalog is None or len(self.catalog.components) > 1 or not self.catalog.components[0].eras:
+            return ()
+        return ((0, self.catalog.components[0].stop_of(0) * SHARD_SIZE),)
+
+    def epoch_span(self, position: int) -> Span:
+        return self.spec.epoch_at(position, self.epoch_ends)[1]
+
+    def unread(self, span: Span) -> int:
+        return size_of(self.dropped.missing(self.trained.missing([span])))
+
+    def coverage(self) -> Coverage:
+        size = self.epoch_ends[0] if self.epoch_ends else self.spec.epoch_size
+        num_unread = None
+        if self.catalog is not None:
+            size = None
+            if (first := self._first_shards()) and not self.trained.missing(first):
+                size, num_unread = size_of(first) - self.num_empty_first, 0
+        elif self.spec.num_epochs is not None:
+            num_unread = self.unread((0, self.spec.limit))
+        elif size is not None:
+            # The most complete epoch contains the start of a trained range, or follows one that does.
+            epochs = {self.epoch_span(start) for start, _ in self.trained}
+            epochs |= {self.epoch_span(stop) for _, stop in epochs}
+            num_unread = min(map(self.unread, {(0, size), *epochs}))
+        copies = self.spec.num_copies
+        kinds = [item.fault.kind for item in self.quarantine.skipped]
+        return Coverage(
+            dataset=self.spec.dataset,
+            learner_ids=tuple(self.learner_ids),
+            num_examples=size and size // copies,
+            num_trained=self.num_trained // copies,
+            num_repeated=self.num_repeated // copies,
+            num_unread=num_unread and -(-num_unread // copies),
+            num_skipped=-(-self.num_skipped // copies) + kinds.count("row"),
+            num_skipped_files=kinds.count("shard"),
+            is_known=self.is_consistent,
+        )
+
+
+@dataclass
+class DataState:
+    """The data distribution state that is saved in checkpoints."""
+
+    datasets: dict[str, DatasetState] = field(default_factory=dict)
+    readers: dict[int, Reader] = field(default_factory=dict)
