@@ -35,6 +35,7 @@ _PANELS = {
         "num_shards",
         "finish_wait_seconds",
         "linger_seconds",
+        "max_quarantined",
     ),
     "Syncer checkpoints": ("checkpoint_every_seconds", "keep_checkpoints", "save_every"),
 }

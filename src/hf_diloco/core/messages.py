@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from hf_diloco._deprecated import moved_attributes
-from hf_diloco.core.data_records import DataPlan, DataSpec, StepData
+from hf_diloco.core.data_records import DataFault, DataPlan, DataSpec, ShardLease, StepData
 from hf_diloco.core.spans import Spans
 
 DIGEST_PREFIX = "xxh3:"  # of Hello.constants_digest; earlier releases sent a bare BLAKE2b digest
@@ -190,6 +190,9 @@ class DataRequest(DataReport):
     num_wanted: int  # positions
     global_step: int = 0
     is_waiting: bool = False  # the learner is out of data and its last lease was empty
+    num_shards_wanted: tuple[int, ...] = ()  # instead of positions, for each component of a stream leased by shard
+    attempt: DataFault | None = None  # watched positions in use, which are blamed if the process is lost
+    faults: tuple[DataFault, ...] = ()  # since the last request
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -273,6 +276,9 @@ class DataLease:
     progress: int  # positions that they have read
     num_resolved: int  # number of this learner's records that it need not send again
     is_complete: bool  # the run has completed its epochs
+    shards: tuple[ShardLease, ...] = ()  # instead of spans, for a stream that is leased by shard
+    spare_shards: tuple[ShardLease, ...] = ()  # likewise, instead of spare
+    watched: Spans = ()  # held positions that may have caused a failure; see DataRequest.attempt
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -22,7 +22,7 @@ WIRE_FORMATS = {"fp32": (1, 4), "bf16": (1, 2), "int8": (128, 130), "int4": (128
 MAY_CHANGE = (
     "min_quorum", "grace_fraction", "max_grace_seconds", "eval_every", "finish_wait_seconds", "link_timeout_seconds",
     "checkpoint_every_seconds", "keep_checkpoints", "save_every", "linger_seconds", "max_open_rounds",
-    "syncer_shards",
+    "max_quarantined", "syncer_shards",
 )  # fmt: skip
 
 
@@ -130,6 +130,11 @@ class SyncerConfig:
     num_shards: int | None = _setting(
         None, "Number of data shards, for scripts that call shard_dataset. Default: taken from the first learner."
     )
+    max_quarantined: int = _setting(
+        100,
+        "Maximum number of bad batches, bad rows and unreadable files to skip. One more stops the run, so 0 "
+        "stops it at the first. They are listed in quarantine.jsonl in the run directory.",
+    )
     eval_every: int | None = _setting(
         None,
         "Evaluate the global model every this many steps, on one learner's evaluation dataset. Default: never.",
@@ -166,8 +171,9 @@ class SyncerConfig:
         self._resolve_defaults()
         require_types(self)
         for name, kind in annotations_of(self).items():
-            if kind.startswith("int"):  # all of them are counts
+            if kind.startswith("int") and name != "max_quarantined":  # all of them are counts
                 require(self, name, getattr(self, name) is None or getattr(self, name) >= 1, "at least 1")
+        require(self, "max_quarantined", self.max_quarantined >= 0, "at least 0")
         require(self, "start_timeout_seconds", 0 <= self.start_timeout_seconds < math.inf, "at least 0, and finite")
         for name in ("max_grace_seconds", "finish_wait_seconds", "linger_seconds"):
             require(self, name, getattr(self, name) >= 0, "at least 0")

@@ -82,7 +82,7 @@ class Run:
         self._constants = ConstantsService(self.initial_model, links)
         self.saved = False
         self.ledger = Ledger(run_spec.layout.num_fragments)
-        self.data = Distribution(run_spec, links, tape)
+        self.data = Distribution(run_spec, links, tape, run_directory.path)
         self._evictions = Evictions(run_directory.path)
         self._links = links
         self._tape = tape

@@ -32,13 +32,14 @@ from hf_diloco.integrations.shared.progress import RunProgress
 from hf_diloco.integrations.shared.results import Result
 from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, ScheduleFollower
 from hf_diloco.learner.agreement import ranks_of_this_learner
-from hf_diloco.learner.feed import DataFeed
+from hf_diloco.learner.feed import DataFeed, SpanFeed
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.groups import new_gloo_group
 from hf_diloco.learner.joining import has_ended
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.preemption import Preemption
 from hf_diloco.learner.randomness import LearnerRandomness
+from hf_diloco.learner.shard_feed import ShardFeed
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.model.parameters import ModelParameters
@@ -170,7 +171,8 @@ class Membership:
         if self.learner.data_plan is None:
             logger.info("%s This run was started without data distribution. Each learner reads its own dataset.", self)
             return
-        feed = self.feed = DataFeed(self._source, self.learner, self._data_group)
+        kind = SpanFeed if self.learner.data_plan.spec.shards is None else ShardFeed
+        feed = self.feed = kind(self._source, self.learner, self._data_group, self._parameters.trainable.values())
         is_at_start = self.learner.global_step <= self._resumed_at
         has_data = feed.refill()
         self.progress = RunProgress(feed, is_at_start=is_at_start)

@@ -13,6 +13,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.coverage import Coverage
+from hf_diloco.core.data_quarantine import Skipped
 from hf_diloco.core.data_records import DataPlan, DataSpec
 from hf_diloco.core.messages import DataReport, RoundId, Version
 from hf_diloco.errors import DiLoCoError
@@ -141,6 +142,12 @@ class Data(Event, kw_only=True, tag="data"):
 
     learner_id: int
     report: DataReport
+
+
+class Quarantined(Event, kw_only=True, tag="quarantined"):
+    """Records that bad data is skipped."""
+
+    item: Skipped
 
 
 class Leave(Event, kw_only=True, tag="leave"):
