@@ -130,6 +130,13 @@ def test_jump_of_all_learners_is_accepted(num_learners):
     assert all(rounds.num_merged(who, after=50) == 10 for who in range(num_learners))
 
 
+def test_learner_that_returns_with_old_steps_is_not_blamed():
+    rounds = Rounds(4)
+    merged_at = rounds.merged_at.pop(1)
+    rounds.run(40, lambda who, step: 0.01).merged_at[1] = merged_at
+    assert not rounds.run(NUM_FRAGMENTS, lambda who, step: 0.5 if who == 1 else 0.01).actions
+
+
 def test_two_learners_without_a_history_are_told_apart_by_their_losses():
     rounds = Rounds(2, warm_up=0).run(60, faulty(6), loss=lambda who, step: noisy(step) + who)
     assert rounds.measures == EXCLUDED

@@ -6,12 +6,11 @@ import pytest
 import torch
 from children import wait_until
 from in_process_world import RestartWorld, World, parameters, train, wait_for_merges
+from sharded_world import ShardedWorld
 from typer.testing import CliRunner
 
 from hf_diloco.cli.app import make_app
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerEvictedError
-
-pytestmark = pytest.mark.fast
 
 ENDLESS = 100_000
 
@@ -20,8 +19,12 @@ def evict(*words):
     return CliRunner().invoke(make_app("evict"), ["evict", *map(str, words)])
 
 
-def test_learner_that_stays_faulty_is_excluded_and_named(tmp_path):
-    world = World(tmp_path, expected_learners=3, min_quorum=3, num_fragments=2, sync_every=4)
+@pytest.mark.parametrize(
+    "syncer_shards", [pytest.param(1, marks=pytest.mark.fast), pytest.param(2, marks=pytest.mark.long)]
+)
+def test_learner_that_stays_faulty_is_excluded_and_named(tmp_path, syncer_shards):
+    settings = {"expected_learners": 3, "min_quorum": 3, "num_fragments": 2, "sync_every": 4}
+    world = ShardedWorld(tmp_path, syncer_shards=syncer_shards, **settings)
     done = threading.Event()
 
     def corrupt():
@@ -52,6 +55,7 @@ def test_learner_that_stays_faulty_is_excluded_and_named(tmp_path):
     assert float(parameters(world.models[0]).norm()) < 100
 
 
+@pytest.mark.fast
 def test_eviction_outlasts_a_restart_and_can_be_undone(tmp_path):
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
     path = world.directory.path
@@ -75,6 +79,7 @@ def test_eviction_outlasts_a_restart_and_can_be_undone(tmp_path):
     assert not world.accounts()[0]["evicted"]
 
 
+@pytest.mark.fast
 def test_evict_reports_mistakes(tmp_path):
     assert "has no run" in str(evict(tmp_path, 0).exception)
     (tmp_path / "tape.jsonl").write_text("\n")
@@ -82,6 +87,7 @@ def test_evict_reports_mistakes(tmp_path):
     assert "lists no learner with this id" in evict(tmp_path, 7).output
 
 
+@pytest.mark.fast
 def test_failure_to_receive_stops_the_learner(tmp_path):
     world = World(tmp_path, num_fragments=2, sync_every=4)
     learner = world.learner(0, steps=ENDLESS)

@@ -26,6 +26,7 @@ _RESET_STRIKES = 4
 _MAX_RESETS = 2
 _PROBATION_INTERVALS = 8  # normal updates per fragment after which earlier resets are forgotten
 _WARM_UP_STEPS = 20  # a new process takes smaller steps for this long, so it is no standard for the others
+_CATCH_UP_FACTOR = 4  # times the usual number of steps in an update
 _UNDECIDED_ROUNDS = 8  # in a row, before a warning
 
 _NUM_LOSSES, _MIN_LOSSES = 32, 8
@@ -285,11 +286,14 @@ class FaultDetector:
             self._add_peaks(index, [statistics.median_high(map(self._norm_per_step, witnesses))])
             if not keeps_level:
                 self._levels[index] = level
+        # An update after a long absence includes steps from an earlier phase of training, which may have moved further.
+        max_steps = _CATCH_UP_FACTOR * max(self._sync_every, statistics.median_low(one.update.steps for one in samples))
         for sample in samples:
             record = sample.record
+            ratio = sample.size.ratio(*standards) if sample.update.steps <= max_steps else 0.0
             if reason := self._above_peak(sample):
                 record.num_strikes, record.reason = _RESET_STRIKES, reason
-            elif (ratio := sample.size.ratio(*standards)) > _OUTLIER_RATIO:
+            elif ratio > _OUTLIER_RATIO:
                 # Early in a run every fragment is merged at each step, and one step is only one piece of evidence.
                 if sample.update.at_step != record.struck_at or record.num_strikes >= _SUSPECT_STRIKES:
                     record.num_strikes += 1
