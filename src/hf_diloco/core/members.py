@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from hf_diloco._deprecated import renamed
@@ -14,6 +15,9 @@ from hf_diloco.core.settings import SyncerConfig
 IDLE_SECONDS = 30.0  # a learner without a step for this long is idle, and rounds do not wait for it
 IDLE_STEPS = 10  # the same limit in average steps; the longer one applies
 _SILENT_SECONDS, _SILENT_STEPS = 5.0, 3  # the corresponding limits for showing a "no step" note in the status
+RETIRED = -1  # in checkpoints, the id under which the learners that departed long ago are summed up
+_MIN_DEPARTED = 16  # departed learners that are kept individually
+_RETURN_SECONDS = 3600.0  # until a disconnected learner counts as departed
 
 
 @dataclass
@@ -140,11 +144,12 @@ class Member:
 
 @renamed(look="refresh")
 class Members(dict[int, Member]):
-    """A mapping from learner id to ``Member`` for all learners that have ever joined the run."""
+    """A mapping from learner id to ``Member`` for the run's learners, and those that departed most recently."""
 
     def __init__(self, config: SyncerConfig) -> None:
         super().__init__()
         self._config = config
+        self._num_retired = 0  # of those that left permanently
         self.present: list[Member] = []  # as of the last :meth:`refresh`
         # the present learner with the K-th largest global step, or the slowest if fewer than K are present
         self.pace_setter: Member | None = None
@@ -156,6 +161,28 @@ class Members(dict[int, Member]):
         first = heapq.nlargest(self._config.min_quorum, training, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
 
+    def retire(self, now: float, in_rounds: Callable[[int], bool]) -> list[Member]:
+        """Remove and return the learners that departed longest ago, so that they do not slow down every merge.
+
+        A learner that ``in_rounds`` reports as part of an open round is kept. So are enough disconnected learners that
+        the quorum stays the same and the run does not end.
+        """
+        num_kept = max(_MIN_DEPARTED, self._config.min_quorum)
+        if len(self) <= num_kept:
+            return []
+        absent_before = now - max(_RETURN_SECONDS, self._config.link_timeout_seconds)
+        departed = [
+            member
+            for member in self.values()
+            if not member.linked and (member.left or not member.training or member.absent_since <= absent_before)
+        ]
+        departed.sort(key=lambda member: (not member.left, member.absent_since))
+        retired = [member for member in departed[:-num_kept] if not in_rounds(member.learner_id)]
+        for member in retired:
+            del self[member.learner_id]
+        self._num_retired += sum(member.left for member in retired)
+        return retired
+
     def quorum(self) -> int:
         """Return the minimum number of learners required for a merge.
 
@@ -163,7 +190,7 @@ class Members(dict[int, Member]):
         disconnected or yet to join are included in that number, but those that have finished or left are not.
         """
         num_done = sum(member.left or member.finished or member.out_of_data for member in self.values())
-        num_others = max(self._config.expected_learners, len(self)) - num_done
+        num_others = max(self._config.expected_learners - self._num_retired, len(self)) - num_done
         return max(min(self._config.min_quorum, num_others), 1)
 
     @property

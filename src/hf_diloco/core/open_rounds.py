@@ -223,6 +223,10 @@ class OpenRounds(dict[int, OpenRound]):
                 return self.pop(fragment_index)
         return None
 
+    def involve(self, learner_id: int) -> bool:
+        """Return whether a learner has answered in an open round, or is expected to."""
+        return any(learner_id in round.answered or learner_id in round.asked_at for round in self.values())
+
     def merging(self) -> set[int]:
         return {fragment_index for fragment_index, round in self.items() if not round.collecting}
 

@@ -18,7 +18,7 @@ from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core import messages as ms
 from hf_diloco.core.ending import Ending, SaveFinal
 from hf_diloco.core.flow import Flow
-from hf_diloco.core.members import HeldFragment, Member, Members
+from hf_diloco.core.members import RETIRED, HeldFragment, Member, Members
 from hf_diloco.core.messages import RoundId, Send, Version
 from hf_diloco.core.open_rounds import (
     AcceptUpdate,
@@ -45,7 +45,14 @@ class Recovered:
     ended: bool = False  # the run had finished, so nothing is left to merge
 
 
-Action = Send | AcceptUpdate | RejectUpdate | MergeRound | DiscardRound | SaveFinal
+@dataclass(frozen=True)
+class RetireLearner:
+    """An action that tells the syncer that a departed learner is no longer tracked individually."""
+
+    learner_id: int
+
+
+Action = Send | AcceptUpdate | RejectUpdate | MergeRound | DiscardRound | SaveFinal | RetireLearner
 
 
 class Rounds:
@@ -78,7 +85,7 @@ class Rounds:
         self.current = [Version(incarnation, version.outer_step) for version in held]
         self.outer_step = max(version.outer_step for version in held)  # the clock is never ahead of the values
         self._previous: list[Version | None] = list(held) if recovered else [None] * config.num_fragments
-        self._merged_before = recovered.merged if recovered else [{}] * config.num_fragments
+        self._merged_before = [dict(merged) for merged in recovered.merged] if recovered else [{} for _ in held]
         # Updates from before the restart that these versions do not include will never be merged.
         closed = [RoundId(incarnation, 0) if recovered else None] * config.num_fragments
         self._pace = Pace(config)
@@ -89,13 +96,13 @@ class Rounds:
         self._due = DueFragments(config)
         self._ending = Ending(config, self.members, "draining" if recovered and recovered.ended else "training")
         self.has_values = recovered is not None
-        for learner_id in recovered.known_learners if recovered else ():
+        for learner_id in set(recovered.known_learners) - {RETIRED} if recovered else ():
             member = self._new_member(learner_id, "")
             member.linked = False
             member.training = True
             member.absent_since = now
             member.absent_because = "has not reconnected since the syncer restarted"
-        for learner_id in recovered.gone_learners if recovered else ():
+        for learner_id in set(recovered.gone_learners) - {RETIRED} if recovered else ():
             member = self._new_member(learner_id, "")
             member.linked = False
             member.left = True
@@ -149,7 +156,8 @@ class Rounds:
 
     def set_reachable(self, learner_id: int, fragment_indices: Sequence[int], is_up: bool, now: float) -> list[Action]:
         """Record that a learner connected to or disconnected from the shard that owns these fragments."""
-        self._reconnect(self.members[learner_id], fragment_indices, is_up)
+        if (member := self.members.get(learner_id)) is not None:
+            self._reconnect(member, fragment_indices, is_up)
         return self._settle(now)
 
     def shard_lost(self, fragment_indices: Sequence[int], now: float) -> list[Action]:
@@ -343,6 +351,7 @@ class Rounds:
     # Derived actions
 
     def _settle(self, now: float) -> list[Action]:
+        self._retire(now)
         self._request_values()
         self._open_start_gate(now)
         self.members.refresh(now)
@@ -360,6 +369,15 @@ class Rounds:
         actions = self._actions
         self._actions = []
         return actions
+
+    def _retire(self, now: float) -> None:
+        for member in self.members.retire(now, self.open_rounds.involve):
+            for held, merged in zip(member.fragments, self._merged_before, strict=True):
+                if held.awaits_merge and held.merged_update and not member.left:
+                    merged[member.learner_id] = held.merged_update  # if it does return, it must not send this again
+                else:
+                    merged.pop(member.learner_id, None)
+            self._actions.append(RetireLearner(member.learner_id))
 
     def _take_version(self, round: OpenRound, now: float) -> None:
         fragment_index = round.fragment_index

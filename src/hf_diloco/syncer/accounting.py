@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import math
 from collections import defaultdict, deque
@@ -10,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from hf_diloco.core.fault_detection import Verdict
+from hf_diloco.core.members import RETIRED
 from hf_diloco.core.messages import Hello, Progress
 from hf_diloco.syncer.bottleneck import RecentMerges
 from hf_diloco.syncer.disk import events
@@ -56,6 +58,7 @@ class Account:
     num_refused: int = 0
     num_resets: int = 0
     num_resumes: int = 0  # processes that followed one that had left gracefully
+    num_learners: int = 1  # more in the account RETIRED
     incarnation: str = ""  # of the latest process
     has_ended: bool = False  # that process has left or the run is over, so none of its tokens are pending
     trained: dict[str, int] = field(default_factory=dict)
@@ -65,11 +68,12 @@ class Account:
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
     refused: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # likewise
     num_late_in_a_row: int = field(default=0, init=False)
+    token_rate: Rate = field(default_factory=Rate, init=False, compare=False)  # of the latest process
+    paused_rate: Rate = field(default_factory=Rate, init=False, compare=False)
 
     def save(self) -> dict[str, Any]:
         """Return the fields to store in a checkpoint, as keyword arguments for the constructor."""
-        values = dataclasses.asdict(self)
-        return {item.name: values[item.name] for item in dataclasses.fields(self) if item.init}
+        return {item.name: copy.copy(getattr(self, item.name)) for item in dataclasses.fields(self) if item.init}
 
     def begin(self, hello: Hello) -> int:
         """Record that the learner connected, and return the number of tokens lost if its process was restarted."""
@@ -81,6 +85,7 @@ class Account:
             self.incarnation = hello.incarnation
             self.paused_seconds = 0.0
             self.loss = None
+            self.token_rate, self.paused_rate = Rate(), Rate()
         return max(self.tokens_lost - lost_before, 0)
 
     def report(self, progress: Progress) -> None:
@@ -198,7 +203,18 @@ class Ledger:
 
     def account(self, learner_id: int) -> Account:
         """Return the :class:`Account` with a learner's token counts, creating it if needed."""
-        return self.accounts.setdefault(learner_id, Account(learner_id))
+        if learner_id not in self.accounts:
+            self.accounts[learner_id] = Account(learner_id)
+        return self.accounts[learner_id]
+
+    def retire(self, learner_id: int) -> None:
+        """Move the token counts of a departed learner into the account ``RETIRED``."""
+        if (account := self.accounts.pop(learner_id, None)) is None:
+            return
+        total = self.accounts.setdefault(RETIRED, Account(RETIRED, num_learners=0, has_ended=True))
+        total.num_learners += 1
+        total.trained = {"": total.tokens_trained + account.tokens_trained}
+        total.merged = {"": sum(total.merged.values()) + sum(account.merged.values())}
 
     def add_merge(self, participants: Sequence[events.Participant]) -> None:
         for participant in participants:
@@ -224,11 +240,12 @@ class Ledger:
     def status(self, members: Mapping[int, tuple[str, str]], now: float) -> Status:
         """Build the run status from the counts. ``members`` maps learner IDs to their state and status message."""
         learners = []
-        for learner_id, account in sorted(self.accounts.items()):
-            process = account.incarnation
-            paused = self.rate(f"{process} paused", account.paused_seconds, now)
+        accounts = dict(self.accounts)
+        retired = accounts.pop(RETIRED, Account(RETIRED, num_learners=0))
+        for learner_id, account in sorted(accounts.items()):
+            paused = account.paused_rate.of(account.paused_seconds, now)
             learner = account.status(*members.get(learner_id, ("absent", "")), now)
-            learner.tokens_per_second = self.rate(process, account.trained.get(process, 0), now)
+            learner.tokens_per_second = account.token_rate.of(account.trained.get(account.incarnation, 0), now)
             learner.computing = None if paused is None else max(1 - paused, 0.0)
             learners.append(learner)
         best = self.best_evaluation
@@ -244,4 +261,7 @@ class Ledger:
             evaluations=[(one.outer_step, one.loss) for one in self.evaluations[-_SHOWN_EVALUATIONS:]],
             best_evaluation=(best.outer_step, best.loss) if best else None,
             learners=learners,
+            departed_learners=retired.num_learners,
+            departed_tokens_trained=retired.tokens_trained,
+            departed_tokens_merged=retired.tokens_merged,
         )
