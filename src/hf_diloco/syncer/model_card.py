@@ -31,7 +31,7 @@ def run_facts(
     boost = f", boost {config.outer_boost}" if config.outer_boost else ""
     early = " (more often early in the run)" if isinstance(config.sync_every, DefaultNumber) else ""
     return {
-        "learners": f"{len(accounts)}",
+        "learners": f"{sum(item.num_learners for item in accounts)}",
         "outer steps": f"{outer_step:,} of {config.total_steps:,}" if config.total_steps else f"{outer_step:,}",
         "tokens merged": f"{merged:,} of {trained:,} trained" + (f"; {lost:,} lost before merging" if lost else ""),
         **{f"dataset {number}" if len(coverage) > 1 else "data": str(one) for number, one in enumerate(coverage, 1)},

@@ -21,7 +21,7 @@ from hf_diloco.core.data_ledger import DataState
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.messages import Version
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
-from hf_diloco.core.rounds import Action, Recovered, Rounds
+from hf_diloco.core.rounds import Action, Recovered, RetireLearner, Rounds
 from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
@@ -346,6 +346,9 @@ class Run:
                     self._on_committed(self._updates.merge(action))
                 case DiscardRound():
                     self._updates.discard(action.round)
+                case RetireLearner():
+                    self.ledger.retire(action.learner_id)
+                    self._updates.detector.forget(action.learner_id)
                 case SaveFinal():
                     self.save()
                     if self.saved:  # else the syncer was stopped while a shard was missing

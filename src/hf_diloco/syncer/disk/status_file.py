@@ -100,6 +100,9 @@ class Status(Struct, kw_only=True):
     mirror_error: str | None = None  # why the last upload failed
     coverage: tuple[Coverage, ...] = ()  # per dataset; empty if coverage is not tracked
     learners: list[LearnerStatus] = field(default_factory=list)
+    departed_learners: Annotated[int, _help("Learners that left long ago and are no longer listed.")] = 0
+    departed_tokens_trained: Annotated[int, _help("Tokens that those learners trained on.")] = 0
+    departed_tokens_merged: Annotated[int, _help("Tokens of those learners that were merged.")] = 0
     host: str | None = None
     pid: int | None = None
     time: Annotated[float | None, _help("Unix time of this status.")] = None
