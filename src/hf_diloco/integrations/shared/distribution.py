@@ -56,7 +56,8 @@ def agree_on_source(
         logger.log(
             logging.INFO if num_shards or (group is not None and group.rank()) else logging.WARNING,
             "[learner %d] The training data is not distributed, because %s. This learner reads all of its dataset, "
-            "and epochs are counted per learner. Use shard_dataset to give each learner its own part.",
+            "and epochs are counted per learner. To give each learner its own part, put {learner_id} in the "
+            "program's arguments, or call shard_dataset in your own script.",
             plugin.learner_id,
             reason,
         )
