@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hf_diloco.links.direct import connection as direct
+from hf_diloco.links.direct import flow_control
 from hf_diloco.links.direct.connection import CONTROL_HEADER, PAYLOAD_HEADER, STATUS, Connection, Kind, Outgoing
 from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES
 from hf_diloco.links.host.channel import MAX_FRAME_BYTES
@@ -152,7 +153,7 @@ def test_out_of_order_chunks_are_delivered_in_order():
 
 
 def test_sender_ignoring_backpressure_is_disconnected(monkeypatch):
-    monkeypatch.setattr(direct, "MAX_HELD_BYTES", 4)
+    monkeypatch.setattr(flow_control, "MAX_HELD_BYTES", 4)
     with raw_peer() as (end, _control, stream):
         stream.sendall(chunks(*payload_parts(b"abcd"), *payload_parts(b"e")))
         assert "memory is full" in end.reason()
@@ -160,7 +161,7 @@ def test_sender_ignoring_backpressure_is_disconnected(monkeypatch):
 
 
 def test_backpressure_delays_payloads_but_not_control_messages(ends, monkeypatch):
-    monkeypatch.setattr(direct, "MAX_HELD_BYTES", 1000)
+    monkeypatch.setattr(flow_control, "MAX_HELD_BYTES", 1000)
     sender, receiver = ends
     for number in range(2):
         sender.connection.send(Outgoing.encode({"number": number}, torch.full((1 << 20,), number, dtype=torch.uint8)))
@@ -168,7 +169,7 @@ def test_backpressure_delays_payloads_but_not_control_messages(ends, monkeypatch
     wait_until(lambda: sender.connection.queued_bytes() == 1 << 20, "the acknowledgement")
     sender.connection.send(Outgoing.encode({"number": "control"}, None))
     assert receiver.next().document == {"number": "control"}
-    assert sender.connection._num_bytes_started == 1 << 20
+    assert sender.connection._sent.num_bytes_started == 1 << 20
     held.release()
     assert receiver.next().payload.eq(1).all()
     sender.connection.drain(DEADLINE_SECONDS)

@@ -1,8 +1,10 @@
 """A connection of the direct transport, used by both the learner and the syncer.
 
 Heartbeats, acknowledgements and messages without a payload are sent on the control stream, so that large payloads do
-not delay them. Payloads are split across parallel data streams. For flow control, the sender only starts a new payload
-while the receiver has less than `MAX_HELD_BYTES` of unreleased payloads, so the receiver never has to stop reading.
+not delay them. Payloads are split across parallel data streams.
+
+A control frame is a `CONTROL_HEADER` and a body. A payload is a `PAYLOAD_HEADER`, JSON and the payload's bytes, sent in
+the chunks of a `Stripe`. Integers are big-endian.
 """
 
 from __future__ import annotations
@@ -21,8 +23,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hf_diloco.core.memory import MAX_HELD_BYTES, new_buffer
+from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import MessageError
+from hf_diloco.links.direct.flow_control import STATUS, ReceiveWindow, SendWindow
 from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES
 from hf_diloco.links.host.channel import MAX_FRAME_BYTES
 from hf_diloco.links.host.loop import tick_seconds
@@ -42,7 +45,6 @@ class Kind(enum.IntEnum):
 
 
 CONTROL_HEADER = struct.Struct("!BI")  # kind, size
-STATUS = struct.Struct("!QQQ")  # messages delivered, payloads delivered, payload bytes released
 PAYLOAD_HEADER = struct.Struct("!IQQ")  # size of the JSON, size of the payload, control messages sent before it
 _MAX_REASON_BYTES = 1024
 _MAX_SIZES = {
@@ -107,12 +109,9 @@ class Connection:
         self._peer_closed = threading.Event()
         self._frames: deque[tuple[Kind, bytes]] = deque()
         self._payloads: deque[tuple[bytes, memoryview, int]] = deque()
-        self._unacknowledged: deque[int] = deque()  # sizes of the payloads that the peer has not delivered
         self._is_status_due = False
-        self._num_messages_sent = self._num_messages_acknowledged = self._num_payloads_acknowledged = 0
-        self._num_bytes_started = self._num_bytes_peer_released = 0
-        self._num_messages_delivered = self._num_payloads_delivered = 0
-        self._num_bytes_received = self._num_bytes_released = 0
+        self._sent = SendWindow()
+        self._received = ReceiveWindow()
 
     def run(self, on_end: Callable[[str], None] = lambda _reason: None) -> str:
         """Block until the connection closes, and return the reason. `on_end` is called with it before cleanup."""
@@ -136,22 +135,22 @@ class Connection:
         self._control.close()
         with self._lock:
             self._payloads.clear()
-            self._unacknowledged.clear()
+            self._sent.unacknowledged.clear()
         return self._reason
 
     def send(self, outgoing: Outgoing) -> None:
         """Queue a message without blocking. The message is dropped if the connection is closed."""
         with self._lock:
-            if max(len(self._frames), len(self._unacknowledged)) >= _MAX_QUEUED:
+            if max(len(self._frames), len(self._sent.unacknowledged)) >= _MAX_QUEUED:
                 self.end(f"the {self._peer} is not reading its messages")
             if self._reason is not None:
                 return
             if outgoing.payload is None:
-                self._num_messages_sent += 1
+                self._sent.num_messages_sent += 1
                 self._queue_frame(Kind.MESSAGE, outgoing.text)
             else:
-                self._payloads.append((outgoing.text, outgoing.payload, self._num_messages_sent))
-                self._unacknowledged.append(len(outgoing.payload))
+                self._payloads.append((outgoing.text, outgoing.payload, self._sent.num_messages_sent))
+                self._sent.unacknowledged.append(len(outgoing.payload))
                 self._has_payload.notify()
 
     def announce_ready(self, on_ready: Callable[[], None]) -> None:
@@ -164,17 +163,13 @@ class Connection:
     def queued_bytes(self) -> int:
         """Return the total size of the payloads that the peer has not acknowledged."""
         with self._lock:
-            return sum(self._unacknowledged)
+            return sum(self._sent.unacknowledged)
 
     def drain(self, seconds: float) -> None:
         """Wait at most `seconds` for the peer to acknowledge all messages."""
-
-        def is_drained() -> bool:
-            return not self._unacknowledged and self._num_messages_acknowledged >= self._num_messages_sent
-
         with self._lock:
             self._queue_frame(Kind.STATUS_REQUEST, b"")
-            self._progress.wait_for(lambda: self._reason is not None or is_drained(), seconds)
+            self._progress.wait_for(lambda: self._reason is not None or self._sent.is_drained, seconds)
 
     def end(self, reason: str) -> None:
         """Start closing the connection and send the reason to the peer. Does not block."""
@@ -221,8 +216,7 @@ class Connection:
                     kind, body = self._frames.popleft()
                 else:
                     self._is_status_due = False
-                    counts = (self._num_messages_delivered, self._num_payloads_delivered, self._num_bytes_released)
-                    kind, body = Kind.STATUS, STATUS.pack(*counts)
+                    kind, body = Kind.STATUS, self._received.status()
             self._control.write(CONTROL_HEADER.pack(kind, len(body)) + body)
 
     def _read_control(self) -> None:
@@ -251,18 +245,13 @@ class Connection:
             self._deliver(Arrival(_parse(body), None, lambda: None, len(body)))
         with self._lock:
             if kind == Kind.MESSAGE:
-                self._num_messages_delivered += 1
+                self._received.num_messages_delivered += 1
             elif kind == Kind.READY:
                 self.on_peer_ready = None
             elif kind == Kind.STATUS_REQUEST:
                 self._request_status()
             else:
-                self._num_messages_acknowledged, num_payloads, self._num_bytes_peer_released = STATUS.unpack(body)
-                if not 0 <= num_payloads - self._num_payloads_acknowledged <= len(self._unacknowledged):
-                    raise StreamError("the acknowledgement does not match the payloads that were sent")
-                for _ in range(num_payloads - self._num_payloads_acknowledged):
-                    self._unacknowledged.popleft()
-                self._num_payloads_acknowledged = num_payloads
+                self._sent.acknowledge(body)
                 if self._payloads:
                     self._has_payload.notify()
             self._progress.notify_all()
@@ -272,16 +261,13 @@ class Connection:
         self._has_frame.notify()
 
     def _write_payloads(self) -> None:
-        def may_start() -> bool:
-            return bool(self._payloads) and self._num_bytes_started - self._num_bytes_peer_released < MAX_HELD_BYTES
-
         while True:
             with self._lock:
-                self._has_payload.wait_for(lambda: self._reason is not None or may_start())
+                self._has_payload.wait_for(lambda: self._reason is not None or (self._payloads and self._sent.is_open))
                 if self._reason is not None:
                     return
                 text, payload, num_messages_before = self._payloads.popleft()
-                self._num_bytes_started += len(payload)
+                self._sent.num_bytes_started += len(payload)
             self.stripe.send(PAYLOAD_HEADER.pack(len(text), len(payload), num_messages_before))
             self.stripe.send(text)
             self.stripe.send(payload)
@@ -299,19 +285,19 @@ class Connection:
         if text_size > MAX_FRAME_BYTES or size > MAX_PAYLOAD_BYTES:
             raise StreamError(f"a message of {text_size} bytes with a payload of {size} bytes is too large")
         with self._lock:
-            if self._num_bytes_received - self._num_bytes_released >= MAX_HELD_BYTES:
-                raise StreamError("a payload arrived although the receiver's memory is full")
-            self._num_bytes_received += size
+            self._received.reserve(size)
         document = _parse(self._gather(text_size).numpy().tobytes())
         payload = self._gather(size)
         with self._lock:  # control messages may overtake payloads, but not the reverse
-            while self._reason is None and (self.on_peer_ready or self._num_messages_delivered < num_messages_before):
+            while self._reason is None and (
+                self.on_peer_ready or self._received.num_messages_delivered < num_messages_before
+            ):
                 self._progress.wait()
             if self._reason is not None:
                 return
         self._deliver(Arrival(document, payload, partial(self._release, size), text_size))
         with self._lock:
-            self._num_payloads_delivered += 1
+            self._received.num_payloads_delivered += 1
             self._request_status()
 
     def _gather(self, size: int) -> Tensor:
@@ -328,7 +314,7 @@ class Connection:
 
     def _release(self, size: int) -> None:
         with self._lock:
-            self._num_bytes_released += size
+            self._received.num_bytes_released += size
             self._request_status()
 
 

@@ -134,7 +134,7 @@ class Channel:
         self._lent: dict[int, list[Buffer]] = {}  # regions that the peer has not released, once per message
         self._mapped: dict[int, Tensor] = {}  # the peer's regions
         self.closed = False
-        self.heard = time.monotonic()  # time of the peer's last message
+        self.last_received_at = time.monotonic()
         self.frame_bytes = 0  # length of the message that is being handled
         loop.call_soon(self._watch)
 
@@ -236,7 +236,7 @@ class Channel:
             return self._broken(f"{type(error).__name__}: {error}")
         if frames is None:
             return self._broken("")
-        self.heard = time.monotonic()
+        self.last_received_at = time.monotonic()
         for frame in frames:
             if self.closed:
                 break

@@ -146,9 +146,9 @@ class Helper:
         return self._process.pid
 
     def silent_for(self) -> float:
-        return time.monotonic() - self.channel.heard
+        return time.monotonic() - self.channel.last_received_at
 
-    def look(self) -> None:
+    def close_if_exited(self) -> None:
         """Close the channel if the process has exited. Must be called from the event loop thread."""
         if self._process.poll() is not None:  # there may be no EOF, since a fork can keep the socket open
             self.channel.finish()

@@ -86,7 +86,7 @@ class _Listener:
 
     def _tick(self) -> None:
         self._channel.post({"op": "tick"})
-        if time.monotonic() - self._channel.heard > self._timeout:
+        if time.monotonic() - self._channel.last_received_at > self._timeout:
             logger.warning("The syncer has not responded for %.0f s; closing its port.", self._timeout)
             os._exit(0)
 

@@ -48,16 +48,16 @@ def serve_loopback(port: int, carry: Callable[[socket.socket], None]) -> socket.
         OSError: The port is in use.
     """
     listener = socket.create_server(("127.0.0.1", port), backlog=64)
-    room = threading.Semaphore(MAX_CONNECTIONS)
+    free_slots = threading.Semaphore(MAX_CONNECTIONS)
 
     def serve(sock: socket.socket) -> None:
         with sock, contextlib.suppress(Exception):  # the client sees a disconnect; heartbeats report the cause
             carry(sock)
-        room.release()
+        free_slots.release()
 
     def accept() -> None:
         while True:
-            room.acquire()  # any local user can connect; excess connections wait in the backlog
+            free_slots.acquire()  # any local user can connect; excess connections wait in the backlog
             sock, _ = listener.accept()
             threading.Thread(target=serve, args=(sock,), daemon=True).start()
 

@@ -98,7 +98,7 @@ class RpcServer:
         now = time.monotonic()
         if now - self._last_call > self._timeout:
             self._exit(f"no heartbeat from the learner for {self._timeout:g} s")
-        if now - self._channel.heard > self._timeout:
+        if now - self._channel.last_received_at > self._timeout:
             self._exit(f"the syncer has not responded for {self._timeout:g} s")
 
     def _exit(self, reason: str) -> None:

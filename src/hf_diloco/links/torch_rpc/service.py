@@ -265,7 +265,7 @@ class RpcService:
     def _tick(self) -> None:
         for process in (self._listener, self._fork_server):
             process.channel.post({"op": "tick"})
-            process.look()
+            process.close_if_exited()
         if self._listener.silent_for() > self._timeout:
             self._listener.kill()
         if self._is_ready and self._fork_server.silent_for() > 3 * self._timeout:  # it is silent while it imports torch
@@ -276,5 +276,5 @@ class RpcService:
         with self._changed:
             for server in list(self._servers.values()):
                 server.channel.post({"op": "tick"})
-                if time.monotonic() - server.channel.heard > self._timeout:
+                if time.monotonic() - server.channel.last_received_at > self._timeout:
                     self._peers.end(server.peer, f"the RPC server process has not responded for {self._timeout:g} s")
