@@ -28,7 +28,6 @@ _MAX_REWIND = 50_000  # examples that a learner re-reads from the start of a str
 _MAX_STALL_SECONDS = 600.0  # how long the end of a run waits for a stalled learner that has its own dataset
 _MAX_OPEN_SHARDS = 8
 _WATCHED_STEPS = 8  # how much of each open shard is watched after its reader is lost
-_MAX_TRIAL_STEP = 200  # see DataLedger._trial
 _MAX_TRIALS_PER_STEP = 4  # every trial is a chance for an unrelated failure to be blamed on the data
 _MAX_LAST_SUSPECTS = 2  # see DataLedger._blame
 _EXPLAINED = DataFault("lost", ())  # the attempt of a process that has reported why it ends
@@ -276,6 +275,8 @@ class DataLedger:
         reader = self._readers[learner_id]
         data = self._datasets[reader.dataset]
         quarantine = data.quarantine
+        if quarantine.has_skipped(fault):
+            return
         # At the end of the data, a new process has nothing else on which to show that it is healthy.
         is_last = len(quarantine.suspects) <= _MAX_LAST_SUSPECTS and data.num_trained > 0 and not self._free(reader)
         is_healthy = reader.is_healthy or is_last
@@ -291,8 +292,7 @@ class DataLedger:
         if reader.held.common(quarantine.withheld):
             return ()
         for suspect in quarantine.suspects:
-            # A script that always fails at the same step never gets past it, so it is not given the suspect.
-            is_ready = reader.is_healthy and reader.num_records > min(suspect.at_step, _MAX_TRIAL_STEP)
+            is_ready = reader.is_healthy and reader.num_records > suspect.trial_step
             if (is_ready or is_last) and self._is_best_judge(learner_id, suspect):
                 free = SpanQueue()
                 free.extend(self._taken_of(reader.dataset).missing(suspect.fault.spans))

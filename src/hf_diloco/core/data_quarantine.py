@@ -23,6 +23,7 @@ _MIN_SHARD_FAILURES = 2  # a kill cannot be mistaken for an error in reading a s
 _MAX_SUSPECTS = 64  # older ones are released
 _EXPOSED_STEPS = 8  # steps during which an unrelated failure would be blamed on a suspect
 _MAX_COINCIDENCE = 1e-3  # accepted probability that unrelated failures confirm a suspect
+_TRIAL_STEPS = (64, 200)
 _NUM_NAMED = 8  # examples in a message
 _NO_ERROR = "The process ended or stalled without reporting an error. See the logs of the learners."
 
@@ -63,6 +64,15 @@ class Suspect:
     learner_ids: list[int]
     num_failures: int
     at_step: int  # steps that the last process had completed, if the failure ended it
+
+    @property
+    def trial_step(self) -> int:
+        """The number of steps that a process must have completed before it tries this data.
+
+        A script that always fails at the same step never gets that far, and neither do processes that are killed often.
+        """
+        earliest, latest = _TRIAL_STEPS
+        return max(min(self.at_step, latest), earliest if self.fault.kind == "lost" else 0)
 
 
 @dataclass
@@ -117,7 +127,9 @@ class Quarantine:
             return suspect.num_failures >= _MIN_SHARD_FAILURES
         if suspect.fault.kind != "lost":
             return suspect.num_failures >= _MIN_FAILURES
-        chance = min(_EXPOSED_STEPS * self.num_unrelated / max(num_steps, 1), 0.25)
+        others = (other for other in self.suspects if other is not suspect and other.fault.kind == "lost")
+        num_unrelated = self.num_unrelated + sum(other.num_failures for other in others)
+        chance = min(_EXPOSED_STEPS * num_unrelated / max(num_steps, 1), 0.25)
         num_trials = suspect.num_failures - _MIN_FAILURES + 1
         return num_trials > 0 and chance**num_trials <= _MAX_COINCIDENCE
 
@@ -132,22 +144,24 @@ class Quarantine:
                 suspect.fault = suspect.fault.within(rest)
             else:
                 self.suspects.remove(suspect)
-                self.num_unrelated += 0 if suspect.fault.is_shard else suspect.num_failures
+                self.num_unrelated += suspect.num_failures if suspect.fault.kind == "lost" else 0
 
     def has_skipped(self, fault: DataFault) -> bool:
-        """Return whether a fault is already recorded. A row is found again, at another offset, in every epoch."""
-
-        def is_same(other: DataFault) -> bool:
-            if (other.kind, other.names, other.error) != (fault.kind, fault.names, fault.error):
-                return False
-            is_other_epoch = other.spans[0][0] // SHARD_SIZE != fault.spans[0][0] // SHARD_SIZE
-            return other.spans == fault.spans or (fault.kind == "row" and is_other_epoch)
-
-        return any(is_same(item.fault) for item in self.skipped)
+        """Return whether a fault is already recorded."""
+        return any(_covers(item.fault, fault) for item in self.skipped)
 
     def skip(self, item: Skipped) -> None:
         """Record bad data."""
         self.skipped.append(item)
-        if item.fault.kind != "row":
-            spans = SpanSet.of(item.fault.spans)
-            self.suspects = [suspect for suspect in self.suspects if not spans.common(suspect.fault.spans)]
+        self.suspects = [suspect for suspect in self.suspects if not _covers(item.fault, suspect.fault)]
+
+
+def _covers(known: DataFault, fault: DataFault) -> bool:
+    """Return whether two faults concern the same data. Bad rows and shards are met again in every epoch."""
+    (known_slot, known_offset), (slot, offset) = (divmod(one.spans[0][0], SHARD_SIZE) for one in (known, fault))
+    if "row" in (known.kind, fault.kind):
+        is_same_error = (known.kind, known.names, known.error) == (fault.kind, fault.names, fault.error)
+        return is_same_error and (slot != known_slot or offset == known_offset)
+    if known.is_shard or fault.is_shard:
+        return (known.kind, known.names) == (fault.kind, fault.names) and offset >= known_offset
+    return not SpanSet.of(known.spans).missing(fault.spans)

@@ -29,6 +29,13 @@ _NOT_FROM_DATA = (ConnectionError, TimeoutError, DiLoCoError)
 _MAX_ERROR_CHARACTERS = 500
 
 
+class RankError(RuntimeError):
+    """Another rank of this learner could not load its part of a batch."""
+
+    def __init__(self, fault: DataFault) -> None:
+        super().__init__(f"Another rank of this learner could not load a batch. {fault.error}")
+
+
 class DataFeed(ABC):
     """Loads the training batches for one rank, and tells the syncer which data was in use when training fails.
 
@@ -65,6 +72,7 @@ class DataFeed(ABC):
         self._epoch_ends = self._plan.epoch_ends
         self._attempt: DataFault | None = None  # announced in this step
         self._was_finite = False  # before this step, if it has an attempt
+        self._has_set_aside = False  # a batch, since the last step
 
     @property
     @abstractmethod
@@ -113,6 +121,7 @@ class DataFeed(ABC):
                 self._report(fault._replace(is_fatal=False))
         self._read, self._num_padded = SpanQueue(), 0
         self._dropped, self._checks, self._attempt = [], [], None
+        self._has_set_aside &= not is_step
 
     def fail(self, error: BaseException) -> None:
         """Tell the syncer about an exception that ends training, so that it can name the error of bad data."""
@@ -145,6 +154,19 @@ class DataFeed(ABC):
             self._report(fault)
         elif self._attempt is not None:
             self._report(self._attempt._replace(error=fault.error))
+
+    def _sets_aside(self, fault: DataFault, *, may_continue: bool) -> bool:
+        """Report a batch that failed to load, and return whether training continues without it.
+
+        It does so at most once per step, so that a script that fails on every batch still ends with its error.
+        """
+        if not may_continue or self._has_set_aside:
+            self._report_end(fault)
+            return False
+        logger.warning("[learner %d] sets aside a batch that fails to load: %s", self._learner.learner_id, fault.error)
+        self._report(fault._replace(is_fatal=False))
+        self._has_set_aside = True
+        return True
 
     def _announce(self, spans: Spans | None = None) -> None:
         """Announce the watched positions among ``spans`` (default: all that are queued) before they are used."""
@@ -191,7 +213,6 @@ class SpanFeed(DataFeed):
         self._unloaded = SpanQueue()  # allotted positions that the reader has not returned
         self._is_short = False  # the last allotment was smaller than requested
         self._is_watched = False  # some queued data may have caused a failure
-        self._may_recover = True  # from an error in loading such data; once between two steps
         self._order = lru_cache(2)(partial(_order_of, source, self.spec))
 
     @property
@@ -231,10 +252,6 @@ class SpanFeed(DataFeed):
         self._num_padded += batch.num_padded
         self._read.extend(batch.spans)
         return batch
-
-    def commit(self, *, is_step: bool) -> None:
-        super().commit(is_step=is_step)
-        self._may_recover |= is_step
 
     def close(self) -> None:
         super().close()
@@ -287,14 +304,11 @@ class SpanFeed(DataFeed):
         if fault is None:
             return False
         is_skippable = fault.kind == "load" and isinstance(self._reader, TableReader)
-        if not (is_skippable and self._is_watched and self._may_recover):
-            self._report_end(fault)
+        if not self._sets_aside(fault, may_continue=is_skippable and self._is_watched):
             if error is None:
-                raise RuntimeError(f"Another rank of this learner could not load a batch: {fault.error}")
+                raise RankError(fault)
             return False
-        logger.warning("[learner %d] sets aside a batch that fails to load: %s", self._learner.learner_id, fault.error)
-        self._report(fault._replace(is_fatal=False))
-        self._may_recover, self._ahead = False, None
+        self._ahead = None
         self._unloaded.take(size_of(fault.spans))
         self._reader.close()
         self._reader = TableReader(self.source, self._plan)

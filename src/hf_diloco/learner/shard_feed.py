@@ -13,7 +13,7 @@ from hf_diloco.core.data_records import SHARD_SIZE, DataFault, ShardLease
 from hf_diloco.core.spans import Spans, SpanSet, positions_of
 from hf_diloco.data.readers import Batch, Source
 from hf_diloco.data.shard_reader import ShardBatch, ShardReader
-from hf_diloco.learner.feed import DataFeed, describe
+from hf_diloco.learner.feed import DataFeed, RankError, describe
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
 
@@ -79,33 +79,37 @@ class ShardFeed(DataFeed):
         """Load the next batch on every rank. Return None if training ends while a rank waits for a shard."""
         own: ShardBatch | None = None
         while True:
-            if own is None and self._leases:
-                own = self._try_batch()
-            states: list[_RankState] = self._gather(self._state(own))
+            error = None
+            try:
+                own = own or (self._reader.next_batch() if self._leases else None)
+            except Exception as raised:
+                if not self._reader.loading:
+                    self.fail(raised)
+                    raise
+                error = raised
+            states = self._gather(self._state(own, error))
             for state in states:
                 self._dropped.extend(state.empty)
                 self._checks += state.checks
                 for fault in state.faults:
-                    self._report(fault)
+                    if fault.kind != "load":
+                        self._report(fault)
+                    elif not self._sets_aside(fault, may_continue=self._is_watched(fault.spans)):
+                        raise error or RankError(fault)
             has_dealt = any(any(state.wanted) for state in states) and self._deal([one.wanted for one in states])
             if own is not None and all(state.spans is not None for state in states):
                 spans = SpanSet.of(span for state in states for span in state.spans or ())
                 return Batch(own.inputs, max(self._epoch, min(state.epoch for state in states)), tuple(spans), 0)
-            if not has_dealt and not self._learner.wait_for_data():
+            is_starved = any(state.spans is None and not state.faults for state in states)
+            if is_starved and not has_dealt and not self._learner.wait_for_data():
                 return None
 
-    def _try_batch(self) -> ShardBatch | None:
-        try:
-            return self._reader.next_batch()
-        except Exception as error:
-            if spans := tuple(SpanSet.of(self._reader.loading)):
-                self._report(self._fault("load", spans, describe(error)))
-            else:
-                self.fail(error)
-            raise
+    def _is_watched(self, spans: Spans) -> bool:
+        """Return, on all ranks, whether some of the positions may have caused a failure before."""
+        return self._all_gather(isinstance(self._learner, Leader) and bool(self._learner.data.watched(spans)))[0]
 
-    def _state(self, batch: ShardBatch | None) -> _RankState:
-        """Describe this rank's batch, and take the findings of its reader."""
+    def _state(self, batch: ShardBatch | None, error: Exception | None) -> _RankState:
+        """Describe this rank's batch or the error in collating it, and take the findings of its reader."""
         reader = self._reader
         faults = [
             DataFault("row", ((lease.base + offset, lease.base + offset + 1),), (file,), error, is_fatal=False)
@@ -114,6 +118,9 @@ class ShardFeed(DataFeed):
         for lease, offset, file, error in reader.failed:
             rest = SpanSet.of(lease.spans).common([(lease.base + offset, lease.base + SHARD_SIZE)])
             faults.append(DataFault("shard", tuple(rest), (file,), error, is_fatal=False))
+        if error is not None:
+            faults.append(self._fault("load", tuple(SpanSet.of(reader.loading)), describe(error)))
+            reader.loading = ()
         state = _RankState(
             spans=batch and tuple((lease.base + start, lease.base + stop) for lease, start, stop in batch.reads),
             epoch=batch.epoch if batch else 0,
