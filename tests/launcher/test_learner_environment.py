@@ -29,7 +29,7 @@ def project(tmp_path, monkeypatch):
     (tmp_path / "train.py").touch()
     (tmp_path / "job.yaml").write_text(CONFIG)
     monkeypatch.setattr(learner, "Child", Mock())
-    monkeypatch.setattr(supervisor, "Leash", Mock())
+    monkeypatch.setattr(supervisor, "StopChannel", Mock())
     monkeypatch.setattr(supervisor.Supervisor, "_start_syncer", lambda *_: "127.0.0.1:1")
     for name in ("_watch", "stop_all", "_result", "_summarize"):
         monkeypatch.setattr(supervisor.Supervisor, name, Mock())

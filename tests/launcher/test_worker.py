@@ -30,10 +30,10 @@ def test_merge_resets_the_failure_count():
 @pytest.mark.parametrize(
     ("errors", "discards_progress"),
     [
-        (["a", "a", "a"], True),
-        (["a.py:1", "a.py:2", "a.py:3"], False),
-        (["a", "b", "a"], False),
-        (["a", "a", None, "a"], False),
+        (["a", "a", "a", "a"], True),
+        (["a.py:1", "a.py:2", "a.py:3", "a.py:4"], False),
+        (["a", "b", "a", "a"], False),
+        (["a", "a", "a", None, "a"], False),
     ],
 )
 def test_restarts_stop_early_only_on_repeated_error(errors, discards_progress):
@@ -58,12 +58,12 @@ def supervise(code, log, max_restarts):
 @pytest.mark.distributed
 def test_repeated_error_stops_restarts_and_shows_traceback(tmp_path):
     log = tmp_path / "log"
-    first, second, restart, last = supervise("raise ValueError('oh')", log, 10)
-    assert log.read_text().count("ValueError: oh") == 3
+    first, second, restart, _, _, last = supervise("raise ValueError('oh')", log, 10)
+    assert log.read_text().count("ValueError: oh") == 4
     assert "Traceback" in first
     assert second == f"It failed (exit code 1). Restart 2 of 10 is in 1 s. The last lines of {log}:\n  | ValueError: oh"
     assert restart == "It is restarting."
-    assert "Not restarting: the same error occurred 3 times in a row." in last
+    assert "Not restarting: the same error occurred 4 times in a row." in last
     assert last.count("Traceback") == 1
     assert last.endswith("  | ValueError: oh")
 

@@ -205,3 +205,12 @@ def test_data_coverage_is_shown_during_and_after_run():
     for text in (rendered(status, 80), file.getvalue()):
         assert "data: 70 examples trained (0.70 epochs), 0 repeated, 30 unread" in text
     assert "data:" not in rendered(STATUS)
+
+
+def test_eviction_and_mirror_are_shown():
+    learner = {"state": "absent", "evicted": True, "resets": 2}
+    mirror = {"mirror_step": 1000, "mirror_age_seconds": 600.0, "mirror_error": "access denied"}
+    assert plain_lines({**STATUS, **mirror, "learners": [learner]})[-2:] == [
+        "  mirror: step 1,000, 10 min old, the last upload failed: access denied",
+        "  learner 0: evicted, 0 tokens merged, resets 2",
+    ]

@@ -24,6 +24,7 @@ from hf_diloco.launcher.reporter import Reporter
 from hf_diloco.launcher.worker import POLL_SECONDS, Worker, stop_workers, wait_for_exit
 from hf_diloco.links.port.inquiry import ask, check_transport, request_learner_id
 from hf_diloco.links.port.token import read_token
+from hf_diloco.monitoring.formatting import num_skipped
 from hf_diloco.processes.child import Child
 from hf_diloco.processes.learner_processes import TERMINATED
 from hf_diloco.processes.output import LogFollower
@@ -175,8 +176,9 @@ class JoinedLearner:
         silent_seconds = time.monotonic() - self._status_at - _STATUS_EVERY_SECONDS
         return silent_seconds > max(self._connection.join_timeout_seconds, _REQUEST_SECONDS)
 
-    def _tokens_merged(self) -> float:
-        return sum(row.tokens_merged for row in self._status.learners if row.learner_id == self._learner_id)
+    def _progress(self) -> object:
+        merged = sum(row.tokens_merged for row in self._status.learners if row.learner_id == self._learner_id)
+        return merged, num_skipped(self._status)
 
     def _follow_status(self, done: threading.Event) -> None:
         while not done.wait(_STATUS_EVERY_SECONDS):
@@ -186,7 +188,7 @@ class JoinedLearner:
     def _supervise(self, log: Path, reporter: Reporter, echo: Callable[[bytes], object]) -> Ending:
         reporter.message(f"Joining as learner {self._learner_id}: {describe_devices([self._launcher])}. Log: {log}")
         output = LogFollower(log)
-        worker = Worker(self._start(log), max_restarts=self._max_restarts, last_merged=self._tokens_merged)
+        worker = Worker(self._start(log), max_restarts=self._max_restarts, last_merged=self._progress)
         done = threading.Event()
         threading.Thread(target=self._follow_status, args=(done,), daemon=True).start()
         try:

@@ -99,7 +99,7 @@ class LocalRun(Supervisor):
             self._environment | environment | connection | launcher.environment,
             grace_seconds=self._grace_seconds,
             wrapper=self.around(learner_id),
-            keeps_alive=self._leashes[:1],
+            keeps_alive=self._stop_channels[:1],
             working_directory=self._working_directory,
         )
 
@@ -112,7 +112,7 @@ class LocalRun(Supervisor):
             log,
             syncer_environment() | as_variables(transport=self._transport),
             grace_seconds=SYNCER_GRACE_SECONDS,
-            leash=self._leashes[index],
+            stop_channel=self._stop_channels[index],
         )
 
     def describe_learners(self) -> str:

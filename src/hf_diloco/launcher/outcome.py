@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hf_diloco.monitoring.formatting import count, loss, number, shorter, steps
+from hf_diloco.monitoring.formatting import count, loss, num_skipped, number, shorter, steps
 from hf_diloco.syncer.disk.status_file import Status
 
 
@@ -48,7 +48,8 @@ def progress_lines(result: RunResult, status: Status, seconds: float) -> list[st
     lines = [f"The run {ending} after {elapsed}: global {steps(status)}"]
     if not status.merges:
         return lines
-    trained = f"Trained on {count(sum(row.tokens_merged for row in status.learners))} tokens"
+    num_tokens = status.departed_tokens_merged + sum(row.tokens_merged for row in status.learners)
+    trained = f"Trained on {count(num_tokens)} tokens"
     if status.coverage:
         trained += f" in {count(sum(dataset.num_trained for dataset in status.coverage))} examples"
     if losses := [value for row in status.learners if (value := number(row.loss)) is not None]:
@@ -68,6 +69,8 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
             the other learners take over their data.
     """
     lines = [local_save_warning(result.local_saves)] if result.local_saves else []
+    if num_skipped(status):
+        lines += [f"Some data was skipped: {dataset}" for dataset in status.coverage]
     if not result.finished:
         return lines
     left = [row.learner_id for row in status.learners if row.state == "left" and row.finished is False]

@@ -22,10 +22,10 @@ from hf_diloco.launcher.outcome import caveats, model_line, progress_lines
 from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS, POLL_SECONDS, Process, Worker, stop_workers, wait_for_exit
 from hf_diloco.links.port.learner_ids import LearnerIds
-from hf_diloco.monitoring.formatting import shorter, start_gate
+from hf_diloco.monitoring.formatting import num_skipped, shorter, start_gate
 from hf_diloco.monitoring.learner_messages import LearnerMessages
 from hf_diloco.monitoring.notices import Notices
-from hf_diloco.processes.child import Child, Leash, meaning
+from hf_diloco.processes.child import Child, StopChannel, meaning
 from hf_diloco.processes.guard import stop_signals
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
@@ -55,7 +55,7 @@ class Supervisor(abc.ABC):
         self.reporter: Reporter = LogReporter()
         self.syncer: Worker | None = None
         self.shards: list[Worker] = []  # from shard 1; the syncer itself is shard 0
-        self._leashes: list[Leash] = []  # by shard index
+        self._stop_channels: list[StopChannel] = []  # by shard index
         self.learners: list[Worker] = []
         self.num_startable_learners = num_learners  # learners that need not wait for resources
         self._num_learners = num_learners
@@ -63,6 +63,7 @@ class Supervisor(abc.ABC):
         self._max_restarts = max_restarts
         self._listen = listen
         self._num_stop_requests = 0
+        self._num_skipped = 0
         self._transport: str | None = None
         self._learner_messages = LearnerMessages()
         self._earlier_model = self._model_files()
@@ -100,11 +101,11 @@ class Supervisor(abc.ABC):
         self.reporter = reporter
         self._transport = options.get("transport")
         started_at = time.monotonic()
-        self._leashes = [Leash() for _ in range(options.get("syncer_shards", 1))]
+        self._stop_channels = [StopChannel() for _ in range(options.get("syncer_shards", 1))]
         try:
             LearnerIds(self.directory.path).reserve(range(self._num_learners))
             if address := self._start_syncer(options):
-                for index in range(1, len(self._leashes)):
+                for index in range(1, len(self._stop_channels)):
                     log = self.directory.logs / f"shard-{index}.log"
                     self.shards.append(
                         self._syncer_worker(
@@ -133,8 +134,8 @@ class Supervisor(abc.ABC):
             [*command, "--run-dir", str(self.directory.path), *flags],  # it keeps its port across restarts
             self.directory.logs / "syncer.log",
             syncer_environment() | as_variables(transport=self._transport),
-            leash=self._leashes[0],
-            keeps_alive=self._leashes[1:],
+            stop_channel=self._stop_channels[0],
+            keeps_alive=self._stop_channels[1:],
             grace_seconds=max(SYNCER_GRACE_SECONDS, self._grace_seconds),
             first_arguments=() if rollback_to is None else ("--rollback-to", str(rollback_to)),
         )
@@ -186,10 +187,13 @@ class Supervisor(abc.ABC):
             worker = Worker(
                 self.start_learner(learner_id, log, environment),
                 max_restarts=self._max_restarts,
-                last_merged=partial(self.notices.merged.get, learner_id),
+                last_merged=partial(self._progress_of, learner_id),
                 shown_errors=shown_errors,
             )
             self.learners.append(worker)
+
+    def _progress_of(self, learner_id: int) -> object:
+        return self.notices.merged.get(learner_id), self._num_skipped
 
     def _watch(self) -> None:
         """Monitor the processes until the run has finished, cannot continue, or is asked to stop."""
@@ -215,7 +219,9 @@ class Supervisor(abc.ABC):
 
     def _check_while(self, condition: Callable[[], bool]) -> None:
         while not self._num_stop_requests and condition():
-            self.reporter.update(self.directory.load_status())
+            status = self.directory.load_status()
+            self._num_skipped = max(self._num_skipped, num_skipped(status))
+            self.reporter.update(status)
             self.check()
             wait_for_exit([*self._syncers(), *self.learners], POLL_SECONDS)
 
@@ -292,8 +298,8 @@ class Supervisor(abc.ABC):
                 self.reporter.message(f"Stopping the syncer{saving}...")
             self._stop([self.syncer])
         self._stop(self.shards)
-        for leash in self._leashes:
-            leash.cut()
+        for channel in self._stop_channels:
+            channel.close()
         self._report_notices()
 
     def _stop(self, workers: Sequence[Worker]) -> None:

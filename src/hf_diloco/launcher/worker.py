@@ -20,7 +20,7 @@ DEFAULT_SHUTDOWN_SECONDS = 30.0
 POLL_SECONDS = 0.25
 _EXIT_POLL_SECONDS = 0.02
 _MAX_DELAY_SECONDS = 60.0
-_MAX_SAME_ERRORS = 3
+_MAX_SAME_ERRORS = 4  # a bad batch causes up to three before it is quarantined
 _GUARD_SECONDS = 5.0
 _USAGE_ERROR = 2  # the exit code of argparse and Click, and of Python if the script is missing
 
@@ -106,7 +106,8 @@ class Worker:
     Args:
         process: The started process.
         max_restarts: Maximum number of consecutive restarts without a merge in between.
-        last_merged: Returns a value that changes once the (re)started process has taken part in a merge.
+        last_merged: Returns a value that changes once the (re)started process has taken part in a merge, or bad data
+            has been quarantined.
         only_after_signals: Whether to restart the process only if it was killed by a signal.
         shown_errors: Errors that were already reported. Share it between workers to print each traceback only once.
         confirms_stop: Returns whether exit code 1 means a graceful stop rather than an error. Used for the syncer.

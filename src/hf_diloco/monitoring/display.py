@@ -16,9 +16,11 @@ from rich.text import Text
 from hf_diloco.monitoring.formatting import (
     cells,
     coverage_lines,
+    departed_line,
     evaluation_line,
     few_merges,
     merges_line,
+    mirror_line,
     network_line,
     note,
     shorter,
@@ -29,7 +31,9 @@ from hf_diloco.monitoring.formatting import (
 from hf_diloco.monitoring.periodic import PeriodicStatus
 from hf_diloco.syncer.disk.status_file import NO_SYNCER, OVER, LearnerStatus, Status, StatusLike, as_status
 
-_COLORS = {"training": "green", "finished": "cyan", "disconnected": "red", "left": "dim", "idle": "yellow"}
+_COLORS = {
+    "training": "green", "finished": "cyan", "disconnected": "red", "evicted": "red", "left": "dim", "idle": "yellow",
+}  # fmt: skip
 _WIDTH = 100  # columns, at most
 _MAX_ROWS = 14  # fits a terminal of 24 lines
 _MAX_DATASETS = 4
@@ -104,7 +108,7 @@ def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
     lines = [f"waiting{gate}"] if (gate := start_gate(status)) else []
     if status.learners:
         lines += [_NO_SYNCER_HINT] if status.state == NO_SYNCER else []
-        lines += [merges_line(status), network_line(status), evaluation_line(status)]
+        lines += [merges_line(status), network_line(status), evaluation_line(status), mirror_line(status)]
         lines += coverage_lines(status)[:_MAX_DATASETS]
         if len(status.coverage) > _MAX_DATASETS:
             lines.append(f"data: and {len(status.coverage) - _MAX_DATASETS} more (see status --json)")
@@ -131,4 +135,6 @@ def _render_learners(status: Status) -> list[ConsoleRenderable]:
             )
     if num_hidden := len(status.learners) - len(shown):
         notes.append(Text(f"and {num_hidden} more (see status --json)"))
+    if departed := departed_line(status):
+        notes.append(Text(departed, "dim"))
     return [table, *notes]

@@ -30,8 +30,9 @@ _BOTTLENECKS: dict[str | None, str] = {
 def plain_lines(status: StatusLike) -> list[str]:
     """Format the whole status as plain text: the run's progress, and one line per learner and dataset."""
     status = as_status(status)
+    details = [network_line(status), evaluation_line(status), mirror_line(status)]
     learners = [_learner_line(learner, status) for learner in status.learners]
-    return _below_headline(status, [network_line(status), evaluation_line(status), *learners, *coverage_lines(status)])
+    return _below_headline(status, [*details, *learners, departed_line(status), *coverage_lines(status)])
 
 
 def brief_lines(status: Status) -> list[str]:
@@ -43,7 +44,8 @@ def brief_lines(status: Status) -> list[str]:
     if tokens_per_second := sum(learner.tokens_per_second or 0 for learner in training):
         totals.append(f"{rate(tokens_per_second)} tokens/s")
     others = [_learner_line(one, status) for one in status.learners if one.note or one.state != "training"]
-    return _below_headline(status, [", ".join(totals), evaluation_line(status), *others])
+    mirror = mirror_line(status) if status.mirror_error else ""
+    return _below_headline(status, [", ".join(totals), evaluation_line(status), mirror, *others])
 
 
 def _below_headline(status: Status, details: Iterable[str]) -> list[str]:
@@ -102,6 +104,17 @@ def coverage_lines(status: Status) -> list[str]:
     return [f"data: {dataset}" for dataset in sorted(status.coverage, key=lambda one: one.learner_ids)]
 
 
+def num_skipped(status: Status) -> int:
+    """Return the number of examples and files that the run has skipped."""
+    return sum(dataset.num_skipped + dataset.num_skipped_files for dataset in status.coverage)
+
+
+def departed_line(status: Status) -> str:
+    """Summarize the learners that left so long ago that the status no longer lists them."""
+    merged = f"{count(status.departed_tokens_merged)} tokens merged"
+    return f"and {count(status.departed_learners)} more that left earlier: {merged}" if status.departed_learners else ""
+
+
 def few_merges(status: Status) -> str:
     """Return a warning if a finished run merged too rarely to benefit from several learners."""
     if status.state != "finished" or not status.merges or not status.num_fragments:
@@ -126,6 +139,16 @@ def network_line(status: Status) -> str:
         received += f" ({size(status.bytes_received_per_second or 0)}/s)"
         sent += f" ({size(status.bytes_sent_per_second or 0)}/s)"
     return f"network: {received}, {sent}"
+
+
+def mirror_line(status: Status) -> str:
+    """Describe the newest copy in the mirror, and why the last upload failed."""
+    parts = [] if status.mirror_step is None else [f"step {count(status.mirror_step)}"]
+    if (age := number(status.mirror_age_seconds)) is not None:
+        parts.append(f"{count(age / 60)} min old")
+    if status.mirror_error:
+        parts.append(f"the last upload failed: {word(status.mirror_error, 200)}")
+    return f"mirror: {', '.join(parts)}" if parts else ""
 
 
 def network_of_learner(status: StatusLike) -> tuple[float, float, str]:
@@ -172,6 +195,8 @@ def learners(status: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 def learner_state(learner: LearnerStatus, status: Status) -> str:
     """Return the display name of a learner's state. A learner that left after finishing is shown as ``finished``."""
+    if learner.evicted:
+        return "evicted"
     has_finished = status.state == "finished" if learner.finished is None else learner.finished
     if learner.state == "left" and has_finished:
         return "finished"
@@ -199,6 +224,7 @@ def note(learner: LearnerStatus) -> str:
         "lost tokens": learner.tokens_lost,
         "late updates": learner.updates_late if learner.note else 0,  # a few are normal
         "rejected updates": learner.updates_refused,
+        "resets": learner.resets,
     }
     parts = [word(learner.note, 200)] if learner.note else []
     return ", ".join(parts + [f"{name} {count(value)}" for name, value in counts.items() if value])

@@ -34,6 +34,8 @@ METRICS = {  # help text by name, without the prefix "hf_diloco_"
     "examples_trained": "Examples whose training step is merged, counted once per epoch.",
     "examples_repeated": "Additional reads of examples within an epoch.",
     "examples_unread": "Examples not trained on yet. Absent while the length of a dataset is unknown.",
+    "examples_skipped": "Examples that were quarantined, or left out after a rollback.",
+    "files_skipped": "Shards of a stream that were quarantined as unreadable.",
     **{f"learner_{name}": text for name, text in _LEARNER_METRICS.items()},
 }
 
@@ -54,6 +56,8 @@ def numbers(status: StatusLike) -> dict[str, dict[int | None, float]]:
     if datasets := status.coverage:
         found["examples_trained"][None] = sum(dataset.num_trained for dataset in datasets)
         found["examples_repeated"][None] = sum(dataset.num_repeated for dataset in datasets)
+        found["examples_skipped"][None] = sum(dataset.num_skipped for dataset in datasets)
+        found["files_skipped"][None] = sum(dataset.num_skipped_files for dataset in datasets)
         if all(dataset.num_unread is not None for dataset in datasets):
             found["examples_unread"][None] = sum(dataset.num_unread or 0 for dataset in datasets)
     return found

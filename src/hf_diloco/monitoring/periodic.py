@@ -26,7 +26,7 @@ class PeriodicStatus:
         """Return the lines to print now, if any. Lines that have not changed are left out, except for the first."""
         now = time.monotonic()
         connected = [learner.is_connected for learner in status.learners]
-        situation = status.state, status.learners_here, status.unavailable_shards, connected
+        situation = status.state, status.learners_here, status.unavailable_shards, not status.mirror_error, connected
         interval = min(_INTERVAL_FRACTION * (now - self._started_at), _MAX_INTERVAL_SECONDS)
         if now - self._printed_at < max(interval if situation == self._situation else 0, _MIN_INTERVAL_SECONDS):
             return []

@@ -11,9 +11,11 @@ import sys
 import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import psutil
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.learner_processes import KILLED as KILLED
@@ -23,13 +25,13 @@ from hf_diloco.processes.output import LogTail, size_of
 NODE_LOST = -1  # replaces the exit code of a remote process that can no longer report one
 
 
-class Leash:
+class StopChannel:
     """A socket pair connected to the standard input of a guard process. Closing it stops the guarded command."""
 
     def __init__(self) -> None:
         self.holder_end, self.guard_end = socket.socketpair()
 
-    def cut(self) -> None:
+    def close(self) -> None:
         """Close the socket pair, so that the guard stops its command. Idempotent."""
         if self.holder_end.fileno() >= 0:
             self.holder_end.shutdown(socket.SHUT_WR)  # unlike close, this also works while a fork holds a copy
@@ -49,7 +51,7 @@ class Child:
         log: The file for standard output and standard error. The command keeps running if the disk is full.
         environment: The environment variables of the command.
         grace_seconds: The time between a call to `stop` and SIGKILL.
-        leash: The socket pair for the guard's standard input. Pass one if another child lists it in `keeps_alive`.
+        stop_channel: The guard's standard input. Pass one if another child lists it in `keeps_alive`.
         keeps_alive: The socket pairs of other children. They are kept open until this child exits, so that those
             children are stopped after this one if the current process dies.
         standby: A variant of the command for fast restarts, which imports its libraries and waits for EOF on stdin.
@@ -68,8 +70,8 @@ class Child:
         environment: Mapping[str, str],
         *,
         grace_seconds: float,
-        leash: Leash | None = None,
-        keeps_alive: Sequence[Leash] = (),
+        stop_channel: StopChannel | None = None,
+        keeps_alive: Sequence[StopChannel] = (),
         standby: list[str] | None = None,
         working_directory: Path | None = None,
         first_arguments: Sequence[str] = (),
@@ -85,8 +87,8 @@ class Child:
         self._working_directory = working_directory
         self._keeps_alive = keeps_alive
         self._standby_command = standby
-        self._standby: subprocess.Popen[bytes] | None = None  # a second guard on the same leash
-        self._leash = leash or Leash()
+        self._standby: subprocess.Popen[bytes] | None = None  # a second guard on the same channel
+        self._stop_channel = stop_channel or StopChannel()
         self._log_offset = size_of(log)
         try:
             self._guard = self._start([*command, *first_arguments])
@@ -96,18 +98,18 @@ class Child:
 
     def _start(self, command: list[str]) -> subprocess.Popen[bytes]:
         guard = [sys.executable, "-m", "hf_diloco.processes.guard", str(self.grace_seconds), *command]
-        leashes = [leash.holder_end.fileno() for leash in self._keeps_alive]
+        descriptors = [channel.holder_end.fileno() for channel in self._keeps_alive]
         try:
             with self.log.open("ab") as log:
                 return subprocess.Popen(
                     guard,
-                    stdin=self._leash.guard_end.fileno(),
+                    stdin=self._stop_channel.guard_end.fileno(),
                     stdout=log,
                     stderr=subprocess.STDOUT,
                     env=self._environment,
                     cwd=self._working_directory,
                     start_new_session=True,
-                    pass_fds=[leash for leash in leashes if leash >= 0],
+                    pass_fds=[descriptor for descriptor in descriptors if descriptor >= 0],
                 )
         except OSError as error:
             raise DiLoCoError(f"{self.name} could not be started with the log {self.log}: {error}") from error
@@ -153,14 +155,14 @@ class Child:
         standby = self._standby
         self._standby = None
         if standby and standby.poll() is None:
-            self._leash.holder_end.sendall(b"\n")  # only the standby's guard is left to read this
+            self._stop_channel.holder_end.sendall(b"\n")  # only the standby's guard is left to read this
             self._guard = standby
         else:
             self._guard = self._start(self._command)
 
     def stop(self) -> None:
         """Send SIGTERM, and SIGKILL after the grace period. Does not block, and may be called repeatedly."""
-        self._leash.cut()
+        self._stop_channel.close()
 
     def stop_immediately(self) -> None:
         """Kill the command without waiting for the rest of the grace period. Call this after `stop`."""
@@ -203,3 +205,7 @@ def meaning(code: int) -> str:
         return f"exit code {code}" if code <= 128 else f"killed by {signal.Signals(code - 128).name}"
     except ValueError:
         return f"exit code {code}"
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)
