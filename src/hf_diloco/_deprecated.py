@@ -138,6 +138,7 @@ MOVED_NAMES = {
     "report.charts.timeline": "report.charts.overview",
     "report.story.Spell": "report.timeline.StateSpan",
     "report.story.Story": "report.timeline.Timeline",
+    "processes.child.Leash": "processes.child.StopChannel",
     "simulate.recording.Life": "simulate.recording.LearnerProcess",
     "simulate.taped_run.Counted": "simulate.taped_run.TokenCounter",
     "syncer.disk.saved_run.put_newer_aside": "syncer.disk.saved_run.archive_newer_checkpoints",

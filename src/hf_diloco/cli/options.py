@@ -153,7 +153,7 @@ def max_restarts_option(show_default: str | bool) -> Any:
         min=0,
         show_default=show_default,
         help="Maximum consecutive restarts of a failed learner, with exponential backoff. A merge resets the count. "
-        "Restarts end early if the script raises the same error three times in a row.",
+        "Restarts end early if the script raises the same error four times in a row.",
         rich_help_panel=LEARNERS,
     )
 
