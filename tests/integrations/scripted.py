@@ -16,6 +16,7 @@ class ScriptedLearner:
     join_error = None
     uploads = True
     has_peers = False
+    has_failed = False
     run_key = ""
     versions = ()  # no merge ever arrives
     published = contextlib.nullcontext

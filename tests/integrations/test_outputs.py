@@ -18,6 +18,7 @@ from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.results import RECORD, Result, adopt_weights, locked, priority, staged
 from hf_diloco.integrations.shared.saves import SaveGuard
 from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
+from hf_diloco.processes import lifecycle
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing`:FutureWarning")]
 
@@ -152,6 +153,19 @@ def test_second_training_run_overwrites_saved_model(tmp_path, scripted):
         trainer.train()
         trainer.save_model()
         assert_same(weights(tmp_path / "out"), trainer.model.state_dict())
+
+
+@pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
+@pytest.mark.parametrize("stops_early", [False, True])
+def test_launcher_learns_of_final_saves_of_local_parameters(tmp_path, scripted, monkeypatch, stops_early):
+    reports = []
+    monkeypatch.setattr(lifecycle, "report", lambda *event: reports.append(event))
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), *[StopsEarly()] * stops_early, save_strategy="steps")
+    trainer.train()
+    trainer.save_model()
+    trainer.model.save_pretrained(tmp_path / "elsewhere")
+    paths = [Path(event[1]).name for event in reports if event[0] is lifecycle.Kind.SAVED_LOCAL]
+    assert paths == ["out", "elsewhere"] * stops_early
 
 
 @pytest.mark.conformance

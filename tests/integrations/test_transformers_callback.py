@@ -181,7 +181,7 @@ def test_resuming_ahead_of_global_step_trains_until_run_ends(tmp_path, scripted)
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), **arguments)
     trainer.train(resume_from_checkpoint=True)
     first, second = scripted.instances
-    assert (first.resumed_at, second.resumed_at) == (0, 18), "the run's step, as far as it is known"
+    assert (first.resumed_at, second.resumed_at) == (0, 25), "the run's step at the checkpoint"
     assert (len(second.tokens), second.global_step, trainer.state.global_step) == (13, 25, 29)
 
 

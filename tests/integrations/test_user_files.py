@@ -10,7 +10,7 @@ from transformers import TrainingArguments
 
 from hf_diloco import DiLoCoCallback
 from hf_diloco.integrations.trainer.directories import use_learner_directory
-from hf_diloco.integrations.trainer.user_files import back_up, mirror
+from hf_diloco.integrations.trainer.user_files import link_user_files
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing`:FutureWarning")]
@@ -22,29 +22,28 @@ def write_old(path, text):
     os.utime(path, (1, 1))
 
 
-@pytest.mark.parametrize("name", ["results.csv", "logs/results.csv"])
+@pytest.mark.parametrize("name", ["results.csv", "logs/results.csv", "history.pt", "final/results.csv"])
 def test_user_file_can_be_appended_to_before_training(tmp_path, scripted, name):
     write_old(tmp_path / "out" / name, "old\n")
     write_old(tmp_path / "out" / "run" / "token", "secret")
+    write_old(tmp_path / "out" / "final" / "config.json", "{}")
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
     with Path(trainer.args.output_dir, name).open("a") as file:
         file.write("new\n")
     trainer.train()
     trainer.save_model()
     assert (tmp_path / "out" / name).read_text() == "old\nnew\n"
-    assert not list(tmp_path.rglob("*.bak"))
     assert not Path(trainer.args.output_dir, "run").exists()
 
 
-def test_user_file_that_was_not_mirrored_is_backed_up(tmp_path, scripted, monkeypatch):
-    logs = tmp_path / "out" / "logs"
-    write_old(logs / "results.csv", "old")
-    monkeypatch.chdir(logs.parent)
+def test_save_does_not_write_through_a_link_to_an_earlier_model(tmp_path, scripted):
+    earlier = [tmp_path / "out" / name for name in ("model.safetensors", "config.json", "final/model.safetensors")]
+    for path in [*earlier, tmp_path / "out" / "final" / "config.json"]:
+        write_old(path, "old")
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
-    trainer.train()
-    write_old(Path(trainer.args.output_dir, "logs", "results.csv"), "new")
-    trainer.save_model()
-    assert [path.read_text() for path in sorted(logs.glob("results.*"))] == ["new", "old"]
+    for name in ("", "final"):
+        trainer.save_model(Path(trainer.args.output_dir, name))
+    assert [path.read_text() for path in earlier] == ["old"] * 3
 
 
 @pytest.mark.parametrize("place", ["out", "out/learner-2", "elsewhere"])
@@ -64,35 +63,33 @@ def learner_arguments(shared):
     return args
 
 
-def test_secrets_are_not_copied_to_the_learner_directory(tmp_path):
+def test_secrets_are_not_linked_into_the_learner_directory(tmp_path):
     directory = RunDirectory(tmp_path)
     (tmp_path / "renamed.txt").write_text(directory.read_or_make_token())
     (tmp_path / "notes.txt").write_text("kept")
-    mirror(learner_arguments(tmp_path))
+    link_user_files(learner_arguments(tmp_path))
     copied = set(os.listdir(tmp_path / "learner-0"))
     assert "notes.txt" in copied
     assert not copied & {"token", "certificate.pem", "renamed.txt"}
 
 
-@pytest.mark.parametrize("is_changed", [False, True])
-def test_newer_original_replaces_only_an_unchanged_copy(tmp_path, is_changed):
-    args, original, copy = learner_arguments(tmp_path), tmp_path / "train.log", tmp_path / "learner-0" / "train.log"
-    original.write_text("first")
-    mirror(args)
-    now_ns = copy.stat().st_mtime_ns
-    if is_changed:
-        copy.write_text("own")
-        os.utime(copy, ns=(now_ns + 10**9,) * 2)
-    original.write_text("second")
-    os.utime(original, ns=(now_ns + 2 * 10**9,) * 2)
-    mirror(args)
-    assert copy.read_text() == ("own" if is_changed else "second")
+def test_user_files_are_copied_without_symbolic_links(tmp_path, monkeypatch):
+    def fail(*_):
+        raise PermissionError("symbolic links are not supported")
+
+    monkeypatch.setattr(Path, "symlink_to", fail)
+    (tmp_path / "notes.txt").write_text("kept")
+    link_user_files(learner_arguments(tmp_path))
+    assert (tmp_path / "learner-0" / "notes.txt").read_text() == "kept"
 
 
-@pytest.mark.parametrize(("name", "num_backups"), [("history.pt", 1), ("run_config.json", 1), ("config.json", 0)])
-def test_only_user_files_are_backed_up(tmp_path, name, num_backups):
-    (tmp_path / "learner-0").mkdir()
-    (tmp_path / name).write_text("old")
-    (tmp_path / "learner-0" / name).write_text("new")
-    back_up(tmp_path / "learner-0", [Path(name)])
-    assert [path.read_text() for path in tmp_path.glob("*.bak")] == ["old"] * num_backups
+def test_file_written_to_the_learner_directory_is_published(tmp_path, scripted):
+    write_old(tmp_path / "out" / "notes.txt", "old")
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
+    trainer.train()
+    own = Path(trainer.args.output_dir)
+    for name in ("notes.tmp", "predictions.txt"):
+        (own / name).write_text("new")
+    (own / "notes.tmp").replace(own / "notes.txt")  # replaces the link
+    trainer.save_state()
+    assert [path.read_text() for path in own.parent.glob("*.txt")] == ["new", "new"]

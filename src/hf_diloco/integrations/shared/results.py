@@ -138,7 +138,7 @@ def staged(directory: Path, learner_id: int | str | None, result: Result, *, is_
         names = [path.relative_to(staging) for path in staging.rglob("*") if path.is_file()]
         if publish(staging, directory, names, result, copy=_link):
             own = directory / f"learner-{learner_id}"
-            logger.warning("%s already holds the run's result. This learner's model is saved in %s.", directory, own)
+            logger.info("%s holds a newer or better model. This learner's model is saved in %s.", directory, own)
             for name in names:
                 (own / name).parent.mkdir(parents=True, exist_ok=True)
                 (staging / name).replace(own / name)

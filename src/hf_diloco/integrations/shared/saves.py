@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
 import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import ModuleType
 from typing import Any, TypeVar
 
 from torch import nn
@@ -17,6 +19,7 @@ from transformers.image_processing_base import ImageProcessingMixin
 
 from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.shared.results import Result, staged
+from hf_diloco.processes import lifecycle
 
 _T = TypeVar("_T")
 _SAVERS = (PreTrainedModel, PreTrainedTokenizerBase, ImageProcessingMixin, FeatureExtractionMixin, ProcessorMixin)
@@ -25,9 +28,22 @@ _guards: weakref.WeakKeyDictionary[SaveGuard, None] = weakref.WeakKeyDictionary(
 _thread = threading.local()
 
 
+def shares_directory() -> bool:
+    """Return whether the launcher or the user has said that other learners save to the same paths as this one."""
+    return os.environ.get("HF_DILOCO_SHARED_DIRECTORY", "").lower() in ("1", "true", "yes", "on")
+
+
+def override_function(module: ModuleType, name: str, wrapper: Callable[..., Any]) -> Override:
+    """Override a module's function so that it can still be pickled, e.g. for a process pool."""
+    original = getattr(module, name)
+    override = Override(module, name, wrapper)
+    functools.update_wrapper(getattr(module, name), original).__module__ = module.__name__
+    return override
+
+
 @contextmanager
 def unguarded() -> Iterator[None]:
-    """Temporarily disable ``SaveGuard`` in this thread, so that ``save_pretrained`` writes directly to its target."""
+    """Temporarily disable ``SaveGuard`` in this thread, so that saves write directly to their target."""
     was_saving = getattr(_thread, "is_saving", False)
     _thread.is_saving = True
     try:
@@ -66,6 +82,8 @@ class SaveGuard:
         self._is_writer = is_writer
         self._own = own
         self._on_saved = on_saved
+        self._local_path: Path | None = None  # of the last staged save, if it held local parameters
+        self._has_stopped = False
         for kind in {*_SAVERS, *map(type, self._models)}:
             _override(next(base for base in kind.__mro__ if "save_pretrained" in vars(base)))
         _guards[self] = None
@@ -80,10 +98,24 @@ class SaveGuard:
         with unguarded():  # Trainer and wrapper models make nested save_pretrained calls
             if (self._is_writer or on_all_ranks) and not self._owns(directory):
                 with staged(Path(directory), self._learner_id, self._result(), is_writer=self._is_writer) as staging:
-                    return write(str(staging))
+                    returned = write(str(staging))
+                self.saved_to(Path(directory))
+                return returned
             returned = write(directory)
         self._on_saved()
         return returned
+
+    def saved_to(self, directory: Path) -> None:
+        """Record a save of the model. If it has the local parameters of a stopped learner, tell the launcher."""
+        self._local_path = None if self._result().is_global else directory
+        if self._has_stopped and self._local_path is not None and self._is_writer:
+            lifecycle.report(lifecycle.Kind.SAVED_LOCAL, str(directory))
+
+    def training_stopped(self) -> None:
+        """Record that the learner will not train again, so that its last save and all later ones are final."""
+        self._has_stopped = True
+        if self._local_path is not None:
+            self.saved_to(self._local_path)
 
     def close(self) -> None:
         """Deactivate the guard. This also happens when the guard is garbage collected. Safe to call more than once."""

@@ -6,10 +6,11 @@ import logging
 import warnings
 import weakref
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, NoReturn, cast
 
-from transformers import Trainer, TrainerCallback, TrainerState
+from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import DefaultFlowCallback
 from transformers.trainer_utils import IntervalStrategy, SaveStrategy, SchedulerType
 
@@ -19,8 +20,10 @@ from hf_diloco.data.sharding import data_seed
 from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.position import forget_rolled_back, position_of
+from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
-from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_all
+from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_all, saved_position, set_aside_rolled_back
 from hf_diloco.integrations.trainer.data import OpenEpochs, TrainerData, trainer_source
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.integrations.trainer.epochs import RunEpochs
@@ -29,13 +32,12 @@ from hf_diloco.integrations.trainer.length import apply_epochs
 from hf_diloco.integrations.trainer.loss import RecentLoss
 from hf_diloco.integrations.trainer.outputs import Outputs
 from hf_diloco.integrations.trainer.stack import serves
-from hf_diloco.integrations.trainer.user_files import mirror
+from hf_diloco.integrations.trainer.trackers import separate_trackers
+from hf_diloco.integrations.trainer.user_files import link_user_files
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parallelism import check_parallel_sizes
 
 logger = logging.getLogger(__name__)
-
-_DATA = "hf-diloco data"  # in trainer_state.json
 
 
 class TrainerAdapter:
@@ -60,6 +62,7 @@ class TrainerAdapter:
         self._outputs: Outputs | None = None
         self._data: TrainerData | None = None
         self._epochs: RunEpochs | None = None
+        self._batches: Override | None = None
         self._loss = RecentLoss()
         self._has_warned_of_schedule = False
         self._saved_at = -1  # Trainer's step at its last checkpoint
@@ -91,6 +94,8 @@ class TrainerAdapter:
         trainer, callback = self.trainer, self._callback
         args, state = trainer.args, trainer.state
         use_learner_directory(args, self._plugin.learner_id)
+        separate_trackers(trainer, self._plugin.learner_id)
+        saved = saved_position(state)
         self._saved_at = -1
         self._has_loaded_best = False
         self._ended_with_global = None
@@ -102,7 +107,7 @@ class TrainerAdapter:
             self._plugin,
             total_steps=state.max_steps,
             steps_from_epochs=args.max_steps <= 0,
-            resumed_at=state.global_step and state.global_step + _first_step(state),
+            resumed_at=saved["global_step"],
             processing_class=processing_class,
             optimizer=optimizer,
             scheduler=scheduler,
@@ -112,6 +117,8 @@ class TrainerAdapter:
         )
         member.join()
         self.member = member
+        set_aside_rolled_back(trainer, member)
+        forget_rolled_back(saved, member, optimizer)
         depends_on_length = args.max_steps <= 0 and args.lr_scheduler_type != SchedulerType.CONSTANT
         if depends_on_length and not member.is_by_epochs and state.is_world_process_zero:
             warn_of_length(state.max_steps, member.learner.total_steps, stacklevel=3)
@@ -122,6 +129,7 @@ class TrainerAdapter:
         if member.feed is not None:
             self._data = TrainerData(trainer, member, ends_epochs=bool(num_epochs))
             self._epochs = RunEpochs(trainer, member)
+            self._batches = Override(trainer, "get_batch_samples", self._get_batch_samples)
         self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(scheduler, stacklevel=3)
         put_first(trainer, cast(TrainerCallback, callback()))
         self._outputs = Outputs.begin(trainer, member.learner.run_key)
@@ -132,8 +140,10 @@ class TrainerAdapter:
         if member is None or member.has_ended:
             return
         is_last = control.should_training_stop and state.global_step >= state.max_steps
-        # The run ends in this call, so that Trainer's last evaluation and checkpoint see the global model.
-        continues = member.step(loss=self._loss.step(), is_last=is_last, was_skipped=was_skipped)
+        with self._saving_on_failure():
+            # The run ends in this call, so that Trainer's last evaluation and checkpoint see the global model.
+            continues = member.step(loss=self._loss.step(), is_last=is_last, was_skipped=was_skipped)
+        saved_position(state).update(position_of(member))
         if self._data is not None and self._epochs is not None:
             self._data.after_step(state, control)
             self._epochs.after_step()
@@ -201,6 +211,8 @@ class TrainerAdapter:
 
     def close(self) -> None:
         """Disconnect and remove the overrides installed for the current ``train()`` call. Idempotent."""
+        if self._batches is not None:
+            self._batches.remove()
         for part in (self._epochs, self._data, self._loss):
             if part is not None:
                 part.close()
@@ -214,7 +226,7 @@ class TrainerAdapter:
         if trainer.model is not None:
             check_parallel_sizes(trainer.model)
         use_learner_directory(trainer.args, self._plugin.learner_id)
-        mirror(trainer.args)
+        link_user_files(trainer.args)
         apply_epochs(trainer, self._plugin.epochs)
         if getattr(trainer, "is_distributed_loading_by_transformers", False):
             trainer.args.save_only_model = True  # Trainer cannot save its optimizer, and preemption needs a checkpoint
@@ -222,6 +234,23 @@ class TrainerAdapter:
     def _set_initial_training_values(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._prepare_arguments()  # the script may have changed them
         return original(*args, **kwargs)
+
+    def _get_batch_samples(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        with self._saving_on_failure():
+            return original(*args, **kwargs)
+
+    def _saving_on_failure(self) -> AbstractContextManager[None]:
+        assert self.member is not None
+        return saving_on_failure(self.member, self._save)
+
+    def _save(self) -> str:
+        """Save a checkpoint of the current step, unless Trainer has done so, and return its path."""
+        trainer = self.trainer
+        assert self.member is not None
+        if self._saved_at != trainer.state.global_step:
+            saved_position(trainer.state).update(position_of(self.member))
+            save(trainer)
+        return f"{trainer.args.output_dir}/checkpoint-{trainer.state.global_step}"
 
     def _load_from_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         if not is_split_at_load(self.trainer.model):
@@ -266,26 +295,27 @@ class TrainerAdapter:
                 stacklevel=4,
             )
         elif is_training:  # the data ran out
-            member.end_loop()
+            with self._saving_on_failure():
+                member.end_loop()
         if member.stop_requested:
             member.drain()
 
     def _order_data(self, member: Membership, dataloader: Any) -> None:
         """Give this learner its own shuffling seed if the data is not distributed. The seed is preserved on resume."""
         args, state = self.trainer.args, self.trainer.state
+        saved = saved_position(state)
         if state.global_step == 0:
-            cast(dict[str, Any], state.stateful_callbacks)[_DATA] = {"from_step": member.learner.global_step}
+            saved["from_step"] = member.learner.global_step
         if member.feed is None:  # Trainer has already read args.data_seed
             assert self._plugin.learner_id is not None
             seed = args.seed if args.data_seed is None else args.data_seed
-            reseed(dataloader, data_seed(seed, self._plugin.learner_id, _first_step(state)))
+            reseed(dataloader, data_seed(seed, self._plugin.learner_id, saved.get("from_step", 0)))
 
     def _exit_preempted(self, member: Membership, *, after: TrainerCallback | None) -> NoReturn:
         """Handle preemption: send the remaining progress, save a checkpoint, fire ``on_train_end`` and exit."""
         trainer = self.trainer
         member.drain()
-        if self._saved_at != trainer.state.global_step:
-            save(trainer)
+        self._save()
         self.close()
         end_training(trainer, after=after)
         logger.warning("%s checkpoint %d is saved; the process ends", member, trainer.state.global_step)
@@ -316,11 +346,6 @@ def end_training(trainer: Trainer, *, after: TrainerCallback | None) -> None:
         handler.on_train_end(trainer.args, trainer.state, trainer.control)
     finally:
         handler.callbacks = callbacks
-
-
-def _first_step(state: TrainerState) -> int:
-    """Return the global step at which this learner started training."""
-    return int(cast(dict[str, Any], state.stateful_callbacks).get(_DATA, {}).get("from_step", 0))
 
 
 def _stop(trainer: Trainer) -> None:

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import os
 import warnings
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from safetensors import safe_open
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
-from transformers import PreTrainedModel, Trainer, trainer_utils
+from transformers import PreTrainedModel, Trainer, TrainerState, trainer_utils
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
+from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.position import is_rolled_back, set_aside
 from hf_diloco.integrations.trainer.directories import (
     TRAINER_STATE,
     current_learner_directory,
@@ -26,6 +29,8 @@ from hf_diloco.integrations.trainer.directories import (
 from hf_diloco.syncer.disk.checkpoint import replace_directory
 
 logger = logging.getLogger(__name__)
+
+_POSITION = "hf-diloco data"  # in the stateful_callbacks of trainer_state.json
 
 # A learner that was started without the runner can look for its checkpoint before it creates the callback.
 if os.environ.get("HF_DILOCO_SYNCER"):
@@ -55,6 +60,31 @@ def last_checkpoint(output_dir: str) -> str | None:
         if checkpoint := newest_checkpoint(directory, written_after_ns=ended_ns):
             return checkpoint
     return None
+
+
+def saved_position(state: TrainerState) -> dict[str, Any]:
+    """Return the position in the run that Trainer saves with its checkpoints, as a dict to update after each step.
+
+    ``from_step`` is the global step at which the learner took its first step. See ``shared.position`` for the others.
+    """
+    stored = cast(dict[str, dict[str, Any]], state.stateful_callbacks)
+    saved = stored.setdefault(_POSITION, {})
+    if "global_step" not in saved:  # a checkpoint from plain training, or from a release before 0.4.0
+        saved.update(stored.pop("hf-diloco data progress", {}))
+        saved["global_step"] = state.global_step + saved.get("from_step", 0)
+    return saved
+
+
+def set_aside_rolled_back(trainer: Trainer, member: Membership) -> None:
+    """Move this learner's checkpoints that a rollback has discarded, so that no restart resumes from them."""
+    state = trainer.state
+    for path in list(Path(trainer.args.output_dir or ".").glob(f"checkpoint-*/{TRAINER_STATE}")):
+        with contextlib.suppress(OSError, ValueError):  # an incomplete checkpoint, or another node has moved it
+            saved = json.loads(path.read_bytes()).get("stateful_callbacks", {}).get(_POSITION, {})
+            if trainer.args.should_save and is_rolled_back(saved, member):
+                set_aside(path.parent, path.parent)
+    if is_rolled_back(saved_position(state), member):  # its best model may have been discarded too
+        state.best_metric = state.best_global_step = state.best_model_checkpoint = None
 
 
 def keep_best(trainer: Trainer) -> None:

@@ -1,44 +1,33 @@
-"""Makes the user's files in ``output_dir`` available in ``output_dir/learner-N``, and protects the others."""
+"""Tells the user's files in ``output_dir`` from results, and links them into ``output_dir/learner-N``."""
 
 from __future__ import annotations
 
 import contextlib
-import filecmp
-import itertools
-import logging
 import os
 import re
 import shutil
-import uuid
-from collections import deque
-from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import psutil
 
-from hf_diloco.integrations.shared.results import locked, priority, replacing
-from hf_diloco.integrations.trainer.directories import TRAINER_STATE, is_assigned
+from hf_diloco.integrations.shared.position import GONE_BACK
+from hf_diloco.integrations.shared.results import RECORD, priority
+from hf_diloco.integrations.trainer.directories import is_assigned
 from hf_diloco.links.port.token import is_secret_file
 
 if TYPE_CHECKING:
     from transformers import TrainingArguments
 
-logger = logging.getLogger(__name__)
-
-PER_LEARNER = re.compile(r"checkpoint-\d+|runs|wandb")
-_SKIPPED_DIRECTORIES = re.compile(rf"\..*|learner-\d+.*|{PER_LEARNER.pattern}")
-_NOT_MIRRORED = re.compile(rf"\..*|.*\.(safetensors|bin|pt|index\.json)|{re.escape(TRAINER_STATE)}")
-_MODEL_SETTINGS = re.compile(r"(\w+_)?config\.json|tokenizer.*|chat_template.*")
-_SAVED_WITH_MODEL = re.compile(
-    r"\..*|.*\.(safetensors|index\.json)|(pytorch_model.*|adapter_model|training_args)\.bin|tokenizer.*|chat_template.*"
-    rf"|((adapter|generation|\w*processor)_)?config\.json|{re.escape(TRAINER_STATE)}"
+PER_LEARNER = re.compile(rf"checkpoint-\d+|runs|wandb|{GONE_BACK}")
+_NOT_LINKED = re.compile(
+    rf"\..*|learner-\d+.*|{PER_LEARNER.pattern}|.*\.(safetensors|index\.json)|tokenizer.*|chat_template.*"
+    r"|(pytorch_model.*|adapter_model|training_args)\.bin|((adapter|generation|\w*processor)_)?config\.json"
+    r"|((all|train|eval)_results|trainer_state)\.json"
 )
-_MAX_MIRRORED_BYTES = 64 << 20  # for each top-level file, and for all subdirectories together
-_MAX_NESTED_PATHS = 1000
+_IN_RUN_DIRECTORY = ("tape.jsonl", "token", "certificate.pem")
+_IN_RESULT_DIRECTORY = (RECORD, "config.json", "adapter_config.json")
 _CLOCK_SLACK_SECONDS = 2.0  # start times of processes and modification times of files are rounded
-
-_copies: dict[Path, int] = {}  # the modification times of the copies that this process made
 
 
 def process_started_ns() -> float:
@@ -46,80 +35,58 @@ def process_started_ns() -> float:
     return float(psutil.Process().create_time() - _CLOCK_SLACK_SECONDS) * 1e9
 
 
-def mirror(args: TrainingArguments, *, recursive: bool = True) -> dict[Path, int]:
-    """Copy user files from ``output_dir`` to the learner directory, where the script expects to find them.
+def link_user_files(args: TrainingArguments, *, recursive: bool = True) -> None:
+    """Link the user's files in ``output_dir`` into the learner's directory, where the script looks for them.
 
-    Ranks that do not save only add missing files, so that they can read them without waiting for rank 0.
-
-    Returns:
-        The modification time of each original that has a copy, by relative path.
+    Results are not linked, because a save must not write through a link. Neither are secrets, because Trainer uploads
+    the learner's directory to the Hub.
     """
-    own, mirrored = Path(args.output_dir or ".").absolute(), {}
-    if not is_assigned(own):
-        return {}
-    started_ns = process_started_ns()
-    for path in itertools.chain(own.parent.glob("*"), _nested_files(own.parent) if recursive else ()):
-        with contextlib.suppress(OSError):  # the file belongs to another learner or user, or another rank copied it
-            info, name = path.stat(), path.relative_to(own.parent)
-            if not path.is_file() or _NOT_MIRRORED.fullmatch(path.name) or info.st_size > _MAX_MIRRORED_BYTES:
-                continue
-            is_earlier = info.st_mtime_ns < started_ns
-            is_result = _MODEL_SETTINGS.fullmatch(path.name) if is_earlier else priority(path) > (0, 0)
-            if not is_result and not is_secret_file(path):  # Trainer uploads the learner directory to the Hub
-                _copy(path, own / name, info.st_mtime_ns, started_ns, may_replace=args.should_save)
-                mirrored[name] = info.st_mtime_ns
-    return mirrored
-
-
-def back_up(own: Path, names: Iterable[Path]) -> None:
-    """Keep a copy of the user files in ``output_dir`` that the given files, which were not mirrored, will replace."""
-    for name in names:
-        path = own.parent / name
-        if _SAVED_WITH_MODEL.fullmatch(path.name) or not path.is_file():
+    own, started_ns = Path(args.output_dir or ".").absolute(), process_started_ns()
+    pending = list(own.parent.glob("*")) if is_assigned(own) else []
+    while pending:
+        path = pending.pop()
+        link = own / path.relative_to(own.parent)
+        if _NOT_LINKED.fullmatch(path.name) or link.is_symlink():
             continue
-        with locked(path.parent):
-            if priority(path) == (0, 0) and not filecmp.cmp(path, own / name, shallow=False):
-                backup = path.rename(path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}.bak"))
-                logger.warning("%s replaces a file that was not copied to %s. It is kept as %s.", path, own, backup)
+        with contextlib.suppress(OSError):  # the file belongs to another user, or another rank has linked it
+            if not path.is_dir():
+                is_result = path.stat().st_mtime_ns >= started_ns and priority(path) > (0, 0)
+                if not (link.exists() or is_result or is_secret_file(path)):
+                    _link(path, link)
+            elif recursive and not _contains(path, _IN_RUN_DIRECTORY):
+                if not (link.exists() or _contains(path, _IN_RESULT_DIRECTORY)):
+                    _link(path, link)
+                elif not path.is_symlink():
+                    pending.extend(path.iterdir())
 
 
-def _copy(source: Path, target: Path, written_ns: int, started_ns: float, *, may_replace: bool) -> None:
-    """Copy a file that was last written at ``written_ns``, unless the script has changed an earlier copy."""
-    if target.exists():
-        copied_ns = target.stat().st_mtime_ns
-        is_unchanged = copied_ns == _copies.get(target) or copied_ns < started_ns
-        if not (may_replace and is_unchanged and copied_ns < written_ns):
-            return
-    target.parent.mkdir(parents=True, exist_ok=True)
-    with replacing(target, move=os.replace if may_replace else os.link) as temporary:
-        shutil.copy(source, temporary)
-        os.utime(temporary, ns=(written_ns, written_ns))  # a later time would mark the copy as changed by the script
-    _copies[target] = written_ns
+mirror = link_user_files  # its name in release 0.3.0
 
 
-def _nested_files(root: Path) -> Iterator[Path]:
-    """Yield a limited number of files from the subdirectories, shallowest first."""
-    if Path.cwd().is_relative_to(root.resolve()):  # the subdirectories are the user's project
-        return
-    num_bytes = 0
-    for path in itertools.islice(_nested_paths(root), _MAX_NESTED_PATHS):
-        with contextlib.suppress(OSError):
-            size = path.stat().st_size
-            if path.is_file() and not _NOT_MIRRORED.fullmatch(path.name) and num_bytes + size <= _MAX_MIRRORED_BYTES:
-                num_bytes += size
-                yield path
+def result_files(own: Path) -> dict[Path, int]:
+    """Return the modification times of a learner's files by relative path, except checkpoints, logs and links."""
+    found = {}
+    for entry in own.glob("*"):
+        if not PER_LEARNER.fullmatch(entry.name) and not _is_linked(entry, own):
+            for path in filter(Path.is_file, [entry, *entry.rglob("*")]):
+                with contextlib.suppress(FileNotFoundError):  # a temporary file of another rank
+                    if path.name != RECORD and not _is_linked(path, own):
+                        found[path.relative_to(own)] = path.stat().st_mtime_ns
+    return found
 
 
-def _nested_paths(root: Path) -> Iterator[Path]:
-    directories = deque([root])
-    while directories:
-        directory = directories.popleft()
-        with contextlib.suppress(OSError):
-            # A run directory holds secrets, and Trainer uploads the learner directory to the Hub.
-            if any((directory / name).exists() for name in ("tape.jsonl", "token", "certificate.pem")):
-                continue
-            for path in directory.iterdir():
-                if path.is_dir() and not path.is_symlink() and not _SKIPPED_DIRECTORIES.fullmatch(path.name):
-                    directories.append(path)
-                if directory != root:
-                    yield path
+def _contains(directory: Path, names: tuple[str, ...]) -> bool:
+    return any((directory / name).exists() for name in names)
+
+
+def _is_linked(path: Path, own: Path) -> bool:
+    return path.is_symlink() and path.resolve() == (own.parent / path.relative_to(own)).resolve()
+
+
+def _link(path: Path, link: Path) -> None:
+    link.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        link.symlink_to(os.path.relpath(path.parent.resolve() / path.name, link.parent.resolve()))
+    except OSError:
+        if not os.path.lexists(link):  # the file system has no symbolic links
+            shutil.copy2(path, link)

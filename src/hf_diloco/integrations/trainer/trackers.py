@@ -1,0 +1,24 @@
+"""Gives each learner its own run in Trainer's experiment trackers, also if the script has fixed the run."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from transformers import Trainer
+from transformers.integrations import TensorBoardCallback
+
+from hf_diloco.integrations.trainer.directories import is_assigned
+
+
+def separate_trackers(trainer: Trainer, learner_id: int | None) -> None:
+    """Add the learner's id to fixed run ids and logging directories. Call this before the trackers start."""
+    learner = f"learner-{learner_id}"
+    for variable in ("WANDB_RUN_ID", "SWANLAB_RUN_ID"):
+        if run_id := os.environ.get(variable):
+            os.environ[variable] = f"{run_id.removesuffix(f'-{learner}')}-{learner}"
+    for callback in trainer.callback_handler.callbacks:
+        if isinstance(callback, TensorBoardCallback) and callback.logging_dir:
+            directory = Path(callback.logging_dir).absolute()
+            if directory.name != learner and not any(map(is_assigned, directory.parents)):
+                callback.logging_dir = str(directory / learner)

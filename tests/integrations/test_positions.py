@@ -1,0 +1,103 @@
+"""Tests that a Trainer's checkpoints hold the position of the run, also after a failure or a rollback."""
+
+import json
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from trainers import Recorder, make_trainer, plugin
+from transformers import TrainerCallback
+from transformers.integrations import TensorBoardCallback
+
+from hf_diloco import DiLoCoCallback
+from hf_diloco.core.data_records import DataSpec
+from hf_diloco.errors import LearnerRefusedError
+from hf_diloco.integrations.shared.position import GONE_BACK, start_position
+
+pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing`:FutureWarning")]
+
+
+@pytest.mark.parametrize(
+    ("saved", "epoch_size", "drop_last", "expected"),
+    [
+        ({}, 22, False, 0),
+        ({"global_step": 8, "position": 5}, 22, False, 5),
+        ({"global_step": 8}, 22, False, 22 + 2 * 4),
+        ({"global_step": 7, "num_ranks": 2}, 22, False, 2 * 22 + 8),
+        ({"global_step": 5, "num_ranks": 2}, 20, True, 2 * 20 + 8),
+        ({"global_step": 5, "num_ranks": 4}, None, False, 5 * 16),
+        ({"global_step": 3, "epochs_done": 1.5}, 24, False, 36),
+    ],
+)
+def test_position_of_checkpoint(saved, epoch_size, drop_last, expected):
+    spec = DataSpec("", "stream" if epoch_size is None else "sequential", epoch_size, step_size=4)
+    assert start_position(SimpleNamespace(spec=spec, batch_size=4, num_ranks=1, drop_last=drop_last), saved) == expected
+
+
+def train(tmp_path, *callbacks, resume=None, **arguments):
+    arguments = {"max_steps": 100, "save_strategy": "steps", "save_steps": 2, **arguments}
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), *callbacks, **arguments)
+    trainer.train(resume_from_checkpoint=resume and str(tmp_path / "out" / "learner-2" / resume))
+    return trainer
+
+
+def test_new_run_starts_at_the_global_step_of_the_checkpoint(tmp_path, scripted):
+    scripted.jumps = {2: 50, 3: 100}  # the others trained on while this learner was away
+    train(tmp_path)
+    scripted.jumps = {1: 100}
+    train(tmp_path, recorder := Recorder(), resume="checkpoint-2")
+    assert scripted.instances[-1].resumed_at == 50
+    assert recorder.first_rate == pytest.approx(0.5e-3)
+
+
+def test_checkpoint_of_earlier_release_keeps_its_position(tmp_path, scripted):
+    scripted.ends_at = 2
+    train(tmp_path)
+    path = tmp_path / "out" / "learner-2" / "checkpoint-2" / "trainer_state.json"
+    state = json.loads(path.read_text())
+    state["stateful_callbacks"] |= {"hf-diloco data": {"from_step": 30}, "hf-diloco data progress": {"position": 12}}
+    path.write_text(json.dumps(state))
+    trainer = train(tmp_path, resume="checkpoint-2")
+    assert scripted.instances[-1].resumed_at == 32
+    assert trainer.state.stateful_callbacks["hf-diloco data"]["position"] == 12
+
+
+def test_rejected_learner_saves_before_it_fails(tmp_path, scripted):
+    def step(learner, *args, step=scripted.step, **kwargs):
+        learner.has_failed = len(learner.tokens) == 2
+        if learner.has_failed:
+            raise LearnerRefusedError("evicted")
+        return step(learner, *args, **kwargs)
+
+    scripted.step, scripted.starts_at = step, 40
+    with pytest.raises(LearnerRefusedError, match="evicted"):
+        train(tmp_path, save_strategy="no")
+    checkpoint = tmp_path / "out" / "learner-2" / "checkpoint-3"
+    assert {"model.safetensors", "optimizer.pt"} <= set(os.listdir(checkpoint))
+    saved = json.loads((checkpoint / "trainer_state.json").read_text())["stateful_callbacks"]["hf-diloco data"]
+    assert saved["global_step"] == 42
+
+
+@pytest.mark.parametrize(("run_key", "is_rollback"), [("a/1/100", True), ("a/0/200", False), ("b/1/100", False)])
+def test_rollback_sets_newer_checkpoints_aside(tmp_path, scripted, run_key, is_rollback):
+    class SeesOptimizer(TrainerCallback):
+        def on_train_begin(self, args, state, control, optimizer=None, **kwargs):
+            self.has_state = bool(optimizer.state)
+
+    scripted.run_key, scripted.ends_at = "a/0/100", 6
+    train(tmp_path)
+    scripted.run_key, scripted.starts_at, scripted.ends_at = run_key, 2, 3
+    own = Path(train(tmp_path, seen := SeesOptimizer(), resume="checkpoint-6", save_strategy="no").args.output_dir)
+    assert sorted(path.name[-1] for path in own.glob("checkpoint-*")) == (["2"] if is_rollback else ["2", "4", "6"])
+    assert len(list(own.glob(f"{GONE_BACK}/*/optimizer.pt"))) == 2 * is_rollback
+    assert seen.has_state != is_rollback
+
+
+def test_learners_do_not_share_a_fixed_tracker_run(tmp_path, scripted, monkeypatch):
+    monkeypatch.setenv("WANDB_RUN_ID", "fixed")
+    monkeypatch.setenv("TENSORBOARD_LOGGING_DIR", str(tmp_path / "logs"))
+    for _ in range(2):
+        train(tmp_path, TensorBoardCallback(), max_steps=1, save_strategy="no")
+    assert os.environ["WANDB_RUN_ID"] == "fixed-learner-2"
+    assert {path.parent for path in tmp_path.rglob("events.out.*")} == {tmp_path / "logs" / "learner-2"}
