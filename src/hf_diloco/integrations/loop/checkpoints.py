@@ -3,104 +3,176 @@
 from __future__ import annotations
 
 import json
+import os
 import re
-import uuid
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from accelerate import Accelerator
+from accelerate.scheduler import AcceleratedScheduler
 
 from hf_diloco.integrations.loop import state_directories as states
-from hf_diloco.integrations.loop.length import steps_per_update
-from hf_diloco.integrations.shared.refusals import say
+from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.position import is_rolled_back, set_aside
+from hf_diloco.integrations.shared.refusals import reject, say
+from hf_diloco.integrations.shared.results import locked, replacing
+from hf_diloco.integrations.shared.saves import override_function, shares_directory, unguarded
 from hf_diloco.integrations.shared.schedules import num_steps
 
 _NUMBERED = re.compile(r"(.*?)(\d+)")
+_RESCUED = "hf-diloco-rescued"
 
 
 class LoopCheckpoints:
-    """Saves and loads the state of one learner within a checkpoint directory shared by all learners.
+    """Saves and loads the state of one learner within a checkpoint directory that other learners may share.
 
     The step count and data position are stored in a separate file instead of using ``register_for_checkpointing``. This
     keeps checkpoints compatible in both directions with plain Accelerate training.
+
+    Scripts delete old checkpoints themselves. If learners share the directory, ``shutil.rmtree`` is therefore patched
+    to delete only this learner's state, because another learner may be saving to the same checkpoint or deleting it.
     """
 
     def __init__(self, learner_id: int | None) -> None:
-        self._learner_id = learner_id
+        self.learner_id = learner_id
         self._latest: tuple[Path, int] | None = None  # the script's last checkpoint, and its number of updates
+        self._unchecked: tuple[Path, int] | None = None  # a state that was just saved, and its inode
+        self._override: Override | None = None
+        if shares_directory():
+            self._share()
+
+    def close(self) -> None:
+        """Restore ``shutil.rmtree``."""
+        if self._override is not None:
+            self._override.remove()
 
     def save(
-        self, accelerator: Accelerator, save_state: Callable[[str], Any], output_dir: Any, state: dict[str, int]
+        self, accelerator: Accelerator, save_state: Callable[[str], Any], output_dir: Any, state: dict[str, Any]
     ) -> Path:
         """Save a checkpoint with ``save_state`` and return its path. Can be called on all ranks or only on rank 0."""
         automatic = _automatic_directory(accelerator)
         checkpoint = self._next_automatic(accelerator, automatic) if automatic else Path(output_dir)
-        own = states.create_state(checkpoint, self._learner_id)
+        own = states.create_state(checkpoint, self.learner_id)
+        if any(other.name != own.name for other in checkpoint.parent.glob("*/learner-*-state")):
+            self._share()
+        self._latest = checkpoint.absolute(), state["num_updates"]
+        self._unchecked = own.absolute(), own.stat().st_ino
         if accelerator.is_local_main_process:
+            _write(own / states.PARTIAL_STATE_FILE, state)
             (own / states.STATE_FILE).unlink(missing_ok=True)
         settings = accelerator.project_configuration
         settings.automatic_checkpoint_naming = False
         try:
-            save_state(str(own))
+            with unguarded():
+                save_state(str(own))
+            if accelerator.is_local_main_process:
+                _write(own / states.STATE_FILE, state)
+                (own / states.PARTIAL_STATE_FILE).unlink(missing_ok=True)
+        except (OSError, RuntimeError):
+            self.check_renamed()  # by another learner
+            raise
         finally:
             settings.automatic_checkpoint_naming = automatic is not None
-        if accelerator.is_local_main_process:
-            temporary = own / f".{uuid.uuid4().hex}"
-            temporary.write_text(json.dumps(state), encoding="utf-8")
-            temporary.replace(own / states.STATE_FILE)
-        self._latest = checkpoint.absolute(), state["num_updates"]
         return checkpoint
 
-    def load(self, accelerator: Accelerator, load_state: Callable[[Any], Any], input_dir: Any) -> dict[str, int]:
+    def check_renamed(self) -> None:
+        """Stop the script if its last checkpoint was renamed in a shared directory. Call this between batches."""
+        if self._unchecked is None or self._override is None:
+            return
+        (own, inode), self._unchecked = self._unchecked, None
+        if not own.exists() and any(_inode(path) == inode for path in own.parents[1].glob(f"*/{own.name}")):
+            reject(
+                f"the script renames its checkpoint {own.parent}, which other learners save to as well. Give each "
+                "learner a directory of its own with {learner_id} in the script's arguments, for example "
+                "`--output_dir out/{learner_id}`, or save to the final name."
+            )
+
+    def load(self, accelerator: Accelerator, load_state: Callable[[Any], Any], input_dir: Any) -> dict[str, Any]:
         """Load with Accelerate's ``load_state`` and return the learner's state."""
         if input_dir is None and (automatic := _automatic_directory(accelerator)):
-            input_dir = next(reversed(self._numbered(automatic)), None)
+            input_dir = next(reversed(self._own_checkpoints(automatic) or _numbered(automatic)), None)
         if input_dir is None:
             load_state(None)  # raises Accelerate's own error
         checkpoint = Path(input_dir).expanduser()
-        source = states.find_state(checkpoint, self._learner_id)
-        if source is None:
-            say(f"{checkpoint} is incomplete and was not loaded. Training continues from the run's parameters.")
-            return {"num_updates": 0}
-        load_state(str(source))
-        if (source / states.STATE_FILE).is_file():
-            state: dict[str, int] = json.loads((source / states.STATE_FILE).read_bytes())
+        if source := states.find_state(checkpoint, self.learner_id):
+            load_state(str(source))
+            state = _read(source / states.STATE_FILE)
+        elif states.states_in(checkpoint):
+            state = self._load_earlier(load_state, checkpoint)
         else:
-            state = dict.fromkeys(("num_updates", "global_step"), _num_updates(accelerator))
+            load_state(str(checkpoint))
+            state = _plain_state(accelerator, checkpoint)
         self._latest = checkpoint.absolute(), state["num_updates"]
         return state
 
-    def path_for(self, accelerator: Accelerator, num_updates: int) -> Path | None:
+    def set_aside_rolled_back(self, member: Membership) -> None:
+        """Move this learner's states that a rollback has discarded, so that the script does not find them again."""
+        if self._latest is None:
+            return
+        for checkpoint in list(self._latest[0].parent.glob("*")):
+            own = states.own_state(checkpoint, self.learner_id)
+            if is_rolled_back(_read(own / states.STATE_FILE), member):
+                with locked(checkpoint.parent):
+                    set_aside(checkpoint, own if len(states.states_in(checkpoint)) > 1 else checkpoint)
+
+    def path_for(self, accelerator: Accelerator, num_updates: int, *, is_needed: bool = False) -> Path | None:
         """Return the path that the script would use for a checkpoint at step ``num_updates``.
 
-        Returns None if the path cannot be inferred, or if the script writes additional files to its checkpoints.
+        If the path cannot be inferred, or if the script writes additional files to its checkpoints, the result is
+        None, or a path of our own if the checkpoint ``is_needed``.
         """
-        if (automatic := _automatic_directory(accelerator)) or self._latest is None:
-            return automatic
-        checkpoint, saved_at = self._latest
-        if not states.holds_only_states(checkpoint):
-            return None
-        if not any(map(str.isdigit, checkpoint.name)):
-            return checkpoint
-        match = _NUMBERED.fullmatch(checkpoint.name)
-        return checkpoint.with_name(f"{match[1]}{num_updates}") if match and int(match[2]) == saved_at else None
+        path = _automatic_directory(accelerator) or (self._latest and _next_path(*self._latest, num_updates))
+        return path or (Path(accelerator.project_dir or ".", _RESCUED) if is_needed else None)
 
-    def _numbered(self, directory: Path) -> list[Path]:
-        paths = states.own_checkpoints(directory, self._learner_id)
-        return sorted((path for path in paths if _NUMBERED.fullmatch(path.name)), key=_number)
+    def _load_earlier(self, load_state: Callable[[Any], Any], checkpoint: Path) -> dict[str, Any]:
+        """Load the newest complete checkpoint of a series instead of one whose save was interrupted."""
+        match = _NUMBERED.fullmatch(checkpoint.name)
+        series = _numbered(checkpoint.parent, match[1]) if match else []
+        source = next(filter(None, (states.find_state(one, self.learner_id) for one in reversed(series))), None)
+        say(f"{checkpoint} is incomplete. Training continues from {source or 'the parameters of the run'}.")
+        state = {"num_updates": 0}
+        if source is not None:
+            load_state(str(source))
+            state = _read(source / states.STATE_FILE)
+        # The script takes its own step count from the name of the checkpoint that it asked for.
+        asked = [_read(one / states.PARTIAL_STATE_FILE).get("num_updates", 0) for one in states.states_in(checkpoint)]
+        return {**state, "num_updates": max([state["num_updates"], *asked])}
+
+    def _own_checkpoints(self, directory: Path) -> list[Path]:
+        """Return the numbered checkpoints that this learner or plain training has saved, oldest first."""
+        with locked(directory):
+            return [
+                path
+                for path in _numbered(directory)
+                if (states.own_state(path, self.learner_id) / states.STATE_FILE).exists() or not states.states_in(path)
+            ]
 
     def _next_automatic(self, accelerator: Accelerator, directory: Path) -> Path:
         """Return the next automatic checkpoint path, and delete this learner's checkpoints beyond ``total_limit``."""
         settings = accelerator.project_configuration
-        existing = self._numbered(directory)
+        existing = self._own_checkpoints(directory)
         accelerator.wait_for_everyone()
         if existing:  # a restarted script counts from 0 again
             settings.iteration = max(settings.iteration, _number(existing[-1]) + 1)
         if settings.total_limit is not None and accelerator.is_main_process:
             for path in existing[: max(len(existing) + 1 - settings.total_limit, 0)]:
-                states.remove_state(path, self._learner_id)
+                states.remove_state(path, self.learner_id)
         return directory / f"checkpoint_{settings.iteration}"
+
+    def _share(self) -> None:
+        self._override = self._override or override_function(shutil, "rmtree", self._rmtree)
+
+    def _rmtree(self, rmtree: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
+        checkpoint = Path(os.fsdecode(path)).absolute()
+        is_sibling = self._latest is not None and checkpoint.parent == self._latest[0].parent
+        # Another learner may have deleted a checkpoint since the script listed it.
+        if kwargs.get("dir_fd") is None and (states.states_in(checkpoint) or (is_sibling and not checkpoint.exists())):
+            states.remove_state(checkpoint, self.learner_id)
+        else:
+            rmtree(path, *args, **kwargs)
 
 
 def _automatic_directory(accelerator: Accelerator) -> Path | None:
@@ -108,15 +180,50 @@ def _automatic_directory(accelerator: Accelerator) -> Path | None:
     return Path(accelerator.project_dir, "checkpoints") if is_automatic else None
 
 
+def _next_path(checkpoint: Path, saved_at: int, num_updates: int) -> Path | None:
+    if set(checkpoint.glob("*")) - set(states.states_in(checkpoint)):
+        return None
+    if not any(map(str.isdigit, checkpoint.name)):
+        return checkpoint if checkpoint.exists() else None  # else the script renames it
+    match = _NUMBERED.fullmatch(checkpoint.name)
+    return checkpoint.with_name(f"{match[1]}{num_updates}") if match and int(match[2]) == saved_at else None
+
+
+def _numbered(directory: Path, prefix: str = "checkpoint_") -> list[Path]:
+    return sorted((path for path in directory.glob("*") if path.name.removeprefix(prefix).isdecimal()), key=_number)
+
+
 def _number(checkpoint: Path) -> int:
     return int(re.findall(r"\d+", checkpoint.name)[-1])
 
 
-def _num_updates(accelerator: Accelerator) -> int:
-    """Infer the step count of a checkpoint saved without hf-diloco from the optimizer or the scheduler."""
-    for optimizer in accelerator._optimizers:
-        for state in optimizer.state.values():
-            if "step" in state:
-                return int(state["step"])
-    counts = ((num_steps(one) or 0) // steps_per_update(accelerator, one) for one in accelerator._schedulers)
-    return max(counts, default=0)
+def _inode(path: Path) -> int | None:
+    try:
+        return path.stat().st_ino
+    except FileNotFoundError:
+        return None
+
+
+def _read(path: Path) -> dict[str, Any]:
+    try:
+        return dict(json.loads(path.read_bytes()))
+    except (FileNotFoundError, NotADirectoryError):
+        return {}
+
+
+def _write(path: Path, state: dict[str, Any]) -> None:
+    with replacing(path) as temporary:
+        temporary.write_text(json.dumps(state), encoding="utf-8")
+
+
+def _plain_state(accelerator: Accelerator, checkpoint: Path) -> dict[str, Any]:
+    """Infer the state of a loaded checkpoint that was saved without hf-diloco, possibly by another number of ranks."""
+    num_ranks = len(list(checkpoint.glob("random_states_*.pkl"))) or accelerator.num_processes
+    scale = 1 if accelerator.split_batches else num_ranks
+    counts = [state["step"] for one in accelerator._optimizers for state in one.state.values() if "step" in state]
+    for one in accelerator._schedulers:  # only used if the optimizer does not count its steps
+        steps_per_rank = type(one) is AcceleratedScheduler and one.step_with_optimizer
+        counts.append((num_steps(one) or 0) // (scale if steps_per_rank else 1))
+    num_updates = int(next(iter(counts), 0))
+    ranks = {} if accelerator.split_batches else {"num_ranks": num_ranks}
+    return {"num_updates": num_updates, "global_step": num_updates, **ranks}

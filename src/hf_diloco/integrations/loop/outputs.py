@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,48 +14,72 @@ from torch import nn
 
 from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.shared.results import Result
-from hf_diloco.integrations.shared.saves import SaveGuard
+from hf_diloco.integrations.shared.saves import SaveGuard, override_function, shares_directory
 
 
 class LoopOutputs:
-    """Patches ``save_pretrained``, ``save_model``, ``accelerator.save`` and ``torch.save`` to avoid save conflicts.
+    """Stages the saves of a loop's models, so that one learner's local model never replaces another's global model.
 
-    Files are replaced atomically. The priority returned by ``result()`` decides whether a file may be overwritten, so
-    that the local model of one learner never replaces the global model saved by another.
+    This covers ``save_pretrained``, ``accelerator.save_model`` and ``accelerator.save``, and also ``torch.save`` if
+    learners share a directory. Files without weights of the prepared models are written directly.
+
+    Attributes:
+        guard: The guard that stages the saves.
     """
 
     def __init__(self, accelerator: Accelerator, learner_id: int | None, result: Callable[[], Result]) -> None:
         models = nn.ModuleList(accelerator._models)
-        self._guard = SaveGuard(models, learner_id, result, is_writer=accelerator.is_main_process)
-        self._saver: tuple[int, int] | None = os.getpid(), threading.get_ident()  # not a dataloader worker
+        self._run_result = result
+        self._has_loaded_local = False
+        self.guard = SaveGuard(models, learner_id, self._result, is_writer=accelerator.is_main_process)
+        self._names = {_plain_name(name) for model in models for name, _ in model.named_parameters()}
+        self._saver = os.getpid(), threading.get_ident()  # not a dataloader worker
         self._overrides = [
             Override(accelerator, "save_model", self._save_model),
             Override(accelerator, "save", self._save_file),
-            Override(torch, "save", self._save_file),
         ]
+        if shares_directory():
+            self._overrides.append(override_function(torch, "save", self._save_file))
 
-    @contextlib.contextmanager
-    def unguarded(self) -> Iterator[None]:
-        """Let ``torch.save`` and ``accelerator.save`` write directly, for directories that only this learner uses."""
-        saver = self._saver
-        self._saver = None
-        try:
-            yield
-        finally:
-            self._saver = saver
+    def after_load(self, *, is_global: bool) -> None:
+        """Record that the script has loaded a checkpoint after training, such as its best one."""
+        self._has_loaded_local = not is_global
+        self.guard.training_stopped()
 
     def close(self) -> None:
         """Restore the original save functions."""
-        self._guard.close()
+        self.guard.close()
         for override in self._overrides:
             override.remove()
 
+    def _result(self) -> Result:
+        result = self._run_result()
+        return result._replace(is_global=result.is_global and not self._has_loaded_local)
+
     def _save_model(self, save: Callable[..., Any], model: Any, save_directory: Any, *args: Any, **kwargs: Any) -> Any:
-        return self._guard.save(lambda directory: save(model, directory, *args, **kwargs), save_directory)
+        return self.guard.save(lambda directory: save(model, directory, *args, **kwargs), save_directory)
 
     def _save_file(self, save: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
-        holds_weights = isinstance(obj, Mapping | nn.Module) and isinstance(f, str | os.PathLike)
-        if not holds_weights or self._saver != (os.getpid(), threading.get_ident()) or not Path(f).parent.is_dir():
+        is_saver = self._saver == (os.getpid(), threading.get_ident())
+        if not (is_saver and isinstance(f, str | os.PathLike) and self._holds_weights(obj)):
             return save(obj, f, *args, **kwargs)
-        path = Path(f)
-        return self._guard.save(lambda directory: save(obj, Path(directory, path.name), *args, **kwargs), path.parent)
+        path = Path(f).resolve()
+        # An empty file is a temporary file, a pipe or a device, which the script may hold open.
+        if not path.parent.is_dir() or (path.exists() and not path.stat().st_size):
+            return save(obj, f, *args, **kwargs)
+        return self.guard.save(lambda directory: save(obj, Path(directory, path.name), *args, **kwargs), path.parent)
+
+    def _holds_weights(self, obj: Any, depth: int = 2) -> bool:
+        """Return whether ``obj`` is a model or its state dict, or a checkpoint dict that contains one."""
+        if isinstance(obj, nn.Module):
+            obj = dict(obj.named_parameters())
+        if not depth or not isinstance(obj, Mapping):
+            return False
+        names = {_plain_name(str(name)) for name, value in obj.items() if torch.is_tensor(value)}
+        return bool(names & self._names) or any(self._holds_weights(value, depth - 1) for value in obj.values())
+
+
+def _plain_name(name: str) -> str:
+    """Remove the parts of a parameter's name that wrappers add, and the adapter name that PEFT omits when saving."""
+    wrappers = "module", "_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "default"
+    return ".".join(part for part in name.split(".") if part not in wrappers)

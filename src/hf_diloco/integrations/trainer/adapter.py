@@ -20,7 +20,7 @@ from hf_diloco.data.sharding import data_seed
 from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Override
-from hf_diloco.integrations.shared.position import forget_rolled_back, position_of
+from hf_diloco.integrations.shared.position import forget_rolled_back, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
 from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_all, saved_position, set_aside_rolled_back
@@ -143,7 +143,7 @@ class TrainerAdapter:
         with self._saving_on_failure():
             # The run ends in this call, so that Trainer's last evaluation and checkpoint see the global model.
             continues = member.step(loss=self._loss.step(), is_last=is_last, was_skipped=was_skipped)
-        saved_position(state).update(position_of(member))
+        saved_position(state).update(run_position(member))
         if self._data is not None and self._epochs is not None:
             self._data.after_step(state, control)
             self._epochs.after_step()
@@ -248,7 +248,7 @@ class TrainerAdapter:
         trainer = self.trainer
         assert self.member is not None
         if self._saved_at != trainer.state.global_step:
-            saved_position(trainer.state).update(position_of(self.member))
+            saved_position(trainer.state).update(run_position(self.member))
             save(trainer)
         return f"{trainer.args.output_dir}/checkpoint-{trainer.state.global_step}"
 

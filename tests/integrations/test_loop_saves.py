@@ -1,0 +1,209 @@
+"""Tests for the checkpoints and saved models of attached loops, in directories of their own and in shared ones."""
+
+import json
+import os
+import pickle
+import shutil
+import tempfile
+
+import pytest
+import torch
+from accelerate.utils import ProjectConfiguration
+from test_attached_loop import PER_EPOCH, SIZE, Script, accelerator, assert_rejected, epochs  # noqa: F401
+
+from hf_diloco.errors import LearnerRefusedError
+from hf_diloco.integrations.loop import attached
+from hf_diloco.integrations.loop.state_directories import STATE_FILE
+from hf_diloco.integrations.shared.position import GONE_BACK
+from hf_diloco.processes import lifecycle
+
+pytestmark = pytest.mark.fast
+
+ORIGINALS = torch.save, dict(vars(os)), dict(vars(shutil))
+
+
+@pytest.fixture
+def start(accelerator):  # noqa: F811
+    """Return a function that creates the script of a learner, which saves a checkpoint to each of ``paths``."""
+
+    def make(run, learner_id=0, paths=(), **options):
+        script = Script(accelerator(run, learner_id=learner_id, **options))
+        for path in paths:
+            script.accelerator.save_state(path)
+        return script
+
+    return make
+
+
+@pytest.fixture
+def shared(monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_SHARED_DIRECTORY", "1")
+
+
+def detach(script):
+    attached.loop_of(script.accelerator).detach()
+
+
+def train(script, num_steps):
+    for batch in script.loader:
+        script.train_on(batch)
+        if len(script.rates) == num_steps:
+            break
+
+
+def states(directory):
+    return sorted(str(path.parent.relative_to(directory)) for path in directory.rglob(STATE_FILE))
+
+
+def test_unshared_learner_keeps_the_original_functions(run, start, tmp_path):
+    script = start(run(), paths=[tmp_path / "step_0"])
+    train(script, 2)
+    script.accelerator.save_state(tmp_path / "new")
+    assert (torch.save, vars(os), vars(shutil)) == ORIGINALS
+    shutil.rmtree(tmp_path / "step_0")
+    os.rename(tmp_path / "new", tmp_path / "step_0")
+    epochs(script)
+    script.accelerator.load_state(tmp_path / "step_0")
+
+
+def test_shared_learner_saves_other_files_as_usual(run, start, shared, tmp_path):
+    script, out = start(run()), tmp_path / "out"
+    train(script, 1)
+    out.mkdir()
+    torch.save({"feature": torch.zeros(1)}, out / "cache.pt")
+    with tempfile.NamedTemporaryFile(dir=out) as file:
+        torch.save(script.model.state_dict(), file.name)
+        assert file.read()
+    assert os.listdir(out) == ["cache.pt"]
+    (out / "latest.pt").symlink_to(tmp_path / "stored.pt")
+    torch.save(script.model.state_dict(), out / "latest.pt")
+    assert torch.load(tmp_path / "stored.pt").keys() == script.model.state_dict().keys()
+    assert pickle.loads(pickle.dumps((torch.save, shutil.rmtree))) == (torch.save, shutil.rmtree)
+    assert vars(os) == ORIGINALS[1]
+    detach(script)
+    assert (torch.save, vars(os), vars(shutil)) == ORIGINALS
+
+
+def test_learners_delete_only_their_own_states(run, start, tmp_path):
+    run, out = run(), tmp_path / "out"
+    detach(start(run, 0, [out / "step_2", out / "step_4"]))
+    script = start(run, 1, [out / "step_2", out / "step_3"])
+    assert sorted(os.listdir(out)) == ["step_2", "step_3", "step_4"]
+    script.accelerator.load_state(out / "step_4")  # falls back to learner 0's state
+    for name in [*os.listdir(out), "step_1"]:  # another learner has deleted step_1 since it was listed
+        shutil.rmtree(out / name)
+    assert states(out) == ["step_2/learner-0-state", "step_4/learner-0-state"]
+    assert not (out / "step_3").exists()
+
+
+def test_checkpoint_total_limit_applies_per_learner(run, start, tmp_path):
+    run = run()
+    for learner_id, num_saves in [(0, 1), (1, 3), (1, 1), (2, 0)]:
+        config = ProjectConfiguration(str(tmp_path), automatic_checkpoint_naming=True, total_limit=2)
+        script = start(run, learner_id, [None] * num_saves, project_config=config)
+        script.accelerator.load_state()
+        detach(script)
+    found = {(path.parent.name[-1], path.name[8]) for path in tmp_path.glob("checkpoints/*/learner-*")}
+    assert found == {("0", "0"), ("2", "1"), ("3", "1")}
+    assert json.loads(next(tmp_path.rglob(STATE_FILE)).read_text()) == {"num_updates": 0}
+
+
+def test_interrupted_save_falls_back_to_the_previous_checkpoint(run, start, tmp_path):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    first = start(run := run())
+    train(first, 2)
+    first.accelerator.save_state(tmp_path / "step_2")
+    train(first, 4)
+    first.accelerator.register_save_state_pre_hook(interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        first.accelerator.save_state(tmp_path / "step_4")
+    detach(first)
+    second = start(run)
+    second.accelerator.load_state(tmp_path / "step_4")
+    assert {int(state["step"]) for state in second.optimizer.state.values()} == {2}
+    assert attached.loop_of(second.accelerator)._loaded["num_updates"] == 4
+
+
+def test_renaming_a_shared_checkpoint_is_rejected(run, start, shared, tmp_path, capsys):
+    script = start(run(), paths=[tmp_path / "step_0-tmp"])
+    os.rename(tmp_path / "step_0-tmp", tmp_path / "step_0")
+    assert_rejected(capsys, lambda: epochs(script), "{learner_id}")
+    assert not script.seen
+
+
+def test_checkpoint_of_two_ranks_resumes_at_its_epoch(run, start, accelerator, tmp_path):  # noqa: F811
+    plain = Script(accelerator())
+    train(plain, PER_EPOCH)  # two epochs for two ranks, each of which steps the scheduler
+    for _ in range(PER_EPOCH):
+        plain.scheduler.step()
+    plain.accelerator.save_state(tmp_path / "ddp")
+    shutil.copy(tmp_path / "ddp" / "random_states_0.pkl", tmp_path / "ddp" / "random_states_1.pkl")
+    script = start(run())
+    script.accelerator.load_state(tmp_path / "ddp")
+    train(script, None)
+    assert script.seen == [*range(SIZE)]
+    assert script.rates[0] == plain.optimizer.param_groups[0]["lr"]
+    assert attached.loop_of(script.accelerator).training.member.holds_global
+
+
+def test_rejected_loop_saves_although_its_script_does_not(run, start, scripted, tmp_path):
+    def step(learner, *_, **__):
+        learner.has_failed = True
+        raise LearnerRefusedError("evicted")
+
+    scripted.step, scripted.starts_at = step, 7
+    with pytest.raises(LearnerRefusedError):
+        epochs(start(run(), project_dir=str(tmp_path)))
+    saved = json.loads((tmp_path / "hf-diloco-rescued" / "learner-0-state" / STATE_FILE).read_text())
+    assert saved["global_step"] == 7
+
+
+def test_rollback_sets_newer_states_aside(run, start, scripted, tmp_path):
+    run, out = run(), tmp_path / "out"
+    scripted.run_key = "a/0/3"
+    for learner_id, steps in [(1, [4]), (0, [2, 4, 5])]:
+        script = start(run, learner_id)
+        for step in steps:
+            train(script, step)
+            script.accelerator.save_state(out / f"step_{step}")
+        detach(script)
+    scripted.run_key, scripted.starts_at = "a/1/3", 2
+    script = start(run)
+    script.accelerator.load_state(out / "step_5")
+    next(iter(script.loader))
+    assert not script.optimizer.state
+    assert sorted(os.listdir(out)) == [GONE_BACK, "step_2", "step_4"]
+    assert states(out)[2:] == ["step_2/learner-0-state", "step_4/learner-1-state"]
+
+
+@pytest.mark.parametrize("method", ["torch.save", "accelerator.save", "accelerator.save_model"])
+def test_local_model_does_not_overwrite_global_model(run, start, shared, tmp_path, method):
+    def save(script):
+        if method == "accelerator.save_model":
+            return script.accelerator.save_model(script.model, tmp_path, safe_serialization=False)
+        saver = torch if method == "torch.save" else script.accelerator
+        return saver.save(script.model.state_dict(), tmp_path / "pytorch_model.bin")
+
+    run = run(link_timeout_seconds=1)  # the run waits this long for the learner that leaves
+    train(early := start(run, 1), 1)
+    attached.loop_of(early.accelerator).leave(permanently=False)
+    epochs(script := start(run))
+    save(script)
+    detach(script)
+    save(early)
+    torch.testing.assert_close(torch.load(tmp_path / "pytorch_model.bin"), script.model.state_dict())
+    torch.testing.assert_close(torch.load(tmp_path / "learner-1/pytorch_model.bin"), early.model.state_dict())
+
+
+def test_launcher_learns_of_a_local_checkpoint_that_is_saved_as_the_result(run, start, tmp_path, monkeypatch):
+    reports = []
+    monkeypatch.setattr(lifecycle, "report", lambda *event: reports.append(event))
+    script = start(run(), paths=[tmp_path / "first"])
+    epochs(script)
+    script.accelerator.save_state(tmp_path / "last")
+    for name in ("last", "first"):
+        script.accelerator.load_state(tmp_path / name)
+        script.accelerator.save_model(script.model, tmp_path / f"{name}-model")
+    assert [event[1] for event in reports if event[0] is lifecycle.Kind.SAVED_LOCAL] == [str(tmp_path / "first-model")]
