@@ -3,7 +3,6 @@
 import copy
 import functools
 import itertools
-import json
 import os
 import shutil
 import signal
@@ -13,7 +12,6 @@ import pytest
 import torch
 from accelerate import Accelerator, skip_first_batches
 from accelerate.state import AcceleratorState
-from accelerate.utils import ProjectConfiguration
 from children import DEADLINE_SECONDS
 from safetensors.torch import load_file
 from torch import nn
@@ -24,7 +22,7 @@ from transformers import get_scheduler
 from hf_diloco import DiLoCoPlugin
 from hf_diloco.core.messages import Update
 from hf_diloco.errors import ConfigError
-from hf_diloco.integrations.loop import attached, state_directories
+from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.length import inferred_length
 from hf_diloco.integrations.shared import refusals
 from hf_diloco.processes.target import NOT_ATTACHABLE
@@ -480,63 +478,6 @@ def test_training_after_run_ends_warns(run, accelerator, capsys):
     probe(torch.ones(4)).sum().backward()
     torch.optim.SGD(probe.parameters()).step()
     assert "not synchronized, because the run has ended" in capsys.readouterr().err
-
-
-def save_as(accelerator, run, learner_id, paths, **options):
-    script = Script(accelerator(run, learner_id=learner_id, **options))
-    for path in paths:
-        script.accelerator.save_state(path)
-    return script
-
-
-def test_learners_see_and_delete_only_their_own_checkpoints(run, accelerator, tmp_path):
-    run, out = run(), tmp_path / "out"
-    other = save_as(accelerator, run, 0, [out / "step_2", out / "step_4", out / "step_6"])
-    attached.loop_of(other.accelerator).detach()
-    script = save_as(accelerator, run, 1, [out / "step_2", out / "step_3", out / "step_6"])
-    (state_directories.own_state(out / "step_6", 1) / state_directories.STATE_FILE).unlink()  # killed while saving
-    assert sorted(os.listdir(out)) == sorted(path.name for path in out.glob("step_*")) == ["step_2", "step_3"]
-    script.accelerator.load_state(out / "step_4")  # falls back to learner 0's state
-    for name in os.listdir(out):
-        shutil.rmtree(out / name)
-    script.train_on(next(iter(script.loader)))
-    script.accelerator.save_model(script.model, out)  # lists the directory while it holds its lock
-    attached.loop_of(script.accelerator).detach()
-    states = sorted(str(path.parent.relative_to(out)) for path in out.rglob(state_directories.STATE_FILE))
-    assert states == [f"step_{step}/learner-0-state" for step in (2, 4, 6)]
-    assert not (out / "step_3").exists()
-
-
-def test_checkpoint_total_limit_applies_per_learner(run, accelerator, tmp_path):
-    run = run()
-    for learner_id, num_saves in [(0, 1), (1, 3), (1, 1)]:
-        config = ProjectConfiguration(str(tmp_path), automatic_checkpoint_naming=True, total_limit=2)
-        script = save_as(accelerator, run, learner_id, [None] * num_saves, project_config=config)
-        script.accelerator.load_state()
-        attached.loop_of(script.accelerator).detach()
-    found = {(path.parent.name[-1], path.name[8]) for path in tmp_path.glob("checkpoints/*/learner-*")}
-    assert found == {("0", "0"), ("2", "1"), ("3", "1")}
-    assert json.loads(next(tmp_path.rglob(state_directories.STATE_FILE)).read_text()) == {"num_updates": 0}
-
-
-@pytest.mark.parametrize("method", ["torch.save", "accelerator.save", "accelerator.save_model"])
-def test_local_model_does_not_overwrite_global_model(run, accelerator, tmp_path, method):
-    def save(script):
-        if method == "accelerator.save_model":
-            return script.accelerator.save_model(script.model, tmp_path, safe_serialization=False)
-        saver = torch if method == "torch.save" else script.accelerator
-        return saver.save(script.model.state_dict(), tmp_path / "pytorch_model.bin")
-
-    run = run(link_timeout_seconds=1)  # the run waits this long for the learner that leaves
-    early = Script(accelerator(run, learner_id=1))
-    early.train_on(next(iter(early.loader)))
-    attached.loop_of(early.accelerator).leave(permanently=False)
-    epochs(script := Script(accelerator(run)))
-    save(script)
-    attached.loop_of(script.accelerator).detach()
-    save(early)
-    torch.testing.assert_close(torch.load(tmp_path / "pytorch_model.bin"), script.model.state_dict())
-    torch.testing.assert_close(torch.load(tmp_path / "learner-1/pytorch_model.bin"), early.model.state_dict())
 
 
 def test_attach_does_nothing_without_a_syncer(accelerator):

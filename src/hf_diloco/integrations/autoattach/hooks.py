@@ -52,10 +52,10 @@ class _Hooks:
             # Scripts search args.output_dir for checkpoints before they call train().
             if trainer.train_dataset is not None and self._needs_callback(trainer) and not _stays_local():
                 from hf_diloco.config import DiLoCoPlugin
-                from hf_diloco.integrations.trainer.user_files import mirror
+                from hf_diloco.integrations.trainer.user_files import link_user_files
 
                 use_learner_directory(trainer.args, DiLoCoPlugin().learner_id)
-                mirror(trainer.args)
+                link_user_files(trainer.args)
 
         @functools.wraps(original_train)
         def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:

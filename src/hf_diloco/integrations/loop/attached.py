@@ -7,7 +7,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -20,7 +20,6 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import DiLoCoError, LearnerRefusedError
-from hf_diloco.integrations.loop import state_directories
 from hf_diloco.integrations.loop.checkpoints import LoopCheckpoints
 from hf_diloco.integrations.loop.contract import MAX_LOCAL_STEPS
 from hf_diloco.integrations.loop.loaders import (
@@ -82,6 +81,7 @@ class AttachedLoop:
 
     def __init__(self, accelerator: Accelerator, plugin: DiLoCoPlugin) -> None:
         self.training: AttachedTraining | None = None
+        self._checkpoints = LoopCheckpoints(plugin.learner_id)
         self.configure(plugin, {}, is_automatic=False)
         self._accelerator = accelerator
         self._thread = threading.get_ident()
@@ -102,7 +102,7 @@ class AttachedLoop:
         check_step = weakref.WeakMethod(self._check_step)
         handle = register_optimizer_step_pre_hook(lambda optimizer, *_: (check := check_step()) and check(optimizer))
         self._hooks.callback(weakref.finalize(self, handle.remove))
-        self._hooks.callback(state_directories.show_only, None)
+        self._hooks.callback(self._checkpoints.close)
         self._note_prepared()
 
     def configure(self, plugin: DiLoCoPlugin, options: dict[str, Any], *, is_automatic: bool) -> None:
@@ -112,8 +112,7 @@ class AttachedLoop:
         self._plugin = plugin
         self._options = options
         self._is_automatic = is_automatic
-        self._checkpoints = LoopCheckpoints(plugin.learner_id)
-        state_directories.show_only(plugin.learner_id)
+        self._checkpoints.learner_id = plugin.learner_id
 
     def detach_if_idle(self) -> None:
         """Remove all hooks, unless this loop has joined or is joining the run."""
@@ -169,6 +168,7 @@ class AttachedLoop:
             self._reading.remove(loader)
 
     def _end_batch(self, loader: Any, *, is_fed: bool) -> None:
+        self._checkpoints.check_renamed()
         # A step involves all ranks, but rank 0 may evaluate alone.
         training = self.training
         if training and (loader is training.dataloader or training.num_ranks == 1 or self._trains_on_others):
@@ -246,7 +246,7 @@ class AttachedLoop:
             self.training = start()  # releases before 0.4.0 started runs without the frozen parameters
         finally:
             self._is_joining = False
-        state_directories.show_only(self._plugin.learner_id)  # detaching an idle loop resets this filter
+        self._checkpoints.set_aside_rolled_back(self.training.member)
         atexit.register(self._at_exit)
         return True
 
@@ -290,15 +290,15 @@ class AttachedLoop:
     def _save_state(self, save_state: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         training = self.training
         state = training.state_dict() if training else self._loaded or {"num_updates": 0}
-        with training.outputs.unguarded() if training else nullcontext():
-            return self._checkpoints.save(
-                self._accelerator, lambda path: save_state(path, *args, **kwargs), output_dir, state
-            )
+        return self._checkpoints.save(
+            self._accelerator, lambda path: save_state(path, *args, **kwargs), output_dir, state
+        )
 
     def _save_unasked(self) -> str | None:
-        """Save a checkpoint on preemption or for ``--save-every``, at the path that the script would use."""
+        """Save a checkpoint on preemption, on a failure or for ``--save-every``, where the script would save it."""
         assert self.training is not None
-        path = [self._checkpoints.path_for(self._accelerator, self.training.num_updates)]
+        is_needed = self.training.member.learner.has_failed
+        path = [self._checkpoints.path_for(self._accelerator, self.training.num_updates, is_needed=is_needed)]
         if self._accelerator.num_processes > 1:  # scripts may save on rank 0 alone
             dist.broadcast_object_list(path, src=0)
         return None if path[0] is None else str(self._accelerator.save_state(str(path[0])))
@@ -318,6 +318,8 @@ class AttachedLoop:
         self._loaded = self._checkpoints.load(
             self._accelerator, lambda path: load_state(path, *args, **kwargs), input_dir
         )
+        if self.training is not None:
+            self.training.outputs.after_load(is_global=bool(self._loaded.get("holds_global")))
 
     def _free_memory(self, free_memory: Callable[..., Any], *objects: Any) -> Any:
         """Reset the DiLoCo state so that the script can prepare new objects, e.g. after an out-of-memory error."""

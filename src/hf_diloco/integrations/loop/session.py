@@ -20,6 +20,8 @@ from hf_diloco.integrations.loop.data import LoopData
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.shared.late_loss import LateLoss
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
+from hf_diloco.integrations.shared.position import forget_rolled_back, run_position, start_position
+from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.learner.warm_up import around_steps
 from hf_diloco.links.base import LearnerLink
 
@@ -80,6 +82,7 @@ class LoopSession:
                 "seed": state.get("seed", torch.initial_seed()),
                 "from_step": state.get("from_step", member.learner.global_step),
             }
+            forget_rolled_back(state, member, setup.optimizer)
             if member.feed is None:
                 self.reseed(setup.dataloader)
             self._stop_counting = around_steps(inner_optimizer(setup.optimizer), after=self._count_update)
@@ -98,9 +101,8 @@ class LoopSession:
 
     def state_dict(self) -> dict[str, int]:
         """Return the data seed, the data position and the global step, for checkpointing."""
-        feed = self.member.feed
-        position = {"position": feed.progress, "epoch": self.data.resume_epoch} if feed and self.data else {}
-        return {**self._order, "global_step": self.member.learner.global_step, **position}
+        epoch = {"epoch": self.data.resume_epoch} if self.data else {}
+        return {**self._order, **run_position(self.member), **epoch}
 
     def step(self, loss: float | torch.Tensor | None) -> bool:
         """Synchronize the fragments that are due after a training batch. Returns False if training is over."""
@@ -116,7 +118,8 @@ class LoopSession:
         at_update = setup.accelerator.sync_gradients
         if not num_updates and at_update and getattr(setup.optimizer, "step_was_skipped", False):
             member.step(was_skipped=True)
-        continues = all(member.step(loss=self._loss.get()) for _ in range(num_updates))
+        with saving_on_failure(member, setup.save_checkpoint):
+            continues = all(member.step(loss=self._loss.get()) for _ in range(num_updates))
         evaluate = setup.evaluate
         member.evaluate(evaluate and (lambda: (value := evaluate(), value)))
         if at_update:  # do not exit in the middle of gradient accumulation
@@ -128,7 +131,8 @@ class LoopSession:
     def finish(self) -> None:
         """Wait for the run to end and load the final global parameters into the model."""
         if not self.member.has_ended and not self.member.stop_requested:
-            self.member.end_loop()
+            with saving_on_failure(self.member, self.setup.save_checkpoint):
+                self.member.end_loop()
         self.exit_if_preempted()
         self.member.keep_global()
 
@@ -146,8 +150,7 @@ class LoopSession:
     def _source(self) -> Source:
         setup = self.setup
         source = source_of(setup.dataloader, setup.accelerator, setup.accelerator.gradient_accumulation_steps)
-        step = self._resumed.get("global_step", 0)
-        start = step and (self._resumed.get("position") or source.spec.position_after(step))
+        start = start_position(source, self._resumed) if self._resumed.get("global_step") else 0
         spec = source.spec._replace(num_epochs=setup.length.num_epochs, start=start)
         return replace(source, spec=spec, warmup_steps=setup.phases[0], decay_steps=setup.phases[1])
 

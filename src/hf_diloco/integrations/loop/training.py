@@ -93,7 +93,7 @@ class AttachedTraining:
             if setup.length != Length():
                 raise
             reject(f"the syncer rejected this learner, whose scheduler gives no run length. {SET_LENGTH} ({error})")
-        member = session.member
+        member = self.member = session.member
         self.model = model
         self.dataloader = dataloader
         self.num_ranks = accelerator.num_processes
@@ -159,7 +159,7 @@ class AttachedTraining:
     def state_dict(self) -> dict[str, int]:
         """Return the state for a checkpoint, including updates not yet reported to the run."""
         session = self._session
-        state = {**session.state_dict(), "num_updates": self.num_updates}
+        state = {**session.state_dict(), "num_updates": self.num_updates, "holds_global": self.member.holds_global}
         state["global_step"] += session.num_pending
         if session.member.feed is not None:
             state["position"] += session.num_pending * session.member.feed.source.spec.step_size
@@ -229,6 +229,7 @@ class AttachedTraining:
             self._session.member.leave("the script stopped training", permanently=permanently)
         finally:
             self.close()
+        self.outputs.guard.training_stopped()
         say(
             "the script stopped training before the end of the run, so what it saved holds this learner's local "
             "parameters. Its steps are merged into `model` in the run directory. If this was not early stopping, give "
