@@ -7,7 +7,7 @@ import sys
 import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
 import torch
 from transformers import Trainer, TrainerControl, TrainerState
@@ -17,9 +17,9 @@ from hf_diloco.data.sources import source_of
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.position import start_position
 from hf_diloco.integrations.shared.schedules import final_decay_steps
-
-_PROGRESS = "hf-diloco data progress"  # in trainer_state.json, for a new run that starts from the checkpoint
+from hf_diloco.integrations.trainer.checkpoints import saved_position
 
 
 def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
@@ -34,8 +34,7 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
     is_default = getattr(trainer.get_train_dataloader, "__func__", None) is Trainer.get_train_dataloader
     stream = trainer.train_dataset if is_default else None
     source = source_of(dataloader, trainer.accelerator, args.gradient_accumulation_steps, stream)
-    saved = cast(dict[str, Any], state.stateful_callbacks).get(_PROGRESS, {})
-    start = saved.get("position", _position_of(state, source))
+    start = start_position(source, {"epochs_done": state.epoch, **saved_position(state)})
     by_epochs = args.max_steps <= 0
     spec = source.spec._replace(
         num_epochs=float(args.num_train_epochs) if by_epochs else None,
@@ -43,16 +42,6 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
     )
     decay_steps = final_decay_steps(trainer.lr_scheduler)
     return replace(source, spec=spec, warmup_steps=int(args.warmup_steps), decay_steps=decay_steps)
-
-
-def _position_of(state: TrainerState, source: Source) -> int:
-    """Return the number of examples consumed by a checkpoint from plain training, whose batch size may differ."""
-    size = source.spec.epoch_size
-    if size is None or not state.epoch:
-        return source.spec.position_after(state.global_step)
-    epochs, fraction = divmod(state.epoch, 1)
-    num_batches = math.ceil(round(fraction * size / source.batch_size, 6))  # Trainer's fraction counts whole batches
-    return int(epochs) * size + min(num_batches * source.batch_size, size)
 
 
 class _UnboundedEpochs(int):
@@ -126,7 +115,6 @@ class TrainerData:
             )
         feed = self._feed
         progress = feed.progress
-        cast(dict[str, Any], state.stateful_callbacks)[_PROGRESS] = {"position": progress}
         if feed.next_epoch > self._epoch:  # so that Trainer still ends epochs with a short step and calls set_epoch
             self._epoch = feed.next_epoch
             control.should_epoch_stop = control.should_epoch_stop or self._ends_epochs
