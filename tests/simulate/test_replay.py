@@ -118,13 +118,18 @@ def test_replay_is_bitwise_identical(run):
     assert torch.equal(parameters(threads.models[0]), parameters(world.models[0]))
 
 
-def test_replay_reproduces_a_syncer_restart(tmp_path):
+CHANGED = {"sync_every": 4, "wire_format": "int4", "outer_lr": 0.6, "outer_momentum": 0.2, "merge": "average"}
+
+
+@pytest.mark.parametrize("changed", [{}, CHANGED], ids=["same settings", "other settings"])
+def test_replay_reproduces_a_syncer_restart(tmp_path, changed):
     """The restart discards the momentum accumulated since the last checkpoint. One learner also disconnects briefly."""
     world = RestartWorld(tmp_path, expected_learners=2, num_fragments=3, sync_every=6, outer_momentum=0.5)
     model = make_model()
 
     def restart():
         world.kill_syncer()
+        world.settings |= changed
         world.restart_syncer()
         wait_until(lambda: len(world.tape("recovered")) == 1, "the next syncer")
 
@@ -154,7 +159,10 @@ def test_first_differing_merge_is_reported(run):
 def test_digest_mismatch_is_reported(run):
     tape, line = changed(run[0], "round", 7)
     line["digest"] = "0" * 32
-    with pytest.raises(DiLoCoError, match=rf"\(line {tape.index(line) + 1}\): the parameters differ"):
+    with pytest.raises(DiLoCoError, match=rf"\(line {tape.index(line) + 1}\): the parameters differ.*rounding"):
+        replay(tape)
+    line["participants"][0]["norm"] *= 2
+    with pytest.raises(DiLoCoError, match=r"update differs from the tape by 50\.00%, so it trained differently"):
         replay(tape)
 
 
@@ -173,7 +181,8 @@ def test_version_that_was_pending_at_a_reconnect_is_applied_at_its_reported_step
     held = [[0, 0, 0]] * 3
     held[applied["fragment_index"]] = [*applied["version"], 0]
     tape.insert(tape.index(applied), join | {"held": held})
-    assert Recording(tape).processes[0][0].arrivals == Recording(run[0]).processes[0][0].arrivals
+    found, expected = ([*map(list, Recording(lines).processes[0][0].operations)] for lines in (tape, run[0]))
+    assert found == expected
 
 
 def test_mismatched_shape_is_reported(run):

@@ -21,7 +21,8 @@ from hf_diloco.launcher.supervisor import new_run_dir
 from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.processes.child import Child, meaning
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.syncer.disk.tape import read_events
+from hf_diloco.syncer.disk.tape_parts import is_intact, parts_directory
 
 if TYPE_CHECKING:
     from hf_diloco.links.base import SyncerLinks
@@ -48,13 +49,15 @@ def replay(
     source = RunDirectory(recorded, create=False)
     if not source.has_run:
         raise ConfigError(f"{recorded} is not a run directory: it has no event tape ({source.tape.name}).")
+    if not is_intact(source.tape):
+        raise ConfigError(f"A replay needs the whole event tape, but {parts_directory(source.tape)} lacks a part.")
 
     from hf_diloco.links.syncer_end import NetworkSyncerLinks  # these load torch, which takes seconds
     from hf_diloco.simulate.recording import Recording
     from hf_diloco.simulate.replay import Replay
     from hf_diloco.syncer.export import export_model
 
-    recording = Recording(read_tape(source.tape))
+    recording = Recording(read_events(source.tape))
     launchers = plan_launchers(max(recording.processes) + 1, accelerate_config or [], None, names_of_gpus())
     if any(launcher.num_processes > 1 for launcher in launchers):
         raise ConfigError("Replay supports one process per learner. Set num_processes to 1 in --accelerate-config.")
@@ -66,7 +69,7 @@ def replay(
     links = NetworkSyncerLinks("127.0.0.1", 0, directory.read_or_make_token(tls=False))
     learners = _Learners(links, directory, launchers, words, recording)
     with learners, Progress(console=console) as progress:
-        task = progress.add_task("Merges", total=len(recording.merges))
+        task = progress.add_task("Merges", total=recording.num_merges)
         replayed = Replay(recording, links, learners, lambda: progress.advance(task))
         replayed.run()
         learners.wait(console)
@@ -75,7 +78,7 @@ def replay(
     )
     outcome = "followed the simulation" if recording.is_simulated else "are bitwise identical"
     outcome += "" if recording.is_complete else f"; after them, {recording.ends}"
-    console.print(f"All {len(recording.merges):,} merges {outcome}. The model is in {shorter(directory.model)}")
+    console.print(f"All {recording.num_merges:,} merges {outcome}. The model is in {shorter(directory.model)}")
 
 
 class _Learners:

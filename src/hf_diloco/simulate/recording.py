@@ -2,26 +2,33 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from msgspec import UNSET
+from msgspec import UNSET, Struct
 
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.arithmetic import Arithmetic
-from hf_diloco.core.data_records import DataPlan, StepData
+from hf_diloco.core.data_records import Allotment, DataPlan
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.messages import RoundId, Version
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.simulate.spool import Spool, SpooledQueue
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.merging import CheckedUpdate
+
+# The settings that affect a merge and that a resume may change.
+_CHANGEABLE = ("sync_every", "wire_format", "merge", "outer_lr", "outer_momentum", "outer_boost")
 
 
-@dataclass(eq=False)
-class Cut:
+class _Record(Struct, frozen=True, array_like=True, tag=True):
+    """Base class of the records that a replay keeps on disk until it needs them."""
+
+
+class Cut(_Record, frozen=True):
     """An update that a learner contributed to a merge, as recorded on the event tape."""
 
     learner_id: int
@@ -31,11 +38,10 @@ class Cut:
     steps: int
     tokens: int
     arithmetic: str = Arithmetic.name  # of its merge
-    received: CheckedUpdate | None = None  # from its arrival in the replay until it is merged
+    norm: float = 0.0
 
 
-@dataclass(frozen=True)
-class Arrival:
+class Arrival(_Record, frozen=True):
     """A record of a learner applying a merged fragment to its model."""
 
     version: Version
@@ -43,8 +49,7 @@ class Arrival:
     is_confirmed: bool = True  # False if only a `join` event lists it
 
 
-@dataclass(eq=False)
-class Merge:
+class Merge(_Record, frozen=True):
     """A fragment merge, as recorded by a ``round`` event on the tape."""
 
     line: int
@@ -57,8 +62,7 @@ class Merge:
         return f"the merge of fragment {self.fragment_index} at step {self.version.outer_step} (line {self.line})"
 
 
-@dataclass(eq=False)
-class Restart:
+class Restart(_Record, frozen=True):
     """A restart of the syncer or shard that owns a fragment."""
 
     line: int
@@ -73,37 +77,45 @@ class LearnerProcess:
 
     learner_id: int
     incarnation: str
+    operations: list[SpooledQueue[Cut | Arrival]]  # per fragment: each version, then the updates that are based on it
+    data: SpooledQueue[tuple[Allotment, ...]]  # by record number
+    last_arrivals: dict[int, Arrival] = field(default_factory=dict)  # by fragment
+    resets: deque[int] = field(default_factory=deque)  # the steps at which it reloaded the global parameters
     begins_at: int | None = None  # global step at which it started training
-    arrivals: list[list[Arrival]] = field(default_factory=list)  # per fragment, like the next two
-    cuts: list[list[Cut]] = field(default_factory=list)
-    operations: list[deque[Cut | Arrival]] = field(default_factory=list)  # arrivals and updates in their original order
     has_final_parameters: bool = False  # it received the final parameters
     is_reseeded: bool = True  # False before release 0.3.0, when all learners kept the script's seed
     data_plan: DataPlan | None = None  # None if it sampled its own data
-    data: dict[int, StepData] = field(default_factory=dict)  # by record number
 
     def scripted_plan(self) -> DataPlan | None:
         """Return a data plan that reproduces the batches this process trained on."""
-        script = tuple(allotment for _, step in sorted(self.data.items()) for allotment in step.allotments)
-        return self.data_plan and self.data_plan._replace(script=script)
+        return self.data_plan and self.data_plan._replace(script=tuple(itertools.chain.from_iterable(self.data)))
 
 
 @renamed(lives="processes", is_whole="is_complete", supplier="initializer")
 class Recording:
-    """An event tape parsed for replay. Raises ``DiLoCoError`` if the tape has no merges or is inconsistent."""
+    """An event tape parsed for replay. Raises ``DiLoCoError`` if the tape has no merges or is inconsistent.
+
+    The tape is read once. What grows with the number of steps is kept in a temporary file.
+    """
 
     def __init__(self, lines: Iterable[events.Event | events.Line]) -> None:
-        self.config, self.incarnation = SyncerConfig(), 1  # of the syncer
+        self.config, self.incarnation = SyncerConfig(), 1  # of the first syncer
+        self.configs: dict[int, SyncerConfig] = {}  # of the syncers that resumed the run, by incarnation
         self.is_simulated = False  # a simulated tape fixes only the schedule, so it can be replayed with any model
         self.layout: FragmentLayout | None = None  # for a simulated tape, set by the first learner of the replay
         self.initializer: LearnerProcess  # the process that sent the initial parameters
         self.initial: tuple[int, list[str]] = (0, [])  # their line on the tape, and their digests
         self.processes: dict[int, list[LearnerProcess]] = {}  # per learner, oldest first
-        self.merges: list[Merge] = []
+        self.timelines: list[SpooledQueue[Merge | Restart]] = []  # per fragment
+        self.num_merges = 0
         self.restarts: list[Restart] = []
         self.ends = "the tape ends"  # why the recording stops
         self.is_complete = False  # it reaches the end of the run
         self._by_incarnation: dict[str, LearnerProcess] = {}
+        self._spool = Spool()
+        self._numbers = itertools.count()
+        self._recipients: list[SpooledQueue[None]] = []  # per fragment: an item for each arrival of a version
+        self._newest: dict[int, Version] = {}  # of each fragment that was merged
         handlers: dict[type[events.Event], Callable[[int, Any], None]] = {
             events.Start: self._on_start,
             events.Recovered: self._on_recovered,
@@ -115,6 +127,7 @@ class Recording:
             events.Data: self._on_data,
             events.Begin: self._on_begin,
             events.Applied: self._on_applied,
+            events.Reset: self._on_reset,
             events.Round: self._on_round,
             events.Finish: self._on_finish,
         }
@@ -124,7 +137,7 @@ class Recording:
                 self.ends = f"the run was rolled back (line {number})"
                 break
             if isinstance(event, events.Extended):
-                self.ends = f"the run was extended (line {number})"
+                self.ends = f"the run's length was changed (line {number})"
                 self.is_complete = False
                 break
             seen.add(type(event))
@@ -138,31 +151,52 @@ class Recording:
                 ) from error
         if missing := [kind for kind in ("start", "layout", "values", "round") if events.KINDS[kind] not in seen]:
             raise DiLoCoError(f"The event tape has no {missing[0]!r} event, so there is nothing to replay.")
-        self._order_operations()
+        for process in self._by_incarnation.values():
+            held = {index: arrival.version for index, arrival in process.last_arrivals.items()}
+            process.has_final_parameters = self.is_complete and self._newest.items() <= held.items()
+
+    @property
+    def merges(self) -> list[Merge]:
+        """All merges in their original order. This loads them into memory."""
+        merges = (event for timeline in self.timelines for event in timeline if isinstance(event, Merge))
+        return sorted(merges, key=lambda merge: merge.line)
+
+    def num_recipients(self, fragment_index: int, version: Version) -> int:
+        """Return how many learner processes applied a version of a fragment."""
+        return self._recipients[fragment_index].count(*version)
 
     def _on_start(self, number: int, event: events.Start) -> None:
-        if not self.initial[0]:  # otherwise this syncer resumes the run
-            self.config = config_from_dict(event.config)
+        config = config_from_dict(event.config)
+        if self.initial[0]:  # this syncer resumes the run
+            changed = {name: getattr(config, name) for name in _CHANGEABLE}
+            self.configs[event.incarnation] = replace(self.config, **changed)
+        else:
+            self.config = config
             self.incarnation = event.incarnation
             self.processes = {}
             self._by_incarnation = {}
 
     def _is_rollback(self, event: events.Recovered) -> bool:
-        newest = {merge.fragment_index: merge.version.outer_step for merge in self.merges}
-        return any(event.fragments[index].adopted.outer_step != outer_step for index, outer_step in newest.items())
+        return any(event.fragments[index].adopted.outer_step != one.outer_step for index, one in self._newest.items())
 
     def _on_recovered(self, number: int, event: events.Recovered) -> None:
         for index, fragment in enumerate(event.fragments):
-            self.restarts.append(Restart(number, index, event.incarnation, fragment.checkpoint))
+            self._restart(Restart(number, index, event.incarnation, fragment.checkpoint))
 
     def _on_shard_restored(self, number: int, event: events.ShardRestored) -> None:
-        if self.merges:
-            self.restarts += [Restart(number, index, None, version) for index, version in event.checkpoint]
+        for index, version in event.checkpoint if self.num_merges else ():
+            self._restart(Restart(number, index, None, version))
+
+    def _restart(self, restart: Restart) -> None:
+        self.restarts.append(restart)
+        self.timelines[restart.fragment_index].put((restart.line, 0, 0), restart)
 
     def _on_layout(self, number: int, event: events.Layout) -> None:
         self.config = replace(
             self.config, num_fragments=event.num_fragments, total_steps=event.total_steps, num_shards=event.num_shards
         )
+        self.timelines = [self._spool.queue(Merge | Restart) for _ in range(event.num_fragments)]
+        self._recipients = [self._spool.queue(None) for _ in range(event.num_fragments)]
         if event.shapes is UNSET:
             raise DiLoCoError("This run cannot be replayed: it was started before hf-diloco recorded learner steps.")
         if event.shapes is None:
@@ -178,10 +212,9 @@ class Recording:
 
     def _on_join(self, number: int, event: events.Join) -> None:
         if event.incarnation not in self._by_incarnation:
-            fragments = range(self.config.num_fragments)
-            process = LearnerProcess(event.learner_id, event.incarnation)
-            process.arrivals = [[] for _ in fragments]
-            process.cuts = [[] for _ in fragments]
+            operations = [self._spool.queue(Cut | Arrival) for _ in range(self.config.num_fragments)]
+            data = self._spool.queue(tuple[Allotment, ...])
+            process = LearnerProcess(event.learner_id, event.incarnation, operations, data)
             self._by_incarnation[process.incarnation] = process
             self.processes.setdefault(process.learner_id, []).append(process)
         # applied just before a disconnect, and never reported
@@ -195,7 +228,8 @@ class Recording:
         process.data_plan = process.data_plan or event.plan
 
     def _on_data(self, number: int, event: events.Data) -> None:
-        self.processes[event.learner_id][-1].data.update(enumerate(event.report.steps, event.report.first_record))
+        for record, step in enumerate(event.report.steps, event.report.first_record):
+            self.processes[event.learner_id][-1].data.put((record, 0, 0), step.allotments)
 
     def _on_begin(self, number: int, event: events.Begin) -> None:
         for learner_id in event.learner_ids:
@@ -205,13 +239,19 @@ class Recording:
     def _on_applied(self, number: int, event: events.Applied) -> None:
         self._arrive(event.learner_id, event.fragment_index, Arrival(event.version, event.at_step))
 
+    def _on_reset(self, number: int, event: events.Reset) -> None:
+        self.processes[event.learner_id][-1].resets.append(event.at_step)
+
     def _arrive(self, learner_id: int, fragment_index: int, arrival: Arrival) -> None:
-        arrivals = self.processes[learner_id][-1].arrivals[fragment_index]
-        if arrival.version > (arrivals[-1].version if arrivals else Version(0, 0)):
-            arrivals.append(arrival)
-        elif arrivals and arrival.version == arrivals[-1].version and not arrivals[-1].is_confirmed:
-            # A learner that reconnects while it applies a version lists that version with the previous one's step.
-            arrivals[-1] = arrival
+        process = self.processes[learner_id][-1]
+        last = process.last_arrivals.get(fragment_index, Arrival(Version(0, 0), 0))
+        if arrival.version > last.version:
+            self._recipients[fragment_index].put((*arrival.version, next(self._numbers)), None)
+        elif arrival.version < last.version or last.is_confirmed:
+            return
+        # A learner that reconnects while it applies a version lists that version with the previous one's step.
+        process.operations[fragment_index].put((*arrival.version, 0), arrival)
+        process.last_arrivals[fragment_index] = arrival
 
     def _on_round(self, number: int, event: events.Round) -> None:
         index = event.fragment_index
@@ -222,33 +262,18 @@ class Recording:
             process = self._by_incarnation.get(one.incarnation)
             if process is None:
                 raise DiLoCoError(f"In {merge}, an update is from a process that never joined: {one.update_id}.")
-            cut = Cut(process.learner_id, round_id, one.anchor, one.at_step, one.steps, one.tokens, arithmetic)
+            cut = Cut(
+                process.learner_id, round_id, one.anchor, one.at_step, one.steps, one.tokens, arithmetic, one.norm
+            )
             process.is_reseeded = event.arithmetic is not None or self.is_simulated
-            process.cuts[index].append(cut)
+            process.operations[index].put((*cut.anchor, number), cut)
             merge.cuts.append(cut)
-        self.merges.append(merge)
+        self.timelines[index].put((number, 0, 0), merge)
+        self._newest[index] = merge.version
+        self.num_merges += 1
 
     def _on_finish(self, number: int, event: events.Finish) -> None:
         self.is_complete = not event.stopped
-
-    def _order_operations(self) -> None:
-        """Order each learner's operations so that it applies a global version before sending updates based on it."""
-        final = {merge.fragment_index: merge.version for merge in self.merges}
-        for process in self._by_incarnation.values():
-            for arrivals, cuts in zip(process.arrivals, process.cuts, strict=True):
-                operations: deque[Cut | Arrival] = deque()
-                for arrival in arrivals:
-                    operations += [arrival, *(cut for cut in cuts if cut.anchor == arrival.version)]
-                if len(operations) < len(arrivals) + len(cuts):
-                    raise DiLoCoError(
-                        f"The tape does not record when learner {process.learner_id} received the base of one of its "
-                        "updates. Its connection failed at that moment, or the tape was modified."
-                    )
-                process.operations.append(operations)
-            held = {index: arrivals[-1].version for index, arrivals in enumerate(process.arrivals) if arrivals}
-            process.has_final_parameters = self.is_complete and all(
-                held.get(index) == version for index, version in final.items()
-            )
 
 
 if not TYPE_CHECKING:

@@ -7,7 +7,7 @@ verified against its recorded digest.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -21,19 +21,23 @@ from hf_diloco.core import messages as ms
 from hf_diloco.core.fragments import first_difference
 from hf_diloco.core.merge import token_weight
 from hf_diloco.core.messages import Version
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.kernels import recorded_arithmetic
 from hf_diloco.links.base import LinkDown, Received, SyncerLinks
 from hf_diloco.simulate.recording import Arrival, Cut, LearnerProcess, Merge, Recording, Restart
 from hf_diloco.syncer.admission import RunSpec, layout_of
 from hf_diloco.syncer.initialization import InitialModel
-from hf_diloco.syncer.merging import MergeExecutor
+from hf_diloco.syncer.merging import CheckedUpdate, MergeExecutor
 from hf_diloco.syncer.shards.transfer import IN_ORDER
 from hf_diloco.syncer.state import GlobalState, SavedFragment
 
 _POLL_SECONDS = 0.5
 _CLOSE_DRAIN_SECONDS = 5.0
+_ROUNDING_DEVIATION = 1e-4  # of an update's norm; another batch or learning rate changes it by far more
 _UNLIMITED = 1 << 40  # steps
+_NO_ROUND = ms.RoundId(0, 0)
+_RESET = -1  # stands for all fragments in `_Learner.requested`
 
 
 class Processes(Protocol):
@@ -62,7 +66,9 @@ class _Learner:
     tokens: int = 0
     halts_at: int = 0
     requested: set[int] = field(default_factory=set)  # fragments whose next operation was requested
-    merged: dict[int, list[tuple[Version, str]]] = field(default_factory=dict)  # its updates, by fragment
+    merged: dict[int, list[tuple[Version, str]]] = field(default_factory=dict)  # its latest updates, by fragment
+    held: dict[int, Version] = field(default_factory=dict)  # by fragment
+    welcome: ms.Welcome | None = None  # with the settings that it uses now
 
 
 @renamed(supply="initial_model")
@@ -83,22 +89,13 @@ class Replay:
         self._on_merge = on_merge
         self._learners = {learner_id: _Learner(learner_id, own[0]) for learner_id, own in recording.processes.items()}
         self._next_processes = {learner_id: deque(own[1:]) for learner_id, own in recording.processes.items()}
-        self._merges: list[deque[Merge | Restart]] = [deque() for _ in range(recording.config.num_fragments)]
-        events: list[Merge | Restart] = [*recording.merges, *recording.restarts]
-        for event in sorted(events, key=lambda event: event.line):
-            self._merges[event.fragment_index].append(event)
+        self._received: dict[tuple[ms.RoundId, int], CheckedUpdate] = {}  # by round and learner, until merged
         # Copies of the fragments that a restarted syncer loaded from its checkpoint.
         self._saved: dict[tuple[int, Version], SavedFragment | None] = {
             (restart.fragment_index, restart.checkpoint): None for restart in recording.restarts
         }
-        # For each published version, the number of learners that have yet to apply it.
-        self._num_pending = Counter(
-            (index, arrival.version)
-            for own in recording.processes.values()
-            for process in own
-            for index, arrivals in enumerate(process.arrivals)
-            for arrival in arrivals
-        )
+        self._num_pending: dict[tuple[int, Version], int] = {}  # learners that have yet to apply each of `_values`
+        self._has_new_values = False
         self._values: dict[tuple[int, Version], tuple[Tensor, str]] = {}
 
     @cached_property
@@ -147,13 +144,19 @@ class Replay:
             self._on_update(learner, message, payload)
         elif isinstance(message, ms.Applied):
             self._on_applied(learner, message)
+        elif isinstance(message, ms.WasReset) and _RESET in learner.requested:
+            learner.requested.remove(_RESET)
+            learner.recorded.resets.popleft()
         elif isinstance(message, ms.Statistic):
             self.initial_model.take_statistic(learner.learner_id, message, payload)
         elif isinstance(message, ms.Goodbye):
             learner.is_done = True
         elif self.initial_model.take(learner.learner_id, message, payload, self.state):
             self._check_initial()
-        self._serve_all()
+        has_new_values, self._has_new_values = self._has_new_values, False
+        for one in self._learners.values() if has_new_values else [learner]:
+            if one.is_connected and not one.is_done and one.steps >= one.halts_at and self.initial_model.complete:
+                self._serve(one)
 
     def _welcome(self, learner: _Learner, hello: ms.Hello) -> None:
         if self._recording.layout is None:
@@ -179,7 +182,9 @@ class Replay:
         learner.halts_at = 0
         learner.requested.clear()  # requests in flight were lost with the previous connection
         welcome = run_spec.welcome(self._recording.incarnation, learner.recorded.begins_at or 0, plan)
-        self._send(learner, replace(welcome, syncer_shards=1))  # the replay owns all fragments itself
+        welcome = replace(welcome, syncer_shards=1)  # the replay owns all fragments itself
+        self._send(learner, welcome)
+        learner.welcome = replace(welcome, data=learner.recorded.data_plan)
         if learner.recorded is self._recording.initializer and not self.initial_model.complete:
             self._send(learner, ms.SendValues())
 
@@ -197,11 +202,11 @@ class Replay:
 
     def _on_update(self, learner: _Learner, message: ms.Update, payload: Tensor | None) -> None:
         index = message.fragment_index
-        cut = learner.recorded.operations[index][0] if learner.recorded.operations[index] else None
+        cut = learner.recorded.operations[index].first
         if not isinstance(cut, Cut) or cut.round != message.round:
             return  # a duplicate from a reconnect
         if message.steps != cut.steps or (message.tokens != cut.tokens and not self._recording.is_simulated):
-            merge = next(merge for merge in self._recording.merges if cut in merge.cuts)
+            merge = next(one for one in self._recording.timelines[index] if isinstance(one, Merge) and cut in one.cuts)
             raise DiLoCoError(
                 f"The replay diverged at {merge}: learner {cut.learner_id} trained {message.tokens:,} tokens in "
                 f"{message.steps} steps, but the tape has {cut.tokens:,} in {cut.steps}. Use the same script, "
@@ -209,18 +214,22 @@ class Replay:
             )
         assert payload is not None
         self.state.arithmetic = recorded_arithmetic(cut.arithmetic)
-        cut.received = self._executor.check(message, payload.clone())
+        self._received[cut.round, cut.learner_id] = self._executor.check(message, payload.clone())
         self._complete(learner, index)
         self._merge(index)
 
     def _on_applied(self, learner: _Learner, message: ms.Applied) -> None:
         index = message.fragment_index
-        arrival = learner.recorded.operations[index][0] if learner.recorded.operations[index] else None
+        arrival = learner.recorded.operations[index].first
         if isinstance(arrival, Arrival) and arrival.version == message.version:
             self._complete(learner, index)
+            learner.held[index] = arrival.version
+            merged = learner.merged.get(index, [])
+            while len(merged) > 1 and merged[1][0] <= arrival.version:
+                del merged[0]
             self._num_pending[index, arrival.version] -= 1
             if not self._num_pending[index, arrival.version]:
-                del self._values[index, arrival.version]
+                del self._values[index, arrival.version], self._num_pending[index, arrival.version]
 
     def _complete(self, learner: _Learner, fragment_index: int) -> None:
         learner.recorded.operations[fragment_index].popleft()
@@ -228,12 +237,11 @@ class Replay:
 
     def _merge(self, fragment_index: int) -> None:
         """Execute the fragment's pending merges in order, stopping at the first one that is still missing an update."""
-        events = self._merges[fragment_index]
-        while events:
-            event = events[0]
+        events = self._recording.timelines[fragment_index]
+        while (event := events.first) is not None:
             if isinstance(event, Restart):
                 self._restart(event)
-            elif all(cut.received is not None for cut in event.cuts):
+            elif all((cut.round, cut.learner_id) in self._received for cut in event.cuts):
                 self._execute(event)
             else:
                 return
@@ -244,19 +252,17 @@ class Replay:
         index = merge.fragment_index
         self.state.arithmetic = recorded_arithmetic(merge.cuts[0].arithmetic)
         updates = {}
+        deviations = {}  # of each update's norm, relative to the tape
         for cut in merge.cuts:
-            assert cut.received is not None
+            received = self._received.pop((cut.round, cut.learner_id))
             is_stale = cut.anchor != self.state.versions[index]
-            self._executor.add(cut.received, token_weight(cut.tokens, cut.steps), stale_anchor=is_stale)
-            updates[cut.learner_id] = update_id = cut.received.update.update_id
+            norm = self._executor.add(received, token_weight(cut.tokens, cut.steps), stale_anchor=is_stale)
+            deviations[cut.learner_id] = abs(norm - cut.norm) / (max(norm, cut.norm) or 1.0)
+            updates[cut.learner_id] = update_id = received.update.update_id
             self._learners[cut.learner_id].merged.setdefault(index, []).append((merge.version, update_id))
-            cut.received = None
         self._executor.merge(merge.cuts[0].round, index, merge.version, updates)
         if self.state.digests[index] != merge.digest and not self._recording.is_simulated:
-            raise DiLoCoError(
-                f"The replay diverged at {merge}: the parameters differ. Bitwise identical results require "
-                "the same script, data, seed, number of threads, library versions and processor type."
-            )
+            raise DiLoCoError(f"The replay diverged at {merge}: the parameters differ. {_cause(deviations)}")
         self._on_merge()
 
     def _restart(self, restart: Restart) -> None:
@@ -269,31 +275,41 @@ class Replay:
         tensors = saved.tensors
         if saved.version.outer_step != now.version.outer_step:
             tensors = {**tensors, "value": now.tensors["published"], "published": now.tensors["published"]}
+        if restart.incarnation is not None:
+            state.configure(index, self._config_of(restart.incarnation))
         state.load_fragment(index, replace(now, tensors=tensors))
         if restart.incarnation is not None:
             state.stamp(index, restart.incarnation)
+
+    def _config_of(self, incarnation: int) -> SyncerConfig:
+        return self._recording.configs.get(incarnation, self._recording.config)
 
     def _retain(self, fragment_index: int) -> None:
         """Keep a copy of the fragment's current version if a learner or a syncer restart will need it later."""
         key = fragment_index, self.state.versions[fragment_index]
         if key in self._saved:
             self._saved[key] = self.state.save_fragment(fragment_index)
-        if self._num_pending[key]:
+        self._has_new_values = True
+        if key not in self._values and (num_recipients := self._recording.num_recipients(*key)):
+            self._num_pending[key] = num_recipients
             self._values[key] = self.state.published[fragment_index].clone(), self.state.digests[fragment_index]
-
-    def _serve_all(self) -> None:
-        for learner in self._learners.values():
-            is_halted = learner.is_connected and not learner.is_done and learner.steps >= learner.halts_at
-            if is_halted and self.initial_model.complete:
-                self._serve(learner)
 
     def _serve(self, learner: _Learner) -> None:
         """Ask a paused learner to replay its operations for this step, or to train until the next recorded one."""
-        waiting = [(index, operations[0]) for index, operations in enumerate(learner.recorded.operations) if operations]
+        firsts = (operations.first for operations in learner.recorded.operations)
+        waiting = [(index, operation) for index, operation in enumerate(firsts) if operation is not None]
         next_step = min((operation.at_step for _, operation in waiting), default=None)
+        resets = learner.recorded.resets
+        is_reset_next = next_step is not None and bool(resets) and resets[0] < next_step  # it is the last of its step
+        next_step = resets[0] if is_reset_next else next_step
         if next_step is not None and next_step < learner.steps:
             raise DiLoCoError(f"The tape is inconsistent at step {next_step} of learner {learner.learner_id}.")
-        if next_step == learner.steps:
+        if next_step == learner.steps and is_reset_next:
+            if not learner.requested:
+                learner.requested.add(_RESET)
+                reason = "the recorded learner was reset here"
+                self._send(learner, ms.UpdateRefused(round=_NO_ROUND, fragment_index=0, reason=reason, start_over=True))
+        elif next_step == learner.steps:
             for index, operation in waiting:
                 if operation.at_step == learner.steps and index not in learner.requested:
                     self._request(learner, index, operation)
@@ -309,7 +325,14 @@ class Replay:
                 self._send(learner, ms.Released() if begins_at is None else ms.Start(outer_step=begins_at))
 
     def _request(self, learner: _Learner, index: int, operation: Cut | Arrival) -> None:
+        if not self._adopt_settings(learner, operation):
+            return
         if isinstance(operation, Cut):
+            if learner.held.get(index) != operation.anchor:
+                raise DiLoCoError(
+                    f"The tape does not record when learner {learner.learner_id} received the base of one of its "
+                    "updates. Its connection failed at that moment, or the tape was modified."
+                )
             learner.requested.add(index)
             self._send(learner, ms.Ask(round=operation.round, fragment_index=index))
         elif (index, operation.version) in self._values:
@@ -321,6 +344,18 @@ class Replay:
                 digest=digest, merged_updates=tuple((learner.learner_id, update_id) for update_id in merged[-1:]),
             )  # fmt: skip
             self._send(learner, publication, value.view(torch.uint8))
+
+    def _adopt_settings(self, learner: _Learner, operation: Cut | Arrival) -> bool:
+        """Give a learner the settings of the syncer that caused an operation. Return ``False`` if it is too early."""
+        config = self._config_of((operation.round if isinstance(operation, Cut) else operation.version).incarnation)
+        assert learner.welcome is not None
+        if (learner.welcome.wire_format, learner.welcome.sync_every) == (config.wire_format, config.sync_every):
+            return True
+        if learner.requested:  # they need the present settings
+            return False
+        learner.welcome = replace(learner.welcome, wire_format=config.wire_format, sync_every=config.sync_every)
+        self._send(learner, learner.welcome)
+        return True
 
     def _send(self, learner: _Learner, message: ms.Message, payload: Tensor = IN_ORDER) -> None:
         self._links.send([learner.learner_id], message, payload)
@@ -348,6 +383,22 @@ class Replay:
             learner.is_connected and not learner.requested and learner.steps >= learner.halts_at for learner in learners
         )
         if learners and is_stuck and self.initial_model.complete:
-            left = sorted((merges[0] for merges in self._merges if merges), key=lambda merge: merge.line)
+            firsts = (timeline.first for timeline in self._recording.timelines)
+            left = sorted((event for event in firsts if event is not None), key=lambda event: event.line)
             what = left[0] if left else "its end"
             raise DiLoCoError(f"The tape is inconsistent: {what} depends on a later event.")
+
+
+def _cause(deviations: dict[int, float]) -> str:
+    """Explain a diverged merge, given by what fraction the norm of each learner's update differs from the tape."""
+    learner_id, deviation = max(deviations.items(), key=lambda item: item[1])
+    if deviation > _ROUNDING_DEVIATION:
+        return (
+            f"The size of learner {learner_id}'s update differs from the tape by {deviation:.2%}, so it trained "
+            "differently. Use the same script, data and seed."
+        )
+    return (
+        f"The sizes of the updates agree with the tape to within {deviation:.0e}, so only the rounding differs. Use "
+        "the same processor type, number of threads and library versions. The wire format can hide such differences "
+        "in earlier merges."
+    )

@@ -10,13 +10,13 @@ import torch
 from torch import Tensor
 
 from hf_diloco.core.arithmetic import Arithmetic
-from hf_diloco.core.codec import Encoded, Slabs, decode, digest, encode, slabs
+from hf_diloco.core.codec import Encoded, Slabs, decode, digest, encode, encoded_size, slabs
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.merge import MergeAccumulator
 from hf_diloco.core.messages import Publication, Version
 from hf_diloco.core.outer import OuterOptimizer
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
 from hf_diloco.core.shard_messages import FragmentInfo
 from hf_diloco.kernels import arithmetic_for
 from hf_diloco.syncer.gate import FragmentGate
@@ -69,6 +69,7 @@ class GlobalState:
         self.owned = range(layout.num_fragments) if owned is None else owned
         self.remote = frozenset(range(layout.num_fragments)).difference(self.owned)
         self._config = config
+        self._configs = [config] * layout.num_fragments  # they differ only during a replay
         self._store_remote = store_remote
         sizes = [0 if fragment.index in self.remote else fragment.num_parameters for fragment in layout.fragments]
         self.num_owned_parameters = sum(sizes)
@@ -106,6 +107,12 @@ class GlobalState:
             accumulator.add(update, 1.0, in_place=True)
         sample.merge(0, accumulator.result(), Version(1, 1), updates)
 
+    def configure(self, fragment_index: int, config: SyncerConfig) -> None:
+        """Give one fragment the settings of a resumed syncer, for a replay. This resets its momentum."""
+        self._configs[fragment_index] = config
+        value, fragment = self.values[fragment_index], self.layout.fragments[fragment_index]
+        self._outer[fragment_index] = OuterOptimizer.for_fragment(value, fragment, self.layout, config)
+
     def set_initial(self, fragment_index: int, value: Tensor) -> None:
         """Set the initial parameters of a fragment."""
         if fragment_index in self.remote:
@@ -135,7 +142,8 @@ class GlobalState:
         self.merged[fragment_index].update(result.merged)
 
     def new_accumulator(self, fragment_index: int, room: Tensor | None = None) -> MergeAccumulator:
-        return self.arithmetic.new_accumulator(self.layout.fragments[fragment_index], self._config.merge, room)
+        rule = self._configs[fragment_index].merge
+        return self.arithmetic.new_accumulator(self.layout.fragments[fragment_index], rule, room)
 
     def pseudogradient(self, fragment_index: int, shipped: Slabs, *, stale_anchor: bool) -> Slabs:
         """Convert a learner's update (parameters before local training minus parameters after) to a pseudogradient.
@@ -159,8 +167,9 @@ class GlobalState:
         if self._config.on_arrival == "overwrite":
             self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
         fragment = self.layout.fragments[fragment_index]
+        wire_format = self._configs[fragment_index].wire_format
         self._differences[fragment_index], new_digest = self.arithmetic.step_and_publish(
-            fragment, self._outer[fragment_index], merged, len(updates), published, self._config.wire_format
+            fragment, self._outer[fragment_index], merged, len(updates), published, wire_format
         )
         self.note_merge(fragment_index, FragmentInfo(version, new_digest, dict(updates)))
 
@@ -240,13 +249,15 @@ class GlobalState:
         Returns ``False`` and leaves the fragment unchanged if the digest of the result does not match ``expected``.
         """
         published = self.published[fragment_index]
-        value = decode(difference, self._config.wire_format, published.shape).add_(published)
-        if digest(value) != expected:
-            return False
-        self.set_initial(fragment_index, value)
-        self.versions[fragment_index] = version
-        self.merged[fragment_index].update(updates)
-        return True
+        for wire_format in WIRE_FORMATS:  # a resume may have changed it since the entry was written
+            if encoded_size(len(published), wire_format) == len(difference):
+                value = decode(difference, wire_format, published.shape).add_(published)
+                if digest(value) == expected:
+                    self.set_initial(fragment_index, value)
+                    self.versions[fragment_index] = version
+                    self.merged[fragment_index].update(updates)
+                    return True
+        return False
 
     def stamp(self, fragment_index: int, incarnation: int) -> None:
         """Update a fragment's version after a syncer restart. Up-to-date learners need not download it again."""
