@@ -199,6 +199,7 @@ def main() -> None:
         syncer_shards=options.syncer_shards,
         wire_format=options.wire_format,
         keep_checkpoints=options.keep_checkpoints,
+        rollback_window_seconds=0,  # the run is too short to fill it
         checkpoint_every_seconds=options.checkpoint_every_seconds,
         **({} if options.early_merges else {"sync_every": 24}),
     )

@@ -89,7 +89,7 @@ def test_every_setting_has_a_documented_flag(hf_diloco, command):
         (["launch", "--num-learners", "2", "--run-dir", "train.py", "SCRIPT"], "is not a directory"),
         (["launch", "--num-learners", "2", "--resume", "SCRIPT"], "requires the --run-dir"),
         (["launch", "--num-learners", "2", "--resume", "--run-dir", "new", "SCRIPT"], "has no run to resume"),
-        (["launch", "--num-learners", "2", "--resume", "--run-dir", "BEGUN", "--outer-lr", "0.5", "SCRIPT"], "not 0.5"),
+        (["launch", "--num-learners", "2", "--resume", "--run-dir", "BEGUN", "--overlap-steps=5", "SCRIPT"], "not 5"),
         (["launch", "--num-learners", "2", "--max-restarts", "-1", "SCRIPT"], "--max-restarts"),
         (["launch", "--num-learners", "2", "--nproc-per-learner", "0", "SCRIPT"], "--nproc-per-learner"),
         (["launch", "--num-learners", "2", "--accelerate-config", "missing.yaml", "SCRIPT"], "missing.yaml"),
@@ -123,7 +123,7 @@ def test_every_setting_has_a_documented_flag(hf_diloco, command):
             "--min-quorum 0 is out of range",
         ),
         (["syncer", "--listen", "127.0.0.1:0", "--run-dir", "USED"], "choose another --run-dir"),
-        (["syncer", "--listen", "127.0.0.1:0", "--run-dir", "BEGUN", "--outer-lr", "0.5"], "--outer-lr 1.0, not 0.5"),
+        (["syncer", "--listen", "127.0.0.1:0", "--run-dir", "BEGUN", "--overlap-steps=5"], "--overlap-steps 2, not 5"),
     ],
 )
 def test_usage_errors_exit_with_code_2(hf_diloco, tmp_path, monkeypatch, words, said):

@@ -66,9 +66,9 @@ def test_coordinator_disk_estimate_includes_complete_checkpoints():
     final = 8e9
     complete = 12e9
     export = 4e9
-    assert needs.shard_disk(1) == pytest.approx(3 * own, rel=0.02)
-    assert needs.disk(1, finishes=True) == pytest.approx(own + final + export, rel=0.02)
-    assert needs.disk(1) == pytest.approx(2 * own + 2 * complete + export, rel=0.02)
+    assert needs.shard_disk(1) == pytest.approx(5 * own, rel=0.02)
+    assert needs.disk(1, finishes=True) == pytest.approx(3 * own + final + export, rel=0.02)
+    assert needs.disk(1) == pytest.approx(4 * own + 2 * complete + export, rel=0.02)
 
 
 def test_stopped_run_needs_extra_disk_space():
@@ -77,8 +77,8 @@ def test_stopped_run_needs_extra_disk_space():
     checkpoint = 144e6
     journal = 24e6
     last_merges = 48e6
-    assert needs.shard_disk(1, finishes=True) == pytest.approx(2 * checkpoint + journal)
-    assert needs.shard_disk(1) == pytest.approx(2 * checkpoint + journal + last_merges)
+    assert needs.shard_disk(1, finishes=True) == pytest.approx(4 * checkpoint + journal)
+    assert needs.shard_disk(1) == pytest.approx(4 * checkpoint + journal + last_merges)
 
 
 def test_paused_learner_needs_extra_memory_only_with_small_fragments():

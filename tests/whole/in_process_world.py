@@ -120,8 +120,8 @@ class World:
 class DyingSyncer(Syncer):
     """A syncer that simulates a crash between two events, after which it writes and sends nothing."""
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
         self.dies = threading.Event()
 
     def _on_link_event(self, event: Any) -> None:

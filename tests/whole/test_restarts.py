@@ -241,6 +241,7 @@ def test_syncer_without_checkpoints_rejects_running_learners(tmp_path: Path) -> 
     learner.join()
     world.kill_syncer()
     shutil.rmtree(world.directory.checkpoints)
+    shutil.rmtree(world.directory.hourly)
     world.restart_syncer()
 
     def train_on() -> None:
@@ -257,7 +258,7 @@ def test_syncer_without_checkpoints_rejects_running_learners(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("what", ["tape.jsonl", "checkpoints"])
 def test_deleted_run_files_are_detected(tmp_path: Path, what: str) -> None:
-    world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
+    world = RestartWorld(tmp_path, num_fragments=2, sync_every=4, rollback_window_seconds=0)
     world.start(train, world, 0, steps=10_000)
     wait_for_merges(world, 3)
     world.kill_syncer()

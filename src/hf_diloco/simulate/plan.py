@@ -25,7 +25,9 @@ from hf_diloco.simulate.cluster import ELASTIC, Cluster
 from hf_diloco.simulate.cluster_run import measure
 from hf_diloco.simulate.merge_cost import SyncerCpu
 from hf_diloco.syncer.admission import layout_of
+from hf_diloco.syncer.disk.rollback import NUM_HOURLY
 from hf_diloco.syncer.disk.saver import JOURNAL_BYTES_A_PARAMETER
+from hf_diloco.syncer.disk.tape_parts import PART_BYTES
 from hf_diloco.syncer.shards.capacity import checkpoint_bytes_per_parameter, state_bytes_per_parameter
 
 _FORMATS = ("bf16", "int8", "int4")  # in order of preference
@@ -33,6 +35,7 @@ _BANDWIDTH_FRACTION = 0.5  # the rest is left for joining learners and other tra
 _CPU_FRACTION = 0.75  # the rest is left for checkpoints and joining learners
 _RECONFIGURE_SECONDS = 12.0  # of elastic data-parallel training; fitted to arXiv 2604.21428, Table 1
 _NUM_SIMULATED_FAILURES = 1000
+_TAPE_COMPRESSION = 0.12  # size of a compressed part, relative to the original
 _NUM_JOURNALS = 2  # those of the last two checkpoints
 _MULTI_RANK_LAG_STEPS = 2
 # Calibrated with benchmarks/plan.py. docs/benchmarks.md says which runs were used.
@@ -288,11 +291,13 @@ class Needs:
         per_merge = _TAPE_BYTES_PER_MERGE + self.num_learners * _TAPE_BYTES_PER_UPDATE
         data_reports = num_steps * self.num_learners * _TAPE_BYTES_PER_LEARNER_STEP
         joins = self.num_learners * self._num_fragments * _TAPE_BYTES_PER_DOWNLOAD
-        return joins + self.num_merges(site, num_steps) * per_merge + data_reports
+        written = joins + self.num_merges(site, num_steps) * per_merge + data_reports
+        return min(written, PART_BYTES + _TAPE_COMPRESSION * written)
 
     def shard_disk(self, step_seconds: float, early_merges: Sequence[float] = (), *, finishes: bool = False) -> float:
         """Estimate the peak disk use of the largest shard's checkpoints and journals. See `disk` for arguments."""
         num_kept = self.config.keep_checkpoints * (2 if self.config.save_every else 1)
+        num_kept += NUM_HOURLY if self.config.rollback_window_seconds else 0
         num_journals = min(self.config.keep_checkpoints, _NUM_JOURNALS)
         num_steps = num_journals * self._steps_per_checkpoint(step_seconds)
         early = early_merges[: int(num_steps)]

@@ -18,6 +18,7 @@ from hf_diloco.syncer.disk.fragment_files import RemoteFragment, fragment_path
 from hf_diloco.syncer.disk.saved_run import Facts
 from hf_diloco.syncer.disk.saver import Saver
 from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.syncer.mirror.background import Mirror
 from hf_diloco.syncer.published import PublishedTensors
 from hf_diloco.syncer.shards.remote import RemoteShards
 from hf_diloco.syncer.state import GlobalState
@@ -30,7 +31,13 @@ class Checkpointer:
     """Coordinates checkpointing across all syncer shards. Must only be used from the event loop thread."""
 
     def __init__(
-        self, saver: Saver, shards: RemoteShards, state: GlobalState, tape: Tape, facts: Callable[[], Facts]
+        self,
+        saver: Saver,
+        shards: RemoteShards,
+        state: GlobalState,
+        tape: Tape,
+        facts: Callable[[], Facts],
+        mirror: Mirror | None = None,
     ) -> None:
         self._saver = saver
         self._shards = shards
@@ -38,6 +45,8 @@ class Checkpointer:
         self._tape = tape
         self._facts = facts
         self._coverage: tuple[Coverage, ...] = ()  # of the checkpoint in progress
+        self._mirror = mirror
+        self._is_for_mirror = False  # the checkpoint in progress
 
     @property
     def _is_busy(self) -> bool:
@@ -49,21 +58,29 @@ class Checkpointer:
             return now + _POLL_SECONDS
         return self._saver.due_at if may_begin else math.inf
 
-    def begin(self) -> None:
-        """Start a background checkpoint."""
+    def begin(self, *, is_for_mirror: bool = False) -> None:
+        """Start a background checkpoint. One for the mirror also gets the fragments of the other shards."""
         facts = self._facts()
         self._coverage = facts.coverage
-        self._saver.begin(facts, self._shards.save(self._state, facts).result)
+        self._is_for_mirror = is_for_mirror
+        is_hourly = self._saver.is_hourly_due and (self._shards.all_serving or self._shards.checkpoint is None)
+        remote = self._shards.save(self._state, facts, collect=is_for_mirror, is_hourly=is_hourly)
+        self._saver.begin(facts, remote.result, is_hourly=is_hourly)
 
     def begin_if_due(self, now: float) -> None:
         """Start a background checkpoint if one is due and none is in progress."""
-        if not self._is_busy and self._saver.is_due(now):
-            self.begin()
+        if self._is_busy:
+            return
+        is_for_mirror = self._mirror is not None and self._shards.all_serving and self._mirror.reserve(now)
+        if is_for_mirror or self._saver.is_due(now):
+            self.begin(is_for_mirror=is_for_mirror)
 
     def poll(self) -> bool:
         """Return whether a background checkpoint has completed. Raise ``DiLoCoError`` if it has failed."""
         if (path := self._saver.result()) is not None:
             self._record(path, self._coverage, durable=False)
+            if self._is_for_mirror and self._mirror is not None:
+                self._mirror.upload(path)
         return path is not None
 
     def collect(self, wait: Callable[[Callable[[], bool]], None]) -> dict[int, RemoteFragment] | None:

@@ -1,8 +1,7 @@
-"""Extends a finished run by rewriting its final checkpoint as an intermediate checkpoint of a longer run."""
+"""Changes the length of a run. A finished run is extended by rewriting its final checkpoint as an intermediate one."""
 
 from __future__ import annotations
 
-import copy
 import math
 from dataclasses import replace
 
@@ -27,8 +26,7 @@ def longer_spec(saved: SavedRun, hello: Hello, total_steps: int | None) -> RunSp
             return None
         if (num_epochs := hello.data.num_epochs or 0) <= run_spec.num_epochs:
             return None
-        first = replace(first, data=first.data._replace(num_epochs=num_epochs))
-        steps = math.ceil(length * num_epochs / run_spec.num_epochs)  # an estimate
+        longer = with_epochs(run_spec, num_epochs)
     else:
         steps = max(total_steps or 0, length)
         is_comparable = hello.steps_from_epochs == first.steps_from_epochs
@@ -36,9 +34,26 @@ def longer_spec(saved: SavedRun, hello: Hello, total_steps: int | None) -> RunSp
             steps = hello.total_steps or steps
         if steps == length:
             return None
-        first = replace(first, total_steps=steps)
-    longer = replace(run_spec, config=replace(run_spec.config, total_steps=steps), hello=first)
+        longer = with_steps(run_spec, steps)
     return None if longer.rejection_reason(hello) else longer
+
+
+def with_steps(run_spec: RunSpec, total_steps: int, *, is_explicit: bool = False) -> RunSpec:
+    """Return a run's description with another number of steps. An explicit one overrides the learners' epochs."""
+    first = run_spec.hello
+    first = replace(first, total_steps=total_steps, steps_from_epochs=first.steps_from_epochs and not is_explicit)
+    return replace(run_spec, config=replace(run_spec.config, total_steps=total_steps), hello=first)
+
+
+def with_epochs(run_spec: RunSpec, num_epochs: float) -> RunSpec:
+    """Return the description of a run by epochs with another number of epochs."""
+    first, length = run_spec.hello, run_spec.config.total_steps
+    assert first.data is not None
+    assert length is not None
+    assert run_spec.num_epochs is not None
+    steps = math.ceil(length * num_epochs / run_spec.num_epochs)  # an estimate
+    first = replace(first, data=first.data._replace(num_epochs=num_epochs))
+    return replace(run_spec, config=replace(run_spec.config, total_steps=steps), hello=first)
 
 
 def extend(saved: SavedRun, run_spec: RunSpec, *, incarnation: int, tape_bytes: int) -> SavedRun:
@@ -50,13 +65,9 @@ def extend(saved: SavedRun, run_spec: RunSpec, *, incarnation: int, tape_bytes: 
         incarnation: The sequence number of this syncer process, which increases with every restart.
         tape_bytes: The current size of the event tape on disk. Events before this offset are skipped when resuming.
     """
-    data = copy.deepcopy(saved.facts.data)
-    for dataset in data.datasets.values():
-        dataset.spec = dataset.spec._replace(num_epochs=run_spec.num_epochs)
     facts = replace(
-        saved.facts,
+        saved.with_spec(run_spec).facts,
         final=False,
-        data=data,
         incarnation=incarnation,
         tape_bytes=tape_bytes,
         known_learners=sorted(account["learner_id"] for account in saved.facts.accounts),

@@ -6,6 +6,7 @@ import logging
 from pathlib import Path
 from typing import NamedTuple
 
+from hf_diloco.core.data_records import UNLIMITED
 from hf_diloco.core.rounds import Recovered
 from hf_diloco.core.shards import STOPPED_WAITING
 from hf_diloco.errors import DiLoCoError
@@ -84,4 +85,5 @@ def recover(
             "This happens after a power failure, or if the directory was copied during the run. The run resumes from "
             f"step {step} without them."
         )
-    return Recovery(protocol, merges, max((merge.version.outer_step for merge in lost), default=0))
+    lost_until = max((merge.version.outer_step for merge in lost), default=0)
+    return Recovery(protocol, merges, UNLIMITED if history.is_restored else lost_until)

@@ -88,8 +88,9 @@ def test_resumed_run_keeps_its_settings(tmp_path):
     with directory:
         assert directory.has_run
         assert directory.settings_of_run({"outer_lr": 0.5}) == config_to_dict(SyncerConfig(outer_lr=0.5))
-        with pytest.raises(ConfigError, match=r"started with outer_lr=0\.5, not 0\.7\. Omit --outer-lr"):
-            directory.settings_of_run({"outer_lr": 0.7})
+        with pytest.raises(ConfigError, match=r"started with overlap_steps=2, not 7\. Omit --overlap-steps"):
+            directory.settings_of_run({"overlap_steps": 7})
+        assert directory.settings_of_run({"outer_lr": 0.7}) == config_to_dict(SyncerConfig(outer_lr=0.7))
         assert directory.settings_of_run({"eval_every": 7})["eval_every"] == 7, "it makes no other run"
         directory.config.write_text('{"outer_lr": 0.5, "gone": 1}')
         with pytest.raises(ConfigError, match="unknown setting 'gone'"):
@@ -108,12 +109,11 @@ def test_settings_from_first_learner_cannot_be_changed(tmp_path):
     with directory.tape.open("a") as tape:
         tape.write('{"kind": "values"}\n')
     assert directory.settings_of_run({"total_steps": 100})["num_shards"] == 3
-    with pytest.raises(ConfigError, match=r"started with total_steps=100, not 500\. Omit --total-steps"):
-        directory.settings_of_run({"total_steps": 500})
+    assert directory.settings_of_run({})["total_steps"] is None, "the checkpoint has the run's length"
     with pytest.raises(ConfigError, match=r"started with num_fragments=4, not 24\."):
         directory.settings_of_run({"num_fragments": 24})
-    with pytest.raises(ConfigError, match=r"started with outer_lr=1\.0, not 0\.5\."):
-        directory.settings_of_run({"outer_lr": 0.5})
+    with pytest.raises(ConfigError, match=r"started with num_shards=3, not 5\."):
+        directory.settings_of_run({"num_shards": 5})
 
 
 def fail_to_start(path, tape=""):

@@ -29,8 +29,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
-from hf_diloco.syncer.disk.files import flush as flush
-from hf_diloco.syncer.disk.files import link_or_copy
+from hf_diloco.syncer.disk.files import flush, link_or_copy
 
 logger = logging.getLogger(__name__)
 
@@ -179,13 +178,13 @@ def load_checkpoint(path: Path) -> Checkpoint:
     return Checkpoint(path=path, outer_step=outer_step, meta=meta, files=files)
 
 
-def latest_checkpoint(directory: Path) -> Checkpoint | None:
-    """Return the latest intact checkpoint, or ``None`` if the directory has no checkpoints.
+def latest_checkpoint(directory: Path, *others: Path) -> Checkpoint | None:
+    """Return the latest intact checkpoint in ``directory`` or in ``others``, or ``None`` if they have no checkpoints.
 
     Damaged checkpoints are skipped with a :class:`DiLoCoWarning`. If all are damaged, ``DiLoCoError`` is raised.
     """
     last_error: DiLoCoError | None = None
-    paths = checkpoint_paths(directory)
+    paths = sorted((path for kind in (*others, directory) for path in checkpoint_paths(kind)), key=_step_of)
     for path in reversed(paths):
         try:
             return load_checkpoint(path)
@@ -200,6 +199,10 @@ def latest_checkpoint(directory: Path) -> Checkpoint | None:
             "from those."
         )
     return None
+
+
+def _step_of(path: Path) -> int:
+    return int(path.name.removeprefix("step-"))
 
 
 def step_name(outer_step: int) -> str:

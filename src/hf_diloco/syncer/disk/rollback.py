@@ -5,13 +5,56 @@ from __future__ import annotations
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+import msgspec
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step, prune_checkpoints, read_meta, step_name
-from hf_diloco.syncer.disk.files import link_tree
+from hf_diloco.syncer.disk.files import flush, link_tree, write_whole
 from hf_diloco.syncer.disk.fragment_files import fragment_path
 from hf_diloco.syncer.disk.run_directory import RunDirectory
+
+NUM_HOURLY = 2  # so that the older one has the full age when the newer one has just been written
+
+
+class Rollback(NamedTuple):
+    """A rollback. The last one is stored, so that a restart with the same command does not repeat it."""
+
+    outer_step: int = 0
+    skips_data: bool = False
+    number: int = 0  # increases with every rollback; 0 if there was none
+
+    def save(self, directory: RunDirectory) -> None:
+        """Store this rollback as the run's last one."""
+        write_whole(directory.last_rollback, msgspec.json.encode(self).decode() + "\n")
+        flush(directory.path)
+
+
+def last_rollback(directory: RunDirectory) -> Rollback:
+    """Return the run's last rollback. Raise ``DiLoCoError`` if its record is damaged."""
+    path = directory.last_rollback
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Rollback) if path.exists() else Rollback()
+    except (OSError, msgspec.DecodeError) as error:
+        raise DiLoCoError(f"{path} cannot be read: {error}. Delete it, and omit --rollback-to.") from error
+
+
+def is_hourly_due(directory: RunDirectory, window_seconds: float) -> bool:
+    """Return whether the next checkpoint is to be kept, because the last kept one is ``window_seconds`` old."""
+    kept, latest = (_written_at(kind) for kind in (directory.hourly, directory.checkpoints))
+    return window_seconds > 0 and (kept is None or (latest or kept) - kept >= window_seconds)
+
+
+def _written_at(kind: Path) -> float | None:
+    return max((path.stat().st_mtime for path in kind.glob("step-*/checkpoint.json")), default=None)
+
+
+def keep_as_hourly(directory: RunDirectory, checkpoint: Path) -> None:
+    """Keep a checkpoint until two later ones have been kept."""
+    if not (target := directory.hourly / checkpoint.name).exists():
+        link_tree(checkpoint, target)
+        prune_checkpoints(directory.hourly, NUM_HOURLY)
 
 
 def is_complete(path: Path, meta: Mapping[str, Any]) -> bool:
@@ -56,8 +99,7 @@ def fallback_step(directory: RunDirectory) -> int | None:
 
 def all_checkpoints(directory: RunDirectory) -> dict[int, Path]:
     """Return a mapping from step to path for all checkpoints, including those kept for rollback."""
-    kinds = (directory.joint, directory.checkpoints, directory.fallback)  # for the same step, the last one wins
-    return {step: path for kind in kinds for step, path in checkpoints_by_step(kind).items()}
+    return {step: path for kind in directory.checkpoint_kinds for step, path in checkpoints_by_step(kind).items()}
 
 
 def pending_rollback(directory: RunDirectory) -> int | None:

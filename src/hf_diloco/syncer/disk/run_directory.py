@@ -26,7 +26,7 @@ from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.links.port.syncer_secret import given_syncer_secret
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.syncer.disk import events, run_format, status_file
-from hf_diloco.syncer.disk.files import write_whole as write_whole
+from hf_diloco.syncer.disk.files import write_whole
 from hf_diloco.syncer.disk.tape import read_events
 from hf_diloco.syncer.disk.tape_parts import tape_exists
 
@@ -56,8 +56,13 @@ class RunDirectory:
         self.checkpoints = self.path / "checkpoints"
         self.joint = self.path / "joint"  # checkpoints kept because of save_every
         self.fallback = self.path / "fallback"  # a sharded run's last checkpoint with all fragments
+        self.hourly = self.path / "hourly"  # checkpoints kept because of rollback_window_seconds
         self.gone_back = self.path / "gone-back"  # checkpoints and journals that a rollback discarded
         self.pending_rollback = self.path / "pending-rollback"  # target step of a rollback in progress
+        self.last_rollback = self.path / "rollback.json"
+        self.mirror_position = self.path / "mirror.json"  # the last upload to the mirror
+        self.restored = self.path / "restored"  # the mirror's generation, if the run was restored from it
+        self.epochs = self.path / "epochs"  # the value of --epochs
         self.format = self.path / run_format.NAME
         self.journal = self.path / "journal"
         self.token = self.path / "token"
@@ -80,7 +85,8 @@ class RunDirectory:
 
     def _create(self) -> None:
         own = [self.checkpoints, self.logs, self._lock, self.token, self.certificate, self.tape, self.format]
-        own += [self.status, self.address, self.advertised, self.path / "run-id", self.path, *self.path.parents]
+        own += [self.status, self.address, self.advertised, self.mirror_position, self.path / "run-id"]
+        own += [self.path, *self.path.parents]
         self._created = [path for path in own if not path.exists()]
         try:
             for directory in (self.checkpoints, self.logs):
@@ -206,7 +212,12 @@ class RunDirectory:
     @property
     def has_checkpoints(self) -> bool:
         """Whether any checkpoint exists, even a damaged one."""
-        return self.checkpoints.is_dir() and any(self.checkpoints.iterdir())
+        return any(any(kind.glob("*")) for kind in self.checkpoint_kinds)
+
+    @property
+    def checkpoint_kinds(self) -> tuple[Path, ...]:
+        """The directories that hold checkpoints. Of two checkpoints of one step, the later directory's is preferred."""
+        return (self.hourly, self.joint, self.checkpoints, self.fallback)
 
     def settings_of_run(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """Return the run's stored settings, overridden by ``given``. Unset settings have the value ``None``.
@@ -230,8 +241,7 @@ class RunDirectory:
             if settings[name] is None:
                 settings[name] = value
         for name, value in given.items():
-            is_longer = name == "total_steps" and value > (settings[name] or value)
-            if name in MAY_CHANGE or (is_longer and self.load_status().state == "finished"):
+            if name in MAY_CHANGE:
                 settings[name] = value
             elif value != settings[name]:
                 is_unset = settings[name] is None
@@ -248,11 +258,7 @@ class RunDirectory:
         resolved: dict[str, Any] = {}
         for event in read_events(self.tape) if self.has_tape else ():
             if isinstance(event, events.Layout):
-                resolved = {
-                    "num_fragments": event.num_fragments,
-                    "total_steps": event.total_steps,
-                    "num_shards": event.num_shards,
-                }
+                resolved = {"num_fragments": event.num_fragments, "num_shards": event.num_shards}
             elif isinstance(event, events.Values):
                 return resolved
         return None
@@ -308,7 +314,10 @@ class RunDirectory:
 
     def write_config(self, config: SyncerConfig) -> None:
         """Save the run's settings to ``config.json``."""
-        write_whole(self.config, json.dumps(config_to_dict(config), indent=2) + "\n")
+        settings = config_to_dict(config)
+        if config.mirror and "://" not in config.mirror:  # a resume may run in another working directory
+            settings["mirror"] = str(Path(config.mirror).expanduser().absolute())
+        write_whole(self.config, json.dumps(settings, indent=2) + "\n")
 
     def read_address(self) -> str | None:
         """Return the address that the last syncer listened on, if any."""

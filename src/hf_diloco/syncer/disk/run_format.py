@@ -25,8 +25,9 @@ from hf_diloco.syncer.disk.files import building, link_or_copy
 RUN_FORMAT = 3  # raise it when the previous release could no longer resume or export a run
 NAME = "format.json"
 _BACKED_UP = (
-    "checkpoints", "joint", "fallback", "journal", "model", "tape", "tape.jsonl", "config.json", "status.json", NAME,
-    "faults.jsonl", "pending-rollback", "run-id", "epochs", "learner_ids.json", "shard.json",
+    "checkpoints", "joint", "hourly", "fallback", "journal", "model", "tape", "tape.jsonl", "config.json", NAME,
+    "status.json", "faults.jsonl", "pending-rollback", "rollback.json", "run-id", "epochs", "learner_ids.json",
+    "shard.json", "evicted",
 )  # fmt: skip
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import shutil
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping
@@ -49,7 +50,7 @@ from hf_diloco.syncer.disk.rollback import all_checkpoints, fallback_step, is_co
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.run_format import upgrade_metadata
 from hf_diloco.syncer.disk.tape import read_events
-from hf_diloco.syncer.disk.tape_parts import tape_exists
+from hf_diloco.syncer.disk.tape_parts import is_intact, tape_exists
 from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.published import PublishedTensors
 from hf_diloco.syncer.state import GlobalState, SavedFragment
@@ -85,6 +86,7 @@ class Facts:
     bytes_sent: int = 0
     data: DataState = field(default_factory=DataState)
     coverage: tuple[Coverage, ...] = ()
+    num_restarts: int = 0  # of the syncer, after it died
 
 
 def save_run(
@@ -205,8 +207,15 @@ class SavedRun:
         """Like :meth:`tensors`, but read each tensor when it is looked up."""
         return PublishedTensors(self.run_spec.layout, lambda index: load_tensors(self._path(index))["published"])
 
-    def history(self, tape: Path) -> History:
-        """Read the events after this checkpoint from the tape."""
+    def with_spec(self, run_spec: RunSpec) -> SavedRun:
+        """Return this checkpoint as part of a run of another length. Its files are not changed."""
+        data = copy.deepcopy(self.facts.data)
+        for dataset in data.datasets.values():
+            dataset.spec = dataset.spec._replace(num_epochs=run_spec.num_epochs)
+        return SavedRun(self.checkpoint, run_spec, replace(self.facts, data=data))
+
+    def history(self, tape: Path, *, is_forgotten: bool = False) -> History:
+        """Read the events after this checkpoint from the tape. For a rollback, ``is_forgotten`` discards them."""
         facts = self.facts
         history = History(
             known_learners=set(facts.known_learners),
@@ -214,15 +223,21 @@ class SavedRun:
             incarnation=facts.incarnation,
             started=facts.started,
             final=facts.final,
+            num_restarts=facts.num_restarts,
+            is_running=True,
         )
-        return history.read(read_events(tape, facts.tape_bytes)) if tape_exists(tape) else history
+        since = read_events(tape, facts.tape_bytes) if tape_exists(tape) else iter(())
+        if is_forgotten:
+            history.read(event for event in since if isinstance(event, events.Start | events.Finish)).forget()
+        return history.read(since)
 
     def counts_lost_merges(self, tape: Path) -> bool:
         """Return whether the statistics in this checkpoint include merges that were lost in a later recovery.
 
         This can happen if a shard was unavailable when the checkpoint was taken and its journal was lost afterwards.
+        The statistics can only be counted again if no part of the tape was deleted.
         """
-        return any(
+        return is_intact(tape) and any(
             fragment.adopted.outer_step < version.outer_step
             for event in read_events(tape, self.facts.tape_bytes)
             if isinstance(event, events.Recovered)
@@ -264,14 +279,16 @@ def run_at_step(directory: RunDirectory, outer_step: int) -> SavedRun:
     return SavedRun.from_checkpoint(load_checkpoint(paths[outer_step]))
 
 
-def archive_newer_checkpoints(directory: RunDirectory, outer_step: int, *, with_journal: bool = True) -> None:
-    """Archive the checkpoints after ``outer_step``, so that a restart does not load them after a rollback."""
-    source = all_checkpoints(directory)[outer_step]
-    if source != (target := directory.checkpoints / source.name):  # a restart looks only there
+def archive_newer_checkpoints(
+    directory: RunDirectory, outer_step: int, source: Path | None = None, *, with_journal: bool = True
+) -> None:
+    """Archive the checkpoints after ``outer_step``, so that a restart loads ``source``, a checkpoint of that step."""
+    source = source or all_checkpoints(directory)[outer_step]
+    if source != (target := directory.checkpoints / source.name):  # where a restart looks first
         shutil.rmtree(target, ignore_errors=True)
         link_tree(source, target)
     journal = [directory.journal] if with_journal else []
-    for kind in (directory.checkpoints, directory.joint, directory.fallback, *journal):
+    for kind in (*directory.checkpoint_kinds, *journal):
         for step, path in checkpoints_by_step(kind).items():
             if step > outer_step:
                 archived = directory.gone_back / kind.name / f"{path.name}-{time.time_ns()}"
@@ -281,7 +298,7 @@ def archive_newer_checkpoints(directory: RunDirectory, outer_step: int, *, with_
 
 def latest_run(directory: RunDirectory) -> SavedRun | None:
     """Load the latest intact checkpoint, if any. Raise ``DiLoCoError`` if all are damaged or incompatible."""
-    found = latest_checkpoint(directory.checkpoints)
+    found = latest_checkpoint(directory.checkpoints, directory.hourly, directory.joint, directory.fallback)
     return None if found is None else SavedRun.from_checkpoint(found)
 
 
@@ -303,13 +320,18 @@ class History:
     processes: dict[int, str] = field(default_factory=dict)  # each learner's latest incarnation
     merges: list[events.Round] = field(default_factory=list)  # excluding those that a recovery lost
     evaluations: list[Evaluation] = field(default_factory=list)
+    num_restarts: int = 0  # of the syncer, after it died
+    is_running: bool = False  # the last syncer did not shut down
     is_forgotten: bool = False  # by a rollback
+    is_restored: bool = False  # from the mirror, so learners may hold merges that the tape lacks
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> History:
         for event in events.as_events(lines):
             match event:
                 case events.Start():
                     self.incarnation = event.incarnation
+                    self.num_restarts += self.is_running
+                    self.is_running = True
                     # A syncer that waits for an extension has not reopened the run until it rewrites the checkpoint.
                     self.finished = self.finished and self.final
                 case events.Join():
@@ -329,6 +351,7 @@ class History:
                     self.merges = [one for one in self.merges if one.version <= adopted[one.fragment_index]]
                 case events.Finish():
                     self.finished = not event.stopped
+                    self.is_running = False
         return self
 
     def forget(self) -> None:

@@ -16,7 +16,7 @@ from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk.checkpoint import prune_checkpoints
 from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment
 from hf_diloco.syncer.disk.journal import Journal, prune_journal
-from hf_diloco.syncer.disk.rollback import keep_as_fallback, release_fallback
+from hf_diloco.syncer.disk.rollback import is_hourly_due, keep_as_fallback, keep_as_hourly, release_fallback
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, keep_for_rollback, save_run
 from hf_diloco.syncer.disk.tape import Tape
@@ -61,6 +61,11 @@ class Saver:
         """Whether a checkpoint is being written or its result has not been collected."""
         return self._thread is not None
 
+    @property
+    def is_hourly_due(self) -> bool:
+        """Whether the next checkpoint should be kept for the rollback window."""
+        return is_hourly_due(self._directory, self._run_spec.config.rollback_window_seconds)
+
     def is_due(self, now: float) -> bool:
         """Return whether a checkpoint is due, based on elapsed time, ``save_every`` or journal size."""
         return (
@@ -77,13 +82,13 @@ class Saver:
         step = min(max(version.outer_step for version in self._state.versions), total_steps)
         return step // every > self._last_step // every
 
-    def begin(self, facts: Facts, remote: Remote = dict) -> None:
+    def begin(self, facts: Facts, remote: Remote = dict, *, is_hourly: bool = False) -> None:
         """Start writing a checkpoint in the background. The previous one must have finished."""
         assert self._thread is None
         self._last_step = facts.outer_step
         self._journal.begin(facts.outer_step)
         self._thread = threading.Thread(
-            target=self._work, args=(facts, remote), name="hf-diloco checkpoint", daemon=True
+            target=self._work, args=(facts, remote, is_hourly), name="hf-diloco checkpoint", daemon=True
         )
         self._thread.start()
 
@@ -125,13 +130,13 @@ class Saver:
                     warn_at = time.monotonic() + _WARN_EVERY_SECONDS
                 tape.stopping.wait(_FINAL_RETRY_SECONDS)
 
-    def _work(self, facts: Facts, remote: Remote) -> None:
+    def _work(self, facts: Facts, remote: Remote, is_hourly: bool) -> None:
         try:
-            self._results.put(self._write(facts, remote))
+            self._results.put(self._write(facts, remote, is_hourly))
         except DiLoCoError as error:
             self._results.put(error)
 
-    def _write(self, facts: Facts, remote: Remote) -> Path:
+    def _write(self, facts: Facts, remote: Remote, is_hourly: bool = False) -> Path:
         directory = self._directory.checkpoints
         try:
             if self._state.remote and self._earlier is not None:
@@ -141,6 +146,8 @@ class Saver:
             )
             shutil.rmtree(self._directory.path / INCOMING, ignore_errors=True)
             keep_for_rollback(self._directory, facts.outer_step, self._run_spec.config)
+            if is_hourly:
+                keep_as_hourly(self._directory, path)
             release_fallback(self._directory, path)
             prune_checkpoints(directory, self._run_spec.config.keep_checkpoints)
             prune_journal(self._directory.journal, directory)

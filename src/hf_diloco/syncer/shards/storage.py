@@ -19,7 +19,7 @@ from hf_diloco.syncer.disk.checkpoint import load_checkpoint, prune_checkpoints,
 from hf_diloco.syncer.disk.files import write_whole
 from hf_diloco.syncer.disk.fragment_files import INCOMING, group_name, owned_groups
 from hf_diloco.syncer.disk.journal import prune_journal
-from hf_diloco.syncer.disk.rollback import all_checkpoints
+from hf_diloco.syncer.disk.rollback import all_checkpoints, keep_as_hourly
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import archive_newer_checkpoints, keep_for_rollback
 from hf_diloco.syncer.state import GlobalState
@@ -81,9 +81,8 @@ class ShardStorage:
 
     def set_aside_after(self, outer_step: int) -> None:
         """Archive the checkpoints after ``outer_step``, which are either damaged or obsolete after a rollback."""
-        archive_newer_checkpoints(
-            self.directory, outer_step, with_journal=False
-        )  # the journal of a damaged checkpoint is still needed
+        # The journal of a damaged checkpoint is still needed.
+        archive_newer_checkpoints(self.directory, outer_step, with_journal=False)
 
     def adopt(self, run_id: str, assign: sm.Assign, paths: Mapping[int, Path]) -> ShardCheckpoint:
         """Create a checkpoint from files downloaded from the coordinator."""
@@ -103,6 +102,8 @@ class ShardStorage:
         # After a rollback, the shard may have loaded a later checkpoint in which its fragments had not changed yet.
         self.set_aside_after(command.outer_step)
         keep_for_rollback(self.directory, command.outer_step, config)
+        if command.is_hourly:
+            keep_as_hourly(self.directory, checkpoint.path)
         prune_checkpoints(self.directory.checkpoints, config.keep_checkpoints)
         prune_journal(self.directory.journal, self.directory.checkpoints)
         return checkpoint

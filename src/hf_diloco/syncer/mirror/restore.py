@@ -1,0 +1,98 @@
+"""Restores a run from its mirror into a run directory that has no checkpoint."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import time
+from pathlib import Path
+
+from hf_diloco.errors import ConfigError, DiLoCoError, UnsupportedError
+from hf_diloco.syncer.disk.files import flush, write_whole
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.run_format import RUN_FORMAT
+from hf_diloco.syncer.mirror.store import Manifest, Position, Store
+
+logger = logging.getLogger(__name__)
+
+
+def open_mirror(directory: RunDirectory, url: str) -> Store:
+    """Return the mirror of a run directory, without contacting it. Raise ``ConfigError`` if the URL is unsuitable."""
+    store = Store(url)
+    if store.local_path is not None and store.local_path.resolve().is_relative_to(directory.path.resolve()):
+        raise ConfigError(f"--mirror {url} is inside the run directory. Choose a path on another disk.")
+    return store
+
+
+def holds_run(url: str) -> bool:
+    """Return whether a mirror has a copy of a run."""
+    return any(position.sequence for position in Store(url).positions())
+
+
+def restore_if_empty(directory: RunDirectory, url: str | None) -> int | None:
+    """Take over the mirror if the directory has no checkpoint, and restore the newest intact copy of its run.
+
+    An interrupted restore continues with the files that it has downloaded.
+
+    Returns:
+        The restored global step, or ``None`` if nothing was restored.
+
+    Raises:
+        DiLoCoError: The mirror is unreachable or damaged. Starting a new run instead would replace the mirrored one.
+    """
+    if not url or any(directory.checkpoints.glob("step-*")):
+        return None
+    store = open_mirror(directory, url)
+    if not holds_run(url):
+        store.claim(directory)  # also reports a wrong bucket or missing permissions before training starts
+        return None
+    staging = directory.path / ".restoring"
+    try:
+        for position, manifest in store.manifests():
+            if _download(store, position, manifest, staging):
+                write_whole(directory.restored, f"{store.claim(directory).generation_number}\n")
+                _move_into_place(staging, directory)
+                return manifest.outer_step
+    except OSError as error:
+        raise DiLoCoError(f"The run cannot be restored into {directory.path}: {error}") from error
+    raise DiLoCoError(f"The mirror {url} has no intact copy of its run. To start a new run, choose another --mirror.")
+
+
+def _download(store: Store, position: Position, manifest: Manifest, staging: Path) -> bool:
+    if manifest.format > RUN_FORMAT:
+        raise UnsupportedError(f"The run in {store.url} has format {manifest.format}. Upgrade hf-diloco to restore it.")
+    model = {f"model/{name}": checksum for name, checksum in manifest.model.items()}
+    if not all((staging / name).resolve().is_relative_to(staging.resolve()) for name in (*manifest.files, *model)):
+        raise DiLoCoError(f"{store.url}/{position.key} names a file outside the run directory.")
+    logger.warning("Restoring step %d from the mirror %s.", manifest.outer_step, store.url)
+    for name, checksum in manifest.files.items():
+        if not store.download(position.file_key(checksum), staging / name, checksum):
+            logger.warning("%s is missing or damaged in this copy.", name)
+            return False
+    wanted = dict(manifest.files)
+    if all(store.download(name, staging / name, checksum) for name, checksum in model.items()):
+        wanted |= model
+    else:
+        logger.warning("The mirror's model is incomplete. `hf-diloco export` writes it from the restored run.")
+    for path in sorted(staging.rglob("*"), reverse=True):  # files before their directories
+        if path.is_file() and str(path.relative_to(staging)) not in wanted:
+            path.unlink()  # left by an attempt with another copy
+        elif path.is_dir() and not any(path.iterdir()):
+            path.rmdir()
+        else:
+            flush(path)
+    return True
+
+
+def _move_into_place(staging: Path, directory: RunDirectory) -> None:
+    """Move the checkpoints last, so that the restore is repeated if it is interrupted before."""
+    aside = directory.gone_back / f"before-restore-{time.time_ns()}"
+    names = {path.name for path in staging.iterdir()} - {directory.checkpoints.name}
+    for name in names | {"tape", directory.journal.name, *(kind.name for kind in directory.checkpoint_kinds)}:
+        if (directory.path / name).is_file() or any((directory.path / name).glob("*")):
+            aside.mkdir(parents=True, exist_ok=True)
+            (directory.path / name).rename(aside / name)
+    for name in (*names, directory.checkpoints.name):
+        (staging / name).replace(directory.path / name)
+        flush(directory.path)
+    shutil.rmtree(staging)
