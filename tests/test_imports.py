@@ -98,6 +98,8 @@ def test_timeouts_do_not_use_the_wall_clock():
         "monitoring/status.py",
         "syncer/disk/status_file.py",
         "syncer/disk/tape.py",
+        "syncer/mirror/background.py",
+        "syncer/mirror/upload.py",
         "syncer/service.py",
     }
 

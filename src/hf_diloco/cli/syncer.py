@@ -20,6 +20,7 @@ from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.metrics import Tracking, serve
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.status_file import as_status, without_live_values
+from hf_diloco.syncer.mirror.restore import restore_if_empty
 
 _REFRESH_SECONDS = 0.5
 
@@ -38,9 +39,13 @@ def syncer(
             "--rollback-to",
             "--go-back-to",
             metavar="STEP",
-            help="Roll back to the checkpoint of this global step in DIR/checkpoints. Later progress is discarded.",
+            help="Roll back to the checkpoint of this global step and discard later progress. Repeating the "
+            "command does not repeat the rollback.",
         ),
     ] = None,
+    skip_data: Annotated[
+        bool, typer.Option("--skip-data", help="With --rollback-to, never train on the data of the undone steps again.")
+    ] = False,
     accelerate_config: Annotated[Path | None, config_file_option("The job's Accelerate config file.")] = None,
     advertise: Advertise = None,
     report_to: ReportTo = None,
@@ -58,14 +63,15 @@ def syncer(
     When training ends, the syncer writes the global model to DIR/model and exits. After Ctrl-C or SIGTERM, it saves
     the current model and exits with code 1.
 
-    To resume after a stop or a crash, run the same command again, but without --rollback-to. Running learners
-    reconnect automatically.
+    To resume after a stop or a crash, run the same command again. Running learners reconnect automatically. With
+    --mirror, the command also resumes the run on another host.
     """
     host, port = parse_listen(listen)
     if advertise:
         advertised_address(advertise, port)
     directory = RunDirectory(run_dir)
     with directory:
+        restore_if_empty(directory, settings.get("mirror"))
         if directory.has_run:
             settings = directory.settings_of_run(settings)
             port = port or _previous_port(directory, host)
@@ -86,7 +92,9 @@ def syncer(
                 serve(host, metrics_port, directory.load_status)
             tracking = Tracking(report_to, directory.path) if report_to else None
             certificate = None if no_tls else directory.certificate
-            finished = _serve(config, host, port, token, certificate, directory, display, tracking, go_back_to, extend)
+            finished = _serve(
+                config, host, port, token, certificate, directory, display, tracking, go_back_to, extend, skip_data
+            )
     if not finished:
         raise typer.Exit(1)
 
@@ -102,6 +110,7 @@ def _serve(
     tracking: Tracking | None = None,
     go_back_to: int | None = None,
     extend: bool = False,
+    skip_data: bool = False,
 ) -> bool:
     """Run the syncer and export the model. Return whether the run finished."""
     from hf_diloco.links.syncer_end import NetworkSyncerLinks  # these load torch, which takes seconds
@@ -111,10 +120,12 @@ def _serve(
     links = NetworkSyncerLinks(
         host, port, token, certificate=certificate, status=directory.status, link_timeout_seconds=timeout
     )
-    service = Syncer(config, links, directory, go_back_to=go_back_to, may_extend=extend)
+    service = Syncer(config, links, directory, go_back_to=go_back_to, may_extend=extend, skip_data=skip_data)
     if service.has_ended and not config.linger_seconds and not extend:
         display.message(f"The run in {directory.path} has ended; its global model is in {directory.model}")
         display.message("To train it further, pass --extend and start learners with more epochs or steps.")
+        if warning := service.mirror.finish(is_finished=True):  # in case the last upload failed
+            display.message(warning, style="yellow")
         return True
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: service.stop())
@@ -141,8 +152,7 @@ def _serve(
     if not finished:
         total = status.total_steps or "?"
         where = f"at global step {status.outer_step} of {total}"
-        command = "the command" if go_back_to is None else "the command without --rollback-to"
-        display.message(f"The run stopped early, {where}. Repeat {command} to resume it.", "yellow")
+        display.message(f"The run stopped early, {where}. Repeat the command to resume it.", "yellow")
     return finished
 
 

@@ -18,11 +18,12 @@ from hf_diloco.errors import ConfigError, Setting
 WIRE_FORMATS = {"fp32": (1, 4), "bf16": (1, 2), "int8": (128, 130), "int4": (128, 66), "int2": (128, 36)}
 
 
-# These settings do not affect the result of a merge, so a resumed run may change them.
+# A resumed run may change these settings.
 MAY_CHANGE = (
     "min_quorum", "grace_fraction", "max_grace_seconds", "eval_every", "finish_wait_seconds", "link_timeout_seconds",
     "checkpoint_every_seconds", "keep_checkpoints", "save_every", "linger_seconds", "max_open_rounds",
-    "max_quarantined", "syncer_shards",
+    "max_quarantined", "syncer_shards", "rollback_window_seconds", "mirror", "mirror_every_seconds",
+    "sync_every", "wire_format", "merge", "outer_lr", "outer_momentum", "outer_boost", "total_steps",
 )  # fmt: skip
 
 
@@ -152,6 +153,19 @@ class SyncerConfig:
         "Have the syncer and every learner save a checkpoint every this many steps, as a point to roll back to. The "
         "syncer keeps the last keep_checkpoints of these in addition to its regular ones. Default: never.",
     )
+    rollback_window_seconds: float = _setting(
+        3600.0,
+        "Keep a checkpoint that is at least this old, as a point to roll back to. This takes the disk space of two "
+        "more checkpoints; 0 keeps none.",
+    )
+    mirror: str | None = _setting(
+        None,
+        "Keep a copy of the run at this path or fsspec URL, such as s3://bucket/run. A syncer whose run directory is "
+        "empty restores the run from it. Secrets are not copied. An empty value ends mirroring.",
+    )
+    mirror_every_seconds: float = _setting(
+        600.0, "Interval between uploads to the mirror. It is at least twice the duration of the last upload."
+    )
     linger_seconds: float = _setting(
         0.0, "How long the syncer stays up after the run has finished, to send the final model to late learners."
     )
@@ -175,9 +189,9 @@ class SyncerConfig:
                 require(self, name, getattr(self, name) is None or getattr(self, name) >= 1, "at least 1")
         require(self, "max_quarantined", self.max_quarantined >= 0, "at least 0")
         require(self, "start_timeout_seconds", 0 <= self.start_timeout_seconds < math.inf, "at least 0, and finite")
-        for name in ("max_grace_seconds", "finish_wait_seconds", "linger_seconds"):
+        for name in ("max_grace_seconds", "finish_wait_seconds", "linger_seconds", "rollback_window_seconds"):
             require(self, name, getattr(self, name) >= 0, "at least 0")
-        for name in ("link_timeout_seconds", "checkpoint_every_seconds"):
+        for name in ("link_timeout_seconds", "checkpoint_every_seconds", "mirror_every_seconds"):
             require(self, name, getattr(self, name) > 0, "above 0")
         require(self, "grace_fraction", 0 <= self.grace_fraction <= 1, "between 0 and 1")
         require(self, "outer_lr", 0 < self.outer_lr < math.inf, "above 0, and finite")

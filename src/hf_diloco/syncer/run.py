@@ -32,6 +32,7 @@ from hf_diloco.syncer.constants import ConstantsService
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.fragment_files import write_initial
 from hf_diloco.syncer.disk.journal import Journal
+from hf_diloco.syncer.disk.rollback import last_rollback
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, History, SavedRun, read_history
 from hf_diloco.syncer.disk.saver import Saver
@@ -41,6 +42,7 @@ from hf_diloco.syncer.distribution import Distribution
 from hf_diloco.syncer.evaluation import EvaluationSchedule
 from hf_diloco.syncer.evictions import Evictions, eviction_notice
 from hf_diloco.syncer.initialization import InitialModel
+from hf_diloco.syncer.mirror.background import Mirror
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.recovery import recover
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
@@ -67,6 +69,7 @@ class Run:
         pump: EventPump,
         incarnation: int,
         saved: tuple[SavedRun, History] | None = None,
+        mirror: Mirror | None = None,
     ) -> None:
         self.run_spec = run_spec
         self._pump = pump
@@ -81,6 +84,7 @@ class Run:
         self.initial_model = InitialModel()
         self._constants = ConstantsService(self.initial_model, links)
         self.saved = False
+        self.num_restarts = 0  # of the syncer, after it died
         self.ledger = Ledger(run_spec.layout.num_fragments)
         self.data = Distribution(run_spec, links, tape, run_directory.path)
         self._evictions = Evictions(run_directory.path)
@@ -90,8 +94,8 @@ class Run:
         self._unsharded: set[int] = set()  # learners that may all be reading the same data
         self._run_key_prefix = ""
         with contextlib.suppress(OSError):  # a full disk must not prevent a resume
-            num_discarded = len([*run_directory.gone_back.glob("*/*")])  # results from before a rollback are obsolete
-            self._run_key_prefix = f"{run_directory.read_or_make_run_id()}/{num_discarded}"
+            rollback = last_rollback(run_directory)  # results from before it are obsolete
+            self._run_key_prefix = f"{run_directory.read_or_make_run_id()}/{rollback.number}"
         journal = Journal(run_directory.journal, tape, overlap=True)
         sync_every = run_spec.config.sync_every
         self._updates = Updates(
@@ -100,7 +104,7 @@ class Run:
         self._actions: deque[Action] = deque()
         earlier = saved[0].checkpoint.path if saved is not None else None
         saver = Saver(run_directory, run_spec, self.state, self.initial_model, journal, earlier)
-        self.checkpointer = Checkpointer(saver, self._shards, self.state, tape, self._facts)
+        self.checkpointer = Checkpointer(saver, self._shards, self.state, tape, self._facts, mirror)
         recovered = None
         if saved is not None:
             recovered = self._resume(*saved, run_directory, incarnation)
@@ -415,6 +419,7 @@ class Run:
             bytes_sent=self.ledger.bytes_sent,
             data=self.data.snapshot(),
             coverage=self.data.coverage(),
+            num_restarts=self.num_restarts,
         )
 
     def save(self) -> None:
@@ -469,7 +474,7 @@ class Run:
         return msgspec.structs.replace(
             status,
             state=self._state_name(),
-            syncer_restarts=self.rounds.incarnation - 1,
+            syncer_restarts=self.num_restarts,
             outer_step=self.outer_step,
             total_steps=self.run_spec.config.total_steps,
             ends_in_seconds=steps_left / steps_per_second if steps_per_second else None,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import dataclasses
 import logging
 import math
 import threading
@@ -16,7 +15,7 @@ from torch import Tensor
 
 import hf_diloco
 from hf_diloco.core import messages as ms
-from hf_diloco.core.settings import MAY_CHANGE, DefaultNumber, SyncerConfig, config_to_dict
+from hf_diloco.core.settings import DefaultNumber, SyncerConfig, config_to_dict
 from hf_diloco.core.shards import COORDINATOR
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.kernels import check_environment
@@ -25,21 +24,17 @@ from hf_diloco.syncer.accounting import Ledger
 from hf_diloco.syncer.admission import RunSpec, layout_of, num_fragments_error
 from hf_diloco.syncer.bottleneck import ProcessLoad
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.checkpoint import flush
-from hf_diloco.syncer.disk.rollback import pending_rollback
-from hf_diloco.syncer.disk.run_directory import RunDirectory, write_whole
+from hf_diloco.syncer.disk.resumption import Resumption
+from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import (
     History,
     SavedRun,
-    archive_newer_checkpoints,
-    latest_run,
-    read_history,
-    run_at_step,
 )
 from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
 from hf_diloco.syncer.extension import extend, longer_spec
+from hf_diloco.syncer.mirror.background import Mirror
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import Run
 from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
@@ -60,8 +55,9 @@ class Syncer:
         config: The run's settings.
         links: The connections to learners and shards. :meth:`run` opens and closes them.
         run_directory: The directory for the event tape, checkpoints and model. If it contains a run, it is resumed.
-        go_back_to: The step of a checkpoint to roll back to.
+        go_back_to: The step of a checkpoint to roll back to. Ignored if it repeats the run's last rollback.
         may_extend: Whether a finished run may be continued when a learner requests more steps or epochs.
+        skip_data: Whether the rollback skips the examples of the steps that it undoes.
 
     Raises:
         ConfigError: If no checkpoint matches ``go_back_to``, the run cannot be resharded, or memory is insufficient.
@@ -76,6 +72,7 @@ class Syncer:
         *,
         go_back_to: int | None = None,
         may_extend: bool = False,
+        skip_data: bool = False,
     ) -> None:
         self.config = config
         check_environment()
@@ -83,37 +80,16 @@ class Syncer:
         self._directory = run_directory
         self._stopping = threading.Event()
         self._start = time.monotonic()
-        if go_back_to is None:
-            go_back_to = pending_rollback(run_directory)
-        self._saved = latest_run(run_directory) if go_back_to is None else run_at_step(run_directory, go_back_to)
-        self._history: History | None = None  # events since the checkpoint, read once because the tape can be long
-        self._missing_files_warning = ""  # a warning about deleted parts of the run
-        if self._saved is None:
-            earlier = read_history(run_directory.tape)
-            before = earlier.incarnation
-            self.has_ended = False
-            if earlier.merges:
-                self._missing_files_warning = (
-                    f"{run_directory.checkpoints} is empty, but the event tape has {len(earlier.merges):,} merges, so "
-                    "the run restarts from scratch. To resume it instead, restore a checkpoint from a backup."
-                )
-        else:
-            if not run_directory.has_tape:
-                self._missing_files_warning = (
-                    f"{run_directory.tape} is missing. The merges after the checkpoint of step "
-                    f"{self._saved.facts.outer_step:,} are lost, and those steps will be trained again."
-                )
-            self._history = self._saved.history(run_directory.tape)
-            if go_back_to is not None:
-                self._history.forget()
-            before = self._history.incarnation
-            self.has_ended = self._history.finished
-            if may_extend or not self.has_ended:
-                check_resharding(config, run_directory, self._saved, self._history)
-                check_capacity(self._saved.run_spec.layout, config, COORDINATOR, None)
+        self._resumption = Resumption(config, run_directory, go_back_to, skip_data=skip_data)
+        saved, history = self._resumption.saved, self._resumption.history
+        self.has_ended = history.finished
+        if saved is not None and (may_extend or not self.has_ended):
+            check_resharding(config, run_directory, saved, history)
+            check_capacity(saved.run_spec.layout, config, COORDINATOR, None)
+        self.mirror = Mirror(config, run_directory)
         self._awaits_extension = may_extend and self.has_ended
         self._final_status = run_directory.load_status() if self._awaits_extension else None
-        self._incarnation = before + 1
+        self._incarnation = self._resumption.incarnation
         self._tape: Tape  # set by `run`
         self._pump: EventPump  # set by `run`
         self._shards: RemoteShards | None = None  # set by `run`
@@ -132,7 +108,8 @@ class Syncer:
             DiLoCoError: If the listening address is unavailable or the run directory cannot be written.
         """
         backup = self._directory.upgrade()
-        least_bytes = self._saved.facts.tape_bytes if self._saved is not None else 0
+        saved = self._resumption.saved
+        least_bytes = saved.facts.tape_bytes if saved is not None else 0
         self._tape = Tape(self._directory.tape, self._stopping, least_bytes=least_bytes)
         self._shards = RemoteShards(self.config, self._links, self._directory, self._tape)
         self._pump = EventPump(self._links, self._shards, self._refresh_status)
@@ -151,10 +128,11 @@ class Syncer:
             )
             if backup is not None:
                 self._tape.warn(f"Upgraded the run directory. The original is in {backup}; delete it to free space.")
-            if self._missing_files_warning:
-                self._tape.warn(self._missing_files_warning)
-            if self._saved is not None and self._history is not None and not self._awaits_extension:
-                self._run = self._resume(self._saved, self._history)
+            for warning in self._resumption.warnings:
+                self._tape.warn(warning)
+            self.mirror.announce()
+            if saved is not None and not self._awaits_extension:
+                self._run = self._resume()
             self._serve()
             if self._stopping.is_set():
                 self._handle_backlog()
@@ -172,16 +150,28 @@ class Syncer:
                 self._write_status()
             num_merges = self._run.ledger.num_merges if self._run is not None else 0
             coverage = self._run.data.coverage() if self._run is not None else ()
-            if self._awaits_extension and self._saved is not None:
-                num_merges, coverage = self._saved.facts.num_merges, self._saved.facts.coverage
+            if self._awaits_extension and saved is not None:
+                num_merges, coverage = saved.facts.num_merges, saved.facts.coverage
             self._tape.record(events.Finish(merges=num_merges, stopped=not has_ended, coverage=coverage), durable=True)
             if has_ended:
                 self._shards.dismiss()
+            self._finish_mirror(has_ended=has_ended)
         finally:
             if self._run is not None:
                 self._run.close()
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
             self._tape.close()
+
+    def _finish_mirror(self, *, has_ended: bool) -> None:
+        was_stopping = self._stopping.is_set()
+
+        def gives_up() -> bool:
+            self._refresh_status()
+            return self._stopping.is_set() and not was_stopping
+
+        if warning := self.mirror.finish(is_finished=has_ended, gives_up=gives_up):
+            self._tape.warn(warning)
+        self._write_status()
 
     def stop(self) -> None:
         """Ask :meth:`run` to save a checkpoint and return. Safe to call from a signal handler."""
@@ -235,6 +225,7 @@ class Syncer:
     def _serve(self, at_least_until: float = 0.0) -> None:
         while not self._stopping.is_set() and (not self._is_over() or time.monotonic() < at_least_until):
             self._refresh_status()
+            self.mirror.poll(self._tape)
             now = time.monotonic()
             wake_at = self._run.wake_at(now) if self._run is not None else math.inf
             event = self._pump.receive(max(min(self._status_at, wake_at, now + _STOP_POLL_SECONDS) - now, 0.0))
@@ -325,21 +316,25 @@ class Syncer:
 
     def _begin(self, run_spec: RunSpec) -> Run:
         self._tape.record(run_spec.layout_event())
-        return Run(run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation)
+        return self._new_run(run_spec)
+
+    def _new_run(self, run_spec: RunSpec, saved: tuple[SavedRun, History] | None = None) -> Run:
+        run = Run(run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation, saved, self.mirror)
+        run.num_restarts = self._resumption.num_restarts
+        return run
 
     def _reopen(self, hello: ms.Hello) -> Run:
         """Reopen a finished run. Extend it if requested; otherwise only serve the final parameters."""
-        saved, history = self._saved, self._history
+        saved = self._resumption.saved
         assert saved is not None
-        assert history is not None
         if run_spec := longer_spec(saved, hello, self.config.total_steps):
             self._tape.record(
                 events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs), durable=True
             )
-            saved = self._saved = extend(
+            saved = self._resumption.saved = extend(
                 saved, run_spec, incarnation=self._incarnation, tape_bytes=self._tape.size_bytes
             )
-            history = self._history = saved.history(self._directory.tape)
+            self._resumption.history = saved.history(self._directory.tape)
             logger.info("[syncer] Extended the run to %s.", _length(run_spec))
         else:
             self._tape.warn(
@@ -347,26 +342,12 @@ class Syncer:
                 f"train more than its {_length(saved.run_spec)}, raise the script's length, --epochs or --total-steps."
             )
         self._awaits_extension = False
-        return self._resume(saved, history)
+        return self._resume()
 
-    def _resume(self, saved: SavedRun, history: History) -> Run:
-        if history.is_forgotten:
-            # If the syncer exits while waiting for a shard, its successor must not accept the shard's newer merges.
-            write_whole(self._directory.pending_rollback, f"{saved.checkpoint.outer_step}\n")
-            flush(self._directory.path)
-            archive_newer_checkpoints(self._directory, saved.checkpoint.outer_step)
-            self._tape.warn(
-                f"Rolling back to step {saved.checkpoint.outer_step:,}. Newer checkpoints are moved to "
-                f"{self._directory.gone_back}. Omit --rollback-to when you resume this run again."
-            )
-        changed = {name: getattr(self.config, name) for name in MAY_CHANGE}
-        saved.run_spec.config = dataclasses.replace(saved.run_spec.config, **changed)
-        run = Run(
-            saved.run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation, (saved, history)
-        )
-        if history.is_forgotten:
-            self._directory.pending_rollback.unlink()
-            flush(self._directory.path)
+    def _resume(self) -> Run:
+        stored = self._resumption.begin(self._links, self._tape), self._resumption.history
+        run = self._new_run(stored[0].run_spec, stored)
+        self._resumption.commit()
         run.tick()
         return run
 
@@ -385,9 +366,9 @@ class Syncer:
             status = Status(total_steps=config.total_steps)
             if not isinstance(config.num_fragments, DefaultNumber):  # the default depends on the model
                 status.num_fragments = config.num_fragments
-            if self._saved is not None and self._history is not None:
-                status = _stored_status(self._saved, self._history, now)
-                status.syncer_restarts = self._incarnation - 1
+            if self._resumption.saved is not None:
+                status = _stored_status(self._resumption.saved, self._resumption.history, now)
+                status.syncer_restarts = self._resumption.num_restarts
             status.state = "waiting"
             status.learners_needed = config.expected_learners
             status.learners_here = 0
@@ -406,6 +387,7 @@ class Syncer:
         status.offers_rpc = getattr(self._links, "offers_rpc", None)
         if self._shards is not None and status.state != "finished":
             status.unavailable_shards = self._shards.unavailable
+        self.mirror.describe(status)
         load = self._load.measure(now)
         if self._run is not None and (utilization := self._run.ledger.recent.utilization(config.syncer_shards, load)):
             status.syncer_cpu_busy, status.syncer_disk_busy = utilization
