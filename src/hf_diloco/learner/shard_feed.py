@@ -112,12 +112,12 @@ class ShardFeed(DataFeed):
         """Describe this rank's batch or the error in collating it, and take the findings of its reader."""
         reader = self._reader
         faults = [
-            DataFault("row", ((lease.base + offset, lease.base + offset + 1),), (file,), error, is_fatal=False)
-            for lease, offset, file, error in reader.skipped
+            DataFault("row", ((lease.base + offset, lease.base + offset + 1),), (file,), text, is_fatal=False)
+            for lease, offset, file, text in reader.skipped
         ]
-        for lease, offset, file, error in reader.failed:
+        for lease, offset, file, text in reader.failed:
             rest = SpanSet.of(lease.spans).common([(lease.base + offset, lease.base + SHARD_SIZE)])
-            faults.append(DataFault("shard", tuple(rest), (file,), error, is_fatal=False))
+            faults.append(DataFault("shard", tuple(rest), (file,), text, is_fatal=False))
         if error is not None:
             faults.append(self._fault("load", tuple(SpanSet.of(reader.loading)), describe(error)))
             reader.loading = ()
