@@ -18,6 +18,7 @@ from hf_diloco.links.host import helper
 from hf_diloco.links.torch_rpc import CLIENT_ROLE, FORK_SERVER
 from hf_diloco.processes.target import RUNNER
 
+_PRELOADED = ("accelerate", "datasets", "hf_diloco", "huggingface_hub", "torch", "transformers")
 # The preloaded libraries read variables with these prefixes when they are imported.
 _READ_AT_IMPORT = (
     "HF_", "HUGGINGFACE_", "TRANSFORMERS_", "TORCH_", "PYTORCH_", "CUDA_", "OMP_", "MKL_", "OPENBLAS_", "XDG_", "USE_",
@@ -38,12 +39,12 @@ def main() -> None:
     sys.stdin.read()
     helper.set_name("learner")
     if target.kind != "executable":
-        sys.addaudithook(partial(_restart_if_environment_changes, words, os.getcwd(), sys.path[0], set(sys.modules)))
+        sys.addaudithook(partial(_restart_if_environment_changes, words, os.getcwd(), sys.path[0]))
     run(target)
 
 
 def _restart_if_environment_changes(
-    words: list[str], directory: str, sources: str, preloaded: set[str], event: str, arguments: tuple[Any, ...]
+    words: list[str], directory: str, sources: str, event: str, arguments: tuple[Any, ...]
 ) -> None:
     """Restart the process if the script sets an environment variable that a preloaded library may have read.
 
@@ -61,7 +62,7 @@ def _restart_if_environment_changes(
     module = frame.f_globals.get("__name__", "")
     is_library = "-packages" in path or module.startswith("hf_diloco.")
     is_script = module == "__main__" or (path.startswith(sources) and not is_library)
-    if is_script or (name.startswith(_READ_AT_IMPORT) and module.partition(".")[0] not in preloaded):
+    if is_script or (name.startswith(_READ_AT_IMPORT) and module.partition(".")[0] not in _PRELOADED):
         os.chdir(directory)
         os.execv(sys.executable, [sys.executable, "-m", RUNNER, *words])
 

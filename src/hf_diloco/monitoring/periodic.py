@@ -6,7 +6,7 @@ import math
 import time
 
 from hf_diloco.monitoring.formatting import brief_lines, plain_lines
-from hf_diloco.syncer.disk.status_file import Status
+from hf_diloco.syncer.disk.status_file import OVER, Status
 
 _MIN_INTERVAL_SECONDS = 5.0
 _MAX_INTERVAL_SECONDS = 900.0
@@ -24,6 +24,8 @@ class PeriodicStatus:
 
     def due(self, status: Status) -> list[str]:
         """Return the lines to print now, if any. Lines that have not changed are left out, except for the first."""
+        if status.state in OVER:  # the complete status follows
+            return []
         now = time.monotonic()
         connected = [learner.is_connected for learner in status.learners]
         situation = status.state, status.learners_here, status.unavailable_shards, not status.mirror_error, connected
