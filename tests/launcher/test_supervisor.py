@@ -152,8 +152,8 @@ def test_learner_failure_is_reported(launch, script):
     assert "Learner 0 failed: exit code 1. See learner-0.log" in summary
 
 
-@pytest.mark.parametrize("option", [["--rollback-to", "7"], ["--rollback-to=7"]])
-def test_rollback_is_not_repeated_on_restart(tmp_path, monkeypatch, capsys, option):
+def test_restarted_syncer_is_told_of_the_rollback(tmp_path, monkeypatch, capsys):
+    """The first syncer may have died before it began the rollback. The run directory records a completed one."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "500")
     (tmp_path / "train.py").touch()
@@ -171,9 +171,9 @@ def test_rollback_is_not_repeated_on_restart(tmp_path, monkeypatch, capsys, opti
         self.syncer = None
 
     monkeypatch.setattr(supervisor.Supervisor, "_start_syncer", start_twice)
-    rest = "--resume --num-learners=1 --gpus-per-learner=0 --run-dir=run train.py --rollback-to 1"
-    monkeypatch.setattr(sys, "argv", ["hf-diloco", "launch", *option, *rest.split()])
+    rest = "--rollback-to 7 --skip-data --resume --num-learners=1 --gpus-per-learner=0 --run-dir=run train.py"
+    monkeypatch.setattr(sys, "argv", ["hf-diloco", "launch", *rest.split()])
     with pytest.raises(SystemExit, match=r"^1$"):
         main()
-    assert (tmp_path / "run/logs/syncer.log").read_text() == "--sync-every 5 --rollback-to 7\n--sync-every 5\n"
+    assert (tmp_path / "run/logs/syncer.log").read_text() == "--sync-every 5 --rollback-to 7 --skip-data\n" * 2
     assert f"To resume the run: hf-diloco launch {rest}" in capsys.readouterr().out

@@ -43,6 +43,9 @@ def launch(
             metavar="STEP", min=0, help="With --resume, continue from this checkpoint. Later progress is discarded."
         ),
     ] = None,
+    skip_data: Annotated[
+        bool, typer.Option("--skip-data", help="With --rollback-to, never train on the data of the undone steps again.")
+    ] = False,
     restart: Annotated[
         bool, typer.Option("--restart", help=f"Restart failed learners. Same as --max-restarts {DEFAULT_MAX_RESTARTS}.")
     ] = False,
@@ -178,6 +181,7 @@ def launch(
         epochs=epochs,
         resume=resume,
         rollback_to=rollback_to,
+        skip_data=skip_data,
         backend=ray if backend == "ray" else None,
         accelerate_config=accelerate_config or (),
         nproc_per_learner=nproc_per_learner,
@@ -196,7 +200,7 @@ def launch(
         run.start(display)
         added = ([] if resume else ["--resume"]) + ([] if run_dir else ["--run-dir", str(shorter(run.run_dir))])
         words = [*added, *sys.argv[sys.argv.index("launch") + 1 :]] if "launch" in sys.argv else added
-        resume_command = shlex.join(["hf-diloco", "launch", *_without_rollback(words, rollback_to)])
+        resume_command = shlex.join(["hf-diloco", "launch", *words])
         remember_resume_command(run.run_dir, resume_command)
         result = run.wait()
         if result.resumable:
@@ -205,15 +209,6 @@ def launch(
             display.message(f"{advice}To resume the run: {resume_command}")
     if not result.ok:
         raise typer.Exit(1)
-
-
-def _without_rollback(words: list[str], rollback_to: int | None) -> list[str]:
-    """Remove `--rollback-to` and its value from a command line, unless it is an argument of the script."""
-    flag = "--rollback-to"
-    if rollback_to is None:
-        return words
-    index = next(index for index, word in enumerate(words) if word.partition("=")[0] == flag)
-    return words[:index] + words[index + (2 if words[index] == flag else 1) :]
 
 
 def _parse_variable(assignment: str) -> tuple[str, str]:

@@ -26,6 +26,7 @@ from hf_diloco.launcher.supervisor import RunResult, Supervisor, new_run_dir
 from hf_diloco.launcher.worker import DEFAULT_SHUTDOWN_SECONDS, POLL_SECONDS
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.status_file import Status
+from hf_diloco.syncer.mirror.restore import holds_run, restore_if_empty
 
 StrPath = str | os.PathLike[str]
 
@@ -57,6 +58,7 @@ class Run:
         resume: Whether to resume the run in `run_dir` with its stored settings. A finished run is extended if the
             number of steps or epochs has been increased.
         rollback_to: With `resume`, continue from the checkpoint of this global step and discard later progress.
+        skip_data: With `rollback_to`, never train on the data of the undone steps again.
         backend: A `RayBackend` to train on a Ray cluster. By default, all processes run on this machine.
         accelerate_config: An Accelerate config file, or one per learner (the last is reused for any remaining ones).
             Its `diloco_config` section provides run settings and defaults for arguments that are None.
@@ -93,6 +95,7 @@ class Run:
         epochs: float | None = None,
         resume: bool = False,
         rollback_to: int | None = None,
+        skip_data: bool = False,
         backend: Backend | None = None,
         accelerate_config: StrPath | Sequence[StrPath] = (),
         nproc_per_learner: int | None = None,
@@ -131,6 +134,8 @@ class Run:
             raise ConfigError("--resume requires the --run-dir of the earlier run.")
         if rollback_to is not None and not resume:
             raise ConfigError("--rollback-to requires --resume.")
+        if skip_data and rollback_to is None:
+            raise ConfigError("--skip-data requires --rollback-to.")
         if not isinstance(shutdown_seconds, int | float) or not 0 <= shutdown_seconds < math.inf:
             raise ConfigError(Setting("shutdown_seconds", shutdown_seconds), " must be a finite number of at least 0.")
         if epochs is not None and (not isinstance(epochs, int | float) or not 0 < epochs < math.inf):
@@ -163,6 +168,7 @@ class Run:
             "metrics_port": option("metrics_port", metrics_port),
             "transport": transport,
             "rollback_to": rollback_to,
+            "skip_data": skip_data or None,
             "extend": (resume and rollback_to is None) or None,
         }
         if not resume:
@@ -299,6 +305,11 @@ class Run:
 
     def _stored_settings(self, directory: RunDirectory) -> dict[str, Any] | None:
         """Return the settings to resume with, or None for a new run."""
+        mirror = self._settings.get("mirror")
+        if self._resume:
+            restore_if_empty(directory, mirror)
+        elif mirror and holds_run(mirror):
+            raise ConfigError(f"{mirror} already holds a run. Pass --resume to restore it, or choose another --mirror.")
         if self._resume and not directory.has_run:
             raise ConfigError(f"{directory.path} has no run to resume. Omit --resume to start a new run.")
         if self._resume:

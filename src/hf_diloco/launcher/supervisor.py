@@ -125,9 +125,8 @@ class Supervisor(abc.ABC):
         """Start the syncer and return its address, or None if the run had already finished or a stop was requested."""
         last_written = self.directory.load_status().time  # by the syncer of an earlier launch
         settings = {name: value for name, value in options.items() if name != "transport"}
-        rollback_to = settings.pop("rollback_to", None)
-        extend = ["--extend"] if settings.pop("extend", False) else []
-        flags = [*as_flags(settings), *extend]
+        switches = [f"--{name.replace('_', '-')}" for name in ("extend", "skip_data") if settings.pop(name, False)]
+        flags = [*as_flags(settings), *switches]
         command = [sys.executable, *CLI, "syncer", "--listen", self._listen]
         child = Child(
             "The syncer",
@@ -137,7 +136,6 @@ class Supervisor(abc.ABC):
             stop_channel=self._stop_channels[0],
             keeps_alive=self._stop_channels[1:],
             grace_seconds=max(SYNCER_GRACE_SECONDS, self._grace_seconds),
-            first_arguments=() if rollback_to is None else ("--rollback-to", str(rollback_to)),
         )
         self.syncer = self._syncer_worker(child, partial(self.notices.merged.get, None), self._syncer_has_stopped)
         self.reporter.message(f"Run directory: {shorter(self.directory.path)}. Starting the syncer...")

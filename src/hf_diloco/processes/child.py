@@ -56,7 +56,6 @@ class Child:
             children are stopped after this one if the current process dies.
         standby: A variant of the command for fast restarts, which imports its libraries and waits for EOF on stdin.
         working_directory: The working directory of the command. Defaults to the current directory.
-        first_arguments: Additional arguments for the first start, which are omitted on restarts.
 
     Raises:
         DiLoCoError: The log cannot be opened, or the process cannot be started.
@@ -74,7 +73,6 @@ class Child:
         keeps_alive: Sequence[StopChannel] = (),
         standby: list[str] | None = None,
         working_directory: Path | None = None,
-        first_arguments: Sequence[str] = (),
     ) -> None:
         self.name = name
         self.log = log
@@ -91,7 +89,7 @@ class Child:
         self._stop_channel = stop_channel or StopChannel()
         self._log_offset = size_of(log)
         try:
-            self._guard = self._start([*command, *first_arguments])
+            self._guard = self._start(command)
         except DiLoCoError:
             self.stop()
             raise
