@@ -89,10 +89,6 @@ def merges_line(status: Status) -> str:
         parts.append(f"waiting for {status.learners_needed} learners (min_quorum), {count(status.learners_here)} ready")
     if status.unavailable_shards and status.state != "waiting":
         parts.append(f"waiting for {_unavailable_shards(status)}")
-    if status.mirror_age_seconds is not None or status.mirror_error:
-        age = status.mirror_age_seconds
-        state = "empty" if age is None else f"{datetime.timedelta(seconds=round(min(age, 1e9)))} old"
-        parts.append(f"mirror {state}{', upload failed' if status.mirror_error else ''}")
     if status.syncer_restarts:
         parts.append(f"syncer restarts {count(status.syncer_restarts)}")
     return " · ".join(parts)
