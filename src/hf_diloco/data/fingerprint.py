@@ -15,6 +15,7 @@ import datasets
 import numpy as np
 import torch
 
+from hf_diloco.data.read_errors import is_environment_error
 from hf_diloco.data.sharding import unsharded
 from hf_diloco.errors import ConfigError
 
@@ -40,8 +41,20 @@ def table_fingerprints(dataset: Any) -> Fingerprints:
         dataset = dataset.with_format(None)
     size = len(dataset)
     indices = sorted({(size - 1) * sample // (_NUM_SAMPLES - 1) for sample in range(_NUM_SAMPLES)})
-    first, second = (_digests((dataset[index] for index in indices), seed=0) for _ in range(2))
+    first, second = (_digests(_readable(dataset, indices), seed=0) for _ in range(2))
     return _combine(size, {key: digest for key, digest in first.items() if second.get(key) == digest})
+
+
+def _readable(dataset: Any, indices: list[int]) -> Iterator[Any]:
+    """Yield examples by index. One bad example is left for the quarantine; a second one raises."""
+    has_failed = False
+    for index in indices:
+        try:
+            yield dataset[index]
+        except Exception as error:
+            if has_failed or len(indices) == 1 or is_environment_error(error):
+                raise
+            has_failed = True
 
 
 def stream_fingerprint(dataset: Any) -> str | None:
