@@ -16,7 +16,7 @@ from accelerate.data_loader import DataLoaderDispatcher
 
 from hf_diloco import shard_dataset
 from hf_diloco.core.data_records import SHARD_SIZE, DataPlan, ShardLease, split_keys
-from hf_diloco.data import open_shard
+from hf_diloco.data import read_errors
 from hf_diloco.data.readers import StreamReader
 from hf_diloco.data.samplers import NotDistributableError
 from hf_diloco.data.shard_reader import ShardReader
@@ -200,16 +200,16 @@ def test_script_that_yields_nothing_is_not_blamed_on_the_data(function, error):
     assert reader.failed == reader.skipped == reader.ended == []
 
 
-@pytest.mark.parametrize("num_errors", [3, 99])
-def test_read_error_is_retried_and_never_blamed_on_the_data(tmp_path, monkeypatch, num_errors):
+@pytest.mark.parametrize(("failing_id", "num_errors"), [(20, 3), (250, 3), (250, 99)])
+def test_read_error_is_retried_and_never_blamed_on_the_data(tmp_path, monkeypatch, failing_id, num_errors):
     def flaky(files):
         for row in rows(files):
-            if row["id"] == 250 and len(list(tmp_path.iterdir())) < num_errors:
+            if row["id"] == failing_id and len(list(tmp_path.iterdir())) < num_errors:
                 (tmp_path / str(len(list(tmp_path.iterdir())))).touch()
                 raise OSError(errno.EIO, "Input/output error")
             yield row
 
-    monkeypatch.setattr(open_shard, "RETRY_SECONDS", (0,) * 5)
+    monkeypatch.setattr(read_errors, "RETRY_SECONDS", (0,) * 5)
     if num_errors > 5:
         with pytest.raises(ConnectionError, match="Cannot read shard 2 after 6 attempts"):
             first_epoch(generated(flaky))

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-import logging
-import time
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from hf_diloco.core.data_records import ShardLease
 from hf_diloco.data.fingerprint import PrivateRandomness, content_of, digest_of
-from hf_diloco.data.read_errors import describe_error, is_environment_error
+from hf_diloco.data.read_errors import describe_error, is_environment_error, wait_to_retry
 from hf_diloco.data.split_stream import SplitStream
 from hf_diloco.data.stream_stages import Tally
 
-logger = logging.getLogger(__name__)
-
-RETRY_SECONDS = (0, 1, 2, 4, 8, 15, 30, 60, 60, 60, 60)  # before each new attempt after an error of the environment
 _CHUNK_SIZE = 16  # examples that are read together, because switching the random state is slow
 
 
@@ -141,18 +136,10 @@ class OpenShard:
 
     def _retry(self, error: Exception) -> None:
         """Start the shard again. An error that is not known to be transient gets one more attempt."""
-        label, text = self._shard.label, describe_error(error)
-        if not is_environment_error(error):
-            if self._num_attempts:
-                self.error = error
-                return
-        elif self._num_attempts < len(RETRY_SECONDS):
-            logger.warning("Cannot read %s (%s). Retrying in %d s.", label, text, RETRY_SECONDS[self._num_attempts])
-            time.sleep(RETRY_SECONDS[self._num_attempts])
-        else:
-            raise ConnectionError(
-                f"Cannot read {label} after {self._num_attempts + 1} attempts ({text}). Restore access to it, or "
-                "remove it from the list of files."
-            ) from error
+        if is_environment_error(error):
+            wait_to_retry(error, self._shard.label, self._num_attempts)
+        elif self._num_attempts:
+            self.error = error
+            return
         self._num_attempts += 1
         self._open()

@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+import logging
+import time
+
+logger = logging.getLogger(__name__)
+
+RETRY_SECONDS = (0, 1, 2, 4, 8, 15, 30, 60, 60, 60, 60)  # before each new attempt after an error of the environment
 _ENVIRONMENT_ERRORS = (ConnectionError, TimeoutError, FileNotFoundError, PermissionError, MemoryError, ImportError)
 _NETWORK_PACKAGES = {
     *("aiobotocore", "aiohttp", "asyncio", "azure", "botocore", "fsspec", "gcsfs", "google", "http", "httpcore"),
@@ -24,6 +30,21 @@ def is_environment_error(error: BaseException | None) -> bool:
             return True
         error = error.__cause__ or error.__context__
     return False
+
+
+def wait_to_retry(error: Exception, label: str, num_retries: int) -> None:
+    """Wait before reading ``label`` again after an error of the environment.
+
+    Raises:
+        ConnectionError: It has been retried for several minutes.
+    """
+    if num_retries >= len(RETRY_SECONDS):
+        raise ConnectionError(
+            f"Cannot read {label} after {num_retries + 1} attempts ({describe_error(error)}). Restore access to it, "
+            "or remove it from the list of files."
+        ) from error
+    logger.warning("Cannot read %s (%s). Retrying in %d s.", label, describe_error(error), RETRY_SECONDS[num_retries])
+    time.sleep(RETRY_SECONDS[num_retries])
 
 
 def describe_error(error: BaseException) -> str:

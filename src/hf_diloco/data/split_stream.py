@@ -20,6 +20,7 @@ import xxhash
 
 from hf_diloco.core.data_records import MAX_COMPONENTS
 from hf_diloco.data.fingerprint import content_of, seeded
+from hf_diloco.data.read_errors import is_environment_error
 from hf_diloco.data.shard_names import keys_of, name_of
 from hf_diloco.data.stream_stages import CountedRows, GuardedMap, Tally
 
@@ -172,6 +173,8 @@ def _after_skip(shards: list[Shard], skip: Any) -> list[Shard]:
         try:
             length = sum(1 for _ in islice(_pipeline(shard, 0, Tally()), skip.n + 1))
         except Exception as error:
+            if is_environment_error(error):  # must not change how this learner reads the stream
+                raise
             raise NotSplittableError(f"the rows that it skips cannot be read ({error})") from error
         if length > skip.n:
             return _through(skip, [shard]) + shards[number + 1 :]

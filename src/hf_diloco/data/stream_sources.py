@@ -11,6 +11,7 @@ import torch
 
 from hf_diloco.core.data_records import ShardList
 from hf_diloco.data.fingerprint import Fingerprints, content_of, seeded, stream_fingerprints
+from hf_diloco.data.read_errors import is_environment_error, wait_to_retry
 from hf_diloco.data.readers import Source
 from hf_diloco.data.samplers import NotDistributableError
 from hf_diloco.data.split_stream import NotSplittableError, SplitStream
@@ -33,17 +34,25 @@ def described(source: Source) -> Source:
         source = _with_shards(source)
     except NotSplittableError as error:
         source = replace(source, why_unsplit=str(error))
-    # A run that reads the stream sequentially knows it by its first examples.
-    try:
-        fingerprints = stream_fingerprints(dataset, is_reproducible=source.split is not None)
-    except Exception:
-        if source.split is None:
-            raise
-        fingerprints = Fingerprints(_FAMILY, "")  # a file is corrupt, which only the reader of that shard reports
-    if fingerprints is None:
+    if (fingerprints := _fingerprints(source)) is None:
         raise NotDistributableError("the stream does not yield the same examples each time it is read")
     source = replace(source, spec=source.spec._replace(dataset=fingerprints.current, alias=fingerprints.alias))
     return _with_repetition(source) if fingerprints.starts_with_copies and _may_repeat(source) else source
+
+
+def _fingerprints(source: Source) -> Fingerprints | None:
+    """Fingerprint the first examples of a stream, by which a run that reads it sequentially knows it."""
+    if source.split is None:
+        return stream_fingerprints(source.dataset)
+    num_retries = 0
+    while True:
+        try:
+            return stream_fingerprints(source.dataset, is_reproducible=True)
+        except Exception as error:
+            if not is_environment_error(error):
+                return Fingerprints(_FAMILY, "")  # a file is corrupt, which the reader of that shard reports
+            wait_to_retry(error, "the start of the training stream", num_retries)
+            num_retries += 1
 
 
 def _may_repeat(source: Source) -> bool:

@@ -150,7 +150,11 @@ class TrainerData:
         if isinstance(inputs, _NoBatch):
             self._trainer.current_gradient_accumulation_steps = self._num_batches
             return torch.zeros((), device=self._trainer.args.device)
-        return original(model, inputs, *args, **kwargs)
+        try:
+            return original(model, inputs, *args, **kwargs)
+        except Exception as error:
+            self._feed.fail(error)
+            raise
 
 
 def _empty_like(inputs: Any) -> _NoBatch:
