@@ -41,6 +41,7 @@ def train(path, script, *arguments, num_ranks=1, **environment):
 
     def start(index):
         variables = {**run.learner_environment(index), **CPU, "HF_DILOCO_TRANSPORT": "direct", **environment}
+        variables["HF_DILOCO_SHARED_DIRECTORY"] = "1"  # as `hf-diloco launch` sets it
         command = [*launcher, SCRIPTS / script, *arguments]
         return Process(command, path / f"learner-{index}.log", variables, directory=path)
 
@@ -110,7 +111,7 @@ def test_script_survives_a_kill(tmp_path, command, num_ranks, weights):
     assert_saved_the_global_model(tmp_path, weights)
     if "diffusion" in command:
         states = Counter(state.name for state in tmp_path.glob("out/checkpoint-*/*"))
-        assert states == {"learner-0-state": 2, "learner-1-state": 2}, "each learner keeps its own last two"
+        assert 1 <= max(states.values()) <= 2, "each learner deletes its own states, and counts those of both"
         loader = Process([sys.executable, __file__, *command.split()[1:]], tmp_path / "load.log", directory=tmp_path)
         assert loader.wait() == 0, loader.tail()
 

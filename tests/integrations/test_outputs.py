@@ -175,7 +175,8 @@ def test_editing_index_file_preserves_model_shards(tmp_path, scripted):
     trainer.model.save_pretrained(trainer.args.output_dir, max_shard_size="5KB")
     index = Path(trainer.args.output_dir, "model.safetensors.index.json")
     index.write_text(index.read_text() + "\n")
-    os.utime(index, ns=(0, index.stat().st_mtime_ns + 1))
+    for path in (index, next(index.parent.glob("model-00001-*"))):
+        os.utime(path, ns=(0, path.stat().st_mtime_ns + 1))
     trainer.save_state()
     assert (tmp_path / "out" / index.name).read_text() == index.read_text()
     assert_same(type(trainer.model).from_pretrained(tmp_path / "out").state_dict(), trainer.model.state_dict())

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.integrations.shared.position import GONE_BACK
 from hf_diloco.integrations.shared.results import RECORD, priority
 from hf_diloco.integrations.trainer.directories import is_assigned
@@ -28,6 +29,8 @@ _NOT_LINKED = re.compile(
 _IN_RUN_DIRECTORY = ("tape.jsonl", "token", "certificate.pem")
 _IN_RESULT_DIRECTORY = (RECORD, "config.json", "adapter_config.json")
 _CLOCK_SLACK_SECONDS = 2.0  # start times of processes and modification times of files are rounded
+
+__getattr__ = moved_attributes(__name__)
 
 
 def process_started_ns() -> float:
@@ -58,9 +61,6 @@ def link_user_files(args: TrainingArguments, *, recursive: bool = True) -> None:
                     _link(path, link)
                 elif not path.is_symlink():
                     pending.extend(path.iterdir())
-
-
-mirror = link_user_files  # its name in release 0.3.0
 
 
 def result_files(own: Path) -> dict[Path, int]:
