@@ -125,6 +125,7 @@ MOVED_NAMES = {
     "core.rounds.grace_seconds": "core.pace.grace_seconds",
     "integrations.autoattach.source.uses_hf_diloco": "integrations.shared.lookahead.joins_later",
     "integrations.autoattach.source.uses_trainer": "integrations.shared.lookahead.trains_later",
+    "integrations.trainer.user_files.mirror": "integrations.trainer.user_files.link_user_files",
     "integrations.trainer_hooks.MethodHook": "integrations.shared.overrides.Override",
     "learner.learner.Learner": "learner.leader.Leader",
     "links.courier.Courier": "links.torch_rpc.client.RpcClient",

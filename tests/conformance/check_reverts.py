@@ -47,7 +47,7 @@ REVERTS = {
         SHARED + "saves.py", "self._on_saved()", "pass", RESULTS, "up_to_date"
     ),
     "results: checkpoints see the script's files": Revert(
-        TRAINER + "user_files.py", "if not is_result and", "if False and", RESULTS, "up_to_date"
+        TRAINER + "user_files.py", "if not (link.exists() or is_r", "if False and (is_r", RESULTS, "up_to_date"
     ),
     "results: weight shards are kept": Revert(
         TRAINER + "outputs.py", "changed |= {", "set() and {", "integrations/test_outputs.py", "index"
@@ -81,7 +81,7 @@ REVERTS = {
         "rejected",
     ),
     "progress: a DDP checkpoint keeps its epoch": Revert(
-        TRAINER + "data.py", "if size is None or not state.epoch:", "if True:", TRAINING, "resumes"
+        SHARED + "position.py", 'if saved.get("epochs_done"):', "if False:", TRAINING, "resumes"
     ),
     "randomness: learners differ": Revert(
         "learner/randomness.py", "if not self._is_enabled or", "if True or", RANDOMNESS, "draws"
