@@ -113,3 +113,9 @@ def test_transports_benchmark_runs(tmp_path):
         for way in ("up", "down"):
             assert min(figures(output, f"{transport} {way}: # Mbit/s, # of 8 sockets")) > 0
         assert min(figures(output, f"{transport}: # steps/s without a link, # steps/s with # Mbit/s")) > 0
+
+
+def test_against_ddp_benchmark_runs(tmp_path):
+    output = run_benchmark("against_ddp.py --steps 30 --seeds 1", tmp_path)
+    assert max(figures(output, "mean loss # against # of DDP")) < UNTRAINED_LOSS
+    assert min(figures(output, "medians: # of DDP's tokens per second, # of its CPU time")) > 0
