@@ -48,11 +48,12 @@ def flat(values: dict[str, torch.Tensor]) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("kind", ["fsdp2", "zero2"])
-def test_two_rank_learner_matches_plain_loop(start_run: Any, tmp_path: Path, kind: str) -> None:
+@pytest.mark.parametrize("api", ["explicit", "attached"])
+def test_two_rank_learner_matches_plain_loop(start_run: Any, tmp_path: Path, kind: str, api: str) -> None:
     """This test covers Accelerate loops only. See test_ranks.py for Trainer, DDP and ZeRO-3."""
     if kind == "zero2":
         pytest.importorskip("deepspeed", reason="DeepSpeed is not installed: pip install -e '.[dev-long]'")
-    options = {"launcher": TWO_RANKS, "max_steps": STEPS, "kind": kind}
+    options = {"launcher": TWO_RANKS, "max_steps": STEPS, "kind": kind, "api": api}
     plain = start_script(tmp_path, "plain", {}, script=SCRIPT, **options)
     run = start_run(script=SCRIPT, num_fragments=4, sync_every=4, outer_lr=1.0, outer_momentum=0.0, wire_format="fp32")
     for process in (plain, run.start_learner(0, **options), run.syncer):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import time
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from train_ranks import values as full_values
 from train_tiny import dataset, model
 from transformers import default_data_collator, get_scheduler
 
-from hf_diloco import DiLoCo
+from hf_diloco import DiLoCo, DiLoCoPlugin
 
 
 def accelerator_of(kind: str) -> Accelerator:
@@ -46,6 +47,7 @@ def main() -> None:
     parser.add_argument("--data_seed", type=int, default=0)
     parser.add_argument("--max_steps", type=int, default=60)
     parser.add_argument("--step_seconds", type=float, default=0.0)
+    parser.add_argument("--api", choices=["explicit", "attached"], default="explicit")
     options = parser.parse_args()
     torch.set_num_threads(1)
     accelerator = accelerator_of(options.kind)
@@ -66,13 +68,17 @@ def main() -> None:
     num_updates = 0
     num_tokens = 0
     checkpoint = options.output_dir / "checkpoint"
-    diloco = DiLoCo(
-        accelerator, wrapped, optimizer, scheduler, total_steps=options.max_steps,
-        save_checkpoint=lambda: accelerator.save_state(str(checkpoint)),
-    )  # fmt: skip
+    diloco = None
+    if options.api == "attached":
+        DiLoCoPlugin(total_steps=options.max_steps).attach(accelerator)
+    else:
+        diloco = DiLoCo(
+            accelerator, wrapped, optimizer, scheduler, total_steps=options.max_steps,
+            save_checkpoint=lambda: accelerator.save_state(str(checkpoint)),
+        )  # fmt: skip
     if checkpoint.exists():
         accelerator.load_state(str(checkpoint))
-    with diloco:
+    with diloco or contextlib.nullcontext():
         for batch in loader:
             with accelerator.accumulate(wrapped):
                 accelerator.backward(wrapped(**batch).loss)
@@ -80,7 +86,7 @@ def main() -> None:
                 scheduler.step()
                 optimizer.zero_grad()
             num_tokens += batch["input_ids"].numel()
-            continues = diloco.step()
+            continues = diloco is None or diloco.step()
             if accelerator.sync_gradients:
                 num_updates += 1
                 rates.append(scheduler.get_last_lr()[0])

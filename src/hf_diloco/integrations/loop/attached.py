@@ -307,7 +307,8 @@ class AttachedLoop:
         training = self.training
         if training is not None and training.is_open:
             if training.has_stepped:
-                training.leave_to_load()
+                training.leave(permanently=True)  # e.g. after early stopping, to load the best checkpoint
+                training.contract.after_load()
             elif training.can_restart:
                 self._reset()
             else:
@@ -347,7 +348,7 @@ class AttachedLoop:
         if self.training is not None and (self.training.num_ranks == 1 or dist.is_initialized()):
             self.training.leave(permanently=permanently)
             if permanently:
-                self.training.check_end()
+                self.training.contract.check_end(self.training.num_updates)
 
     def _at_exit(self) -> None:
         # The exit code is unknown here, so the run must expect a restart. Skip leaving after an exception, because the

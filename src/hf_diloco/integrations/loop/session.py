@@ -1,4 +1,4 @@
-"""Connects an Accelerate loop to a run. Used by both the ``DiLoCo`` context manager and ``AttachedLoop``."""
+"""Connects a training loop to a run. Used by the ``DiLoCo`` context manager, ``AttachedLoop`` and ``ForeignLoop``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
 import torch
-from accelerate import Accelerator
+from accelerate.utils import extract_model_from_parallel
 from torch import nn
 
 from hf_diloco.config import DiLoCoPlugin
@@ -32,13 +32,13 @@ logger = logging.getLogger(__name__)
 class LoopSetup:
     """The training objects and run settings of an Accelerate loop. See ``DiLoCo`` for the fields."""
 
-    accelerator: Accelerator
+    accelerator: Any  # None for a loop that counts its own steps and cannot save on preemption
     plugin: DiLoCoPlugin
     model: nn.Module
     optimizer: Any
     dataloader: Any
     length: Length
-    distributes: bool
+    distributes: bool = False
     scheduler: Any = None
     phases: tuple[int, int] = (0, 0)  # the steps of the warm-up and of the final decay, if they are fixed
     processing_class: Any = None
@@ -63,8 +63,9 @@ class LoopSession:
         self.num_pending = 0
         self._resumed = state
         self._loss = LateLoss()
+        self._stop_counting: Callable[[], None] = lambda: None
         member = self.member = Membership(
-            setup.accelerator.unwrap_model(setup.model, keep_torch_compile=False),
+            extract_model_from_parallel(setup.model, keep_torch_compile=False),
             setup.plugin,
             total_steps=setup.length.total_steps,
             steps_from_epochs=setup.length.num_epochs is not None or setup.length.is_inferred,
@@ -73,7 +74,7 @@ class LoopSession:
             optimizer=setup.optimizer,
             scheduler=setup.scheduler,
             link=setup.link() if setup.link else None,
-            is_training=lambda frame: True,  # until close()
+            is_training=lambda frame: setup.accelerator is not None,  # until close()
             source=self._source if setup.distributes else None,
         )
         member.join()
@@ -85,7 +86,8 @@ class LoopSession:
             forget_rolled_back(state, member, setup.optimizer)
             if member.feed is None:
                 self.reseed(setup.dataloader)
-            self._stop_counting = around_steps(inner_optimizer(setup.optimizer), after=self._count_update)
+            if setup.accelerator is not None:
+                self._stop_counting = around_steps(inner_optimizer(setup.optimizer), after=self._count_update)
         except BaseException:
             member.end()
             raise
@@ -115,7 +117,7 @@ class LoopSession:
         self.num_pending = 0
         if self.data is not None:
             self.data.after_batch(has_stepped=num_updates > 0)
-        at_update = setup.accelerator.sync_gradients
+        at_update = setup.accelerator is None or setup.accelerator.sync_gradients
         if not num_updates and at_update and getattr(setup.optimizer, "step_was_skipped", False):
             member.step(was_skipped=True)
         with saving_on_failure(member, setup.save_checkpoint):

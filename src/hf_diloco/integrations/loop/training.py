@@ -49,6 +49,7 @@ class AttachedTraining:
 
     Attributes:
         num_updates: The number of optimizer steps that the script has taken, including those before it resumed.
+        contract: The plan of the run, and the rules that the loop must keep.
         has_stepped: Whether the script has trained since it joined the run.
     """
 
@@ -102,8 +103,7 @@ class AttachedTraining:
         self._accelerator = accelerator
         self._reading = reading
         self._schedule = LoopSchedule(schedulers, member, accelerator)
-        self._contract = Contract(session, self._schedule, scheduled, loaded)
-        self._planned_updates = self._contract.planned_updates
+        self.contract = Contract(session, self._schedule, scheduled, loaded)
         self._after_run: AfterRun | None = None
         self._error: BaseException | None = None  # deferred, because it was raised during generator cleanup
         self._loss: torch.Tensor | None = None
@@ -124,8 +124,8 @@ class AttachedTraining:
                 session.reseed(other)
         if session.data is not None:
             session.data.may_skip = loaded is not None
-            session.data.counts_passes = self._contract.starts_with_run
-        if scheduled.total_steps == self._planned_updates:
+            session.data.counts_passes = self.contract.starts_with_run
+        if scheduled.total_steps == self.contract.planned_updates:
             self._schedule.trust()
         if accelerator.is_main_process:
             self._announce(setup.length)
@@ -147,6 +147,10 @@ class AttachedTraining:
         """The number of batches fetched in this pass before the loop started training, or 0 once it has."""
         data = self._session.data
         return data.num_untrained if data and self.is_open else 0
+
+    @property
+    def _is_past_plan(self) -> bool:
+        return self.num_updates >= self.contract.planned_updates
 
     def owns_step(self, optimizer: Any) -> bool:
         """Return whether a step of ``optimizer`` is part of the synchronized training."""
@@ -179,9 +183,9 @@ class AttachedTraining:
                     break
         if self.is_open and self._session.member.has_ended:
             self._finish()
-        num_extra_passes = self._num_passes - self._contract.planned_passes
+        num_extra_passes = self._num_passes - self.contract.planned_passes
         # A learner that received no data in the last epochs must not reread examples that others trained on.
-        if self._after_run and not number and (num_extra_passes > 0 or not self._contract.starts_with_run):
+        if self._after_run and not number and (num_extra_passes > 0 or not self.contract.starts_with_run):
             for batch in self._after_run.batches(own_batches, num_extra_passes):
                 self._schedule.follow()  # a finite scheduler raises if it is stepped past its end
                 yield batch
@@ -208,13 +212,13 @@ class AttachedTraining:
             self._schedule.after_update(self._num_unscheduled)
             self._num_unscheduled = 0
             if self._schedule.num_updates <= 2:
-                self._contract.check_schedule()
+                self.contract.check_schedule()
         if self.is_open and self._accelerator.sync_gradients:
             self._session.exit_if_preempted()
 
     def after_break(self) -> None:
         """Wait for the run to end if the script exited its loop with ``break`` after its last planned step."""
-        if self.is_open and self.num_updates >= self._planned_updates and self.has_stepped:
+        if self.is_open and self._is_past_plan and self.has_stepped:
             try:
                 self._finish()
             except BaseException as error:  # Python ignores exceptions raised while a generator is collected
@@ -236,15 +240,6 @@ class AttachedTraining:
             "the run the same length as the script."
         )
 
-    def leave_to_load(self) -> None:
-        """Leave the run, because the script is about to load a checkpoint after training, such as its best one."""
-        self.leave(permanently=True)
-        self._contract.after_load()
-
-    def check_end(self) -> None:
-        """Exit with an error if the script, which has ended, did not have the length of the run."""
-        self._contract.check_end(self.num_updates)
-
     def close(self) -> None:
         """Disconnect from the syncer. Safe to call more than once."""
         self._session.close()
@@ -256,14 +251,14 @@ class AttachedTraining:
 
     def _announce(self, length: Length) -> None:
         member = self._session.member
-        what = f"{length.num_epochs:g} epochs" if member.is_by_epochs else f"{self._planned_updates} steps"
-        if self._contract.is_inferred:
+        what = f"{length.num_epochs:g} epochs" if member.is_by_epochs else f"{self.contract.planned_updates} steps"
+        if self.contract.is_inferred:
             what += ", as its scheduler implies (--epochs or --total-steps overrides this)"
         names = " and ".join(self.model) if isinstance(self.model, ModelGroup) else type(self.model).__name__
         print(f"{LOOP_ATTACHED} of {names}. The run has {what}.", file=sys.stderr, flush=True)
 
     def _optimizer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._contract.check_step(self._num_passes, self._reading)
+        self.contract.check_step(self._num_passes, self._reading)
         with self._inside():
             result = step(*args, **kwargs)
         session = self._session
@@ -273,7 +268,7 @@ class AttachedTraining:
         self._mark_trained()
         self.has_stepped = True
         if self._accelerator.sync_gradients:
-            may_be_last = self.num_updates >= self._planned_updates or (session.data and session.data.is_at_break)
+            may_be_last = self._is_past_plan or (session.data and session.data.is_at_break)
             if may_be_last or session.num_pending > 1:  # several updates have passed without a request for a batch
                 self._step()
         return result
@@ -299,7 +294,7 @@ class AttachedTraining:
             continues = session.step(self._loss if is_update else None)
         except UnsupportedError as error:  # no tokens are counted, or a frozen parameter became trainable
             reject(str(error))
-        if not continues or (not session.member.is_by_epochs and self.num_updates >= self._planned_updates):
+        if not continues or (not session.member.is_by_epochs and self._is_past_plan):
             self._finish()
 
     def _finish(self) -> None:

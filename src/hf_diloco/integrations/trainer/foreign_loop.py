@@ -7,11 +7,9 @@ from typing import Any
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.data.samplers import reseed
-from hf_diloco.data.sharding import data_seed
 from hf_diloco.errors import ConfigError
-from hf_diloco.integrations.shared.late_loss import LateLoss
-from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.loop.length import Length
+from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.links.base import LearnerLink
 
@@ -21,8 +19,8 @@ class ForeignLoop:
 
     def __init__(self, plugin: DiLoCoPlugin) -> None:
         self._plugin = plugin
-        self._member: Membership | None = None
-        self._loss = LateLoss()
+        self._session: LoopSession | None = None
+        self._loss: float | None = None
 
     def begin(
         self,
@@ -36,56 +34,51 @@ class ForeignLoop:
         link: LearnerLink | None,
     ) -> None:
         """Join the run and block until it starts."""
-        assert self._plugin.learner_id is not None
         if self._plugin.epochs is not None:
             raise ConfigError("--epochs needs a transformers.Trainer or an Accelerate loop. Set max_steps instead.")
         self._close()
         use_learner_directory(args, self._plugin.learner_id)
-        member = Membership(
-            model,
-            self._plugin,
-            total_steps=state.max_steps,
-            steps_from_epochs=args.max_steps <= 0,
-            resumed_at=state.global_step,
-            processing_class=processing_class,
+        setup = LoopSetup(
+            accelerator=None,
+            plugin=self._plugin,
+            model=model,
             optimizer=optimizer,
+            dataloader=dataloader,
+            length=Length(state.max_steps, is_inferred=args.max_steps <= 0),
             scheduler=scheduler,
-            link=link,
-            is_training=lambda _frame: False,  # without a Trainer, nothing could save a checkpoint on SIGTERM
+            processing_class=processing_class,
+            link=link and (lambda: link),
         )
-        member.join()
-        self._member = member
         seed = args.seed if args.data_seed is None else args.data_seed
-        reseed(dataloader, data_seed(seed, self._plugin.learner_id, member.learner.global_step))
+        self._session = LoopSession(setup, {"global_step": state.global_step, "seed": seed})
 
     def after_step(self, state: TrainerState, control: TrainerControl, *, was_skipped: bool) -> None:
         """Send and apply the fragments that are due, and stop the loop when the run ends."""
-        member = self._member
-        if member is None or member.has_ended:
+        if (session := self._session) is None:
             return
-        is_last = control.should_training_stop and state.global_step >= state.max_steps
-        if not member.step(loss=self._loss.get(), is_last=is_last, was_skipped=was_skipped):
+        session.num_pending = int(not was_skipped)
+        if not session.step(self._loss):
             control.should_training_stop = True
-        member.evaluate(None)
-        control.should_save |= member.learner.take_save_wanted()
+        elif control.should_training_stop and state.global_step >= state.max_steps:
+            session.finish()
+        control.should_save |= session.member.learner.take_save_wanted()
 
     def extend_logs(self, logs: dict[str, Any]) -> None:
         """Add the run's metrics to training logs."""
-        if self._member is not None and "loss" in logs:
-            self._loss.put(logs["loss"])
-            logs.update(self._member.learner.metrics())
+        if self._session is not None and "loss" in logs:
+            self._loss = logs["loss"]
+            logs.update(self._session.member.learner.metrics())
 
     def end(self, control: TrainerControl) -> None:
         """Send the unmerged steps and leave the run."""
-        member = self._member
-        if member is not None and not member.has_ended:
+        if self._session is not None and not self._session.member.has_ended:
             if control.should_training_stop:
-                member.leave("training ended early at this learner")
+                self._session.member.leave("training ended early at this learner")
             else:  # the data ran out
-                member.end_loop()
+                self._session.finish()
         self._close()
 
     def _close(self) -> None:
-        if self._member is not None:
-            self._member.end()
-            self._member = None
+        if self._session is not None:
+            self._session.close()
+            self._session = None

@@ -1,0 +1,166 @@
+"""Tests for the rules that stop an attached loop, and for loop shapes that need no second learner."""
+
+import copy
+import functools
+
+import pytest
+import torch
+from accelerate.tracking import LOGGER_TYPE_TO_CLASS, GeneralTracker
+from accelerate.utils import DistributedDataParallelKwargs
+from test_attached_loop import (
+    NUM_EPOCHS,
+    PER_EPOCH,
+    Script,
+    accelerator,
+    accumulate_by_hand,
+    assert_holds_global,
+    assert_rejected,
+    epochs,
+    linear,
+)
+from transformers import get_scheduler, get_wsd_schedule
+
+from hf_diloco.integrations.loop import attached, schedule
+from hf_diloco.integrations.loop.schedule import fixed_phases
+
+__all__ = ["accelerator"]
+
+pytestmark = [pytest.mark.fast, pytest.mark.conformance]
+
+
+def train(script, num_epochs=1):
+    for _ in range(num_epochs):
+        for batch in script.loader:
+            script.train_on(batch)
+
+
+def test_len_of_a_single_learners_dataloader_is_unchanged(run, accelerator):
+    script = Script(accelerator(run()))
+    lengths = set()
+    for _ in range(NUM_EPOCHS):
+        for batch in script.loader:
+            script.train_on(batch)
+            lengths.add(len(script.loader))
+    assert lengths == {len(script.loader)} == {PER_EPOCH}
+
+
+def test_restored_scheduler_sets_the_position_of_the_run(run, accelerator):
+    train(plain := Script(accelerator()), 2)
+    states = copy.deepcopy([plain.optimizer.state_dict(), plain.scheduler.state_dict()])
+    train(plain)
+    script = Script(accelerator(run := run()))
+    script.optimizer.load_state_dict(states[0])
+    script.scheduler.load_state_dict(states[1])
+    train(script)
+    assert script.rates == plain.rates[2 * PER_EPOCH :]
+    assert_holds_global(run, script.model)
+
+
+def test_restored_scheduler_without_a_length_is_rejected(run, accelerator, capsys):
+    make_scheduler = functools.partial(get_scheduler, "inverse_sqrt", num_warmup_steps=2)
+    train(plain := Script(accelerator(), make_scheduler), 2)
+    script = Script(accelerator(run(), length={"num_epochs": NUM_EPOCHS}), make_scheduler)
+    script.optimizer.load_state_dict(plain.optimizer.state_dict())
+    script.scheduler.load_state_dict(plain.scheduler.state_dict())
+    assert_rejected(capsys, lambda: train(script), "the scheduler was restored to step 12")
+    assert len(script.rates) == 2
+
+
+@pytest.mark.parametrize(("num_steps", "is_warned"), [(6, False), (12, True)])
+def test_length_warning_counts_manual_accumulation(run, accelerator, capsys, num_steps, is_warned):
+    length = {"num_epochs": NUM_EPOCHS}
+    accumulate_by_hand(Script(accelerator(run(), length=length), functools.partial(linear, num_steps=num_steps)))
+    assert ("the scheduler is built for" in capsys.readouterr().err) == is_warned
+
+
+@pytest.mark.parametrize("length", [{"num_epochs": NUM_EPOCHS + 1}, {"total_steps": 30}])
+def test_script_that_is_shorter_than_the_run_is_rejected(run, accelerator, capsys, length):
+    epochs(script := Script(accelerator(run(), length=length)))
+    assert_rejected(capsys, script.accelerator.end_training, "ended with its schedule of 18 steps")
+
+
+def test_dataloader_per_epoch_is_rejected_and_trains_by_steps(run, accelerator, capsys):
+    def loop(script):
+        for _ in range(NUM_EPOCHS):
+            train(script)
+            script.loader = script.accelerator.prepare(torch.utils.data.DataLoader(script.loader.dataset, 4))
+
+    script = Script(accelerator(run()))
+    assert_rejected(capsys, lambda: loop(script), "--total-steps")
+    assert len(script.rates) == PER_EPOCH + 1
+    attached.loop_of(script.accelerator).detach()
+    loop(script := Script(accelerator(run := run("steps"), length={"total_steps": NUM_EPOCHS * PER_EPOCH})))
+    assert_holds_global(run, script.model)
+
+
+@pytest.mark.parametrize("finds_unused", [True, False])
+def test_parameters_frozen_for_one_epoch(run, accelerator, capsys, finds_unused):
+    handlers = [DistributedDataParallelKwargs(find_unused_parameters=finds_unused)]
+    script = Script(accelerator(run := run(), kwargs_handlers=handlers))
+    before = script.model[0].weight.clone()
+    script.model[0].requires_grad_(False)
+    train(script)
+    assert torch.equal(script.model[0].weight, before)
+    script.model.requires_grad_(True)
+    if finds_unused:
+        train(script, 2)
+        assert_holds_global(run, script.model)
+        assert not torch.equal(script.model[0].weight, before)
+    else:
+        assert_rejected(capsys, lambda: train(script), "with a learning rate of 0")
+
+
+def test_new_parameters_are_rejected(run, accelerator, capsys):
+    train(script := Script(accelerator(run())))
+    script.optimizer.add_param_group({"params": [torch.nn.Parameter(torch.ones(1))]})
+    assert_rejected(capsys, lambda: train(script), "not in the run's model")
+
+
+def test_best_checkpoint_is_loaded_after_early_stopping(run, accelerator, tmp_path):
+    train(script := Script(accelerator(run())))
+    script.accelerator.save_state(tmp_path / "best")
+    best = {name: value.clone() for name, value in script.model.state_dict().items()}
+    train(script)
+    script.accelerator.load_state(tmp_path / "best")
+    script.evaluate(script.loader)
+    script.accelerator.end_training()
+    torch.testing.assert_close(script.model.state_dict(), best, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("source", "warmup", "decay", "is_prepared", "expected"),
+    [
+        ("40 * accelerator.num_processes", 40, 0, True, (40, 0)),
+        ("args.lr_warmup_steps * accelerator.num_processes", 500, 0, True, (500, 0)),
+        ("accelerator.num_processes * args.decay_steps", 500, 300, True, (0, 300)),
+        ("warmup * accelerator.num_processes", 123, 0, True, (0, 0)),  # 1 % of the run
+        ("steps * accelerator.num_processes", 500, 0, True, (0, 0)),  # shrinks under DDP too
+        ("", 500, 300, False, (500, 300)),
+        ("", 1234, 2469, False, (0, 0)),  # 10 % and 20 %
+    ],
+)
+def test_phases_that_keep_their_steps(accelerator, monkeypatch, source, warmup, decay, is_prepared, expected):
+    monkeypatch.setattr(schedule, "running_source", lambda: source)
+    accelerator = accelerator()
+    optimizer = torch.optim.SGD([torch.ones(1)])
+    scheduler = get_scheduler("linear", optimizer, warmup, 12_345)
+    if decay:
+        scheduler = get_wsd_schedule(optimizer, warmup, decay, 12_345)
+    assert fixed_phases(accelerator, accelerator.prepare(scheduler) if is_prepared else scheduler) == expected
+
+
+def test_each_learner_has_its_own_tracker_run(run, accelerator, tmp_path, monkeypatch):
+    class Tracker(GeneralTracker):
+        name = tracker = "wandb"
+        requires_logging_directory = True
+
+        def __init__(self, project, logging_dir, **options):
+            self.arguments = (project, logging_dir, options)
+
+    monkeypatch.setitem(LOGGER_TYPE_TO_CLASS, "wandb", Tracker)
+    accelerator = accelerator(run(), learner_id=3, project_dir=str(tmp_path))
+    accelerator.log_with = ["wandb"]
+    accelerator.init_trackers("project", init_kwargs={"wandb": {"name": "base", "id": "a1", "tags": ["x"]}})
+    options = {"name": "base-learner-3", "id": "a1-learner-3", "group": "base", "tags": ["x"]}
+    assert accelerator.trackers[0].arguments == ("project", str(tmp_path / "learner-3"), options)
+    assert accelerator.logging_dir == str(tmp_path)
