@@ -8,6 +8,8 @@ from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
 from torch import nn
 from trainers import NUM_SAMPLES, Recorder, make_trainer, plugin
 
+from hf_diloco.core.data_cursor import DataCursor
+from hf_diloco.core.data_records import DataPlan, DataSpec
 from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.integrations.shared.schedules import ScheduleFollower, follow, num_steps
 from hf_diloco.integrations.transformers import DiLoCoCallback
@@ -39,6 +41,16 @@ def test_learning_rate_follows_the_global_step(tmp_path, scripted, kind, options
     assert late.first_rate == rates[7]
     assert late.rates == [rates[step] for step in (8, 9, 13, 14, *range(15, 25))]
     assert len(set(late.rates)) > 5
+
+
+@pytest.mark.parametrize("num_learners", [1, 2, 8])
+def test_warmup_and_decay_keep_their_steps_with_more_learners(num_learners):
+    spec = DataSpec("data", "random", 800, 1, num_epochs=1)
+    cursor = DataCursor(0, spec, DataPlan(spec))
+    steps = [cursor._schedule_step(step * num_learners, step, 10, 20) for step in range(800 // num_learners)]
+    assert steps == sorted(steps)
+    assert steps[:11] == [*range(11)]
+    assert steps[-20:] == [*range(780, 800)]
 
 
 @pytest.mark.parametrize(("run_steps", "options", "is_warned"), [

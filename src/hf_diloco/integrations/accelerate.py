@@ -203,6 +203,8 @@ class DiLoCo:
         with self._cleanup:
             if error is None and self._session is not None and self._session.is_open:
                 self._session.finish()
+            elif self._session is not None:
+                self._session.close(error)
 
     @property
     def learner_id(self) -> int | None:

@@ -334,13 +334,13 @@ class AttachedLoop:
         init_trackers(self._accelerator, self._plugin.learner_id, original, *args, **kwargs)
 
     def _log(self, log: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
-        return log({**(self.training.metrics() if self.training else {}), **values}, *args, **kwargs)
+        return log({**(self.training.member.learner.metrics() if self.training else {}), **values}, *args, **kwargs)
 
     def _end_training(self, end_training: Callable[[], None]) -> None:
         if sys.exc_info()[0] is None:
             self.leave(permanently=True)
         elif self.training is not None:
-            self.training.close()
+            self.training.session.close(sys.exc_info()[1])
         end_training()
 
     def leave(self, *, permanently: bool) -> None:
@@ -355,6 +355,8 @@ class AttachedLoop:
         # ranks may be out of sync.
         if not hasattr(sys, "last_value"):
             self.leave(permanently=False)
+        elif self.training is not None and self.training.num_ranks == 1:
+            self.training.session.close(sys.last_value)
 
     def _reset(self) -> None:
         atexit.unregister(self._at_exit)

@@ -13,6 +13,7 @@ from typing import Any
 from hf_diloco.data.readers import Batch
 from hf_diloco.integrations.loop.loaders import set_pass_length
 from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.learner.feed import SpanFeed
 
 logger = logging.getLogger(__name__)
 
@@ -138,7 +139,8 @@ class LoopData:
         if self.is_at_break and not 0 <= feed.next_epoch <= self._epoch:
             return 0
         assert feed.spec.epoch_size is not None
-        num_left = min((batch.epoch + 1) * feed.spec.epoch_size, feed.spec.limit) - batch.spans[-1][1]
+        position = batch.spans[-1][1] if isinstance(feed, SpanFeed) else feed.progress + feed.source.batch_size
+        num_left = min((batch.epoch + 1) * feed.spec.epoch_size, feed.spec.limit) - position
         return max(math.ceil(num_left / (feed.source.batch_size * feed.num_readers)), 1)
 
     def _is_last(self, batch: Batch, number: int) -> bool:

@@ -143,8 +143,10 @@ class LoopSession:
         if self.member.stop_requested:
             self._exit()
 
-    def close(self) -> None:
-        """Disconnect from the syncer. Safe to call more than once."""
+    def close(self, error: BaseException | None = None) -> None:
+        """Disconnect from the syncer, and report the exception that ended training. Safe to call more than once."""
+        if error is not None and self.member.feed is not None and not self.member.has_ended:
+            self.member.feed.fail(error)
         self.is_open = False
         self._stop_counting()
         self.member.end()

@@ -49,6 +49,7 @@ class AttachedTraining:
 
     Attributes:
         num_updates: The number of optimizer steps that the script has taken, including those before it resumed.
+        session: The connection to the run.
         contract: The plan of the run, and the rules that the loop must keep.
         has_stepped: Whether the script has trained since it joined the run.
     """
@@ -89,7 +90,7 @@ class AttachedTraining:
         if loaded is None and spans_run and position > MAX_LOCAL_STEPS:  # the script has restored its scheduler itself
             loaded = {"num_updates": position, "global_step": position}
         try:
-            session = self._session = LoopSession(setup, loaded or {})
+            session = self.session = LoopSession(setup, loaded or {})
         except LearnerRefusedError as error:
             if setup.length != Length():
                 raise
@@ -135,17 +136,17 @@ class AttachedTraining:
     @property
     def is_open(self) -> bool:
         """Whether the learner is connected."""
-        return self._session.is_open
+        return self.session.is_open
 
     @property
     def can_restart(self) -> bool:
         """Whether the run was past step 0 on joining, so that a checkpoint cannot change what it started from."""
-        return self._session.member.learner.global_step > 0
+        return self.session.member.learner.global_step > 0
 
     @property
     def num_untrained(self) -> int:
         """The number of batches fetched in this pass before the loop started training, or 0 once it has."""
-        data = self._session.data
+        data = self.session.data
         return data.num_untrained if data and self.is_open else 0
 
     @property
@@ -154,15 +155,11 @@ class AttachedTraining:
 
     def owns_step(self, optimizer: Any) -> bool:
         """Return whether a step of ``optimizer`` is part of the synchronized training."""
-        return self._depth > 0 or optimizer is inner_optimizer(self._session.setup.optimizer)
-
-    def metrics(self) -> dict[str, float]:
-        """Return the learner's ``diloco/*`` metrics."""
-        return self._session.member.learner.metrics()
+        return self._depth > 0 or optimizer is inner_optimizer(self.session.setup.optimizer)
 
     def state_dict(self) -> dict[str, int]:
         """Return the state for a checkpoint, including updates not yet reported to the run."""
-        session = self._session
+        session = self.session
         state = {**session.state_dict(), "num_updates": self.num_updates, "holds_global": self.member.holds_global}
         state["global_step"] += session.num_pending
         if session.member.feed is not None:
@@ -171,7 +168,7 @@ class AttachedTraining:
 
     def batches(self, own_batches: OwnBatches, num_skipped: int, number: int) -> Iterator[Any]:
         """Yield the batches of one pass over the training dataloader, skipping the first ``number`` batches."""
-        data = self._session.data
+        data = self.session.data
         self._num_passes += not number
         if not self.is_open and self._after_run is None:  # this learner has left the run
             yield from islice(own_batches(), number, None)
@@ -181,7 +178,7 @@ class AttachedTraining:
                 yield batch
                 if not self.is_open:
                     break
-        if self.is_open and self._session.member.has_ended:
+        if self.is_open and self.session.member.has_ended:
             self._finish()
         num_extra_passes = self._num_passes - self.contract.planned_passes
         # A learner that received no data in the last epochs must not reread examples that others trained on.
@@ -214,7 +211,7 @@ class AttachedTraining:
             if self._schedule.num_updates <= 2:
                 self.contract.check_schedule()
         if self.is_open and self._accelerator.sync_gradients:
-            self._session.exit_if_preempted()
+            self.session.exit_if_preempted()
 
     def after_break(self) -> None:
         """Wait for the run to end if the script exited its loop with ``break`` after its last planned step."""
@@ -230,9 +227,9 @@ class AttachedTraining:
         if not self.is_open:
             return
         try:
-            self._session.member.leave("the script stopped training", permanently=permanently)
+            self.session.member.leave("the script stopped training", permanently=permanently)
         finally:
-            self.close()
+            self.session.close()
         self.outputs.guard.training_stopped()
         say(
             "the script stopped training before the end of the run, so what it saved holds this learner's local "
@@ -240,17 +237,13 @@ class AttachedTraining:
             "the run the same length as the script."
         )
 
-    def close(self) -> None:
-        """Disconnect from the syncer. Safe to call more than once."""
-        self._session.close()
-
     def remove(self) -> None:
         """Disconnect and remove all hooks."""
-        self.close()
+        self.session.close()
         self._hooks.close()
 
     def _announce(self, length: Length) -> None:
-        member = self._session.member
+        member = self.session.member
         what = f"{length.num_epochs:g} epochs" if member.is_by_epochs else f"{self.contract.planned_updates} steps"
         if self.contract.is_inferred:
             what += ", as its scheduler implies (--epochs or --total-steps overrides this)"
@@ -261,7 +254,7 @@ class AttachedTraining:
         self.contract.check_step(self._num_passes, self._reading)
         with self._inside():
             result = step(*args, **kwargs)
-        session = self._session
+        session = self.session
         self.num_updates += self._accelerator.sync_gradients
         if not self.is_open:
             return result
@@ -275,11 +268,11 @@ class AttachedTraining:
 
     def _mark_trained(self) -> None:
         self._has_trained = True
-        if self._session.data is not None:
-            self._session.data.mark_trained()
+        if self.session.data is not None:
+            self.session.data.mark_trained()
 
     def _step(self) -> None:
-        session = self._session
+        session = self.session
         if not self._has_trained and not session.num_pending:
             return
         is_update = session.num_pending > 0
@@ -299,10 +292,10 @@ class AttachedTraining:
 
     def _finish(self) -> None:
         try:
-            self._session.finish()
+            self.session.finish()
         finally:
-            self.close()
-        self._after_run = AfterRun(self._session.setup)
+            self.session.close()
+        self._after_run = AfterRun(self.session.setup)
         self._hooks.callback(self._after_run.close)
         _announce_later_training(self._after_run.inner)
 

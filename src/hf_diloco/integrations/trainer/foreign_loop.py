@@ -10,6 +10,7 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
+from hf_diloco.integrations.trainer.checkpoints import saved_position
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.links.base import LearnerLink
 
@@ -50,7 +51,7 @@ class ForeignLoop:
             link=link and (lambda: link),
         )
         seed = args.seed if args.data_seed is None else args.data_seed
-        self._session = LoopSession(setup, {"global_step": state.global_step, "seed": seed})
+        self._session = LoopSession(setup, {**saved_position(state), "seed": seed})
 
     def after_step(self, state: TrainerState, control: TrainerControl, *, was_skipped: bool) -> None:
         """Send and apply the fragments that are due, and stop the loop when the run ends."""
@@ -61,6 +62,7 @@ class ForeignLoop:
             control.should_training_stop = True
         elif control.should_training_stop and state.global_step >= state.max_steps:
             session.finish()
+        saved_position(state).update(session.state_dict())
         control.should_save |= session.member.learner.take_save_wanted()
 
     def extend_logs(self, logs: dict[str, Any]) -> None:
