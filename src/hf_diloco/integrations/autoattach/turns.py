@@ -25,22 +25,28 @@ _HOLDER = "HF_DILOCO_TURN_HOLDER"  # set while the lock is held, so nested block
 
 def take_turns_in_main_process_blocks() -> None:
     """Patch ``main_process_first()`` in Transformers and Accelerate to run in one learner at a time."""
-    when_imported("transformers.training_args", lambda module: _patch(module.TrainingArguments, "main_process_first"))
-    for name in ("main_process_first", "local_main_process_first"):
-        when_imported("accelerate.state", lambda module, name=name: _patch(module.PartialState, name))  # type: ignore[misc]
+    when_imported("transformers.training_args", _patch_transformers)
+    when_imported("accelerate.state", _patch_accelerate)
 
 
-def _patch(owner: type, name: str) -> None:
-    original = getattr(owner, name)
+def _patch_transformers(module: Any) -> None:
+    arguments = module.TrainingArguments
+    arguments.main_process_first = contextlib.contextmanager(_in_turn(arguments.main_process_first))
 
+
+def _patch_accelerate(module: Any) -> None:
+    state = module.PartialState  # main_process_first and local_main_process_first delegate to this generator
+    state._goes_first = _in_turn(contextlib.contextmanager(state._goes_first))
+
+
+def _in_turn(original: Any) -> Any:
     @functools.wraps(original)
-    @contextlib.contextmanager
     def block(self: Any, *args: Any, **kwargs: Any) -> Iterator[None]:
         # Only one rank takes the lock, after the barrier, so it never waits for other ranks while holding it.
         with original(self, *args, **kwargs), turn() if self.local_process_index == 0 else contextlib.nullcontext():
             yield
 
-    setattr(owner, name, block)
+    return block
 
 
 @contextlib.contextmanager

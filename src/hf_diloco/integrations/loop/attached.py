@@ -309,7 +309,7 @@ class AttachedLoop:
             if training.has_stepped:
                 training.leave(permanently=True)  # e.g. after early stopping, to load the best checkpoint
                 training.contract.after_load()
-            elif training.can_restart:
+            elif training.member.learner.global_step:  # the run did not start from this model
                 self._reset()
             else:
                 reject(

@@ -8,12 +8,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from accelerate import Accelerator
-from accelerate.scheduler import AcceleratedScheduler
-from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, PolynomialLR
 
 from hf_diloco.errors import ConfigError
-from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, declared_steps
+from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, declared_steps, unwrap
 
 
 @dataclass(frozen=True)
@@ -62,16 +60,8 @@ def inferred_length(accelerator: Accelerator, dataloader: Any, schedulers: Seque
     return lengths.pop() if len(lengths) == 1 else Length()
 
 
-def steps_per_update(accelerator: Accelerator, scheduler: Any) -> int:
-    """Return the number of scheduler steps per optimizer step, which Accelerate may scale by ``num_processes``."""
-    if not isinstance(scheduler, AcceleratedScheduler) or isinstance(scheduler, DeepSpeedSchedulerWrapper):
-        return 1
-    return accelerator.num_processes if scheduler.step_with_optimizer and not scheduler.split_batches else 1
-
-
 def _length_of(accelerator: Accelerator, dataloader: Any, scheduler: Any) -> Length:
-    per_update = steps_per_update(accelerator, scheduler)
-    scheduler = scheduler.scheduler if isinstance(scheduler, AcceleratedScheduler) else scheduler
+    scheduler, per_update = unwrap(scheduler)
     declared = declared_steps(scheduler, "num_training_steps", "total_steps", "total_num_steps")
     steps = declared or _decay_steps(scheduler)
     if not steps:

@@ -9,10 +9,15 @@ from typing import Any
 from accelerate import Accelerator
 from torch.optim.lr_scheduler import CosineAnnealingLR, LRScheduler
 
-from hf_diloco.integrations.loop.length import steps_per_update
 from hf_diloco.integrations.shared.lookahead import running_source
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
-from hf_diloco.integrations.shared.schedules import ScheduleFollower, declared_steps, final_decay_steps, num_steps
+from hf_diloco.integrations.shared.schedules import (
+    ScheduleFollower,
+    declared_steps,
+    final_decay_steps,
+    num_steps,
+    unwrap,
+)
 
 _FACTOR_OF_RANKS = re.compile(r"(\w+)\s*\*\s*[\w.]*num_processes|num_processes\s*\*\s*([\w.]+)")
 
@@ -28,9 +33,9 @@ def find_schedulers(accelerator: Accelerator, optimizer: Any) -> list[Any]:
     return [one for one in found if id(one) not in nested]
 
 
-def position_of(accelerator: Accelerator, schedulers: list[Any]) -> int:
+def position_of(schedulers: list[Any]) -> int:
     """Return the number of optimizer steps that the schedulers have counted."""
-    return max(((num_steps(one) or 0) // steps_per_update(accelerator, one) for one in schedulers), default=0)
+    return max(((num_steps(one) or 0) // unwrap(one)[1] for one in schedulers), default=0)
 
 
 def fixed_phases(accelerator: Accelerator, scheduler: Any) -> tuple[int, int]:
@@ -51,7 +56,7 @@ def fixed_phases(accelerator: Accelerator, scheduler: Any) -> tuple[int, int]:
         is_share = any(abs(steps - total * percent / 100) < 1 for percent in percentages)
         is_literal = str(steps // accelerator.num_processes) in factors
         is_fixed = is_literal or ((is_multiplied or not is_prepared) and not is_share)
-        return steps // steps_per_update(accelerator, scheduler) if is_fixed else 0
+        return steps // unwrap(scheduler)[1] if is_fixed else 0
 
     return fixed(warmup, "warm"), fixed(decay, "decay")
 
@@ -75,8 +80,8 @@ class LoopSchedule:
     def __init__(self, schedulers: list[Any], member: Membership, accelerator: Accelerator) -> None:
         groups = accelerator._optimizers[0].param_groups
         has_moved = any(group["lr"] != group.get("initial_lr") for group in groups)
-        self.restored_step = position_of(accelerator, schedulers) if has_moved else 0
-        self.is_periodic = any(isinstance(getattr(one, "scheduler", one), CosineAnnealingLR) for one in schedulers)
+        self.restored_step = position_of(schedulers) if has_moved else 0
+        self.is_periodic = any(isinstance(unwrap(one)[0], CosineAnnealingLR) for one in schedulers)
         self.num_updates = 0  # since joining
         self.accumulation = 1
         self.per_step: list[ScheduleFollower] = []

@@ -74,18 +74,22 @@ class AttachedTraining:
             reject_loop("the model that its optimizer trains was not passed to accelerator.prepare")
         schedulers = find_schedulers(accelerator, optimizer)
         scheduled = inferred_length(accelerator, dataloader, schedulers)
+        try:
+            given = given_length(accelerator, dataloader, plugin.epochs or plugin.num_epochs, plugin.total_steps)
+        except ConfigError as error:
+            reject(str(error))
         setup = LoopSetup(
             accelerator=accelerator,
             plugin=plugin,
             model=model,
             optimizer=optimizer,
             dataloader=dataloader,
-            length=_length(accelerator, plugin, dataloader, scheduled),
+            length=scheduled if given == Length() else given,
             distributes=wants_distribution(distribute_data),
             phases=fixed_phases(accelerator, next(iter(schedulers), None)),
             **options,
         )
-        position = position_of(accelerator, schedulers)
+        position = position_of(schedulers)
         spans_run = scheduled.total_steps is not None and scheduled.total_steps == setup.length.total_steps
         if loaded is None and spans_run and position > MAX_LOCAL_STEPS:  # the script has restored its scheduler itself
             loaded = {"num_updates": position, "global_step": position}
@@ -137,11 +141,6 @@ class AttachedTraining:
     def is_open(self) -> bool:
         """Whether the learner is connected."""
         return self.session.is_open
-
-    @property
-    def can_restart(self) -> bool:
-        """Whether the run was past step 0 on joining, so that a checkpoint cannot change what it started from."""
-        return self.session.member.learner.global_step > 0
 
     @property
     def num_untrained(self) -> int:
@@ -312,14 +311,6 @@ class AttachedTraining:
             yield
         finally:
             self._depth -= 1
-
-
-def _length(accelerator: Accelerator, plugin: DiLoCoPlugin, dataloader: Any, scheduled: Length) -> Length:
-    try:
-        given = given_length(accelerator, dataloader, plugin.epochs or plugin.num_epochs, plugin.total_steps)
-    except ConfigError as error:
-        reject(str(error))
-    return scheduled if given == Length() else given
 
 
 def _announce_later_training(finished: Any) -> None:

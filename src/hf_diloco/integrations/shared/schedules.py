@@ -37,7 +37,7 @@ class ScheduleFollower:
 
     def follow(self, step: int) -> None:
         """Set the scheduler to ``step``. If it was already past ``step``, it is paused until the run catches up."""
-        scheduler, steps_per_update = _unwrap(self._scheduler)
+        scheduler, steps_per_update = unwrap(self._scheduler)
         if self._states and (num_steps(scheduler) or 0) > step * steps_per_update:
             for part, state in self._states:
                 vars(part).update(state)
@@ -56,7 +56,7 @@ class ScheduleFollower:
 def follow(scheduler: Any, global_step: int) -> None:
     """Set the scheduler to ``global_step``. Only closed-form schedulers such as ``LambdaLR`` can be rewound."""
     current = num_steps(scheduler)
-    scheduler, steps_per_update = _unwrap(scheduler)
+    scheduler, steps_per_update = unwrap(scheduler)
     if current is None:
         return
     target = global_step * steps_per_update
@@ -105,7 +105,7 @@ def warn_of_length(own_steps: int, run_steps: int, *, stacklevel: int) -> None:
 
 def num_steps(scheduler: Any) -> int | None:
     """Return the step count of a scheduler, or None if the scheduler is missing or metric-based."""
-    scheduler = _unwrap(scheduler)[0]
+    scheduler = unwrap(scheduler)[0]
     if _is_from_deepspeed(scheduler):
         return int(scheduler.last_batch_iteration) + 1
     if isinstance(scheduler, ChainedScheduler):  # has no count of its own
@@ -116,7 +116,7 @@ def num_steps(scheduler: Any) -> int | None:
 
 def declared_steps(scheduler: Any, *names: str) -> int:
     """Return the number of steps that a scheduler was built with under one of ``names``, or 0 if there is none."""
-    scheduler = _unwrap(scheduler)[0]
+    scheduler = unwrap(scheduler)[0]
     scopes = [getattr(scheduler, "__dict__", {})]
     for function in getattr(scheduler, "lr_lambdas", ()):
         variables = inspect.getclosurevars(function).nonlocals if inspect.isfunction(function) else {}
@@ -142,7 +142,7 @@ def _is_from_deepspeed(scheduler: Any) -> bool:
     return hasattr(scheduler, "last_batch_iteration")
 
 
-def _unwrap(scheduler: Any) -> tuple[Any, int]:
+def unwrap(scheduler: Any) -> tuple[Any, int]:
     """Return the unwrapped scheduler and the number of times that Accelerate steps it per optimizer step."""
     if not isinstance(scheduler, AcceleratedScheduler):
         return scheduler, 1
