@@ -119,7 +119,11 @@ REVERTS = {
         "syncer/service.py", "= may_extend and self.has_ended", "= False", LENGTH, "extended"
     ),
     "processes: stops reach a child": Revert(
-        "processes/guard.py", "if trainers - targets - {main} and", "if False and", PROCESSES, "forwarded_to_trainer"
+        "processes/learner_processes.py",
+        "if trainers - targets - {self._main} and",
+        "if False and",
+        PROCESSES,
+        "forwarded_to_trainer",
     ),
     "processes: torchrun adds no ranks": Revert(
         AUTOATTACH + "processes.py", "    limit_nested_launchers()", "", PROCESSES, "nested_torchrun"
