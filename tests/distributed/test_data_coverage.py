@@ -44,7 +44,32 @@ def test_lost_data_is_reassigned_and_replay_is_exact(start_run):
     assert run.start_learner(1, step_seconds=0.04, die_at=10).wait() == -signal.SIGKILL
     repeated, reported = finish(run, survivor)
     assert reported <= repeated <= 10 * BATCH
-    script = [SCRIPT, "--output_dir", run.path / "again", "--result", run.path / "again.json"]
+    assert_replay_is_exact(run)
+
+
+def test_ranks_and_workers_read_their_own_shards(start_run):
+    run = start_run(**SETTINGS | {"expected_learners": 1, "link_timeout_seconds": 60})
+    for process in (run.start_learner(0, launcher=TWO_RANKS, kind="shards", num_workers=2), run.syncer):
+        assert process.wait() == 0, process.tail()
+    ranks = [path.read_text().split() for path in run.path.glob("*.read")]
+    assert len({number for read in ranks for number in read[: SIZE // 4]}) == SIZE // 2
+    assert (len({*ranks[0], *ranks[1]}), len(ranks[0] + ranks[1])) == (SIZE, 2 * SIZE)
+    (coverage,) = run.status()["coverage"]
+    assert (coverage["num_trained"], coverage["num_repeated"], coverage["num_unread"]) == (2 * SIZE, 0, 0)
+
+
+def test_shards_continue_after_a_kill_and_replay_is_exact(start_run):
+    run = start_run(**SETTINGS | {"expected_learners": 1, "link_timeout_seconds": 60})
+    assert run.start_learner(0, kind="shards", step_seconds=0.02, die_at=22).wait() == -signal.SIGKILL
+    for process in (run.start_learner(0, kind="shards"), run.syncer):
+        assert process.wait() == 0, process.tail()
+    assert len({number for path in run.path.glob("*.read") for number in path.read_text().split()}) == SIZE
+    assert run.status()["coverage"][0]["num_unread"] == 0
+    assert_replay_is_exact(run, "--kind", "shards")
+
+
+def assert_replay_is_exact(run, *options):
+    script = [SCRIPT, "--output_dir", run.path / "again", "--result", run.path / "again.json", *options]
     command = [sys.executable, *SYNCER, "replay", "--run-dir", run.path / "replay", run.directory, "--", *script]
     replay = Process(list(map(str, command)), run.path / "replay.log", forks=True)
     assert replay.wait() == 0, replay.tail()

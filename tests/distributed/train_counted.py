@@ -51,7 +51,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--output_dir", required=True)
     parser.add_argument("--result", type=Path, required=True)
-    parser.add_argument("--kind", choices=["table", "stream"], default="table")
+    parser.add_argument("--kind", choices=["table", "stream", "shards"], default="table")
     parser.add_argument("--data_seed", type=int, default=0)
     parser.add_argument("--num_workers", type=int, default=0)
     parser.add_argument("--accumulation", type=int, default=1)
@@ -64,6 +64,7 @@ def main() -> None:
     arguments = TrainingArguments(
         output_dir=options.output_dir,
         num_train_epochs=2,
+        max_steps=2 * SIZE // 4 if options.kind == "shards" else -1,
         per_device_train_batch_size=4 // int(os.environ.get("WORLD_SIZE", "1")),
         gradient_accumulation_steps=options.accumulation,
         dataloader_num_workers=options.num_workers,
@@ -73,7 +74,8 @@ def main() -> None:
         save_strategy="no",
         disable_tqdm=True,
     )
-    data = data if options.kind == "table" else SizedStream(data)
+    if options.kind != "table":
+        data = SizedStream(data) if options.kind == "stream" else data.to_iterable_dataset(24).shuffle(seed=0)
     Trainer(Model(options), arguments, train_dataset=data, callbacks=[DiLoCoCallback()]).train()
     if torch.distributed.is_initialized():
         end_of_ranks()

@@ -40,8 +40,8 @@ def table(size):
     return datasets.Dataset.from_dict({"input_ids": [[number] for number in range(size)]})
 
 
-def stream(size):
-    return table(size).to_iterable_dataset(num_shards=3).shuffle(seed=1, buffer_size=5)
+def stream(size, num_shards=1):
+    return table(size).to_iterable_dataset(num_shards).shuffle(seed=1, buffer_size=5)
 
 
 def connection(run, learner_id):
@@ -131,6 +131,24 @@ def test_learners_split_each_epoch(run, size, strategy):
         torch.testing.assert_close(trainer.model.state_dict(), run.syncer.model()[0], atol=0, rtol=0)
         evaluations = [logs for logs in trainer.state.log_history if "eval_runtime" in logs]
         assert [logs["eval_of_global_model"] for logs in evaluations] in ([0, 1], [1, 1])
+
+
+def test_pass_over_a_stream_of_shards_is_one_epoch(run):
+    run, passes = run(), []
+    accelerator, model = Accelerator(cpu=True), Model()
+    loader = DataLoader(stream(96, num_shards=6).with_format("torch"), batch_size=4)
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters()), loader)
+    run.thread.start()
+    with DiLoCo(accelerator, model, optimizer, dataloader=loader, total_steps=48, **connection(run, 0)) as diloco:
+        for _ in range(2):
+            passes.append([])
+            for batch in loader:
+                passes[-1] += batch["input_ids"].flatten().tolist()
+                accelerator.backward(model(**batch)["loss"])
+                optimizer.step()
+                diloco.step()
+    assert passes[0] != passes[1]
+    assert sorted(passes[0]) == sorted(passes[1]) == list(range(96))
 
 
 def test_learners_split_an_infinite_stream(run):
