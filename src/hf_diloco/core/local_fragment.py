@@ -5,8 +5,8 @@ Tensors are treated as opaque values. They are only read by the caller of :class
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
@@ -67,6 +67,13 @@ class AppliedVersion:
     live: Any = None  # the parameters, if they were read back
 
 
+class InModel(NamedTuple):
+    """The version that the model holds, which lags behind the anchor while the operation that applies it is pending."""
+
+    version: ms.Version = ms.Version(0, 0)
+    at_step: int = 0  # inner steps completed when it was applied
+
+
 @dataclass
 class LocalFragment:
     """The learner's state for one fragment."""
@@ -82,7 +89,7 @@ class LocalFragment:
     asked_at: int | None = None  # inner step of the first request on this connection since the last merge
     accounted_steps: int = 0  # merged or discarded
     accounted_tokens: int = 0
-    applied_at: int = 0  # inner steps completed when the anchor was applied
+    applied: InModel = field(default_factory=InModel)
 
     @property
     def has_arrived(self) -> bool:
@@ -97,8 +104,9 @@ class LocalFragment:
     def publish(self, message: ms.Publication, learner_id: int) -> Arrival | AppliedVersion | ms.NeedFull | None:
         self.arrival = None  # replaced by the newer one; both are relative to the anchor
         if self.version is not None and message.version <= self.version:
-            known = AppliedVersion(self.index, self.version, self.digest, at_step=self.applied_at)
-            return known if message.version == self.version else None
+            known = AppliedVersion(self.index, self.version, self.digest, at_step=self.applied.at_step)
+            # A pending version is acknowledged when it has been applied.
+            return known if message.version == self.version == self.applied.version else None
         if message.base is not None and message.base != self.version:
             return ms.NeedFull(fragment_index=self.index)
         shipped = self.shipped

@@ -11,6 +11,8 @@ from hf_diloco.core.settings import SyncerConfig
 
 MOST_OPEN_ROUNDS = int(SyncerConfig.max_open_rounds)  # the default
 _WEIGHT_OF_NEWEST = 0.2
+_MAX_STEP_FACTOR = 4  # multiple of the average step time; limits the effect of evaluation pauses
+_REPORT_EVERY_SECONDS = 0.05
 
 
 def grace_seconds(
@@ -51,6 +53,32 @@ class Average:
 
     def get(self, default: float = 0.0) -> float:
         return default if self.value is None else self.value
+
+
+class StepTimer:
+    """Measures a learner's step time, and limits how often it reports its progress."""
+
+    def __init__(self) -> None:
+        self.step_seconds = 0.0  # moving average
+        self._stepped_at = self._reported_at = 0.0
+
+    def begin(self, now: float) -> None:
+        """Start timing a step."""
+        self._stepped_at = now
+
+    def step(self, now: float) -> None:
+        """End the current step and start timing the next."""
+        seconds = now - self._stepped_at
+        average = self.step_seconds or seconds
+        self.step_seconds = average + _WEIGHT_OF_NEWEST * (min(seconds, _MAX_STEP_FACTOR * average) - average)
+        self._stepped_at = now
+
+    def take_report(self, *, force: bool) -> bool:
+        """Return whether a report is due for the last step, and if so count it as sent."""
+        is_due = force or self._stepped_at - self._reported_at >= _REPORT_EVERY_SECONDS
+        if is_due:
+            self._reported_at = self._stepped_at
+        return is_due
 
 
 class Pace:

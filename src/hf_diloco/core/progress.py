@@ -14,24 +14,33 @@ ranks). Planning updates the fragment's ``version`` and ``anchor`` (its last glo
 counted on execution, because the model keeps training until then. Operations on a fragment execute in planning order,
 so a local update always matches the anchor it was planned with. With several ranks, a step is counted one boundary
 later, when the token counts of all ranks are available.
+
+The learner as a whole has three independent states. A row gives the old state, the input and the new state::
+
+    connection  down       link_up                      up (`linked`); pending requests and arrivals are dropped
+                up         link_down                    down; training continues
+    life cycle  new        Welcome                      joining (`welcome`, `fragments`)
+                joining    Start, all fragments held    training (`has_begun`)
+                training   Stop                         stopping (`stopped`)
+                any        final_messages               finished or leaving, which is repeated on each connection
+                any        Released                     released; done when `has_final_values`
+    reset       NONE       UpdateRefused(start_over)    WANTED; `plan` waits until no arrival is being decoded
+                WANTED     plan                         PLANNED; `plan` returns nothing else
+                PLANNED    settle                       NONE, or WANTED if it was requested again
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from enum import IntEnum
+from enum import Flag, IntEnum, auto
 from typing import Any
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
-from hf_diloco.core.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
-from hf_diloco.core.pace import Clock
+from hf_diloco.core.local_fragment import AppliedVersion, Arrival, InModel, LocalFragment, PendingUpdate, SentUpdate
+from hf_diloco.core.pace import Clock, StepTimer
 from hf_diloco.errors import LearnerRefusedError, MessageError
-
-_REPORT_EVERY_SECONDS = 0.05
-_WEIGHT_OF_NEWEST_STEP = 0.2
-_MAX_STEP_FACTOR = 4  # multiple of the average step time; limits the effect of evaluation pauses
 
 
 class Kind(IntEnum):
@@ -71,6 +80,14 @@ class Operation:
     offer: Arrival | None = None
 
 
+class _Reset(Flag):
+    """The state of a reset to the global parameters."""
+
+    NONE = 0
+    WANTED = auto()
+    PLANNED = auto()
+
+
 # Work for the driver: send a message or an update, decode, encode, or acknowledge a version.
 Action = ms.Message | SentUpdate | Arrival | PendingUpdate | AppliedVersion
 
@@ -88,33 +105,41 @@ class Progress:
     """
 
     def __init__(self, learner_id: int, hello: ms.Hello, clock: Clock) -> None:
-        self.clock = clock
+        self._learner_id = learner_id
+        self._hello = hello
         self.fragments: list[LocalFragment] = []
-        self.welcome: ms.Welcome | None = None
-        self.linked = self.ever_linked = False
+        # The connection
+        self.linked = False
         self.num_connections = 0
         self.down_since = 0.0
+        self._sent_reason: str | None = None  # the leaving reason last sent on this connection
+        # The life cycle
+        self.welcome: ms.Welcome | None = None
         self.started_at: int | None = None  # outer step at the start of training or at the last reconnection
         self.stopped = self.released = self.uploads = False
-        self.has_trained = False
-        self.must_evaluate = False  # requested by the syncer
+        self.has_trained = self._finished = False
+        # The syncer's requests for the next step boundary
+        self._priority_operations: dict[Kind, Operation] = {}  # operations that precede all others, in order
+        self._reset = _Reset.NONE
+        self.must_evaluate = False
         self.best_score: float | None = None  # of the run's previous evaluations
+        self._pause_at_step: int | None = None  # in a replay, the inner step to pause at
+        # Counters and measurements
+        self.clock = clock
         self.steps = self.tokens = 0  # completed steps whose token count is known
         self.tokens_overwritten = self.steps_overwritten = 0.0  # mean over the fragments
         self.paused_seconds = 0.0  # total time that synchronization has blocked training
-        self._pause_at_step: int | None = None  # in a replay, the inner step to pause at
-        self._learner_id = learner_id
-        self._hello = hello
-        self._priority_operations: dict[Kind, Operation] = {}  # operations that precede all others, in order
-        self._needs_reset = self._is_resetting = False
         self._newest_outer_step = self._num_participants = 0  # from the publications received
         self.has_peers = False  # another learner has taken part in a merge
-        self._finished = False
-        self._sent_reason: str | None = None  # the leaving reason last sent on this connection
         self._loss: float | None = None
-        self._step_seconds = self._stepped_at = self._reported_at = 0.0
+        self._timer = StepTimer()
 
     # Queries
+
+    @property
+    def ever_linked(self) -> bool:
+        """Whether the learner has been connected at any time."""
+        return self.num_connections > 0
 
     @property
     def has_begun(self) -> bool:
@@ -134,7 +159,7 @@ class Progress:
             fragment.has_arrived or fragment.has_offer or (fragment.ask is not None and fragment.cut is None)
             for fragment in self.fragments
         )
-        return work or bool(self._priority_operations) or self._needs_reset
+        return work or bool(self._priority_operations) or _Reset.WANTED in self._reset
 
     @property
     def num_cuts(self) -> int:
@@ -178,7 +203,7 @@ class Progress:
             global_step=self.clock.global_step,
             steps=self.steps,
             tokens=self.tokens,
-            step_seconds=max(self._step_seconds, 1e-6),
+            step_seconds=max(self._timer.step_seconds, 1e-6),
             loss=self._loss,
             finished=self._finished or self.released,
             tokens_overwritten=round(self.tokens_overwritten),
@@ -189,13 +214,13 @@ class Progress:
 
     def link_up(self) -> ms.Hello:
         """Record a new connection and return the ``Hello`` message with the learner's current fragment versions."""
-        self.linked = self.ever_linked = True
+        self.linked = True
         self.num_connections += 1
         self._sent_reason = None
         for fragment in self.fragments:
             fragment.ask = fragment.arrival = fragment.asked_at = None
-        held = tuple(fragment.version or ms.Version(0, 0) for fragment in self.fragments)
-        applied_at = tuple(fragment.applied_at for fragment in self.fragments)
+        held = tuple(fragment.applied.version for fragment in self.fragments)
+        applied_at = tuple(fragment.applied.at_step for fragment in self.fragments)
         return replace(self._hello, global_step=self.clock.global_step, held=held, applied_at=applied_at)
 
     def link_down(self, now: float) -> None:
@@ -276,7 +301,8 @@ class Progress:
     def _on_update_refused(self, message: ms.UpdateRefused) -> None:
         self._fragment(message.fragment_index).close(message.round)
         # Reset all fragments at one boundary, because a diverged fragment would corrupt the others again.
-        self._needs_reset = self._needs_reset or message.start_over
+        if message.start_over:
+            self._reset |= _Reset.WANTED
 
     def _fragment(self, index: int) -> LocalFragment:
         if not 0 <= index < len(self.fragments):
@@ -310,18 +336,14 @@ class Progress:
 
     def begin(self, now: float) -> None:
         """Start timing the first inner step."""
-        self._stepped_at = now
+        self._timer.begin(now)
 
     def step(self, loss: float | None, now: float) -> None:
         """Record one inner step and its duration."""
         self.clock.step()
         self._loss = loss
         self.has_trained = True
-        seconds = now - self._stepped_at
-        self._step_seconds = self._step_seconds or seconds
-        seconds = min(seconds, _MAX_STEP_FACTOR * self._step_seconds)
-        self._step_seconds += _WEIGHT_OF_NEWEST_STEP * (seconds - self._step_seconds)
-        self._stepped_at = now
+        self._timer.step(now)
 
     def final_messages(self, reason: str = "") -> list[ms.Message]:
         """Return the messages to send after the last step. They are resent on reconnect in case the syncer restarted.
@@ -346,11 +368,11 @@ class Progress:
             max_copies: The maximum number of fragments to copy in order to send their pseudogradients to the syncer.
                 The oldest requests are answered first. If ``None``, there is no limit.
         """
-        if not max_operations or self._is_resetting:
+        if not max_operations or _Reset.PLANNED in self._reset:
             return []
         if self._priority_operations:
             return [self._priority_operations.pop(next(iter(self._priority_operations)))]
-        if self._needs_reset:
+        if _Reset.WANTED in self._reset:
             # A publication being decoded may include a local update that the reset would discard.
             is_decoding = any(fragment.arrival is not None and not fragment.has_arrived for fragment in self.fragments)
             return [] if is_decoding else [self._plan_reset()]
@@ -391,9 +413,8 @@ class Progress:
         return Operation(kind, fragment.index, settled.version.outer_step, payload, [settled])
 
     def _plan_reset(self) -> Operation:
-        """Plan a reset of all fragments at one boundary, and block other operations until it is done."""
-        self._needs_reset = False
-        self._is_resetting = True
+        """Plan to restore the global parameters of all fragments together, and block other operations until then."""
+        self._reset = _Reset.PLANNED
         settled = [fragment.start_over() for fragment in self.fragments]
         return Operation(Kind.START_OVER, outer_step=max(one.version.outer_step for one in settled), settled=settled)
 
@@ -423,17 +444,16 @@ class Progress:
                 operation.offer.live = live
                 actions.append(operation.offer)
             if operation.kind is Kind.START_OVER:
-                self._is_resetting = False
+                self._reset &= ~_Reset.PLANNED
                 actions.append(ms.WasReset(at_step=self.steps))
-        is_due = self.halts or self._stepped_at - self._reported_at >= _REPORT_EVERY_SECONDS
-        if steps and not self._finished and is_due:
-            self._reported_at = self._stepped_at
+        if steps and not self._finished and self._timer.take_report(force=self.halts):
             actions.append(self.report())
         return actions
 
     def _account(self, settled: AppliedVersion) -> None:
         fragment = self.fragments[settled.fragment_index]
-        fragment.applied_at = settled.at_step = self.steps
+        settled.at_step = self.steps
+        fragment.applied = InModel(settled.version, self.steps)
         if settled.merged is not None:
             fragment.accounted_steps += settled.merged.steps
             fragment.accounted_tokens += settled.merged.tokens
