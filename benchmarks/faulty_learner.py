@@ -176,7 +176,7 @@ def train(setup: Setup, seed: int, num_steps: int, num_fragments: int) -> Result
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=300)
+    parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--fragments", type=int, default=4, help="the time of a run grows with this number")
     parser.add_argument("--only", nargs="+", choices=[*FAULTS, *HEALTHY], default=[*FAULTS, *HEALTHY], metavar="NAME")
     args = parser.parse_args()

@@ -90,6 +90,13 @@ def test_corrupted_update_is_never_merged_and_occasional_ones_exclude_nobody(num
     assert rounds.measures == [(0, "reset")] * 4
 
 
+def test_corrupted_update_is_not_merged_when_the_other_learner_slows_down_or_misses_rounds():
+    assert not Rounds(2).run(20, lambda who, step: 1e4 if who else 0.1).num_merged(1, after=40)
+    rounds = Rounds(2)
+    del rounds.merged_at[0]
+    assert not rounds.run(12, faulty(1e4)).num_merged(1, after=40)
+
+
 def test_invalid_updates_exclude_a_learner_only_while_another_is_healthy():
     rounds = Rounds(2)
     for _ in range(3):  # a stretch of bad examples

@@ -27,6 +27,7 @@ _MAX_RESETS = 2
 _PROBATION_INTERVALS = 8  # normal updates per fragment after which earlier resets are forgotten
 _WARM_UP_STEPS = 20  # a new process takes smaller steps for this long, so it is no standard for the others
 _CATCH_UP_FACTOR = 4  # times the usual number of steps in an update
+_ALONE_INTERVALS = 4  # rounds per fragment without an update, after which a learner is no second opinion
 _UNDECIDED_ROUNDS = 8  # in a row, before a warning
 
 _NUM_LOSSES, _MIN_LOSSES = 32, 8
@@ -129,6 +130,7 @@ class _Record:
 
     incarnation: str
     losses: _Losses = field(default_factory=_Losses)
+    seen_in: int = 0  # the number of closed rounds at its last update
     num_strikes: int = 0
     struck_at: int | None = None  # the inner step of the last strike
     reason: str = ""
@@ -164,7 +166,7 @@ class FaultDetector:
         self._levels: dict[int, _Size] = {}  # by fragment, the usual size in its last round
         self._peaks: list[list[float]] = [[] for _ in range(num_fragments)]  # its two largest usual norms per step
         self._healthy: set[int] = set()  # the learners of the last round against which nothing is known
-        self._num_undecided = 0
+        self._num_rounds = self._num_undecided = 0
 
     @property
     def norms(self) -> list[list[float]]:
@@ -198,6 +200,7 @@ class FaultDetector:
         record = self._records.get(learner_id)
         if record is None or record.incarnation != incarnation:
             record = self._records[learner_id] = _Record(incarnation)
+        record.seen_in = self._num_rounds
         sample = _Sample(learner_id, record, update, norm)
         if record.reset_at is not None and sample.first_step < record.reset_at:
             # Each fragment can have one update in flight. A second one shows that the order to reset was lost.
@@ -241,6 +244,7 @@ class FaultDetector:
         received = list(self._open.pop(round_id, {}).values())
         if not received:
             return None
+        self._num_rounds += 1
         index = received[0].update.fragment_index
         for other in [other for other in self._open if other < round_id]:
             if next(iter(self._open[other].values())).update.fragment_index == index:
@@ -268,7 +272,8 @@ class FaultDetector:
         has_grown = before and before.ratio(low.size) <= _OUTLIER_RATIO < high.size.ratio(before)
         low_loss, high_loss = low.record.losses.latest, high.record.losses.latest
         is_worse = low_loss is not None and high_loss is not None and high_loss > _plus(low_loss, _LOSS_MARGIN)
-        if has_grown or is_worse or high.record.num_resets > low.record.num_resets:
+        has_jumped = self._above_peak(high) and not self._above_peak(low)
+        if has_grown or has_jumped or is_worse or high.record.num_resets > low.record.num_resets:
             return [low], None
         return pair, (high.learner_id, low.learner_id)
 
@@ -281,8 +286,8 @@ class FaultDetector:
         standards = [level, self._levels.get(index, level), _median([level, *self._levels.values()])]
         first = witnesses[0]
         was_just_reset = first.record.num_resets and first.record.num_normal < len(self._peaks)
-        # A jump is accepted as a change of the training itself if learners agree on it, or if it survives a reset.
-        if len(witnesses) > 1 or was_just_reset or not self._above_peak(first):
+        # A jump is a change of the training itself if learners agree on it, or if a lone one repeats it after a reset.
+        if len(witnesses) > 1 or not self._above_peak(first) or (was_just_reset and self._is_alone(first.record)):
             self._add_peaks(index, [statistics.median_high(map(self._norm_per_step, witnesses))])
             if not keeps_level:
                 self._levels[index] = level
@@ -325,6 +330,11 @@ class FaultDetector:
                     f"is {statistics.median(normal):.3g}"
                 )
 
+    def _is_alone(self, record: _Record) -> bool:
+        """Return whether no other learner has sent an update recently."""
+        since = self._num_rounds - _ALONE_INTERVALS * len(self._peaks)
+        return all(other is record or other.seen_in < since for other in self._records.values())
+
     def _norm_per_step(self, sample: _Sample) -> float:
         # A short update moves further per step than a whole interval does, but cannot do more harm.
         return sample.norm / max(sample.update.steps, self._sync_every)
@@ -338,6 +348,6 @@ class FaultDetector:
         if len(self._peaks[index]) < 2:
             return ""
         ratio = self._norm_per_step(sample) / max(peaks[-1] for peaks in self._peaks if peaks)
-        if ratio <= (_PEAK_RATIO if len(self._records) > 1 else _PEAK_RATIO_ALONE):
+        if ratio <= _PEAK_RATIO or (ratio <= _PEAK_RATIO_ALONE and self._is_alone(sample.record)):
             return ""
         return f"its update of fragment {index} is at least {ratio:.3g} times the usual size"
