@@ -1,16 +1,19 @@
 """Tests that a real syncer excludes faulty and evicted learners."""
 
+import copy
 import threading
 
 import pytest
 import torch
 from children import wait_until
-from in_process_world import RestartWorld, World, parameters, train, wait_for_merges
+from in_process_world import RestartWorld, World, make_model, parameters, train, wait_for_merges
 from sharded_world import ShardedWorld
+from simulate import test_replay
 from typer.testing import CliRunner
 
 from hf_diloco.cli.app import make_app
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerEvictedError
+from hf_diloco.syncer.disk.tape import read_tape
 
 ENDLESS = 100_000
 
@@ -100,3 +103,30 @@ def test_failure_to_receive_stops_the_learner(tmp_path):
     learner.close()
     world.syncer.stop()
     world.join()
+
+
+@pytest.mark.fast
+def test_replay_reproduces_a_reset(tmp_path, monkeypatch):
+    def train_badly(world, learner_id, **options):
+        def corrupt():
+            world.models[1][0].weight.data.fill_(float("nan"))
+
+        train(world, learner_id, **{**options, "steps": ENDLESS}, at={5: corrupt} if learner_id else None)
+
+    def is_merged_again():
+        resets = world.tape("reset")
+        updates = [one for line in world.tape("round") for one in line["participants"] if one["learner_id"] == 1]
+        return resets and sum(one["at_step"] > resets[0]["at_step"] for one in updates) >= 3
+
+    world = World(tmp_path, expected_learners=2, min_quorum=2, num_fragments=3, sync_every=6)
+    model, enough = make_model(), threading.Event()  # created once, because threads share the random seed
+    for learner_id in (0, 1):
+        world.start(train_badly, world, learner_id, model=copy.deepcopy(model), until=enough)
+    try:
+        wait_until(is_merged_again, "merges after the reset")
+    finally:
+        enough.set()
+    world.join()
+    monkeypatch.setattr(test_replay, "train", train_badly)
+    _, threads = test_replay.replay(read_tape(world.directory.tape))
+    assert torch.equal(parameters(threads.models[1]), parameters(world.models[1]))
