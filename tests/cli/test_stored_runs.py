@@ -5,6 +5,7 @@ import json
 import shutil
 import sys
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 import torch
@@ -88,7 +89,8 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     else:
         assert after.total_steps == NUM_STEPS[release]
     assert check_format(run.path) == RUN_FORMAT
-    assert contents(run.path / f"backup-format-{FORMATS[release]}") == original
+    run_id = {Path("run-id"): (run.path / "run-id").read_bytes()}  # created before the upgrade, if it was missing
+    assert contents(run.path / f"backup-format-{FORMATS[release]}") == run_id | original
 
 
 @pytest.mark.fast

@@ -54,7 +54,7 @@ class Resumption:
         self.saved = run_at_step(directory, self._rollback.outer_step) if self._rollback else latest_run(directory)
         if skip_data and self.saved is not None and self.saved.run_spec.hello.data is None:
             raise ConfigError("--skip-data needs a run whose data the syncer distributes. Roll back without it.")
-        self.history = self._begin_anew() if self.saved is None else self._read_history(self.saved)
+        self.history = self._read_tape_alone() if self.saved is None else self._read_history(self.saved)
         self.incarnation = max(self.history.incarnation, self._restored_incarnation) + 1
         self.num_restarts = self.history.num_restarts + self.history.is_running
         self._resized = None if self.saved is None or self.history.final else self._resize(self.saved)
@@ -80,7 +80,7 @@ class Resumption:
         path = self._directory.restored
         return int(path.read_bytes()) * _INCARNATIONS_PER_GENERATION if path.exists() else 0
 
-    def _begin_anew(self) -> History:
+    def _read_tape_alone(self) -> History:
         history = History(set(), set(), incarnation=0)
         num_merges = 0
         for event in read_events(self._directory.tape) if self._directory.has_tape else ():
