@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from children import Process, wait_until
-from distributed.processes import TWO_RANKS, Run
+from distributed.processes import SYNCER, TWO_RANKS, Run
 from safetensors.torch import load_file
 from two_ways import SETTINGS, intended
 
@@ -89,6 +89,22 @@ def test_no_trainer_script_matches_ddp(tmp_path):
     assert first[-1] == second[-1] < first[0], "the last evaluation sees the global model"
     intended("Loop checkpoints")
     assert {state.name for state in path.glob("out/step_*/*")} == {"learner-0-state", "learner-1-state"}
+
+
+@pytest.mark.long
+def test_join_attaches_to_a_loop(tmp_path):
+    run = Run(tmp_path, num_fragments=3, sync_every=3, transport="direct")
+    try:
+        address = run.learner_environment(0)["HF_DILOCO_SYNCER"]
+        options = ["--token-file", run.directory / "token", "--transport", "direct", "--attach", "loop"]
+        command = [sys.executable, *SYNCER, "join", *options, address, SCRIPTS / "no_trainer.py"]
+        learner = Process(command, tmp_path / "join.log", CPU, directory=tmp_path, forks=True)
+        assert learner.wait() == 0, learner.tail()
+        assert run.syncer.wait() == 0, run.syncer.tail()
+    finally:
+        run.end()
+    assert examples(tmp_path) == Counter([*range(NUM_EXAMPLES)] * NUM_EPOCHS)
+    assert_saved_the_global_model(tmp_path, "model.safetensors")
 
 
 @pytest.mark.long
