@@ -19,12 +19,16 @@ from accelerate.commands.launch import _validate_launch_command, launch_command_
 from hf_diloco import DiLoCoPlugin, SyncerConfig
 from hf_diloco.cli.app import make_app
 from hf_diloco.launcher.commands import plan_launchers
+from hf_diloco.links.port import syncer_secret
+from hf_diloco.links.port.address_file import ADDRESS_FILE_VARIABLE
+from hf_diloco.links.port.route import PROXY_VARIABLE
 
 pytestmark = pytest.mark.fast
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
 CLUSTER_FILES = sorted(path for path in (EXAMPLES / "cluster").rglob("*") if path.is_file())
+CHART = EXAMPLES / "cluster" / "kubernetes" / "chart"
 CONFIGS = sorted((EXAMPLES / "configs").glob("*.yaml"))
 DOCUMENTS = [ROOT / "docs" / "launch.md"]
 PLACEHOLDERS = {"train.py"}  # the user's script
@@ -58,7 +62,7 @@ def words_of_yaml(value: Any) -> Iterator[list[str]]:
         for item in value.values():
             yield from words_of_yaml(item)
     elif isinstance(value, list) and value and all(isinstance(item, str) for item in value):
-        yield value
+        yield [re.sub(r"\$\(\w+\)", "1", word) for word in value]  # Kubernetes expands $(VARIABLE)
     elif isinstance(value, list):
         for item in value:
             yield from words_of_yaml(item)
@@ -113,7 +117,9 @@ def check_accelerate(words: list[str]) -> None:
         assert (ROOT / args.training_script).exists(), args.training_script
 
 
-@pytest.mark.parametrize("path", [*CLUSTER_FILES, *CONFIGS, *DOCUMENTS], ids=name_of)
+@pytest.mark.parametrize(
+    "path", [path for path in [*CLUSTER_FILES, *CONFIGS, *DOCUMENTS] if CHART not in path.parents], ids=name_of
+)
 def test_commands_exist(path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "examples").symlink_to(EXAMPLES)  # the commands run in the repository root
@@ -143,27 +149,23 @@ def test_shell_scripts_parse(path):
 @pytest.mark.parametrize("path", [*CLUSTER_FILES, *DOCUMENTS], ids=name_of)
 def test_environment_variables_exist(path):
     fields = {f"HF_DILOCO_{field.name.upper()}" for field in dataclasses.fields(DiLoCoPlugin)}
-    assert set(re.findall(r"HF_DILOCO_[A-Z_]+[A-Z]", path.read_text())) <= fields | {"HF_DILOCO_LOG_LEVEL"}
+    others = {
+        "HF_DILOCO_LOG_LEVEL",
+        PROXY_VARIABLE,
+        ADDRESS_FILE_VARIABLE,
+        syncer_secret.VARIABLE,
+        syncer_secret.FILE_VARIABLE,
+    }
+    assert set(re.findall(r"HF_DILOCO_[A-Z_]+[A-Z]", path.read_text())) <= fields | others
 
 
-def test_kubernetes_manifests_are_consistent():
-    text = (EXAMPLES / "cluster" / "kubernetes" / "learner.yaml").read_text()
-    job = yaml.safe_load(re.sub("(?m)NUMBER", "3", text))
-    assert job["metadata"]["name"] == "diloco-learner-3"
-    pod = job["spec"]["template"]["spec"]
-    (container,) = pod["containers"]
-    values = {item["name"]: item.get("value") for item in container["env"]}
-    assert values["HF_DILOCO_LEARNER_ID"] == "3"
-    (grace,) = [word.split("=")[1] for word in container["command"] if word.startswith("--grace-seconds")]
-    assert float(values["HF_DILOCO_DRAIN_SECONDS"]) < float(grace) < pod["terminationGracePeriodSeconds"]
-    code = [word.split("=")[1] for word in container["command"] if word.startswith("--stopped-exit-code")]
-    rules = job["spec"]["podFailurePolicy"]["rules"]
-    assert [str(value) for rule in rules for value in rule.get("onExitCodes", {}).get("values", [])] == code
-    service, _, syncer = yaml.safe_load_all((EXAMPLES / "cluster" / "kubernetes" / "syncer.yaml").read_text())
-    assert values["HF_DILOCO_SYNCER"] == f"{service['metadata']['name']}:{service['spec']['ports'][0]['port']}"
-    (listener,) = syncer["spec"]["template"]["spec"]["containers"]
-    assert listener["readinessProbe"]["tcpSocket"]["port"] == service["spec"]["ports"][0]["targetPort"]
-    assert service["spec"]["selector"].items() <= syncer["spec"]["template"]["metadata"]["labels"].items()
+def test_chart_uses_flags_that_exist():
+    """Rendering needs Helm, so `make test-kubernetes` does that."""
+    commands = typer.main.get_command(make_app()).commands
+    for template, names in (("learners.yaml", ["join"]), ("syncer.yaml", ["syncer", "shard"])):
+        flags = set(re.findall(r'"(--[\w-]+)=', (CHART / "templates" / template).read_text()))
+        assert flags
+        assert flags <= {flag for name in names for param in commands[name].params for flag in param.opts}
 
 
 @pytest.mark.parametrize("path", CONFIGS, ids=name_of)

@@ -9,10 +9,12 @@ resources:
   use_spot: true
   job_recovery:
     max_restarts_on_errors: 20
+    recover_on_exit_codes: [75] # a graceful stop does not count as an error
 
 envs:
   HF_DILOCO_SYNCER: null # host:port
   HF_DILOCO_LEARNER_ID: null # unique in the run
+  HF_DILOCO_JOIN_TIMEOUT_SECONDS: 600 # the syncer may still be installing
 
 secrets:
   HF_DILOCO_TOKEN: null
@@ -21,5 +23,4 @@ setup: |
   pip install .
 
 run: |
-  exec hf-diloco guard --stopped-exit-code 75 accelerate launch --config_file examples/configs/multi_gpu.yaml \
-    examples/pretrain_clm.py --output_dir out
+  exec hf-diloco join "$HF_DILOCO_SYNCER" --stopped-exit-code 75 examples/pretrain_clm.py --output_dir out

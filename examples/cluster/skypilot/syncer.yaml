@@ -1,5 +1,5 @@
 # The syncer: an on-demand CPU instance with one open port.
-#   sky launch -d -c diloco-syncer examples/cluster/skypilot/syncer.yaml
+#   sky launch -d -c diloco-syncer --secret HF_DILOCO_SYNCER_SECRET examples/cluster/skypilot/syncer.yaml
 name: diloco-syncer
 
 workdir: . # the code of this repository
@@ -10,6 +10,9 @@ resources:
   disk_size: 256 # GB, for checkpoints and the journal
   use_spot: false
   ports: 29600
+
+secrets:
+  HF_DILOCO_SYNCER_SECRET: null
 
 setup: |
   pip install .
