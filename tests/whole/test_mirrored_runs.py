@@ -15,7 +15,7 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.mirror.restore import restore_if_empty
 from hf_diloco.syncer.service import Syncer
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.long
 
 
 def start(tmp_path, **settings):

@@ -23,7 +23,7 @@ from hf_diloco.errors import DiLoCoError
 
 logger = logging.getLogger(__name__)
 
-PART_BYTES = 8 << 20
+PART_BYTES = 4 << 20
 _HEADER = b'{"kind": "part"'
 _PART_NAME = re.compile(r"([0-9]{15})-([0-9]{15})\.jsonl(\.gz)?")
 _CHUNK_BYTES = 1 << 20
