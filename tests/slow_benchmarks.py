@@ -119,3 +119,8 @@ def test_against_ddp_benchmark_runs(tmp_path):
     output = run_benchmark("against_ddp.py --steps 30 --seeds 1", tmp_path)
     assert max(figures(output, "mean loss # against # of DDP")) < UNTRAINED_LOSS
     assert min(figures(output, "medians: # of DDP's tokens per second, # of its CPU time")) > 0
+
+
+def test_long_run_benchmark_runs(tmp_path):
+    output = run_benchmark("long_run.py --merges 30 60 --learners 2", tmp_path, may_miss_target=True)
+    assert figures(output, "memory ratio: syncer #, report #, replay #") == pytest.approx([1, 1, 1], abs=0.2)
