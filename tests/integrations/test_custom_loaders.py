@@ -187,6 +187,12 @@ def test_repeats_of_a_batch_are_leased_together():
     assert [(spec.step_size, spec.block_size, spec.num_copies) for spec in specs] == [(2, 4, 2), (4, 0, 2), (6, 12, 2)]
 
 
+def test_copies_of_a_prompt_count_as_one_example():
+    like_grpo = [4 * [first] + 4 * [first + 1] for first in range(0, 20, 2) for _ in range(2)]
+    spec = describe(DataLoader(ROWS, batch_sampler=like_grpo), batches_per_step=2).spec
+    assert spec.epoch_size == 20 * spec.num_copies == 160
+
+
 def test_sampler_that_counts_its_passes_has_its_own_order_in_each_epoch():
     class Rotating:
         passes = 0

@@ -117,7 +117,7 @@ class OpenShard:
     def _read_one(self, chunk: list[tuple[int, Any]]) -> None:
         offset, (start, stop) = self._offset, self._unread[0]
         value = next(self._examples, self)
-        if offset >= start:  # errors before that were reported by whoever read those examples
+        if offset >= start:  # errors before that were reported by an earlier reader
             errors = self._tally.errors[self._num_errors_seen :]
             self._findings.skipped += [ReadError(self.lease, offset, self._shard.label, text) for text in errors]
         self._num_errors_seen = max(self._num_errors_seen, len(self._tally.errors))
