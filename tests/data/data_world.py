@@ -8,7 +8,8 @@ from __future__ import annotations
 import heapq
 import itertools
 import json
-from collections import Counter
+from collections import Counter, deque
+from dataclasses import replace
 from functools import partial
 
 import msgspec
@@ -17,7 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.data_ledger import DataState
-from hf_diloco.core.data_records import DataSpec
+from hf_diloco.core.data_records import SHARD_SIZE, DataFault, DataSpec, ShardList, shard_key, split_keys
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.open_rounds import MergeRound
@@ -25,7 +26,8 @@ from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Kind, Progress
 from hf_diloco.core.rounds import Recovered, Rounds
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.data.readers import Source, StreamReader, TableReader
+from hf_diloco.core.spans import SpanSet
+from hf_diloco.data.readers import Batch, Source, StreamReader, TableReader
 from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.distribution import Distribution
@@ -41,6 +43,12 @@ class Stream(IterableDataset):
 
     def __iter__(self):
         return iter(range(self.size))
+
+
+def sharded(files, step_size=4):
+    """Describe a stream of the named files."""
+    keys = ("".join(map(shard_key, files)),)
+    return DataSpec("data", "stream", None, step_size, shards=ShardList("family", keys))
 
 
 class World:
@@ -59,6 +67,11 @@ class World:
         self.learners = {}
         self.processes = {}
         self.updates = {}
+        self.files = {}  # the length of each file of a stream of shards
+        self.corrupt = {}  # by file, the offset from which it cannot be read
+        self.failure = lambda learner, epoch, example: None  # "crash" or "nan" if training on the example fails
+        self.failures = []  # ids of the learners, in order
+        self.refusals = []
         self.is_up, self.rounds, self.data = True, Rounds(self.run_spec.config), Distribution(self.run_spec, self, self)
         self.rounds.saved(0.0)
         self.checkpoint()
@@ -67,12 +80,13 @@ class World:
     def after(self, seconds, action, *arguments):
         heapq.heappush(self.queue, (self.now + seconds, next(self.order), partial(action, *arguments)))
 
-    def run(self):
-        while not (self.is_up and self.rounds.phase == "finished"):
+    def run(self, until=float("inf")):
+        while not (self.is_up and self.rounds.phase == "finished") and self.now < until:
             self.now, _, action = heapq.heappop(self.queue)
             assert self.now < 1000, "the run does not end"
             action()
-        self.data.warn_if_unread()
+        if self.now < until:
+            self.data.warn_if_unread()
 
     def tick(self):
         if self.is_up:
@@ -82,7 +96,8 @@ class World:
     def start(self, learner_id, step_seconds, **changes):
         self.kill(learner_id)
         name = f"process-{len(self.processes)}"
-        learner = Learner(self, learner_id, name, self.spec._replace(**changes), step_seconds)
+        spec = self.spec._replace(**changes)
+        learner = (ShardLearner if spec.shards else Learner)(self, learner_id, name, spec, step_seconds)
         self.learners[learner_id] = self.processes[name] = learner
         learner.connect()
 
@@ -154,6 +169,11 @@ class World:
         elif isinstance(message, ms.DataReport):
             message = self.data.take(learner_id, message, self.rounds, self.now)
         elif isinstance(message, ms.Update):
+            if message.steps and (learner := self.learners.get(learner_id)) and learner.is_nan:
+                self.data.rejected(learner_id)
+                where = {"round": message.round, "fragment_index": message.fragment_index}
+                self.send([learner_id], ms.UpdateRefused(**where, reason="NaN", start_over=True))
+                message = replace(message, steps=0, tokens=0)
             self.updates.setdefault(message.update_id, message)
         self.perform(self.rounds.handle(learner_id, message, self.now))
 
@@ -191,7 +211,7 @@ class World:
         return Counter(example for learner in self.processes.values() for batch in learner.batches for example in batch)
 
     def in_global_model(self):
-        """Return the (epoch, example) pairs whose training steps have been merged into all fragments."""
+        """Count the (epoch, example) pairs whose training steps have been merged into all fragments."""
         steps = Counter(
             (one.incarnation, step)
             for merge in self.merges()
@@ -199,7 +219,7 @@ class World:
             for step in range(one.at_step - one.steps, one.at_step)
         )
         merged = (self.processes[name].batches[step] for (name, step), num in steps.items() if num == NUM_FRAGMENTS)
-        return {example for batch in merged for example in batch}
+        return Counter(example for batch in merged for example in batch)
 
 
 def hello(incarnation, spec):
@@ -228,6 +248,7 @@ class Learner:
         self.step_seconds = step_seconds
         self.progress = Progress(learner_id, hello(name, spec), Clock())
         self.is_alive = True
+        self.is_nan = False
         self.link = None
         self.cursor = None
         self.batches = []
@@ -261,6 +282,12 @@ class Learner:
     def receive(self, message):
         if isinstance(message, ms.DataLease):
             self.cursor.receive(message, self.world.now)
+            if self.cursor.has_news:
+                self.request()
+        elif isinstance(message, ms.Refused):
+            self.world.refusals.append(message.reason)
+            self.world.kill(self.learner_id)
+            return
         self.perform(self.progress.handle(message, self.world.now))
 
     def perform(self, action):
@@ -280,22 +307,59 @@ class Learner:
         if not self.is_alive:
             return
         if batch is not None:
-            self.batches.append([(batch.epoch, example) for example in batch.inputs])
+            examples = self.examples(batch)
+            failure = next(filter(None, (self.world.failure(self, *example) for example in examples)), None)
+            if failure == "crash":
+                self.world.failures.append(self.learner_id)
+                self.world.kill(self.learner_id)
+                self.world.after(1, lambda: self.world.start(self.learner_id, self.step_seconds))
+                return
+            self.batches.append(examples)
             self.stepped_at.append(now)
-            self.cursor.read(batch.spans, epoch_ends=self.reader.epoch_ends)
+            is_announced = self.cursor.has_attempt
+            self.commit(batch)
+            if is_announced:
+                self.send(self.cursor.report())
+            if failure == "nan" and not self.is_nan:
+                self.world.failures.append(self.learner_id)
+                self.is_nan = True
+                if is_announced:
+                    self.cursor.announce(DataFault("non_finite", batch.spans, batch_size=len(examples), is_fatal=False))
             progress.step(None, now)
         operations = progress.plan(100, now)
         for operation in operations:
             if operation.kind is Kind.WELCOME:
                 progress.clock.total_steps = progress.welcome.total_steps
+            self.is_nan &= operation.kind is not Kind.START_OVER
             progress.clock.advance_to(operation.outer_step)
         for action in progress.settle(steps, steps, [(operation, "live") for operation in operations]):
             self.perform(action)
         if self.cursor is None and progress.has_begun:
             self.open(progress.welcome.data)
         batch = self.cursor and self.next_batch()
+        if batch and (watched := self.cursor.watched(batch.spans)):
+            self.cursor.announce(DataFault("lost", watched, batch_size=self.spec.step_size))
+            self.request()
         progress.begin(now)
         self.world.after(self.step_seconds if batch else 0.11, self.boundary, batch)
+
+    def examples(self, batch):
+        return [(batch.epoch, example) for example in batch.inputs]
+
+    def commit(self, batch):
+        self.cursor.read(batch.spans, epoch_ends=self.reader.epoch_ends)
+
+    def request(self):
+        if self.link:
+            self.send(self.cursor.request(self.progress, self.world.now))
+
+    def has_ended(self):
+        progress = self.progress
+        if self.cursor.is_complete or progress.stopped or progress.clock.global_step >= progress.clock.total_steps:
+            for message in progress.final_messages():
+                self.send(message)
+            return True
+        return False
 
     def open(self, plan):
         size, is_stream = self.spec.epoch_size, self.spec.order == "stream"
@@ -307,16 +371,66 @@ class Learner:
 
     def next_batch(self):
         progress, queue = self.progress, self.reader.queue
-        if self.cursor.is_complete or progress.stopped or progress.clock.global_step >= progress.clock.total_steps:
-            for message in progress.final_messages():
-                self.send(message)
+        if self.has_ended():
             return None
         allotment = self.cursor.allot(self.spec.step_size - len(queue), is_linked=progress.linked)
         queue.extend(allotment.spans)
-        if self.link:
-            self.send(self.cursor.request(progress, self.world.now))
+        self.request()
         while queue:
             if batch := next(self.reader.batches(), None):
                 self.schedule.append(allotment.schedule_step)
                 return batch
         return None
+
+
+class ShardLearner(Learner):
+    """A simulated learner process that mixes two shards. Its examples are pairs of a file and an offset."""
+
+    def open(self, plan):
+        self.cursor = DataCursor(self.learner_id, self.spec, plan)
+        self.names = {shard_key(file): file for file in self.world.files}
+        self.open_shards = deque()
+        self.leases = []
+        self.partial = []
+        self.empty = []
+
+    def examples(self, batch):
+        return batch.inputs
+
+    def commit(self, batch):
+        self.cursor.read(batch.spans, dropped=tuple(self.empty))
+        self.empty.clear()
+
+    def next_batch(self):
+        if self.has_ended():
+            return None
+        while len(self.partial) < self.spec.step_size:
+            if len(self.open_shards) < 2:
+                self.cursor.has_data(is_linked=self.progress.linked or bool(self.open_shards))
+                leases = self.cursor.allot_shards([2 - len(self.open_shards)]).shards
+                self.leases += leases
+                self.open_shards += map(self.read, leases)
+            if not self.open_shards:
+                break
+            if found := next(shard := self.open_shards.popleft(), None):
+                self.partial.append(found)
+                self.open_shards.append(shard)
+        self.request()
+        if len(self.partial) < self.spec.step_size:
+            return None
+        positions, examples = zip(*self.partial, strict=True)
+        self.partial.clear()
+        return Batch(list(examples), 0, tuple(SpanSet.of((at, at + 1) for at in positions)), 0)
+
+    def read(self, lease):
+        assert lease.key in split_keys(self.spec.shards.keys[0])
+        file = self.names[lease.key]
+        for offset in (offset for span in lease.offsets for offset in range(*span)):
+            rest = (lease.base + offset, lease.base + SHARD_SIZE)
+            if offset >= self.world.corrupt.get(file, SHARD_SIZE):
+                self.cursor.announce(DataFault("shard", (rest,), (file,), "Truncated", is_fatal=False))
+                return
+            if offset >= self.world.files[file]:
+                self.empty.append(rest)
+                return
+            yield lease.base + offset, (lease.epoch, (file, offset))

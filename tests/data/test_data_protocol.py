@@ -1,6 +1,7 @@
 """Virtual-time tests of data distribution, verified against the batches that the learners received."""
 
 import random
+from dataclasses import replace
 from itertools import pairwise, product
 
 import pytest
@@ -34,7 +35,7 @@ def finish(world):
     world.run()
     expected = set(product(range(world.spec.num_epochs), range(world.spec.epoch_size)))
     (coverage,) = world.data.coverage()
-    assert world.in_global_model() == expected
+    assert set(world.in_global_model()) == expected
     assert (coverage.num_trained, coverage.num_unread, world.warnings) == (len(expected), 0, [])
     return world.reads().total() - len(expected), coverage.num_repeated
 
@@ -125,6 +126,50 @@ def test_discarded_examples_are_retrained_after_rollback():
     world.after(20, world.crash, 0.1)
     repeated, _ = finish(world)
     assert repeated == pytest.approx(10 * 7 * BATCH, abs=3 * SYNC_EVERY * BATCH)
+
+
+def test_rollback_can_skip_the_examples_that_it_undid():
+    world = make_world(num_epochs=1, speeds=(0.25,))
+    world.after(5, world.checkpoint)
+    world.run(until=15)
+    later, undone = world.data.snapshot(), set(world.in_global_model())
+    world.kill(0)
+    world.crash(0, rolls_back=True)
+    world.run(until=world.now + 0.01)
+    undone -= set(world.in_global_model())
+    world.data.skip(later)
+    world.start(0, 0.25)
+    world.run()
+    (coverage,) = world.data.coverage()
+    assert set(world.in_global_model()) == set(product([0], range(403))) - undone
+    assert (coverage.num_skipped, coverage.num_trained, coverage.num_unread) == (len(undone), 403 - len(undone), 0)
+    assert len(undone) > 100
+
+
+def test_older_state_under_running_learners_loses_and_blames_no_data():
+    world = make_world()
+    world.after(5, world.checkpoint)
+    world.after(15, world.crash, 1, False, True)
+    finish(world)
+
+
+def test_late_learner_keeps_the_position_of_its_static_shard():
+    world = World(DataSpec("shard-0", "random", 100, BATCH, num_epochs=1, start=40))
+    for learner_id in range(2):
+        own = hello("new", world.spec._replace(dataset=f"shard-{learner_id}", start=40 + learner_id))
+        world.data.join(learner_id, replace(own, num_shards=2), has_started=bool(learner_id))
+    assert [one.num_trained for one in world.data.coverage()] == [40, 41]
+
+
+def test_coverage_is_unknown_once_learners_disagree_on_the_data():
+    world = make_world(speeds=(0.25, 0.25))
+    world.run(until=2)
+    for learner_id, digest, is_known in [(0, 7, True), (1, 7, True), (1, 8, False), (0, 9, False)]:
+        world.learners[learner_id].cursor.read((), is_step=False, checks=((1, digest),))
+        world.run(until=world.now + 1)
+        assert world.data.coverage()[0].is_known == is_known
+    assert "coverage unknown" in str(world.data.coverage()[0])
+    assert len(world.warnings) == 1
 
 
 @ORDERS
@@ -223,6 +268,7 @@ def test_span_set_behaves_like_a_set(changes, query):
     assert [number for span in spans for number in range(*span)] == sorted(expected)
     assert spans.edges == sorted(set(spans.edges))
     assert [number for span in spans.missing([query]) for number in range(*span)] == sorted({*range(*query)} - expected)
+    assert [number for span in spans.common([query]) for number in range(*span)] == sorted({*range(*query)} & expected)
 
 
 @pytest.mark.parametrize("size", [1000, 1024, 1025])

@@ -149,7 +149,12 @@ class DataLedger:
             spans = self._pick_spans(learner_id, request.num_wanted, len(peers))
         else:
             shards, spare_shards = pick_shards(
-                data, taken, peers, learner_id, request.num_shards_wanted, self._trial(learner_id)
+                data,
+                taken,
+                peers | {learner_id: reader},
+                learner_id,
+                request.num_shards_wanted,
+                self._trial(learner_id),
             )
         for leased in (spans, *(shard.spans for shard in shards)):
             reader.held.add(leased)
@@ -252,7 +257,7 @@ class DataLedger:
                 self.confirmed.append(Skipped(reader.dataset, fault, (learner_id,)))
             elif fault.spans:
                 self._blame(learner_id, fault)
-                reader.num_faults += 1
+                reader.num_faults = 1 if self.confirmed else reader.num_faults + 1  # bad data explains earlier faults
                 reader.fault_step = reader.unmerged[-1].step if reader.unmerged else min(reader.merged_until)
             if fault.is_fatal:
                 self._attempts[learner_id] = _EXPLAINED
@@ -308,7 +313,7 @@ class DataLedger:
         def dependence(who: int) -> tuple[bool, bool]:
             return who in suspect.learner_ids, self._machines.get(who) in machines
 
-        return dependence(learner_id) == min(map(dependence, self._active(self._readers[learner_id].dataset)))
+        return all(dependence(learner_id) <= dependence(who) for who in self._active(self._readers[learner_id].dataset))
 
     def _pick_spans(self, learner_id: int, count: int, num_peers: int) -> Spans:
         reader = self._readers[learner_id]

@@ -160,7 +160,7 @@ class Distribution:
         lease = None
         if isinstance(message, ms.DataRequest):
             for fault in message.faults:
-                if fault.is_shard:
+                if fault.is_shard and fault.spans and not data.quarantine.has_skipped(fault):
                     self._tape.warn(
                         f"Learner {learner_id} cannot read {', '.join(fault.names)}: {fault.error}", [learner_id]
                     )

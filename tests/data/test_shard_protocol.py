@@ -1,0 +1,196 @@
+"""Virtual-time tests of streams that are leased by shard, verified against the batches that the learners received."""
+
+import random
+
+import msgspec
+import pytest
+from data_world import SYNC_EVERY, World, hello, sharded
+
+from hf_diloco.core import messages as ms
+from hf_diloco.core.data_records import SHARD_SIZE, StepData, shard_key
+
+pytestmark = pytest.mark.fast
+
+BATCH, SPEEDS = 4, (0.25, 0.5)
+_lengths = random.Random(0)
+FILES = {f"file-{number}": _lengths.choice([0, 3, 10, 25]) for number in range(24)}
+SIZE = sum(FILES.values())
+
+
+def make_world(files=FILES, total_steps=100, speeds=SPEEDS, **settings):
+    world = World(sharded(files), expected_learners=len(speeds) or 1, total_steps=total_steps, **settings)
+    world.files = dict(files)
+    for learner_id, step_seconds in enumerate(speeds):
+        world.start(learner_id, step_seconds)
+    return world
+
+
+def examples_of(files):
+    return {(file, offset) for file, length in files.items() for offset in range(length)}
+
+
+def finish(world):
+    """Run to completion, check the coverage against the merged steps, and return it and the examples of two epochs."""
+    world.run()
+    merged = world.in_global_model()
+    (coverage,) = world.data.coverage()
+    assert coverage.num_trained == len(merged)
+    return coverage, *({example for epoch, example in merged if epoch == number} for number in range(2))
+
+
+def restart(world, files):
+    world.files |= files
+    world.spec = sharded(files)
+    for learner_id, step_seconds in enumerate(SPEEDS):
+        world.start(learner_id, step_seconds)
+
+
+def test_each_example_is_read_once_per_epoch_in_a_new_order():
+    world = make_world()
+    coverage, first, _ = finish(world)
+    assert first == examples_of(FILES)
+    assert max(world.reads().values()) == 1
+    assert (coverage.num_examples, coverage.num_repeated, coverage.num_unread, world.warnings) == (SIZE, 0, 0, [])
+    leases = sorted((lease for one in world.learners.values() for lease in one.leases), key=lambda lease: lease.base)
+    orders = [[lease.key for lease in leases if lease.epoch == epoch][:10] for epoch in range(2)]
+    assert orders[0] != orders[1]
+    assert list(map(shard_key, FILES))[:10] not in orders
+
+
+def check_random_faults(seed):
+    rng = random.Random(seed)
+    world = make_world(total_steps=200)
+    for _ in range(rng.randint(1, 3)):
+        at, seconds, who = rng.uniform(1, 10), rng.uniform(0.1, 5), rng.randrange(2)
+        world.after(rng.uniform(0, 10), world.checkpoint)
+        match rng.choice(["kill", "loss", "joiner", "cut", "syncer", "power"]):
+            case "kill":
+                world.after(at, world.kill, who)
+                world.after(at + seconds, world.start, who, SPEEDS[who])
+            case "loss":
+                world.after(at, world.kill, 1)
+            case "joiner":
+                world.after(at, lambda: world.start(10 + len(world.processes), 0.3, step_size=3))
+            case "cut":
+                world.after(at, world.cut, who, seconds)
+            case "syncer":
+                world.after(at, world.crash, seconds)
+            case "power":
+                world.after(at, world.crash, seconds, True)
+                world.after(at, lambda: [world.kill(learner_id) for learner_id in list(world.learners)])
+                world.after(at + seconds, restart, world, FILES)
+    coverage, first, _ = finish(world)
+    assert first == examples_of(FILES)
+    assert (coverage.num_examples, coverage.num_skipped, world.warnings) == (SIZE, 0, [])
+    assert coverage.num_repeated <= world.reads().total() - len(world.reads())
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_all_examples_are_read_despite_random_faults(seed):
+    check_random_faults(seed)
+
+
+@pytest.mark.long
+def test_all_examples_are_read_despite_many_random_faults():
+    for seed in range(3, 25):
+        check_random_faults(seed)
+
+
+def test_long_shards_are_taken_over_at_their_merged_offsets():
+    world = make_world({f"long-{number}": 10**6 for number in range(8)}, total_steps=80, speeds=(0.25,))
+    world.after(10, world.start, 0, 0.25)
+    finish(world)
+    before, after = world.processes.values()
+    resumed = after.leases[0]
+    assert resumed.key in [lease.key for lease in before.leases]
+    assert resumed.offsets[0][0] > 50
+    assert max(world.in_global_model().values()) == 1
+    assert world.reads().total() - len(world.reads()) <= 2 * SYNC_EVERY * BATCH
+
+
+def test_training_continues_on_spare_shards_while_the_syncer_is_down():
+    world = make_world({f"file-{number}": 10 for number in range(200)}, total_steps=80, speeds=(0.25, 0.25))
+    world.after(3, world.crash, 10)
+    finish(world)
+    assert all(sum(3 <= at < 13 for at in learner.stepped_at) >= 36 for learner in world.learners.values())
+    assert max(world.reads().values()) == 1
+
+
+@pytest.mark.parametrize("restarts_syncer", [False, True])
+def test_files_keep_their_positions_when_others_are_removed_or_added(restarts_syncer):
+    files = {f"file-{number}": 12 for number in range(36)}
+    world = make_world(files, total_steps=200)
+    kept = dict(list(files.items())[8:]) | {"new-0": 7, "new-1": 12}
+    world.after(4, restart, world, kept)
+    if restarts_syncer:
+        world.after(8, world.crash, 0.1)
+    _, first, second = finish(world)
+    assert first >= examples_of(kept) == second
+    assert max(world.in_global_model().values()) == 1
+    assert world.warnings == [
+        "Learner 0 has 2 new files in its training stream, and 8 were removed. The other files keep their positions."
+    ]
+
+
+def test_file_that_only_one_learner_has_is_left_to_it():
+    world = make_world(total_steps=140)
+    world.files["new"] = 9
+    world.after(1, lambda: world.start(1, 0.5, shards=sharded(world.files).shards))
+    _, first, _ = finish(world)
+    assert first == examples_of(world.files)
+
+
+def test_corrupt_file_is_confirmed_by_another_learner_and_skipped_in_every_epoch():
+    world = make_world(total_steps=200)
+    file = next(file for file, length in FILES.items() if length == 25)
+    world.corrupt[file] = 5
+    world.after(35, world.crash, 0.1)
+    coverage, first, second = finish(world)
+    assert first == second == examples_of(FILES | {file: 5})
+    assert (coverage.num_skipped_files, coverage.num_examples) == (1, SIZE - 20)
+    assert "1 unreadable file skipped" in str(coverage)
+    assert f"Skipping the rest of {file} at example 5, on which learners [0, 1] failed: Truncated" in world.warnings[-1]
+
+
+@pytest.mark.parametrize(
+    ("change", "num_datasets"),
+    [
+        ({"family": "other"}, 2),
+        ({"keys": sharded("abcdef").shards.keys}, 2),
+        ({"samples": (("key", "b"),)}, 2),
+        ({}, 1),
+    ],
+)
+def test_streams_are_shared_only_if_they_match(change, num_datasets):
+    world = make_world(speeds=())
+    shards = world.spec.shards._replace(samples=(("key", "a"),))
+    for learner_id, own in enumerate([shards, shards._replace(**change)]):
+        world.data.join(learner_id, hello("new", world.spec._replace(shards=own)), has_started=True)
+    assert len(world.data.coverage()) == num_datasets
+
+
+def test_stream_that_a_run_has_read_in_order_stays_so():
+    world = make_world(speeds=())
+    for spec in (world.spec._replace(shards=None), world.spec):
+        assert world.data.join(0, hello("new", spec), has_started=True).spec.shards is None
+    few = sharded(["only"])._replace(dataset="few")
+    assert world.data.join(1, hello("new", few), has_started=True).spec.shards is None
+
+
+@pytest.mark.long
+def test_state_of_100_000_shards_is_small_and_does_not_grow():
+    world = make_world({f"file-{number}": 1 for number in range(100_000)}, speeds=())
+    sizes = []
+    for number in range(3):
+        world.data.join(0, hello(f"process-{number}", world.spec), has_started=True)
+        request = ms.DataRequest(number=1, first_record=0, held=(), num_wanted=0, num_shards_wanted=(1000,))
+        world.send = lambda _, lease: setattr(world, "lease", lease)
+        world.data.take(0, request, world.rounds, 0.0)
+        bases = [shard.base for shard in world.lease.shards]
+        read, empty = tuple((at, at + 1) for at in bases), tuple((at + 1, at + SHARD_SIZE) for at in bases)
+        report = ms.DataReport(first_record=0, steps=(StepData(0, read, dropped=empty),), is_settled=True)
+        world.data.take(0, report, world.rounds, 0.0)
+        sizes.append(len(msgspec.json.encode(world.data.snapshot())))
+    assert world.data.coverage()[0].num_trained == 3000
+    assert max(sizes) < min(min(sizes) + 50, 1_000_000)
+    assert sum(len(msgspec.json.encode(event)) > 100_000 for event in world.tape) == 1, "the keys are taped once"
