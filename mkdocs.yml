@@ -34,6 +34,7 @@ nav:
       - accelerate.md
       - frameworks.md
       - data.md
+      - pretraining.md
       - gpu.md
       - launch.md
       - recovery.md

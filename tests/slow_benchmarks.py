@@ -30,6 +30,17 @@ def test_data_distribution_benchmark_runs(tmp_path):
     assert 0 < distribution < step
 
 
+def test_stream_work_benchmark_meets_its_targets(tmp_path):
+    output = run_benchmark("stream_work.py", tmp_path)
+    assert figures(output, "100,000 shards: ledger # bytes")[0] < 1e6
+
+
+def test_sorted_files_benchmark_runs(tmp_path):
+    output = run_benchmark("sorted_files.py --seeds 1 --steps 50", tmp_path, may_miss_target=True)
+    for name in ("sorted", "shuffled"):
+        assert 0 < figures(output, f"{name}: mean loss #")[0] < UNTRAINED_LOSS
+
+
 def test_simulator_vs_chaos_benchmark_runs(tmp_path):
     output = run_benchmark("simulator_vs_chaos.py --seeds 1 --minutes 0.25", tmp_path)
     num_faults, step_seconds, *goodputs_and_merges = figures(output, "^ 1 # # # # # #$")

@@ -94,7 +94,7 @@ REVERTS = {
     ),
     "loaders: custom samplers are distributed": Revert(
         "data/custom_loaders.py",
-        "if not _is_reproducible(order, start):",
+        "if order.batches(0, 0, NUM_COMPARED) != start:",
         "if True:",
         "conformance/test_loaders.py",
         "",
