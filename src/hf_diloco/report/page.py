@@ -60,9 +60,11 @@ def _figure(figure: Figure) -> str:
 def _coverage(datasets: Sequence[Coverage]) -> str:
     if not datasets:
         return ""
-    rows = [_row(("dataset", "learners"), ("examples per epoch", "trained", "repeated", "unread"), "th")]
+    columns = ("examples per epoch", "trained", "repeated", "unread", "skipped", "unreadable files")
+    rows = [_row(("dataset", "learners"), columns, "th")]
     for one in sorted(datasets, key=lambda one: one.learner_ids):
-        counts = (one.num_examples, one.num_trained, one.num_repeated, one.num_unread)
+        distinct = (one.num_repeated, one.num_unread) if one.is_known else (None, None)
+        counts = (one.num_examples, one.num_trained, *distinct, one.num_skipped, one.num_skipped_files)
         texts = (one.dataset[:12], ", ".join(map(str, one.learner_ids)))
         rows.append(_row(texts, ["unknown" if count is None else f"{count:,}" for count in counts]))
     return (
