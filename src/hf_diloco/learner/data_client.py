@@ -13,7 +13,7 @@ from hf_diloco.core.data_records import Allotment, DataFault
 from hf_diloco.core.progress import Progress
 from hf_diloco.core.spans import Spans
 
-_CONFIRM_SECONDS = 1.0  # longest wait for the syncer to confirm an announcement
+_CONFIRM_SECONDS = 3.0  # longest wait for the syncer to confirm an announcement
 
 
 class DataClient:
