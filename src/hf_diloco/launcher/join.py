@@ -103,7 +103,7 @@ class JoinedLearner:
         self._num_stop_requests += 1
 
     def run(self, reporter: Reporter, echo: Callable[[bytes], object]) -> Ending:
-        """Run the learner until it has ended for good.
+        """Run the learner until it exits and is not restarted.
 
         Args:
             reporter: Receives messages about the learner.

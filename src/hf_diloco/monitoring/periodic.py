@@ -14,7 +14,7 @@ _INTERVAL_FRACTION = 0.2  # of the time since the start
 
 
 class PeriodicStatus:
-    """Prints less often as a run goes on, but promptly when it changes state or a learner connects or disconnects."""
+    """Prints less often over time, but promptly when it changes state or a learner connects or disconnects."""
 
     def __init__(self) -> None:
         self._started_at = time.monotonic()
