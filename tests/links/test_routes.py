@@ -55,9 +55,9 @@ def test_probes_are_not_logged(caplog):
         for resets in (False, True):
             with socket.create_connection(("127.0.0.1", port)) as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
-        with socket.create_connection(("127.0.0.1", port)) as stranger:
-            stranger.sendall(b"GET / HT")
-            assert stranger.recv(1) == b""
+        with socket.create_connection(("127.0.0.1", port)) as client:
+            client.sendall(b"GET / HT")
+            assert client.recv(1) == b""
     assert [message.rpartition(": ")[2] for message in caplog.messages] == ["the client is not an hf-diloco learner"]
 
 
