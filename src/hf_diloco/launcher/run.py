@@ -122,7 +122,6 @@ class Run:
         def option(name: str, value: Any) -> Any:
             return defaults.get(name) if value is None else value
 
-        num_learners = option("num_learners", num_learners)
         shutdown_seconds = option("shutdown_seconds", shutdown_seconds)
         transport = option("transport", transport)
         choose_transport(transport)
@@ -146,7 +145,7 @@ class Run:
             advertised_address(advertise, 0)
         self._plan = LaunchPlan(
             script=training_command(_as_list(command), attach=bool(attach)),
-            num_learners=num_learners,
+            num_learners=option("num_learners", num_learners),
             config_files=config_files,
             nproc_per_learner=option("nproc_per_learner", nproc_per_learner),
             gpus_per_learner=option("gpus_per_learner", gpus_per_learner),
