@@ -71,7 +71,7 @@ def _is_program(names: _Names) -> bool:
 def _nodes_ahead() -> Iterator[tuple[ast.AST, _Names]]:
     """Yield the syntax that may run after the current call, each node with the globals of its module."""
     pending = [(one, names) for path, line, names in _callers() for one in _statements_after(_parse(path), line)]
-    followed = set()
+    followed: set[FunctionType] = set()
     while pending:
         statement, names = pending.pop()
         for node in ast.walk(statement):

@@ -48,7 +48,7 @@ class ForeignLoop:
             length=Length(state.max_steps, is_inferred=args.max_steps <= 0),
             scheduler=scheduler,
             processing_class=processing_class,
-            link=link and (lambda: link),
+            link=(lambda: link) if link else None,
         )
         seed = args.seed if args.data_seed is None else args.data_seed
         self._session = LoopSession(setup, {**saved_position(state), "seed": seed})
