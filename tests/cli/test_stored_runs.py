@@ -5,7 +5,6 @@ import json
 import shutil
 import sys
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 import torch
@@ -89,8 +88,9 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     else:
         assert after.total_steps == NUM_STEPS[release]
     assert check_format(run.path) == RUN_FORMAT
-    run_id = {Path("run-id"): (run.path / "run-id").read_bytes()}  # created before the upgrade, if it was missing
-    assert contents(run.path / f"backup-format-{FORMATS[release]}") == run_id | original
+    backup = contents(run.path / f"backup-format-{FORMATS[release]}")
+    assert {path: backup.get(path) for path in original} == original
+    assert {path.name for path in backup.keys() - original.keys()} <= {"run-id", "learner_ids.json"}, "made at start"
 
 
 @pytest.mark.fast

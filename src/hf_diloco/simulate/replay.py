@@ -397,8 +397,8 @@ def _cause(deviations: dict[int, float]) -> str:
             f"The size of learner {learner_id}'s update differs from the tape by {deviation:.2%}, so it trained "
             "differently. Use the same script, data and seed."
         )
+    where = "in the learners" if deviation else "probably in the syncer's merge, whose matrix routines come from LAPACK"
     return (
-        f"The sizes of the updates agree with the tape to within {deviation:.0e}, so only the rounding differs. Use "
-        "the same processor type, number of threads and library versions. The wire format can hide such differences "
-        "in earlier merges."
+        f"The sizes of the updates agree with the tape, so only the rounding differs, {where}. Use the same processor "
+        "type, number of threads and library versions. The wire format can hide such differences in earlier merges."
     )
