@@ -38,6 +38,7 @@ nav:
       - gpu.md
       - launch.md
       - recovery.md
+      - operations.md
       - monitoring.md
       - tuning.md
       - performance.md

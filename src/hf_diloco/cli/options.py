@@ -37,7 +37,14 @@ _PANELS = {
         "linger_seconds",
         "max_quarantined",
     ),
-    "Syncer checkpoints": ("checkpoint_every_seconds", "keep_checkpoints", "save_every"),
+    "Syncer checkpoints": (
+        "checkpoint_every_seconds",
+        "keep_checkpoints",
+        "save_every",
+        "rollback_window_seconds",
+        "mirror",
+        "mirror_every_seconds",
+    ),
 }
 _ALIASES = {
     "line_gbits": "--bandwidth-gbps",
