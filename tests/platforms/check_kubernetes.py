@@ -233,7 +233,7 @@ def test_pods_fine_tune_through_a_preemption_and_a_new_syncer(image, tools, tmp_
         row = status().learners[1]
         print(f"preempted after {row.tokens_trained} tokens: {row.tokens_merged} merged, {row.tokens_lost} lost")
         assert (row.tokens_merged, row.tokens_lost) == (row.tokens_trained, 0)
-        assert list(preempted.log.parent.glob("own/model/checkpoint-*/optimizer.pt"))
+        assert list(preempted.log.parent.glob("own/model/**/checkpoint-*/optimizer.pt"))
 
         for job, code in (("a-syncer", 1), ("a-shard-1", 75)):
             old = pods.pop(job)
