@@ -81,7 +81,7 @@ def test_learner_that_is_faulty_from_the_start_is_excluded():
 
 
 @pytest.mark.parametrize("num_learners", [1, 2, 4])
-def test_corrupted_update_is_never_merged_and_occasional_ones_exclude_nobody(num_learners):
+def test_corrupted_update_is_never_merged_and_occasional_ones_exclude_no_learner(num_learners):
     rounds = Rounds(num_learners)
     for _ in range(4):
         rounds.run(1, faulty(1e4, 0)).run(50)

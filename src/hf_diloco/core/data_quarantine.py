@@ -4,7 +4,7 @@
 |---|---|---|
 | watched | A process that held it was lost, or its steps were rejected. | Anyone. Each use is announced first. |
 | suspect | A learner reported an error on it, or was lost after announcing it. | A healthy learner, batch by batch. |
-| skipped | It failed too often for a coincidence, the last time on a healthy learner. | Nobody. |
+| skipped | It failed too often for a coincidence, the last time on a healthy learner. | No learner. |
 
 Data leaves the first two states when it is trained. A learner is healthy if it has trained other data since its last
 failure, so a script that fails on every batch only collects suspects.

@@ -21,7 +21,7 @@ def pick_shards(
 ) -> tuple[tuple[ShardLease, ...], tuple[ShardLease, ...]]:
     """Return the next shards for a learner, and spare ones that no other learner is offered.
 
-    Shards that nobody can read, because they were removed or quarantined, are closed as their turn comes.
+    Shards that cannot be read, because they were removed or quarantined, are closed as their turn comes.
 
     Args:
         data: A stream that is leased by shard.

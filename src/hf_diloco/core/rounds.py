@@ -149,10 +149,10 @@ class Rounds:
         """Return the ``Goodbye`` to handle on behalf of an evicted learner, or ``None`` if it is already gone."""
         member = self.members.get(learner_id)
         # A run ends when its last learner leaves permanently. After an eviction, it waits for a replacement instead.
-        for_good = any(not other.left and other is not member for other in self.members.values())
-        if member is None or member.left or not (member.linked or for_good):
+        is_permanent = any(not other.left and other is not member for other in self.members.values())
+        if member is None or member.left or not (member.linked or is_permanent):
             return None
-        return ms.Goodbye(reason=f"evicted: {reason}", for_good=for_good)
+        return ms.Goodbye(reason=f"evicted: {reason}", for_good=is_permanent)
 
     def set_reachable(self, learner_id: int, fragment_indices: Sequence[int], is_up: bool, now: float) -> list[Action]:
         """Record that a learner connected to or disconnected from the shard that owns these fragments."""
