@@ -34,7 +34,7 @@ class Mixed:
 
     def pin_memory(self) -> Mixed:
         """Pin only the inputs. The DataLoader calls this."""
-        return replace(self, inputs=pin_memory(self.inputs))
+        return replace(self, inputs=pin_memory(self.inputs))  # type: ignore[no-untyped-call]
 
 
 @dataclass
