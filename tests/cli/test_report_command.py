@@ -81,7 +81,9 @@ def test_data_coverage_is_read_from_last_checkpoint(hf_diloco, tmp_path):
     with (run / "tape.jsonl").open("a") as tape:
         for num_trained in (600, 1200):
             coverage = [{"dataset": "<b>", "learner_ids": [0, 1], "num_trained": num_trained, "num_repeated": 8}]
+            coverage[0] |= {"num_skipped": 4, "num_skipped_files": 1}
             print(json.dumps({"kind": "checkpoint", "seconds": 30, "path": "", "coverage": coverage}), file=tape)
     assert hf_diloco("report", run)[0] == 0
     section = (run / "report.html").read_text().partition("<h2>Data coverage")[2]
-    assert re.findall("<td[^>]*>(.*?)</td>", section) == ["&lt;b&gt;", "0, 1", "unknown", "1,200", "8", "unknown"]
+    cells = re.findall("<td[^>]*>(.*?)</td>", section)
+    assert cells == ["&lt;b&gt;", "0, 1", "unknown", "1,200", "8", "unknown", "4", "1"]

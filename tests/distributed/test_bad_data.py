@@ -1,4 +1,4 @@
-"""Multi-process tests of training on data with a bad example, and on a stream of shards."""
+"""Multi-process tests of training on data with a bad example or a corrupt file."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ def quarantined(run):
         pytest.param("load", (), 1, "ValueError: cannot decode", id="load"),
         pytest.param("load", TWO_RANKS, 2, "ValueError: cannot decode", id="load-two-ranks"),
         pytest.param("crash", TWO_RANKS, 3, "", id="crash-two-ranks"),
+        pytest.param("memory", (), 3, "OutOfMemoryError", id="memory"),
         pytest.param("nan", (), 0, "NaN", id="nan"),
     ],
 )
@@ -50,6 +51,23 @@ def test_bad_example_costs_at_most_three_failures_and_one_batch(start_run, failu
     assert reads(run).keys() | skipped == set(range(SIZE))
     (coverage,) = run.status()["coverage"]
     assert SIZE - coverage["num_trained"] == coverage["num_skipped"] == len(skipped) <= BATCH
+
+
+def test_two_ranks_resume_their_shards_and_skip_a_corrupt_file(start_run, tmp_path):
+    (files := tmp_path / "files").mkdir()
+    for file in range(20):
+        lines = [json.dumps({"input_ids": [30 * file + row]}) + "\n" for row in range(30)]
+        (files / f"{file}.jsonl").write_text("".join(lines) if file != 7 else '{"input_ids": [1\0')
+    run = start_run(**SETTINGS)
+    assert run.start_learner(0, launcher=TWO_RANKS, files=files, die_at=12).wait() != 0
+    learner = run.start_learner(0, launcher=TWO_RANKS, files=files)
+    assert learner.wait() == 0, learner.tail()
+    assert run.syncer.wait() == 0, run.syncer.tail()
+    assert reads(run).keys() == set(range(600)) - set(range(210, 240))
+    (coverage,) = run.status()["coverage"]
+    assert (coverage["num_examples"], coverage["num_skipped_files"]) == (570, 1)
+    assert 0 <= reads(run).total() - coverage["num_trained"] <= 12 * BATCH
+    assert [Path(item["file"]).name for item in quarantined(run)] == ["7.jsonl"]
 
 
 def test_stream_of_shards_replays_exactly(start_run, tmp_path):
