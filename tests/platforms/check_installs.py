@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+STREAM_TESTS = ["tests/data/test_sharding.py", "tests/data/test_shard_reader.py"]
 ADAPTER_TESTS = [
     f"tests/integrations/test_{name}.py"
     for name in ("adapter", "outputs", "user_files", "run_length", "custom_loaders")
@@ -80,7 +81,7 @@ def check(prefix: Path, clone: Path, work: Path) -> None:
     run("hf-diloco", "status", "run", cwd=work, env=env)
     run("python", "train.py", "--verify", "run/model", cwd=work, env=env)
     # Stream sharding depends on the internals of datasets.
-    run("pytest", "-q", "-Wignore", "tests/data/test_sharding.py", cwd=clone, env=env)
+    run("pytest", "-q", "-Wignore", *STREAM_TESTS, cwd=clone, env=env)
     # The launchers of Accelerate and PyTorch treat SIGTERM differently in each release.
     run("pytest", "-q", "-Wignore", "tests/processes/test_slow_save.py", cwd=clone, env=env)
     # The Trainer adapter depends on the internals of Transformers.

@@ -21,6 +21,7 @@ from children import wait_until
 ROOT = Path(__file__).resolve().parents[2]
 SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", "/opt", sys.base_prefix)
 PATH = "/base/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+DIE_WITH_PARENT = ["setpriv", "--pdeathsig=KILL"]  # also if pytest is killed
 
 
 def run(*command: object) -> None:
@@ -90,15 +91,16 @@ class Image:
         drop = [] if uid == "0" else ["--no-new-privs", "--bounding-set=-all"]
         variables = [f"{name}={value}" for name, value in (self.environment | environment).items()]
         lines.append(["exec", "chroot", str(self.root), "setpriv", f"--reuid={uid}", f"--regid={gid}"])
+        lines[-1] += ["--pdeathsig=keep"]  # a change of user would undo --kill-child
         lines[-1] += ["--clear-groups", *drop, "env", "-i", "-C", self.workdir, *variables, *words]
         script = "\n".join(map(shlex.join, lines))
-        return ["unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-ec", script]
+        return [*DIE_WITH_PARENT, "unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-ec", script]
 
 
 @contextlib.contextmanager
 def network_namespace():
     """Yield the id of a process that holds a new network namespace, in which only loopback is up."""
-    with subprocess.Popen(["unshare", "--net", "sleep", "infinity"]) as holder:
+    with subprocess.Popen([*DIE_WITH_PARENT, "unshare", "--net", "sleep", "infinity"]) as holder:
         try:
             own = os.readlink("/proc/self/ns/net")
             wait_until(lambda: os.readlink(f"/proc/{holder.pid}/ns/net") != own, "a network namespace")
@@ -109,7 +111,7 @@ def network_namespace():
 
 
 def inside(pid: int) -> list[str]:
-    return ["nsenter", "--net", "--target", str(pid)]
+    return [*DIE_WITH_PARENT, "nsenter", "--net", "--target", str(pid)]
 
 
 class Cluster(contextlib.ExitStack):
