@@ -102,6 +102,6 @@ def test_result_is_independent_of_thread_count():
 def test_merge_rule_selects_orthogonalization(settings, num_learners, head, is_orthogonal):
     update, value = random(8, 20), torch.zeros(160)
     layout = FragmentLayout.build({"a.weight": update.shape, f"{head}.weight": update.shape}, 2)
-    optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, SyncerConfig(**settings))
+    optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, SyncerConfig(outer_boost=0, **settings))
     optimizer.step({"value": update.flatten().clone()}, num_learners)
     assert torch.allclose(-value.view(8, 20), by_svd(update) if is_orthogonal else update, atol=1e-4)

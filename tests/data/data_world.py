@@ -17,8 +17,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_cursor import DataCursor
-from hf_diloco.core.data_ledger import DataState
 from hf_diloco.core.data_records import SHARD_SIZE, DataFault, DataSpec, ShardList, shard_key, split_keys
+from hf_diloco.core.data_state import DataState
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.open_rounds import MergeRound

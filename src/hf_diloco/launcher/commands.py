@@ -14,7 +14,7 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.config_file import file_for_accelerate, read_config_file
 from hf_diloco.launcher.devices import names_of_gpus as names_of_gpus
 from hf_diloco.launcher.devices import visibility_variable
-from hf_diloco.links.port.handshake import join_address
+from hf_diloco.links.port.route import join_address
 from hf_diloco.processes.guard import STANDBY
 from hf_diloco.processes.target import NO_ATTACH, RUNNER, Target
 from hf_diloco.processes.tree import ACCELERATE_LAUNCH

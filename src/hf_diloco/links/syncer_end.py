@@ -16,7 +16,8 @@ from hf_diloco.links.direct.service import DirectService
 from hf_diloco.links.host import helper
 from hf_diloco.links.peers import Peers
 from hf_diloco.links.port.acceptor import Acceptor
-from hf_diloco.links.port.handshake import join_address, listen
+from hf_diloco.links.port.handshake import listen
+from hf_diloco.links.port.route import join_address
 from hf_diloco.links.port.token import read_token
 from hf_diloco.links.torch_rpc.service import RpcService
 from hf_diloco.links.transports import fall_back, require_rpc

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from hf_diloco.syncer.disk.run_directory import write_whole
+from hf_diloco.syncer.disk.files import write_whole
 
 logger = logging.getLogger(__name__)
 

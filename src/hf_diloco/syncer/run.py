@@ -17,7 +17,7 @@ from torch import Tensor
 from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
-from hf_diloco.core.data_ledger import DataState
+from hf_diloco.core.data_state import DataState
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.messages import Version
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate

@@ -51,7 +51,8 @@ def is_rolled_back(saved: Mapping[str, Any], member: Membership) -> bool:
     """Return whether a checkpoint holds steps that a rollback has discarded from the run that was just joined."""
     # A key consists of the run's id, a number that each rollback raises, and the run's length.
     then, now = saved.get("run_key", "").split("/"), member.learner.run_key.split("/")
-    return then[0] == now[0] and then[1:2] != now[1:2] and saved.get("global_step", 0) > member.learner.global_step
+    is_ahead: bool = saved.get("global_step", 0) > member.learner.global_step
+    return then[0] == now[0] and then[1:2] != now[1:2] and is_ahead
 
 
 def forget_rolled_back(saved: Mapping[str, Any], member: Membership, optimizer: Any) -> None:

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from transformers import Trainer
-from transformers.integrations import TensorBoardCallback
+from transformers.integrations.integration_utils import TensorBoardCallback
 
 from hf_diloco.integrations.trainer.directories import is_assigned
 

@@ -25,7 +25,7 @@ from hf_diloco.launcher.ray.process import RayProcess
 from hf_diloco.launcher.ray.resources import count_fitting, learner_specs, require_feasible
 from hf_diloco.launcher.supervisor import SYNCER_GRACE_SECONDS, Supervisor
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
-from hf_diloco.links.port.handshake import join_address
+from hf_diloco.links.port.route import join_address
 from hf_diloco.processes.target import Target
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import msgspec
 
-from hf_diloco.core.data_ledger import DataState
+from hf_diloco.core.data_state import DataState
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.base import SyncerLinks

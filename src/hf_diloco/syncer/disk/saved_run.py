@@ -18,7 +18,7 @@ import hf_diloco
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.codec import digest
 from hf_diloco.core.coverage import Coverage
-from hf_diloco.core.data_ledger import DataState
+from hf_diloco.core.data_state import DataState
 from hf_diloco.core.messages import Version
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.shard_messages import FragmentInfo

@@ -14,7 +14,7 @@ import msgspec
 
 from hf_diloco.config import split_address
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.links.port.handshake import join_address
+from hf_diloco.links.port.route import join_address
 from hf_diloco.syncer.disk import tape_parts
 from hf_diloco.syncer.disk.files import link_or_copy, link_tree
 from hf_diloco.syncer.disk.run_directory import RunDirectory
