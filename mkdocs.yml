@@ -28,26 +28,10 @@ plugins:
             show_source: false
             docstring_options: {warn_missing_types: false}
 nav:
-  - Get started: [Overview: README.md, quickstart.md, support.md]
-  - Guides:
-      - trainer.md
-      - accelerate.md
-      - frameworks.md
-      - data.md
-      - pretraining.md
-      - gpu.md
-      - launch.md
-      - recovery.md
-      - operations.md
-      - monitoring.md
-      - tuning.md
-      - performance.md
-      - plan.md
-      - shards.md
-      - simulate.md
-      - chaos.md
-      - troubleshooting.md
-  - Concepts: [differences.md, architecture.md, algorithm.md, transports.md, security.md]
-  - Results: [quality.md, benchmarks.md]
-  - Reference: [settings.md, cli.md, api.md, metrics.md, tape.md]
-  - Project: [CHANGELOG.md, CONTRIBUTING.md]
+  - Get started: [Overview: README.md, quickstart.md, pretraining.md, launch.md, support.md]
+  - Adapt a script: [trainer.md, accelerate.md, frameworks.md, data.md, differences.md]
+  - Deploy: [gpu.md, plan.md, shards.md, transports.md, security.md]
+  - Operate: [monitoring.md, recovery.md, operations.md, tuning.md, performance.md, troubleshooting.md]
+  - Evaluate: [quality.md, benchmarks.md, simulate.md, chaos.md]
+  - Look up: [architecture.md, algorithm.md, settings.md, cli.md, api.md, metrics.md, tape.md]
+  - Upgrade or contribute: [CHANGELOG.md, CONTRIBUTING.md]

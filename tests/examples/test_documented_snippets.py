@@ -117,7 +117,7 @@ def assert_trained_all_epochs(directory):
     ("page", "setup", "marker"),
     [
         ("README.md", TRAINER_SETUP, "Trainer("),
-        ("README.md", LOOP_SETUP, ".attach(accelerator)"),
+        (LOOP_PAGE, LOOP_SETUP, ".attach(accelerator)"),
         (LOOP_PAGE, LOOP_SETUP, "with DiLoCo("),
     ],
     ids=["callback", "one line", "context manager"],
@@ -129,18 +129,13 @@ def test_snippet_trains_all_epochs(tmp_path, page, setup, marker):
 
 
 @pytest.mark.parametrize("marker", ["--epochs 3", "--accelerate-config job.yaml"])
-def test_readme_command_trains_an_unmodified_loop(tmp_path, marker):
-    write_script(tmp_path, LOOP_SETUP, first_block("README.md", ".attach(accelerator)"), keeps=" ")
-    (tmp_path / "job.yaml").write_text(first_block("README.md", "diloco_config:"))
-    command = first_block("README.md", marker).replace("launch", "launch --heartbeat-timeout-seconds 120")
+def test_documented_command_trains_an_unmodified_loop(tmp_path, marker):
+    write_script(tmp_path, LOOP_SETUP, first_block(LOOP_PAGE, ".attach(accelerator)"), keeps=" ")
+    (tmp_path / "job.yaml").write_text(first_block(LOOP_PAGE, "diloco_config:"))
+    command = first_block(LOOP_PAGE, marker).replace("launch", "launch --heartbeat-timeout-seconds 120")
     run(command, tmp_path, forks=True)  # `accelerate launch` still starts new interpreters for the second command
     settings = json.loads((assert_trained_all_epochs(tmp_path) / "config.json").read_text())
     assert settings["sync_every"] == (12 if "job.yaml" in marker else None)
-
-
-def test_readme_and_manual_show_the_same_loop_snippets():
-    for marker in ("--epochs 3", ".attach(accelerator)", "diloco_config:", "--accelerate-config job.yaml"):
-        assert first_block("README.md", marker) == first_block(LOOP_PAGE, marker)
 
 
 def test_code_suggested_by_attach_error_works(tmp_path):
