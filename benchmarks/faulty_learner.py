@@ -6,6 +6,7 @@ The model is a character-level MLP, trained with AdamW on the source of Python's
 compared with one in which the fourth learner stops when the fault begins, so both merge the same healthy tokens. A
 learner that recovers after a reset keeps training, so that run is compared with four healthy learners instead.
 Exits with 1 if a loss is more than 1 % higher, or if healthy runs lose more than 0.1 % of their updates or a learner.
+A learner whose data becomes harder may have updates rejected, but must not be excluded.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 
 CONTEXT, VOCABULARY, WIDTH, LORA_RANK = 8, 128, 96, 4
 LEARNING_RATE = 4e-3
+HARD_SHARES = (0, 0, 0, 0.2, 0.2, 0, 1, 1, 0, 0)  # of the examples, in each tenth of a run with harder data
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,7 @@ class Setup:
     batch_sizes: tuple[int, ...] = (64, 64, 64, 64)
     has_churn: bool = False
     has_lora: bool = False
+    has_hard_data: bool = False  # learner 3 reads random characters in some of its examples, in two stretches
 
 
 # Each fault and the run that it is compared with.
@@ -60,6 +63,8 @@ HEALTHY = {
     "LoRA": Setup(has_lora=True),
     "batch sizes 1:1:4:16": Setup(batch_sizes=(16, 16, 64, 256)),
 }
+# Healthy runs in which a rise of the loss has to be examined, which delays some updates.
+UNEVEN = {"harder data": Setup(has_hard_data=True)}
 
 
 class Layer(nn.Linear):
@@ -99,6 +104,8 @@ class Learner:
         self._setup = setup
         self._fault = setup.fault if learner_id == 3 else ""
         self._is_faulty = False
+        self._has_hard_data = setup.has_hard_data and learner_id == 3
+        self._num_hard = 0  # examples per batch
         self._num_steps = num_steps
         self._batch_size = setup.batch_sizes[learner_id]
         self._generator = torch.Generator().manual_seed(10 * seed + learner_id)
@@ -107,6 +114,8 @@ class Learner:
     def begin_step(self, global_step: int) -> None:
         total = self._num_steps
         self._is_faulty = global_step >= self._setup.onset * total
+        if self._has_hard_data:
+            self._num_hard = int(self._batch_size * HARD_SHARES[len(HARD_SHARES) * global_step // total])
         factor = min((global_step + 1) / (0.05 * total), (total - global_step) / (0.95 * total))
         if self._is_faulty and self._fault == "rate":
             factor *= self._setup.factor
@@ -117,7 +126,9 @@ class Learner:
             self.weights["4.weight"].data[0, 0] = 1e4
             self._fault = ""
         rows = dataset(None, "*.py")[0][0]
-        loss = loss_of(self.model, rows[torch.randint(len(rows), (self._batch_size,), generator=self._generator)])
+        batch = rows[torch.randint(len(rows), (self._batch_size,), generator=self._generator)]
+        batch[: self._num_hard].random_(VOCABULARY, generator=self._generator)
+        loss = loss_of(self.model, batch)
         (-loss if self._is_faulty and self._fault == "ascent" else loss).backward()
         nn.utils.clip_grad_norm_(self.weights.values(), 1.0, foreach=True)
         self._optimizer.step()
@@ -178,13 +189,14 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--fragments", type=int, default=4, help="the time of a run grows with this number")
-    parser.add_argument("--only", nargs="+", choices=[*FAULTS, *HEALTHY], default=[*FAULTS, *HEALTHY], metavar="NAME")
+    names = [*FAULTS, *HEALTHY, *UNEVEN]
+    parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME")
     args = parser.parse_args()
     torch.set_num_threads(1)
     train_with = partial(train, num_steps=args.steps, num_fragments=args.fragments)
     is_met = True
     for name in args.only:
-        setup, reference = FAULTS.get(name) or (HEALTHY[name], None)
+        setup, reference = FAULTS.get(name) or ((HEALTHY | UNEVEN)[name], None)
         results = [train_with(setup, seed) for seed in range(args.seeds)]
         actions = sum((result.actions for result in results), Counter())
         num_rejected = sum(count for (is_faulty, _), count in actions.items() if not is_faulty)
@@ -192,7 +204,7 @@ def main() -> int:
         loss = statistics.mean(result.loss for result in results)
         line = f"{name}: loss {loss:.4f}"
         if reference is None:
-            is_met &= share <= 0.001 and not actions[False, "exclude"]
+            is_met &= (share <= 0.001 or name in UNEVEN) and not actions[False, "exclude"]
             line += f", {sum(result.num_merged for result in results)} updates merged"
         else:
             changes = [one.loss / train_with(reference, seed).loss - 1 for seed, one in enumerate(results)]

@@ -156,24 +156,65 @@ def test_two_learners_are_both_merged_if_neither_can_be_blamed(warm_up, factor, 
     assert rounds.undecided == [pair]
 
 
-def test_learner_whose_loss_keeps_diverging_is_excluded():
-    rounds = Rounds(4).run(40, loss=lambda who, step: noisy(step))
+def settled(num_learners=4):
+    return Rounds(num_learners).run(40, loss=lambda who, step: noisy(4 * step + who))
 
-    def loss(who, step):
-        return noisy(step) + (0.3 * (step - max(80, min(rounds.merged_at[1]))) ** 2 if who == 1 else 0)
 
-    rounds.run(60, loss=lambda who, step: loss(who, step) if who in rounds.merged_at else None)
-    assert rounds.measures == EXCLUDED
+def with_excess(excess, learner_id=1):
+    return lambda who, step: noisy(4 * step + who) + (excess(step) if who == learner_id else 0)
+
+
+@pytest.mark.parametrize("num_learners", [2, 4])
+@pytest.mark.parametrize(("slope", "power", "num_resets"), [(0.3, 2, 2), (0.015, 2, 3), (0.2, 1, 3)])
+def test_learner_whose_unmerged_steps_raise_its_loss_is_excluded(num_learners, slope, power, num_resets):
+    rounds = settled(num_learners)
+    rounds.run(100, loss=with_excess(lambda step: slope * (step - max(80, min(rounds.merged_at[1]))) ** power))
+    assert rounds.measures == [(1, "reset")] * num_resets + [(1, "exclude")], "a reset counts once the loss has grown"
+    assert {who for who, *_ in rounds.actions} == {1}
     assert "its loss rose from" in rounds.actions[-1][2]
+    assert not rounds.num_merged(1, after=92)
 
 
-def test_harder_data_costs_one_reset_at_most():
-    rounds = Rounds(4).run(40, loss=lambda who, step: noisy(step))
-    for hard in (1, 2, 1):
-        rounds.run(60, loss=lambda who, step, hard=hard: noisy(step) + 3 * (who == hard))
+def test_learner_whose_loss_recovers_after_a_reset_is_merged_again():
+    rounds = settled()
+    rounds.run(60, loss=with_excess(lambda step: 0 if rounds.measures else 0.5 * (step - 80)))
     assert rounds.measures == [(1, "reset")]
-    rounds.run(60, loss=lambda who, step: noisy(step) + 20)
-    assert rounds.measures == [(1, "reset")], "a spike of the global model is no learner's fault"
+    assert rounds.num_merged(1, after=rounds.step - 20) == 20
+
+
+@pytest.mark.parametrize(("excess", "measures"), [(0.5, []), (3, [(1, "reset")])])
+def test_harder_data_is_examined_once(excess, measures):
+    rounds = settled().run(60, loss=with_excess(lambda step: excess))
+    assert rounds.measures == measures
+    assert 0 < len(rounds.actions) <= 4 * NUM_FRAGMENTS
+    rounds.actions.clear()
+    for hard in (2, 1):
+        rounds.run(60, loss=with_excess(lambda step: excess, hard))
+    assert not rounds.actions
+
+
+def test_spike_of_the_global_model_and_easier_data_of_another_learner_are_no_faults():
+    assert not settled().run(60, loss=lambda who, step: noisy(4 * step + who) + 20).actions
+    assert not settled(2).run(60, loss=with_excess(lambda step: -1.5)).actions
+
+
+@pytest.mark.parametrize("length", [1, 2, 3, 5, 8, *range(10, 20), 24])
+def test_files_sorted_by_source_exclude_no_learner(length):
+    for excess in (
+        lambda step: 3 * ((step - 81) // length % 2 == 0),
+        lambda step: 6 * ((step - 81) % length) / length,  # each file is sorted by difficulty
+        lambda step: 8 * random.Random(f"{length} {step // length}").random() ** 2,
+    ):
+        rounds = settled(3).run(120, loss=with_excess(excess))
+        assert (1, "exclude") not in rounds.measures
+        assert rounds.num_merged(1, after=80) >= 60
+
+
+def test_noisy_losses_of_small_batches_cost_few_updates():
+    generator = random.Random(0)
+    rounds = Rounds(4).run(2000, loss=lambda who, step: generator.lognormvariate(1, 0.3 if who else 0.02))
+    assert not rounds.measures
+    assert len(rounds.actions) <= 0.001 * len(rounds.merged)
 
 
 def test_bound_on_the_norm_survives_a_restart():

@@ -10,7 +10,9 @@ discards the learner's unmerged steps, whose data is trained again. A learner is
 
 from __future__ import annotations
 
+import math
 import statistics
+import sys
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -31,10 +33,11 @@ _ALONE_INTERVALS = 4  # rounds per fragment without an update, after which a lea
 _UNDECIDED_ROUNDS = 8  # in a row, before a warning
 
 _NUM_LOSSES, _MIN_LOSSES = 32, 8
-_LOSS_RISE = 0.5  # relative to the learner's usual loss
-_LOSS_SPREADS = 6.0  # the same in units of its noise; the larger one applies
-_LOSS_MARGIN = 0.25  # relative to the losses of other learners
-_HIGH_LOSS_STEPS = 5
+_MIN_NOISE = 0.03  # relative to the learner's usual loss
+_ALLOWED_EXCESS, _MAX_EXCESS, _SUSPECT_EXCESS = 1.0, 4.0, 8.0  # in standard deviations: of one loss, and of their sum
+_TRIAL_INTERVALS = 2  # rounds per fragment in a first trial
+_LOSS_RISE = 0.5  # relative to the expected loss, above which a loss is high
+_LOSS_MARGIN = 0.25  # by which a loss is clearly higher than another
 
 
 class Verdict(NamedTuple):
@@ -80,48 +83,123 @@ def _plus(loss: float, fraction: float) -> float:
     return loss + fraction * abs(loss)
 
 
+class _Peers(NamedTuple):
+    """What the losses of all learners say about the global model and the data."""
+
+    loss: float  # the median of their latest losses
+    rise: float  # the median of how far those are above their usual ones
+    explained: float  # the furthest that data has put a learner above that median
+
+
+@dataclass
+class _Trial:
+    """A period in which a learner's updates are rejected, to find out why its loss rose."""
+
+    num_intervals: int = _TRIAL_INTERVALS
+    num_rounds: int = 0  # so far
+    high: list[float] = field(default_factory=list)  # the losses since the first high one
+    has_diverged: bool = False
+    halfway: float = 0.0  # between the expected loss and the highest one
+    before: _Trial | None = None  # the trial that ended in a reset, until it is known whether that lowered the loss
+    has_reported: bool = False  # a loss since that reset
+
+
 class _Losses:
-    """The recent training losses of one learner. Learners may read different data, so each has its own level."""
+    """The training losses of one learner. Learners may read different data, so each has its own level and noise.
+
+    Merges keep pulling a diverging learner back, so its loss is only slightly too high, as it would be on harder data.
+    A cumulative sum (CUSUM) of the excess finds such a rise, and a trial finds the cause. A learner whose updates are
+    rejected keeps its own changes, which make a diverging loss much worse. It is then reset and tried again. A rise
+    that stays moderate, ends by itself or outlasts the reset is the data's, and is then allowed for all learners.
+    """
 
     def __init__(self) -> None:
         self.latest: float | None = None
-        self.high_since: int | None = None  # the inner step since which the loss has been above its usual range
-        self.explained = -float("inf")  # the highest loss that was caused by the data or by the global model
-        self._usual: deque[float] = deque(maxlen=_NUM_LOSSES)
-        self._num_until_checked = 0  # values until it is known whether a reset lowered the loss
+        self.usual: float | None = None  # the median before the current rise, once there are enough values
+        self.explained = 0.0
+        self.trial: _Trial | None = None
+        self._is_new = False
+        self._history: deque[float] = deque(maxlen=_NUM_LOSSES)
+        self._rising: deque[float] = deque(maxlen=_NUM_LOSSES)  # the values of the current rise
+        self._gap = 0.0  # the furthest that those were above the peers
+        self._noise = self._sum = 0.0
 
-    @property
-    def usual(self) -> float:
-        return statistics.median(self._usual)
-
-    def add(self, loss: float | None, at_step: int) -> None:
-        if loss is None or loss == self.latest:  # a learner repeats the mean of several steps
-            return
-        self.latest = loss
-        if self._num_until_checked:
-            self._num_until_checked -= 1
-            if not self._num_until_checked and self._is_high(loss):
-                self.explained = max(self.explained, loss)  # the global parameters do no better on this data
-        elif not self._is_high(loss):
-            self.accept()
-        elif self.high_since is None:
-            self.high_since = at_step
-
-    def accept(self) -> None:
-        """Count the latest loss as usual."""
-        assert self.latest is not None
-        self._usual.append(self.latest)
-        self.high_since = None
+    def report(self, loss: float | None) -> None:
+        if loss is not None and loss != self.latest:  # a learner repeats the mean of several steps
+            self.latest, self._is_new = loss, True
 
     def on_reset(self) -> None:
-        self.high_since = None
-        self._num_until_checked = 2  # the first value may include steps from before the reset
+        last = self.trial
+        # Trials get longer, so that stretches of hard data do not keep ending just when the learner is reset.
+        self.trial = _Trial(last.num_intervals + 1, before=last) if last and last.has_diverged else None
+        self._rising.clear()
+        self._sum = self._gap = 0.0
 
-    def _is_high(self, loss: float) -> bool:
-        if len(self._usual) < _MIN_LOSSES:
+    def compare(self, peers: _Peers, num_fragments: int) -> bool:
+        """Examine the latest loss after a round. Return whether the last reset should not count against the learner."""
+        is_excused = False
+        if self._is_new and self.latest is not None:
+            self._is_new = False
+            if self.trial and self.trial.before:
+                is_excused = self._check_reset(self.trial, self.latest, peers)
+            else:
+                self._add(self.latest, peers, num_fragments)
+        if trial := self.trial:
+            trial.num_rounds += 1
+            if trial.num_rounds > trial.num_intervals * num_fragments:
+                trial.has_diverged = bool(trial.high)
+                if not trial.has_diverged:
+                    self._accept()
+        return is_excused
+
+    def _add(self, loss: float, peers: _Peers, num_fragments: int) -> None:
+        self._rising.append(loss)
+        self._gap = max(self._gap, loss - peers.loss)
+        if self.usual is None:
+            self._accept()
+            return
+        expected = max(self.usual + max(peers.rise, 0.0), peers.loss + peers.explained)
+        trial = self.trial
+        if trial is None:
+            excess = min((loss - expected) / self._noise, _MAX_EXCESS)  # one outlier is not a rise
+            self._sum += excess - _ALLOWED_EXCESS
+            if self._sum >= _SUSPECT_EXCESS:
+                self.trial = _Trial()
+            elif self._sum <= 0:
+                self._accept()
+        elif trial.high and loss < trial.halfway:
+            self._accept()
+        # In the first interval, the updates that were merged before the trial still pull the learner back.
+        elif trial.high or (trial.num_rounds > num_fragments and loss > _plus(expected, _LOSS_RISE)):
+            trial.high.append(loss)
+            trial.halfway = (expected + max(trial.high)) / 2
+
+    def _check_reset(self, trial: _Trial, loss: float, peers: _Peers) -> bool:
+        if not trial.has_reported:  # the first value may include steps from before the reset
+            trial.has_reported = True
             return False
-        _, median, upper_quartile = statistics.quantiles(self._usual, n=4)
-        return loss > max(_plus(median, _LOSS_RISE), median + _LOSS_SPREADS * (upper_quartile - median))
+        before, trial.before = trial.before, None
+        assert before is not None
+        has_helped = loss < before.halfway
+        if has_helped and before.high[-1] > _plus(before.high[0], _LOSS_MARGIN):
+            return False
+        # A loss that was high but did not grow may be hard data that ended by chance. This trial decides.
+        self._gap = max(loss, *before.high) - peers.loss
+        if not has_helped:  # the global parameters do no better on this data
+            self._accept()
+        return True
+
+    def _accept(self) -> None:
+        """Count the values of the current rise as usual, and end its trial."""
+        if self.trial:
+            self.explained = max(self.explained, self._gap)
+        self._history.extend(self._rising)
+        self._rising.clear()
+        self._sum, self._gap, self.trial = 0.0, 0.0, None
+        if (count := len(self._history)) >= _MIN_LOSSES:
+            self.usual = statistics.median(self._history)
+            spread = math.dist(self._history, [self.usual] * count) / math.sqrt(count)
+            self._noise = max(spread, _MIN_NOISE * abs(self.usual), sys.float_info.epsilon)
 
 
 @dataclass
@@ -220,9 +298,10 @@ class FaultDetector:
                 return Verdict("exclude", f"{record.reason}, and {record.num_resets} resets did not help")
             record.num_resets += 1
             return self._reset(sample)
-        record.losses.add(loss, update.at_step)
+        record.losses.report(loss)
         self._open.setdefault(update.round, {})[learner_id] = sample
-        reason = self._above_peak(sample) or (record.reason if record.num_strikes >= _SUSPECT_STRIKES else "")
+        is_suspect = record.num_strikes >= _SUSPECT_STRIKES or record.losses.trial
+        reason = self._above_peak(sample) or (record.reason if is_suspect else "")
         return Verdict("reject", reason) if reason else None
 
     def _reset(self, sample: _Sample) -> Verdict:
@@ -306,34 +385,39 @@ class FaultDetector:
                 record.reason = f"its updates are {ratio:.1f} times as large as those of the other learners"
             elif record.num_strikes < _RESET_STRIKES:
                 record.num_strikes = max(record.num_strikes - 1, 0)
-                record.num_normal += 1
+                record.num_normal += not record.losses.trial
                 if record.num_normal >= _PROBATION_INTERVALS * len(self._peaks):
                     record.num_resets = 0
 
     def _compare_losses(self, samples: list[_Sample]) -> None:
-        high = [one for one in samples if one.record.losses.high_since is not None]
-        if not high:
+        active = [(one.losses.latest, one.losses.usual) for one in self._active() if one.losses.latest is not None]
+        if not active:
             return
-        others = [one.record.losses for one in samples if one.record.losses.high_since is None]
-        normal = [losses.latest for losses in others if losses.latest is not None]
-        explained = max((record.losses.explained for record in self._records.values()), default=0.0)
-        for sample in high:
-            losses = sample.record.losses
-            assert losses.latest is not None
-            assert losses.high_since is not None
-            if len(normal) < len(high) or losses.latest <= _plus(max(explained, *normal), _LOSS_MARGIN):
-                losses.accept()
-            elif sample.update.at_step >= losses.high_since + _HIGH_LOSS_STEPS:
-                sample.record.num_strikes = _RESET_STRIKES
-                sample.record.reason = (
+        # The lower median: it takes a majority of higher losses to blame the global model.
+        peers = _Peers(
+            loss=statistics.median_low(latest for latest, _ in active),
+            rise=statistics.median_low([latest - usual for latest, usual in active if usual is not None] or [0.0]),
+            explained=max(record.losses.explained for record in self._records.values()),
+        )
+        for record in (sample.record for sample in samples):
+            losses = record.losses
+            if losses.compare(peers, len(self._peaks)):
+                record.num_resets = max(record.num_resets - 1, 0)
+            if losses.trial and not losses.trial.before:
+                record.reason = (
                     f"its loss rose from {losses.usual:.3g} to {losses.latest:.3g}, while that of the other learners "
-                    f"is {statistics.median(normal):.3g}"
+                    f"is {peers.loss:.3g}"
                 )
+                if losses.trial.has_diverged:
+                    record.num_strikes = _RESET_STRIKES
+
+    def _active(self) -> list[_Record]:
+        """Return the records of the learners that have sent an update recently."""
+        since = self._num_rounds - _ALONE_INTERVALS * len(self._peaks)
+        return [record for record in self._records.values() if record.seen_in >= since]
 
     def _is_alone(self, record: _Record) -> bool:
-        """Return whether no other learner has sent an update recently."""
-        since = self._num_rounds - _ALONE_INTERVALS * len(self._peaks)
-        return all(other is record or other.seen_in < since for other in self._records.values())
+        return all(other is record for other in self._active())
 
     def _norm_per_step(self, sample: _Sample) -> float:
         # A short update moves further per step than a whole interval does, but cannot do more harm.
