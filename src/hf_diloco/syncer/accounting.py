@@ -24,6 +24,7 @@ _LATE_SECONDS = 10.0  # how long the status shows that a learner was late
 _REFUSED_SECONDS = 3600.0  # and why its updates were rejected
 _MIN_LATE_UPDATES = 3  # in a row, before the status shows it; single late updates are normal
 _SHOWN_EVALUATIONS = 30
+_MAX_RESTORABLE = 1000  # accounts of departed learners that are kept in memory, in case they return
 
 
 class Rate:
@@ -172,6 +173,7 @@ class Ledger:
         self.evaluations: list[Evaluation] = []
         self.recent = RecentMerges()
         self._num_fragments = num_fragments
+        self._restorable: dict[int, Account] = {}  # included in the account RETIRED, oldest first
         self._rates: defaultdict[str, Rate] = defaultdict(Rate)
 
     def restore(self, facts: Facts, history: History, merges: Iterable[events.Round]) -> None:
@@ -203,7 +205,11 @@ class Ledger:
 
     def account(self, learner_id: int) -> Account:
         """Return the :class:`Account` with a learner's token counts, creating it if needed."""
-        if learner_id not in self.accounts:
+        if returned := self._restorable.pop(learner_id, None):
+            # Its process reports its tokens since it started, which would otherwise be counted twice.
+            self._add_to_retired(returned, -1)
+            self.accounts[learner_id] = returned
+        elif learner_id not in self.accounts:
             self.accounts[learner_id] = Account(learner_id)
         return self.accounts[learner_id]
 
@@ -211,10 +217,16 @@ class Ledger:
         """Move the token counts of a departed learner into the account ``RETIRED``."""
         if (account := self.accounts.pop(learner_id, None)) is None:
             return
+        self._add_to_retired(account, 1)
+        self._restorable[learner_id] = account
+        if len(self._restorable) > _MAX_RESTORABLE:
+            del self._restorable[next(iter(self._restorable))]
+
+    def _add_to_retired(self, account: Account, sign: int) -> None:
         total = self.accounts.setdefault(RETIRED, Account(RETIRED, num_learners=0, has_ended=True))
-        total.num_learners += 1
-        total.trained = {"": total.tokens_trained + account.tokens_trained}
-        total.merged = {"": sum(total.merged.values()) + sum(account.merged.values())}
+        total.num_learners += sign
+        total.trained = {"": total.tokens_trained + sign * account.tokens_trained}
+        total.merged = {"": sum(total.merged.values()) + sign * sum(account.merged.values())}
 
     def add_merge(self, participants: Sequence[events.Participant]) -> None:
         for participant in participants:
