@@ -119,3 +119,18 @@ def test_only_repeatedly_late_updates_are_noted():
         ledger.account(1).reject("late", 0.0) if is_late else merge(ledger, "a", 1)
         notes.append(ledger.account(1).status("training", "", 0.0).note)
     assert notes == ["", "", "", "", "", "late"]
+
+
+def test_process_that_returns_after_it_was_summed_up_is_counted_once():
+    ledger = Ledger(2)
+    begin(ledger.account(1), "a")
+    report(ledger.account(1), 100)
+    merge(ledger, "a", 140)
+    for num_tokens in (120, 130):
+        ledger.retire(1)
+        assert ledger.status({}, 0.0).departed_tokens_merged == 70
+        begin(ledger.account(1), "a")
+        report(ledger.account(1), num_tokens)
+        status = ledger.status({}, 0.0)
+        assert (status.departed_learners, status.departed_tokens_trained, status.departed_tokens_merged) == (0, 0, 0)
+        assert tokens(ledger.account(1)) == (num_tokens, 70, 0)
