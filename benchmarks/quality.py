@@ -6,8 +6,8 @@
 
 Transformers models are trained on one thread with a simulated clock, using the real protocol, merge and wire formats.
 Each result is appended to a file, so that an interrupted command can be resumed. Without --lr, the learning rate of
-each setup is halved and doubled on seed 0 until both neighbors of the best rate are worse. The Llama runs need a C++
-compiler (torch.compile), and --docs needs matplotlib.
+a baseline or an ablation is halved and doubled on seed 0 until both neighbors of the best rate are worse. The defaults
+get the rate of data-parallel training. The Llama runs need a C++ compiler (torch.compile), and --docs needs matplotlib.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import re
 import statistics
 from dataclasses import asdict, replace
 from pathlib import Path
+from typing import Any
 
 import torch
 from quality_runs import Result, Setup, train
@@ -31,29 +32,46 @@ SMALL = Setup("llama-0.1m")
 PROSE = Setup("prose")
 CLASSIFIER = Setup("classifier", 2)
 
-# Each row is run with these settings and with --merge rda, and compared with data-parallel training.
-TABLES = {
-    "tasks": {
-        "Llama 0.9 M, 2 learners": Setup("llama-1m", 2),
-        "Llama 0.9 M, 4 learners": Setup("llama-1m", 4),
-        "Llama 0.9 M, 8 learners": Setup("llama-1m", 8),
-        "Llama 5.4 M, 4 learners": Setup("llama-5m", 4),
-        "Llama 0.1 M, 4 learners": SMALL,
-        "Llama 0.1 M, 4 learners, all with Muon": replace(SMALL, muon=True),
-        "Llama 0.1 M, fine-tuning, 4 learners": PROSE,
-        "distilgpt2, full, 2 learners": Setup("fine-tuning", 2),
-        "distilgpt2, LoRA, 2 learners": Setup("lora", 2),
-        "MiniLM classifier, 2 learners": CLASSIFIER,
-    },
-    "batch": {  # without --merge rda
-        "AdamW": Setup("large-batch"),
-        "Muon": Setup("large-batch", muon=True),
-    },
-    "faults": {
-        "Step times 1:1:2:4": replace(SMALL, step_seconds=(1, 1, 2, 4)),
-        "`--wire-format int4`": replace(SMALL, settings={"wire_format": "int4"}),
-        "Fine-tuning, 1 of 4 always down": replace(PROSE, churn="lost"),
-    },
+# Each row is compared with data-parallel training, at the rate that is best for data-parallel training.
+COMPARISONS = {
+    "Llama 0.9 M, 2 learners": Setup("llama-1m", 2),
+    "Llama 0.9 M, 4 learners": Setup("llama-1m", 4),
+    "Llama 0.9 M, 8 learners": Setup("llama-1m", 8),
+    "Llama 5.4 M, 4 learners": Setup("llama-5m", 4),
+    "Llama 0.1 M, 4 learners": SMALL,
+    "Llama 0.1 M, 4 learners, larger batches": Setup("large-batch"),
+    "Llama 0.1 M, fine-tuning, 4 learners": PROSE,
+    "distilgpt2, full, 2 learners": Setup("fine-tuning", 2),
+    "distilgpt2, LoRA, 2 learners": Setup("lora", 2),
+    "MiniLM classifier, 2 learners": CLASSIFIER,
+    "Llama 0.1 M, 4 learners, all with Muon": replace(SMALL, muon=True),
+}
+# Each row is run at its learning rate with each value of --outer-boost.
+BOOSTS = {"0": {"outer_boost": 0}, "1 (default)": {}, "2": {"outer_boost": 2}}
+STEP_LENGTHS = {
+    "Pre-training, 2 learners": (replace(SMALL, num_learners=2), 2e-3),
+    "Pre-training, 4 learners": (SMALL, 2e-3),
+    "The same at twice the rate": (SMALL, 4e-3),
+    "Step times 1:1:2:4": (replace(SMALL, step_seconds=(1, 1, 2, 4)), 2e-3),
+    "Fine-tuning, 4 learners": (PROSE, 4e-3),
+    "The same with 1 of 4 always down": (replace(PROSE, churn="lost"), 4e-3),
+}
+
+
+def ablation(setup: Setup, **settings: Any) -> Setup:
+    """Return a setup with the settings that the ablations share. A preset keeps its own outer step."""
+    shared = {"num_fragments": 24} | ({} if "preset" in setup.settings else {"outer_boost": 0})
+    return replace(setup, settings=shared | setup.settings | settings)
+
+
+# Each row is run with orthogonalization and with --merge rda.
+MERGE_RULES = {
+    "Llama 0.9 M, 4 learners": Setup("llama-1m", 4),
+    "Llama 0.1 M, 4 learners": SMALL,
+    "The same with step times 1:1:2:4": replace(SMALL, step_seconds=(1, 1, 2, 4)),
+    "The same with `--wire-format int4`": replace(SMALL, settings={"wire_format": "int4"}),
+    "The same with Muon": replace(SMALL, muon=True),
+    "Llama 0.1 M, fine-tuning, 4 learners": PROSE,
 }
 # Each row is compared with the first row of its table.
 ABLATIONS = {
@@ -63,13 +81,12 @@ ABLATIONS = {
         "1 of 4 always down, optimizer state kept": replace(PROSE, churn="kept"),
     },
     "design": {
-        "Default": SMALL,
+        "Blocks of 32 rows, before the momentum": SMALL,
         "After the momentum": replace(SMALL, variant="after-momentum"),
         "Newton-Schulz instead of `eigh`": replace(SMALL, variant="newton-schulz"),
         "Blocks of 8 rows": replace(SMALL, variant="8-rows"),
         "No blocks": replace(SMALL, variant="whole-slices"),
         "Embeddings too": replace(SMALL, variant="embeddings"),
-        "Steps 1.4 times as long": replace(SMALL, settings={"merge": "orthogonal", "outer_lr": 1.4}),
     },
 }
 TRAFFIC = [
@@ -104,11 +121,14 @@ class Results:
             print(json.dumps(asdict(self._all[-1])), file=file)
         gc.collect()
 
+    def at(self, setup: Setup, lr: float) -> list[Result]:
+        """Return the runs of all seeds at a learning rate."""
+        return sorted((run for run in self._all if (run.setup, run.lr) == (setup.name, lr)), key=lambda run: run.seed)
+
     def best(self, setup: Setup) -> list[Result]:
         """Return the runs of all seeds at the learning rate that is best on seed 0."""
-        runs = [run for run in self._all if run.setup == setup.name]
-        tried = [(run.loss, run.lr) for run in runs if run.seed == 0 and math.isfinite(run.loss)]
-        return sorted((run for run in runs if tried and run.lr == min(tried)[1]), key=lambda run: run.seed)
+        runs = [run for run in self._all if (run.setup, run.seed) == (setup.name, 0) and math.isfinite(run.loss)]
+        return self.at(setup, min(runs, key=lambda run: run.loss).lr) if runs else []
 
     def untried_rates(self, setup: Setup) -> list[float]:
         """Return the learning rates that still need to be tried to confirm that the best one is a local optimum."""
@@ -118,41 +138,34 @@ class Results:
         return [lr for lr in wanted if lr not in tried]
 
 
-def columns(table: str, setup: Setup) -> dict[str, Setup]:
-    """Return a mapping from column heading to setup for one table row. The first entry is the baseline."""
-    if table == "batch":
-        return {"Data-parallel": replace(setup, data_parallel=True), "Default": setup}
-    baseline = {"Data-parallel": replace(setup, data_parallel=True)} if table == "tasks" else {}
-    rda = replace(setup, settings=setup.settings | RDA)
-    default = rda if setup == CLASSIFIER else setup  # --merge auto selects rda for it
-    return baseline | {"`--merge rda`": rda, "Default": default}
-
-
-def loss_cell(results: Results, setup: Setup) -> str:
-    """Format the mean loss, its standard error, the learning rate and the number of seeds.
-
-    The learning rate is marked with `*` if the search has not yet tried both a higher and a lower rate.
-    """
-    if not (runs := results.best(setup)):
+def loss_cell(runs: list[Result], note: str = "") -> str:
+    """Format the mean loss, its standard error, ``note`` and the number of seeds."""
+    if not runs:
         return "-"
     losses = [run.loss for run in runs]
-    text, notes = f"{statistics.mean(losses):.3f}", f"{runs[0].lr:g}" + ("\\*" if results.untried_rates(setup) else "")
+    text, notes = f"{statistics.mean(losses):.3f}", [note] if note else []
     if len(runs) > 1:
         text += f" ± {statistics.stdev(losses) / math.sqrt(len(runs)):.3f}"
-        notes += f", {len(runs)} seeds"
-    if setup.task == "classifier":
+        notes.append(f"{len(runs)} seeds")
+    if runs[0].setup.startswith("classifier"):
         text += f", accuracy {100 * statistics.mean(run.accuracy for run in runs):.1f} %"
-    return f"{text} ({notes})"
+    return f"{text} ({', '.join(notes)})" if notes else text
 
 
-def change_cell(results: Results, setup: Setup, baseline: Setup) -> str:
-    """Format the change in loss relative to the baseline, averaged over the seeds that both setups were run with.
+def tuned_cell(results: Results, setup: Setup) -> str:
+    """Format the loss at the best learning rate, which is marked with `*` until both of its neighbors were tried."""
+    runs = results.best(setup)
+    return loss_cell(runs, f"{runs[0].lr:g}" + ("\\*" if results.untried_rates(setup) else "")) if runs else "-"
+
+
+def change_cell(runs: list[Result], baseline: list[Result]) -> str:
+    """Format the change in loss relative to the baseline, averaged over the seeds that both were run with.
 
     If the baseline was run with additional seeds, its mean loss over the shared seeds is appended.
     """
-    ours, theirs = ({run.seed: run.loss for run in results.best(one)} for one in (setup, baseline))
+    ours, theirs = ({run.seed: run.loss for run in one} for one in (runs, baseline))
     seeds = sorted(ours.keys() & theirs.keys())
-    if not seeds or setup == baseline:
+    if not seeds or runs == baseline:
         return ""
     text = f"{100 * statistics.mean(ours[seed] / theirs[seed] - 1 for seed in seeds):+.1f} %"
     if len(seeds) < len(theirs):
@@ -177,34 +190,38 @@ def markdown(rows: list[dict[str, str]]) -> str:
 
 def tables(results: Results) -> dict[str, str]:
     """Return each table as Markdown, omitting rows without results."""
-    rows: dict[str, list[dict[str, str]]] = {name: [] for name in (*TABLES, *ABLATIONS, "traffic")}
-    for table, setups in TABLES.items():
-        for label, setup in setups.items():
-            compared = columns(table, setup)
-            if not results.best(compared["Default"]):
-                continue
-            cells = {heading: loss_cell(results, one) for heading, one in compared.items()}
-            heading, baseline = next(iter(compared.items()))
-            change = {f"Default vs. {heading.lower()}": change_cell(results, compared["Default"], baseline)}
-            rows[table].append({"Run": label} | cells | change)
+    rows: dict[str, list[dict[str, str]]] = {name: [] for name in ("tasks", "boost", "merge", *ABLATIONS, "traffic")}
+    for label, setup in COMPARISONS.items():
+        baseline = replace(setup, data_parallel=True)
+        if (theirs := results.best(baseline)) and (ours := results.at(setup, theirs[0].lr)):
+            cells = {"Default": loss_cell(ours), "Data-parallel": tuned_cell(results, baseline)}
+            rows["tasks"].append({"Run": label, "Change": change_cell(ours, theirs)} | cells)
+    for label, (setup, lr) in STEP_LENGTHS.items():
+        runs = {name: results.at(replace(setup, settings=settings), lr)[:1] for name, settings in BOOSTS.items()}
+        if any(runs.values()):
+            rows["boost"].append({"Run": f"{label} ({lr:g})"} | {name: loss_cell(one) for name, one in runs.items()})
+    for label, setup in MERGE_RULES.items():
+        rda, orthogonal = ablation(setup, **RDA), ablation(setup)
+        if runs := results.best(orthogonal):
+            cells = {"`rda`": tuned_cell(results, rda), "`orthogonal`": tuned_cell(results, orthogonal)}
+            rows["merge"].append({"Run": label} | cells | {"Change": change_cell(runs, results.best(rda))})
     for table, setups in ABLATIONS.items():
-        first = next(iter(setups.values()))
+        first = results.best(ablation(next(iter(setups.values()))))
         rows[table] = [
-            {"Run": label, "Loss": loss_cell(results, setup), "Change": change_cell(results, setup, first)}
+            {"Run": label, "Loss": tuned_cell(results, ablation(setup)), "Change": change_cell(runs, first)}
             for label, setup in setups.items()
-            if results.best(setup)
+            if (runs := results.best(ablation(setup)))
         ]
-    for setup in TRAFFIC:
-        if not (runs := results.best(setup)):
-            continue
-        rows["traffic"].append(
-            {
-                "Settings": f"`{flags(setup)}`" if setup.settings else "Default",
-                "Loss": loss_cell(results, setup),
-                "Change": change_cell(results, setup, TRAFFIC[0]),
-                "Traffic": f"{megabytes(runs[0]):,.1f} MB",
-            }
-        )
+    rows["traffic"] = [
+        {
+            "Settings": f"`{flags(setup)}`" if setup.settings else "None",
+            "Loss": tuned_cell(results, ablation(setup)),
+            "Change": change_cell(runs, results.best(ablation(TRAFFIC[0]))),
+            "Traffic": f"{megabytes(runs[0]):,.1f} MB",
+        }
+        for setup in TRAFFIC
+        if (runs := results.best(ablation(setup)))
+    ]
     return {table: markdown(of_table) for table, of_table in rows.items()}
 
 
@@ -215,8 +232,8 @@ def plot(results: Results, path: Path) -> None:
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "quality"})
     figure, axis = plt.subplots(figsize=(8, 4.6), layout="constrained")
     for setup, marker in zip(TRAFFIC, "so^xD+v<", strict=True):
-        if (runs := results.best(setup)) and setup.settings.get("preset") != "paper":
-            axis.plot(megabytes(runs[0]), runs[0].loss, marker, fillstyle="none", label=flags(setup) or "default")
+        if (runs := results.best(ablation(setup))) and setup.settings.get("preset") != "paper":
+            axis.plot(megabytes(runs[0]), runs[0].loss, marker, fillstyle="none", label=flags(setup) or "no other flag")
     if runs := results.best(replace(TRAFFIC[0], settings={}, data_parallel=True)):
         axis.axhline(runs[0].loss, color="gray", ls="--", label="data-parallel AdamW")
     axis.set(xscale="log", xlabel="Total traffic (MB)", ylabel="Held-out loss", title="Llama 0.9 M, 4 learners, seed 0")
@@ -229,24 +246,29 @@ def run_missing(results: Results, pattern: str, rates: list[float] | None, seeds
 
     Setups are run in round-robin order, so that their results are comparable even if the command is interrupted.
     """
-    setups = [one for table, rows in TABLES.items() for row in rows.values() for one in columns(table, row).values()]
-    setups += [setup for rows in ABLATIONS.values() for setup in rows.values()]
-    setups += [
-        *TRAFFIC,
-        replace(PROSE, settings={"preset": "low-bandwidth"}),
-        replace(CLASSIFIER, settings={"merge": "orthogonal"}),
-    ]
-    setups = [setup for setup in setups if re.search(pattern, setup.name)]
-    if not setups:
-        raise SystemExit(f"No setup matches --only {pattern!r}. Names look like {TRAFFIC[0].name!r}.")
-    while not rates and any(map(results.untried_rates, setups)):
-        for setup in setups:
+    tuned = [replace(setup, data_parallel=True) for setup in COMPARISONS.values()]
+    tuned += [ablation(setup, **settings) for setup in MERGE_RULES.values() for settings in ({}, RDA)]
+    tuned += [ablation(setup) for rows in ABLATIONS.values() for setup in rows.values()]
+    tuned += [*map(ablation, TRAFFIC), ablation(replace(PROSE, settings={"preset": "low-bandwidth"}))]
+    tuned += [ablation(CLASSIFIER, merge=rule) for rule in ("rda", "orthogonal")]
+    fixed = [(replace(setup, settings=one), lr) for setup, lr in STEP_LENGTHS.values() for one in BOOSTS.values()]
+    fixed += [(ablation(CLASSIFIER, **RDA, outer_boost=1, **more), 4e-4) for more in ({}, {"outer_momentum": 0.0})]
+    tuned = [setup for setup in tuned if re.search(pattern, setup.name)]
+    fixed = [(setup, lr) for setup, lr in fixed if re.search(pattern, setup.name)]
+    compared = [setup for setup in COMPARISONS.values() if re.search(pattern, setup.name)]
+    if not (tuned or fixed or compared):
+        raise SystemExit(f"No setup matches --only {pattern!r}. Names look like {SMALL.name!r}.")
+    while not rates and any(map(results.untried_rates, tuned)):
+        for setup in tuned:
             for lr in results.untried_rates(setup)[:1]:
                 results.measure(setup, lr, 0)
+    fixed += [(setup, run.lr) for setup in tuned for run in results.best(setup)[:1]]
+    fixed += [(setup, run.lr) for setup in compared for run in results.best(replace(setup, data_parallel=True))[:1]]
+    if rates:
+        fixed = [(setup, lr) for setup in [*tuned, *compared, *(setup for setup, _ in fixed)] for lr in rates]
     for seed in seeds:
-        for setup in setups:
-            for lr in rates or {run.lr for run in results.best(setup)}:
-                results.measure(setup, lr, seed)
+        for setup, lr in fixed:
+            results.measure(setup, lr, seed)
 
 
 def main() -> None:

@@ -56,10 +56,12 @@ def test_learning_rate_search_finds_minimum_and_resumes(quality, monkeypatch, tm
     calls = []
 
     def parabola(setup, lr, seed):
-        calls.append((lr, seed))
+        calls.append((setup.data_parallel, lr, seed))
         return quality.Result(setup.name, lr, seed, 1 + math.log(lr / 8e-3) ** 2, 0, 0, 0, 0, 0)
 
     monkeypatch.setattr(quality, "train", parabola)
+    pattern = "^large-batch M=4 (data-parallel|diloco)$"
     for _ in range(2):
-        quality.run_missing(quality.Results(tmp_path / "results.jsonl"), f"^{quality.SMALL.name}$", None, [0, 1])
-    assert calls == [(2e-3, 0), (4e-3, 0), (8e-3, 0), (16e-3, 0), (8e-3, 1)]
+        quality.run_missing(quality.Results(tmp_path / "results.jsonl"), pattern, None, [0, 1])
+    search = [(True, 4e-3, 0), (True, 8e-3, 0), (True, 16e-3, 0)]
+    assert calls == [*search, (False, 8e-3, 0), (True, 8e-3, 1), (False, 8e-3, 1)]  # the defaults are not tuned
