@@ -220,6 +220,11 @@ class Supervisor(abc.ABC):
             status = self.directory.load_status()
             self._num_skipped = max(self._num_skipped, num_skipped(status))
             self.reporter.update(status)
+            if status.state in ("finishing", "finished"):
+                # A script that fails after its training would find no syncer, and that error would hide its own.
+                for row in status.learners:
+                    if row.finished and row.state == "left" and row.learner_id < len(self.learners):
+                        self.learners[row.learner_id].disable_restarts()
             self.check()
             wait_for_exit([*self._syncers(), *self.learners], POLL_SECONDS)
 
