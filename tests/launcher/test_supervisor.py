@@ -13,7 +13,7 @@ from hf_diloco.launcher import local, supervisor
 from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.status_file import Status
+from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
 from hf_diloco.syncer.disk.tape import Tape
 
 pytestmark = pytest.mark.fast
@@ -150,6 +150,23 @@ def test_learner_failure_is_reported(launch, script):
     result, _, summary = launch(**script)
     assert result.failed_learners == {0: 1}
     assert "Learner 0 failed: exit code 1. See learner-0.log" in summary
+
+
+@pytest.mark.parametrize(
+    ("run_state", "learner_state", "num_restarts"),
+    [("finishing", "left", 0), ("finished", "left", 0), ("finishing", "absent", 1), ("training", "left", 1)],
+)
+def test_failure_after_the_end_of_training_is_not_restarted(tmp_path, run_state, learner_state, num_restarts):
+    rows = [LearnerStatus(learner_id=number, state=learner_state, finished=True) for number in (0, 1)]  # 1 has joined
+    directory = RunDirectory(tmp_path)
+    directory.load_status = lambda: Status(state=run_state, learners=rows)
+    run = Mock(supervisor.Supervisor, directory=directory, reporter=Mock(), _num_stop_requests=0, _num_skipped=0)
+    process = Scripted("Learner 0", "learner-0.log", 1, None)
+    process.restart = Mock()
+    run.learners = [supervisor.Worker(process, max_restarts=1)]
+    run.check, run._syncers = run.learners[0].check, list
+    supervisor.Supervisor._check_while(run, iter([True, False]).__next__)
+    assert process.restart.call_count == num_restarts
 
 
 def test_restarted_syncer_is_told_of_the_rollback(tmp_path, monkeypatch, capsys):
