@@ -16,10 +16,11 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import read_secret_file
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_from_dict, config_to_dict, with_implied_settings
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
@@ -336,3 +337,7 @@ class RunDirectory:
             return status_file.load_status(self.status)
         except (OSError, TypeError, ValueError):
             return {}
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)
