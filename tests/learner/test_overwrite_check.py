@@ -110,3 +110,21 @@ def test_bf16_weights_are_not_flagged():
 @pytest.mark.parametrize("every", [1, 8])
 def test_overwriting_optimizer_is_detected(every):
     assert merges_are_undone(WritesBack, every=every, dtype=torch.bfloat16)
+
+
+@pytest.mark.parametrize("num_steps_back", [0.75, 1, 1.5, 3])
+def test_merge_that_sets_a_learner_back_is_not_flagged(num_steps_back):
+    """A restarted peer warms up, so each merge takes back some progress, which the next step makes again."""
+    weight = torch.zeros(128)
+    (fragment,) = FragmentLayout.build({"weight": weight.shape}, 1).fragments
+    undone = Undone({"weight": weight})
+    verdicts = []
+    for step in range(60):
+        weight += 1
+        if (seen := undone.after_step()) is not None:
+            verdicts.append(undone.judge(seen))
+        if step % 6 == 0:
+            undone.before_merge(fragment)
+            weight -= num_steps_back
+        undone.after_merges()
+    assert verdicts == [False] * 10
