@@ -20,18 +20,21 @@ _IN_A_ROW = 5
 class Undone:
     """Detects optimizers that revert merged updates, by comparing small samples of the weights without blocking.
 
-    The weights are sampled before a merge, after it, and after the next optimizer step. The merge is considered
-    reverted if that step cancels more than half of the change, which is unlikely in normal training.
+    The weights are sampled before a merge, after it, and after the next two optimizer steps. The merge is considered
+    reverted if the first step cancels more than half of the change, and the second shows that an ordinary step is too
+    small for that. An ordinary step does cancel a merge that sets a learner back by about one step, as a peer that is
+    warming up does.
     """
 
     def __init__(self, trainable: Mapping[str, Tensor]) -> None:
         self._trainable = trainable
         self._values: Tensor | None = None  # the sample; None while no merge is being checked
-        self._before = self._after = torch.empty(0)
+        self._before = self._after = self._is_merged = torch.empty(0)
+        self._norms: list[Tensor] = []  # of the merge and of what the first step left of it, once that step is taken
         self._num_undone = 0  # consecutive merges that were undone
 
     def before_merge(self, fragment: Fragment) -> None:
-        """Sample the weights of a fragment before it is updated. At most one fragment is sampled per step."""
+        """Sample the weights of a fragment before it is updated. One fragment is sampled at a time."""
         if self._values is None:
             largest = max(fragment.slices, key=lambda piece: piece.num_parameters)
             self._values = _sample(self._trainable[largest.name])
@@ -44,18 +47,23 @@ class Undone:
             self._after = self._values.to(torch.float32, copy=True)
 
     def after_step(self) -> Download | None:
-        """Asynchronously measure how much of the last merge remains after the optimizer step, if there was a merge."""
+        """Asynchronously measure a merge, what remained of it, and an ordinary step. Return them two steps after it."""
         if self._values is None:
             return None
-        merged = self._after - self._before
-        left = (self._values.float() - self._before) * (merged != 0)
-        self._values = None
-        return Download(torch.stack([merged.norm(), left.norm()]))
+        if not self._norms:
+            merged = self._after - self._before
+            self._is_merged = merged != 0
+            self._norms = [merged.norm(), ((self._values.float() - self._before) * self._is_merged).norm()]
+            self.after_merges()
+            return None
+        norms = [*self._norms, ((self._values.float() - self._after) * self._is_merged).norm()]
+        self._values, self._norms = None, []
+        return Download(torch.stack(norms))
 
     def judge(self, seen: Download) -> bool:
         """Wait for the measurement and return whether several consecutive merges were reverted by the optimizer."""
-        merged, left = seen.result().tolist()
-        self._num_undone = self._num_undone + 1 if left < merged / 2 else 0
+        merged, left, step = seen.result().tolist()
+        self._num_undone = self._num_undone + 1 if max(left, step) < merged / 2 else 0
         return self._num_undone >= _IN_A_ROW
 
 
