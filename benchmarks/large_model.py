@@ -19,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from dataclasses import replace
 from pathlib import Path
 
 from scripted_learners import ScriptedLearners
@@ -26,13 +27,14 @@ from scripted_learners import ScriptedLearners
 from hf_diloco import SyncerConfig
 from hf_diloco.model.shapes import trained_shapes
 from hf_diloco.simulate.plan import Needs
+from hf_diloco.syncer.admission import layout_of
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.service import Syncer
 
 
 def run_syncer(directory: Path, model: str, num_learners: int, turns: int) -> None:
     """Merge each fragment ``turns`` times, then print the number of merges and the peak memory."""
-    config = _config(num_learners)
+    config = _config(model, num_learners)
     learners = ScriptedLearners(trained_shapes(model), num_learners, turns * config.num_fragments)
     syncer = Syncer(config, learners, RunDirectory(directory))
     learners.stop = syncer.stop
@@ -41,8 +43,10 @@ def run_syncer(directory: Path, model: str, num_learners: int, turns: int) -> No
     print(json.dumps([merges, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024]))
 
 
-def _config(num_learners: int) -> SyncerConfig:
-    return SyncerConfig(expected_learners=num_learners, min_quorum=num_learners, keep_checkpoints=1)
+def _config(model: str, num_learners: int) -> SyncerConfig:
+    default = SyncerConfig(expected_learners=num_learners, min_quorum=num_learners, keep_checkpoints=1)
+    # The scripted learners take one step per merge, so a small model needs a fragment for each step too.
+    return replace(default, num_fragments=max(layout_of(default, trained_shapes(model)).num_fragments, 24))
 
 
 def main() -> None:
@@ -54,7 +58,7 @@ def main() -> None:
     if options.run_syncer:
         run_syncer(Path(options.run_syncer[0]), options.model, options.learners, int(options.run_syncer[1]))
         return
-    needs = Needs(trained_shapes(options.model), _config(options.learners), options.learners)
+    needs = Needs(trained_shapes(options.model), _config(options.model, options.learners), options.learners)
     num_parameters = needs.layout.num_parameters
     planned = needs.memory - needs.network_memory
     largest = 0

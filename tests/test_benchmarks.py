@@ -64,7 +64,7 @@ def test_learner_memory_benchmark_runs(tmp_path):
     output = run_benchmark("learner_memory.py --millions 10 --step-seconds 0.05 --limit 100", tmp_path)
     for phase in ("train", "evaluate", "finish"):
         assert figures(output, f"{phase} # bytes per parameter")[0] > 4  # the fp32 anchor
-    assert figures(output, "^# merges")[0] >= 24
+    assert figures(output, "^# merges")[0] >= 9  # one for each fragment of this model
 
 
 def test_plan_benchmark_runs(tmp_path):
