@@ -8,6 +8,7 @@ from data_world import SYNC_EVERY, World, hello, sharded
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import SHARD_SIZE, StepData, shard_key
+from hf_diloco.core.data_shards import Component
 
 pytestmark = pytest.mark.fast
 
@@ -194,3 +195,14 @@ def test_state_of_100_000_shards_is_small_and_does_not_grow():
     assert world.data.coverage()[0].num_trained == 3000
     assert max(sizes) < min(min(sizes) + 50, 1_000_000)
     assert sum(len(msgspec.json.encode(event)) > 100_000 for event in world.tape) == 1, "the keys are taped once"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_every_stretch_of_the_order_draws_evenly_on_files_sorted_by_source(seed):
+    component = Component()
+    component.add("", "".join(shard_key(str(index)) for index in range(400)), 0)
+    first, second = ([component.locate(400 * epoch + turn, seed)[1] for turn in range(400)] for epoch in (0, 1))
+    assert sorted(first) == sorted(second) == list(range(400))
+    assert first != second
+    for start in range(0, 400, 16):  # four sources of 100 files
+        assert sorted(index // 100 for index in first[start : start + 16]) == sorted([0, 1, 2, 3] * 4)

@@ -12,13 +12,14 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from hf_diloco.core.data_records import KEY_LENGTH, SHARD_SIZE, ShardLease, ShardList, split_keys
 from hf_diloco.core.spans import Span, SpanSet, positions_of
 
 COMPONENT_SIZE = SHARD_SIZE << 24  # positions; MAX_COMPONENTS of them fit the integers of a message
+_NUM_STRATA = 16
 
 
 class Era(NamedTuple):
@@ -158,9 +159,18 @@ def _split(spans: Iterable[Span]) -> Iterator[Span]:
 
 @lru_cache(256)
 def _order(keys: str, first_index: int, num_shards: int, salt: str) -> array[int]:
-    """Shuffle a range of shards by a hash, which is the same in every Python version."""
+    """Shuffle a range of shards by a hash, which is the same in every Python version.
 
-    def rank(index: int) -> bytes:
-        return hashlib.blake2b(f"{salt}/{keys[index * KEY_LENGTH : (index + 1) * KEY_LENGTH]}".encode()).digest()
+    Files are often listed by source. So the list is cut into parts, and every stretch of the order draws on all of them
+    evenly. A plain shuffle would let the mixture that is being read drift by chance.
+    """
 
-    return array("I", sorted(range(first_index, first_index + num_shards), key=rank))
+    def draws(index: int) -> tuple[float, float]:
+        digest = hashlib.blake2b(f"{salt}/{keys[index * KEY_LENGTH : (index + 1) * KEY_LENGTH]}".encode()).digest()
+        return int.from_bytes(digest[:6], "big") / 2**48, int.from_bytes(digest[6:12], "big") / 2**48
+
+    places = []  # each shard's place in the order, between 0 and 1
+    for start, stop in pairwise(first_index + num_shards * part // _NUM_STRATA for part in range(_NUM_STRATA + 1)):
+        shuffled = sorted((*draws(index), index) for index in range(start, stop))
+        places += [((rank + jitter) / (stop - start), index) for rank, (_, jitter, index) in enumerate(shuffled)]
+    return array("I", (index for _, index in sorted(places)))

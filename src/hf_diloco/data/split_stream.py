@@ -185,7 +185,8 @@ def _after_skip(shards: list[Shard], skip: Any) -> list[Shard]:
 def _component(weight: float, shards: Sequence[Shard]) -> Component:
     names = [name_of([values[0] for values in _own_lists(shard).values() if values]) for shard in shards]
     labeled = (shard._replace(label=name.label) for shard, name in zip(shards, names, strict=True))
-    return Component(weight, dict(sorted(zip(keys_of(names), labeled, strict=True), key=lambda item: item[0])))
+    by_path = sorted(zip(keys_of(names), labeled, strict=True), key=lambda item: (item[1].label, item[0]))
+    return Component(weight, dict(by_path))
 
 
 def _own_lists(shard: Shard) -> dict[str, list[Any]]:
