@@ -31,7 +31,14 @@ def _set_device(device):
 def _properties(device=None):
     _initialize()
     return types.SimpleNamespace(
-        name="emulated device", major=8, minor=0, total_memory=_TOTAL_BYTES, multi_processor_count=1, gcnArchName=""
+        name="emulated device",
+        major=8,
+        minor=0,
+        total_memory=_TOTAL_BYTES,
+        multi_processor_count=1,
+        gcnArchName="",
+        memory_clock_rate=10**6,
+        memory_bus_width=64,
     )
 
 
