@@ -47,7 +47,7 @@ def restart(world, files):
 
 
 def test_each_example_is_read_once_per_epoch_in_a_new_order():
-    world = make_world()
+    world = make_world(total_steps=140)  # enough for the slower learner to finish its shards of the first epoch
     coverage, first, _ = finish(world)
     assert first == examples_of(FILES)
     assert max(world.reads().values()) == 1

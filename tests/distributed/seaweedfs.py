@@ -9,7 +9,6 @@ from pathlib import Path
 
 import conda_tools
 import pytest
-import s3fs
 from children import Process, wait_until
 
 _SERVICES = ("master", "volume", "filer", "s3")
@@ -23,6 +22,7 @@ def _free_ports(count: int) -> list[int]:
 @contextlib.contextmanager
 def s3_server(path: Path, bucket: str) -> Iterator[Process]:
     """Start a server with one bucket, and point the S3 clients of this process and its children to it."""
+    s3fs = pytest.importorskip("s3fs", reason="not installed: pip install -e '.[dev-long]'")
     weed = shutil.which("weed") or conda_tools.require("seaweedfs") / "weed"
     path.mkdir()
     user = {"name": "test", "credentials": [{"accessKey": "dummy", "secretKey": "dummy"}], "actions": ["Admin"]}

@@ -59,7 +59,7 @@ def test_repeated_command_does_not_repeat_the_rollback(tmp_path):
     world = start(tmp_path)
     for expected in (0, None):
         stop(world)
-        reached = world.tape("round")[-1]["version"][1]
+        _, reached = max(line["version"] for line in world.tape("round"))  # rounds can close out of order
         world.resume(go_back_to=0)
         assert world.tape("recovered")[-1]["outer_step"] == (reached if expected is None else expected)
         world.start_learner(0, steps=100_000)
@@ -96,7 +96,7 @@ def test_a_checkpoint_of_the_rollback_window_is_kept(tmp_path, syncer_shards):
     assert kept()[0] == step
     stop(world)
     world.resume(go_back_to=step)
-    assert step <= world.tape("recovered")[0]["outer_step"] < world.tape("round")[-1]["version"][1]
+    assert step <= world.tape("recovered")[0]["outer_step"] < max(line["version"][1] for line in world.tape("round"))
     assert kept() == [step]
     world.start_learner(0, steps=100_000)
     world.await_merges()
