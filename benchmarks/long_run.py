@@ -155,7 +155,7 @@ def main() -> None:
     parser.add_argument("--merges", type=int, nargs=2, default=[10_000, 100_000], help="The two lengths to compare.")
     parser.add_argument("--learners", type=int, default=16)
     parser.add_argument("--role", choices=["syncer", "replay"], help=argparse.SUPPRESS)
-    parser.add_argument("--run-dir", type=Path, help=argparse.SUPPRESS)
+    parser.add_argument("--run-dir", type=Path, help="Keep the run in this new directory.")
     options = parser.parse_args()
     if options.role == "syncer":
         return serve(options.run_dir, options.learners, options.merges[0])
@@ -167,7 +167,7 @@ def main() -> None:
 
     peaks = []
     with tempfile.TemporaryDirectory() as temporary:
-        run = RunDirectory(Path(temporary, "run"))
+        run = RunDirectory(options.run_dir or Path(temporary, "run"))
         for length in options.merges:
             own = (__file__, "--run-dir", run.path, "--learners", options.learners, "--merges", length, length)
             peak = {"syncer": peak_megabytes(*own, "--role", "syncer")}

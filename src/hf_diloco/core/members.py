@@ -98,6 +98,8 @@ class Member:
     def present(self, now: float) -> bool:
         if not (self.linked and self.healed and self.training) or self.released:
             return False
+        if self.progressed_at is not None and now < self.progressed_at + IDLE_SECONDS:
+            return True  # the usual case, which is checked for every learner after every message
         idle_at = self.idle_at()
         return self.finished or self.out_of_data or bool(self.to_merge) or (idle_at is not None and now < idle_at)
 
@@ -189,6 +191,8 @@ class Members(dict[int, Member]):
         This is ``min_quorum``, capped at the number of learners that can still contribute. Learners that are idle,
         disconnected or yet to join are included in that number, but those that have finished or left are not.
         """
+        if self._config.min_quorum == 1:
+            return 1
         num_done = sum(member.left or member.finished or member.out_of_data for member in self.values())
         num_others = max(self._config.expected_learners - self._num_retired, len(self)) - num_done
         return max(min(self._config.min_quorum, num_others), 1)

@@ -206,20 +206,13 @@ class Rounds:
 
     def _dispatch(self, member: Member, message: ms.Message, now: float) -> None:
         if isinstance(message, ms.Update | ms.Applied | ms.NeedFull):
-            if not 0 <= message.fragment_index < len(self.current):
-                return
-            self._to_publish.add(message.fragment_index)
+            self._dispatch_for_fragment(member, message, now)
+            return
         match message:
             case ms.Supplied():
                 self._on_supplied(message)
             case ms.Progress():
                 self._on_progress(member, message, now)
-            case ms.Update():
-                self._on_update(member, message, now)
-            case ms.Applied():
-                self._on_applied(member, message, now)
-            case ms.NeedFull():
-                self._on_need_full(member, message)
             case ms.DataRequest():
                 member.out_of_data = message.is_waiting
                 if message.is_waiting and not message.is_settled and not member.to_merge:
@@ -228,6 +221,20 @@ class Rounds:
                 self._on_leaving(member, now)
             case ms.Goodbye():
                 self._on_goodbye(member, message, now)
+
+    def _dispatch_for_fragment(self, member: Member, message: ms.Update | ms.Applied | ms.NeedFull, now: float) -> None:
+        index = message.fragment_index
+        if not 0 <= index < len(self.current):
+            return
+        match message:
+            case ms.Update():
+                self._on_update(member, message, now)
+            case ms.Applied():
+                self._on_applied(member, message, now)
+            case ms.NeedFull():
+                self._on_need_full(member, message)
+        if member.fragments[index].needs(self.current[index]):  # publishing looks at every learner
+            self._to_publish.add(index)
 
     def _join(self, learner_id: int, hello: ms.Hello, now: float) -> None:
         member = self.members.get(learner_id)
@@ -403,6 +410,8 @@ class Rounds:
             self._actions.append(Send((self._supplier,), ms.SendValues()))
 
     def _open_start_gate(self, now: float) -> None:
+        if self.started and all(member.training for member in self.members.values()):
+            return
         healed = [member for member in self.members.values() if member.linked and member.healed]
         if healed and self._first_healed_at is None:
             self._first_healed_at = now
