@@ -150,7 +150,7 @@ class Work:
         shifts = (shift * codec.encoded_size(128, wire_format) for shift in range(1, options.learners))
         self.payloads += [self.payloads[0].roll(shift) for shift in shifts]  # other updates, by whole blocks
         self.live += self.anchor
-        self.room = new_buffer(self.size)
+        self.buffer = new_buffer(self.size)
         self.state = GlobalState(layout, SyncerConfig(wire_format=wire_format, merge=options.merge))
         self.state.set_initial(0, self.anchor)
         self.digest = codec.digest(codec.decode(self.payloads[0], wire_format, (self.size,)).add_(self.anchor))
@@ -165,7 +165,7 @@ class Work:
             self.state.arithmetic = exchange.arithmetic_for("syncer", self.size)
 
     def copy(self) -> None:
-        self.room.copy_(self.live)
+        self.buffer.copy_(self.live)
 
     def multiply(self) -> None:
         left, right, product = torch.ones(3, 128, 128)
@@ -173,7 +173,7 @@ class Work:
             torch.mm(left, right, out=product)
 
     def merge(self) -> None:
-        accumulator = self.state.new_accumulator(0, self.room)
+        accumulator = self.state.new_accumulator(0, self.buffer)
         wrap = codec.Encoded if HAS_KERNELS else partial(partial, codec.decoded_slabs)
         in_place = {"in_place": True} if "in_place" in inspect.signature(MergeAccumulator.add).parameters else {}
         updates = [wrap(payload, self.wire_format, self.size) for payload in self.payloads]

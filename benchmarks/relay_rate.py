@@ -75,12 +75,12 @@ def seconds_for(num_bytes: int, listener: socket.socket, port: int) -> float:
         sink, _ = listener.accept()
         with sink:
             sink.recv(1)
-            block, room = bytes(_BLOCK_BYTES), memoryview(bytearray(_BLOCK_BYTES))
+            block, buffer = bytes(_BLOCK_BYTES), memoryview(bytearray(_BLOCK_BYTES))
             blocks = threading.Thread(target=lambda: [source.sendall(block) for _ in range(num_bytes // _BLOCK_BYTES)])
             began, left = time.perf_counter(), num_bytes
             blocks.start()
             while left:
-                left -= sink.recv_into(room)
+                left -= sink.recv_into(buffer)
             taken = time.perf_counter() - began
             blocks.join()
     return taken

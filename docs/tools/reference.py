@@ -11,7 +11,7 @@ import typer
 from hf_diloco import DiLoCoPlugin, SyncerConfig
 from hf_diloco.cli.app import make_app
 from hf_diloco.cli.options import as_flags
-from hf_diloco.core.progress import Progress
+from hf_diloco.core.learner_counters import Counters
 from hf_diloco.core.settings import MAY_CHANGE, PRESETS
 from hf_diloco.monitoring.metrics import METRICS
 from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
@@ -95,7 +95,7 @@ def _metrics() -> Iterator[str]:
     yield "# Metrics"
     yield "## Learner metrics"
     yield "These appear in Trainer's logs and in `DiLoCo.metrics()`."
-    yield (inspect.getdoc(Progress.metrics) or "").partition("\n\n")[2].replace("``", "`")
+    yield (inspect.getdoc(Counters.metrics) or "").partition("\n\n")[2].replace("``", "`")
     yield (
         "`diloco/bytes_sent` and `diloco/bytes_received` count the payloads of the process. In evaluation logs, "
         "`eval_of_global_model` is 1 for the global model and 0 for the learner's local one."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import operator
 import warnings
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
@@ -115,33 +116,44 @@ MOVED_NAMES = {
     "cli.guard.Guard": "processes.guard.Guard",
     "cli.guard.main": "processes.guard.main",
     "cli.guard.stop_signals": "processes.guard.stop_signals",
+    "cli.options.script_words": "cli.options.script_command",
+    "cli.shared.settings.script_words": "cli.options.script_command",
     "core.messages.WIRE_FORMATS": "core.settings.WIRE_FORMATS",
     "core.own_fragment.Cut": "core.local_fragment.PendingUpdate",
     "core.own_fragment.OwnFragment": "core.local_fragment.LocalFragment",
     "core.own_fragment.Settled": "core.local_fragment.AppliedVersion",
     "core.own_fragment.Shipped": "core.local_fragment.SentUpdate",
     "core.pace.RoundsConfig": "core.settings.SyncerConfig",
+    "core.progress.Kind": "core.progress.OperationKind",
+    "core.progress.Progress": "core.progress.LearnerState",
     "core.rounds.RoundsConfig": "core.settings.SyncerConfig",
     "core.rounds.grace_seconds": "core.pace.grace_seconds",
     "integrations.autoattach.source.uses_hf_diloco": "integrations.shared.lookahead.joins_later",
     "integrations.autoattach.source.uses_trainer": "integrations.shared.lookahead.trains_later",
     "integrations.trainer.user_files.mirror": "integrations.trainer.user_files.link_user_files",
     "integrations.trainer_hooks.MethodHook": "integrations.shared.overrides.Override",
+    "learner.joining.Patience": "learner.joining.JoinTimeout",
     "learner.learner.Learner": "learner.leader.Leader",
+    "learner.operations.Kind": "core.progress.OperationKind",
+    "learner.overwrite_check.Undone": "learner.overwrite_check.OverwriteCheck",
+    "learner.preemption.spare": "learner.preemption._shield_data_workers",
+    "learner.preemption.spare_no_more": "learner.preemption._unshield_data_workers",
+    "learner.undone.Undone": "learner.overwrite_check.OverwriteCheck",
+    "learner.warm_up.has_learned": "learner.warm_up.has_optimizer_state",
     "links.courier.Courier": "links.torch_rpc.client.RpcClient",
     "links.courier.in_words": "links.torch_rpc.client.describe_disconnect",
+    "links.direct.connection.Kind": "links.direct.connection.FrameKind",
     "links.gateway.Gateway": "links.torch_rpc.server.RpcServer",
     "links.host.loop.UNTOLD_TIMEOUT_SECONDS": "links.host.loop.DEFAULT_TIMEOUT_SECONDS",
     "links.port.tls.door_context": "links.port.tls.server_context",
     "links.torch_rpc.courier.Courier": "links.torch_rpc.client.RpcClient",
     "links.torch_rpc.courier.in_words": "links.torch_rpc.client.describe_disconnect",
     "links.torch_rpc.gateway.Gateway": "links.torch_rpc.server.RpcServer",
-    "learner.preemption.spare": "learner.preemption._shield_data_workers",
-    "learner.preemption.spare_no_more": "learner.preemption._unshield_data_workers",
+    "processes.child.Leash": "processes.child.StopChannel",
+    "processes.lifecycle.Kind": "processes.lifecycle.EventKind",
     "report.charts.timeline": "report.charts.overview",
     "report.story.Spell": "report.timeline.StateSpan",
     "report.story.Story": "report.timeline.Timeline",
-    "processes.child.Leash": "processes.child.StopChannel",
     "simulate.recording.Life": "simulate.recording.LearnerProcess",
     "simulate.taped_run.Counted": "simulate.taped_run.TokenCounter",
     "syncer.disk.run_directory.link_or_copy": "syncer.disk.files.link_or_copy",
@@ -150,6 +162,7 @@ MOVED_NAMES = {
     "syncer.disk.saved_run.run_of_step": "syncer.disk.saved_run.run_at_step",
     "syncer.disk.saved_run.traces": "syncer.disk.saved_run.read_history",
     "syncer.roster.Terms": "syncer.admission.RunSpec",
+    "syncer.run.Run": "syncer.run.RunCoordinator",
     "syncer.supply.Supply": "syncer.initialization.InitialModel",
     "syncer.terms.Terms": "syncer.admission.RunSpec",
     "syncer.terms.fragments_misfit": "syncer.admission.num_fragments_error",
@@ -186,7 +199,7 @@ def renamed(**new_names: str) -> Callable[[_Class], _Class]:
 
         def forward(self: Any, old: str) -> Any:
             _warn(describe(old), new_names[old])
-            return getattr(self, new_names[old])
+            return operator.attrgetter(new_names[old])(self)
 
         cls.__init__ = _accept_old_names(cls.__init__, new_names, describe)
         for old in new_names:

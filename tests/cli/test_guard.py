@@ -42,7 +42,7 @@ def test_exit_code_distinguishes_stopped_from_finished(options, own_code, stoppe
 def test_only_a_trainer_that_exits_normally_counts_as_stopped(ending, code):
     trainer = (
         "import os, signal; from hf_diloco.processes import lifecycle; signal.pthread_sigmask(signal.SIG_BLOCK, [15]); "
-        f"lifecycle.report(lifecycle.Kind.TRAINING); print('ready', flush=True); signal.sigwait([15]); {ending}"
+        f"lifecycle.report(lifecycle.EventKind.TRAINING); print('ready', flush=True); signal.sigwait([15]); {ending}"
     )
     parent = ["sh", "-c", '"$@"; exit 143', "sh", sys.executable, "-c", trainer]
     with subprocess.Popen([*GUARD, "--stopped-exit-code", "75", *parent], stdout=subprocess.PIPE, text=True) as process:

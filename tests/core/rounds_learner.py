@@ -1,4 +1,4 @@
-"""A simulated learner that drives the real :class:`~hf_diloco.core.progress.Progress` in virtual time.
+"""A simulated learner that drives the real :class:`~hf_diloco.core.progress.LearnerState` in virtual time.
 
 It replaces learner/exchange.py and learner/leader.py, and simulates their background and training threads. Instead of
 tensors, each fragment is a dict that counts the inner steps contributed by each learner process. These dicts are added
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from hf_diloco.core import messages as ms
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.pace import Clock
-from hf_diloco.core.progress import Kind, Operation, Progress
+from hf_diloco.core.progress import LearnerState, Operation, OperationKind
 
 Value = dict[str, int]
 
@@ -53,7 +53,7 @@ class Learner:
         self.learner_id = learner_id
         self.speed = speed
         self.incarnation = f"{learner_id}.{number}"
-        self.progress = Progress(learner_id, make_hello(self.incarnation), Clock())
+        self.progress = LearnerState(learner_id, make_hello(self.incarnation), Clock())
         self.alive, self.linked = True, False
         self.link = 0  # number of the current connection; messages of earlier ones are lost
         self.cut_until = 0.0  # the earliest time to reconnect
@@ -218,8 +218,8 @@ class Learner:
 
     def boundary(self, steps: int = 0) -> None:
         """Plan new operations between two steps, and execute the operations that were planned ``lag`` steps ago."""
-        room = WINDOW - sum(len(operations) for _, operations in self._planned) if self.speed.lag else 1 << 30
-        self._planned.append((steps, self.progress.plan(room, self.world.now)))
+        capacity = WINDOW - sum(len(operations) for _, operations in self._planned) if self.speed.lag else 1 << 30
+        self._planned.append((steps, self.progress.plan(capacity, self.world.now)))
         if len(self._planned) > self.speed.lag:
             steps, operations = self._planned.popleft()
             done = [(operation, self._execute(operation)) for operation in operations]
@@ -229,17 +229,17 @@ class Learner:
     def _execute(self, operation: Operation) -> Value | None:
         index, progress = operation.fragment_index, self.progress
         match operation.kind:
-            case Kind.WELCOME:
+            case OperationKind.WELCOME:
                 progress.clock.total_steps = progress.welcome.total_steps
-            case Kind.SUPPLY:
+            case OperationKind.SUPPLY:
                 self.send(ms.Supplied(), {})
-            case Kind.CUT:
+            case OperationKind.CUT:
                 return self.live(index)
-            case Kind.ADD:
+            case OperationKind.ADD:
                 self._others[index] = plus(self._others[index], operation.payload)
-            case Kind.WRITE:
+            case OperationKind.WRITE:
                 self._write(index, operation.payload)
-            case Kind.START_OVER:
+            case OperationKind.START_OVER:
                 self.started_over = True
                 for own in progress.fragments:
                     self._write(own.index, own.anchor)

@@ -34,7 +34,7 @@ class Rounds:
                     anchor=Version(1, 0), wire_format="fp32", held_seconds=0.0, at_step=step,
                 )  # fmt: skip
                 norm = scale(who, step) * steps**0.75
-                verdict = self.detector.judge(who, update, norm, loss=loss(who, step), problem=problem(who))
+                verdict = self.detector.classify(who, update, norm, loss=loss(who, step), problem=problem(who))
                 if verdict is None:
                     merged_at[index] = step
                     self.merged.append((who, step))

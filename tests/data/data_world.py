@@ -23,7 +23,7 @@ from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.open_rounds import MergeRound
 from hf_diloco.core.pace import Clock
-from hf_diloco.core.progress import Kind, Progress
+from hf_diloco.core.progress import LearnerState, OperationKind
 from hf_diloco.core.rounds import Recovered, Rounds
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.spans import SpanSet
@@ -70,6 +70,7 @@ class World:
         self.files = {}  # the length of each file of a stream of shards
         self.corrupt = {}  # by file, the offset from which it cannot be read
         self.failure = lambda learner, epoch, example: None  # "crash" or "nan" if training on the example fails
+        self.bookmark = ""  # of the checkpoints that learners start from
         self.failures = []  # ids of the learners, in order
         self.refusals = []
         self.is_up, self.rounds, self.data = True, Rounds(self.run_spec.config), Distribution(self.run_spec, self, self)
@@ -246,7 +247,7 @@ class Learner:
         self.learner_id = learner_id
         self.spec = spec
         self.step_seconds = step_seconds
-        self.progress = Progress(learner_id, hello(name, spec), Clock())
+        self.progress = LearnerState(learner_id, replace(hello(name, spec), bookmark=world.bookmark), Clock())
         self.is_alive = True
         self.is_nan = False
         self.link = None
@@ -328,9 +329,9 @@ class Learner:
             progress.step(None, now)
         operations = progress.plan(100, now)
         for operation in operations:
-            if operation.kind is Kind.WELCOME:
+            if operation.kind is OperationKind.WELCOME:
                 progress.clock.total_steps = progress.welcome.total_steps
-            self.is_nan &= operation.kind is not Kind.START_OVER
+            self.is_nan &= operation.kind is not OperationKind.START_OVER
             progress.clock.advance_to(operation.outer_step)
         for action in progress.settle(steps, steps, [(operation, "live") for operation in operations]):
             self.perform(action)
@@ -373,7 +374,7 @@ class Learner:
         progress, queue = self.progress, self.reader.queue
         if self.has_ended():
             return None
-        allotment = self.cursor.allot(self.spec.step_size - len(queue), is_linked=progress.linked)
+        allotment = self.cursor.allot(self.spec.step_size - len(queue), is_linked=progress.link.is_up)
         queue.extend(allotment.spans)
         self.request()
         while queue:
@@ -406,7 +407,7 @@ class ShardLearner(Learner):
             return None
         while len(self.partial) < self.spec.step_size:
             if len(self.open_shards) < 2:
-                self.cursor.has_data(is_linked=self.progress.linked or bool(self.open_shards))
+                self.cursor.has_data(is_linked=self.progress.link.is_up or bool(self.open_shards))
                 leases = self.cursor.allot_shards([2 - len(self.open_shards)]).shards
                 self.leases += leases
                 self.open_shards += map(self.read, leases)

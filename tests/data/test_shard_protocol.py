@@ -206,3 +206,38 @@ def test_every_stretch_of_the_order_draws_evenly_on_files_sorted_by_source(seed)
     assert first != second
     for start in range(0, 400, 16):  # four sources of 100 files
         assert sorted(index // 100 for index in first[start : start + 16]) == sorted([0, 1, 2, 3] * 4)
+
+
+def new_run(bookmark, files=FILES, **changes):
+    world = make_world(files, total_steps=140, speeds=())
+    world.bookmark = bookmark
+    for learner_id, step_seconds in enumerate(SPEEDS):
+        world.start(learner_id, step_seconds, start=100, **changes)
+    return world
+
+
+def test_new_runs_continue_from_the_bookmark_of_a_checkpoint():
+    (world := make_world()).run(until=5)
+    trained = set()
+    for _ in range(2):
+        bookmark = world.learners[0].cursor.lease.bookmark
+        num_before = len(trained)
+        trained |= world.in_global_model().keys()
+        assert len(trained) > num_before + 5 * BATCH
+        (world := new_run(bookmark)).run(until=5)
+    world.run()
+    assert {example for epoch, example in trained | world.reads().keys() if epoch == 0} == examples_of(FILES)
+    assert len(trained & world.reads().keys()) <= len(SPEEDS) * max(FILES.values())
+    (coverage,) = world.data.coverage()
+    assert (coverage.num_examples, coverage.num_repeated, world.warnings) == (SIZE, 0, [])
+
+
+@pytest.mark.parametrize("change", ["files", "seed", "text", "no bookmark"])
+def test_new_run_starts_over_if_the_bookmark_does_not_fit(change):
+    (world := make_world()).run(until=5)
+    bookmark = world.learners[0].cursor.lease.bookmark
+    bookmark = {"text": bookmark.replace("[[", "[[-1"), "no bookmark": ""}.get(change, bookmark)
+    files = FILES | {"new": 10} if change == "files" else FILES
+    world = new_run(bookmark, files, seed=int(change == "seed"))
+    assert finish(world)[1] == examples_of(files)
+    assert ["read from its start" in text for text in world.warnings] == [True]

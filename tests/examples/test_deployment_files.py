@@ -173,7 +173,7 @@ def test_accelerate_accepts_the_configs(path):
     config = load_config_from_file(str(path))
     assert isinstance(config, ClusterConfig)
     (launcher,) = plan_launchers(1, [path], None, [str(gpu) for gpu in range(8)])
-    args = launch_command_parser().parse_args([*launcher.words, "train.py"])
+    args = launch_command_parser().parse_args([*launcher.accelerate_options, "train.py"])
     known = {name.removeprefix("fsdp_") for name in vars(args)}
     for key in [*config.fsdp_config, *config.deepspeed_config]:
         assert key.removeprefix("fsdp_") in known, key

@@ -13,7 +13,7 @@ from host_waits import host_waits
 from trainers import make_model
 from transformers import AutoModelForCausalLM, TrainerCallback
 
-from hf_diloco.core.progress import Progress
+from hf_diloco.core.progress import LearnerState
 
 SCRIPT = Path(__file__).with_name("train_once.py")
 
@@ -50,14 +50,14 @@ def test_two_learners_end_with_global_model(run, settings, arguments):
 @pytest.mark.fast
 @pytest.mark.usefixtures("one_device")
 def test_large_fragments_are_read_one_at_a_time(run, monkeypatch):
-    def plan(progress, *args, original=Progress.plan):
+    def plan(progress, *args, original=LearnerState.plan):
         operations = original(progress, *args)
         num_cuts.append(progress.num_cuts)
         return operations
 
     num_cuts = []
     monkeypatch.setattr("hf_diloco.learner.exchange._BURST_SIZE", 0)
-    monkeypatch.setattr(Progress, "plan", plan)
+    monkeypatch.setattr(LearnerState, "plan", plan)
     run = run()
     trainer = run.trainer(0, use_cpu=False, max_steps=4)
     run.train(trainer)

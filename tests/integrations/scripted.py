@@ -37,6 +37,7 @@ class ScriptedLearner:
         link,
         ranks,
         data,
+        bookmark,
     ):
         self.learner_id = plugin.learner_id
         self.optimizer = optimizer

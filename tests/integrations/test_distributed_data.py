@@ -168,6 +168,16 @@ def test_new_run_resumes_epoch_from_checkpoint(run):
     assert (batches(resumed), resumed.recorder.rates) == (batches(plain)[14:], plain.recorder.rates[14:])
 
 
+@pytest.mark.parametrize("num_shards", [6, 4])
+def test_checkpoint_holds_the_position_in_an_unchanged_stream_of_shards(run, num_shards):
+    first, second = run(), run("second")
+    earlier = learner(first, 0, stream(96, 6), max_steps=8, save_strategy="steps", save_steps=8)
+    first.train(earlier)
+    later = learner(second, 0, stream(96, num_shards), max_steps=10)
+    second.train(later, resume_from_checkpoint=f"{earlier.args.output_dir}/checkpoint-8")
+    assert any("read from its start" in str(line) for line in second.lines("warning")) == (num_shards != 6)
+
+
 def test_data_is_distributed_when_using_add_callback(run):
     run = run(expected_learners=2, min_quorum=2)
     trainers = [learner(run, None, table(40)) for _ in range(2)]

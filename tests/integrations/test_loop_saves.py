@@ -206,4 +206,6 @@ def test_launcher_learns_of_a_local_checkpoint_that_is_saved_as_the_result(run, 
     for name in ("last", "first"):
         script.accelerator.load_state(tmp_path / name)
         script.accelerator.save_model(script.model, tmp_path / f"{name}-model")
-    assert [event[1] for event in reports if event[0] is lifecycle.Kind.SAVED_LOCAL] == [str(tmp_path / "first-model")]
+    assert [event[1] for event in reports if event[0] is lifecycle.EventKind.SAVED_LOCAL] == [
+        str(tmp_path / "first-model")
+    ]

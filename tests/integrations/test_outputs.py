@@ -164,7 +164,7 @@ def test_launcher_learns_of_final_saves_of_local_parameters(tmp_path, scripted, 
     trainer.train()
     trainer.save_model()
     trainer.model.save_pretrained(tmp_path / "elsewhere")
-    paths = [Path(event[1]).name for event in reports if event[0] is lifecycle.Kind.SAVED_LOCAL]
+    paths = [Path(event[1]).name for event in reports if event[0] is lifecycle.EventKind.SAVED_LOCAL]
     assert paths == ["out", "elsewhere"] * stops_early
 
 

@@ -132,6 +132,23 @@ def test_unsupported_script_is_rejected(start, body, words, remedy):
 
 
 @pytest.mark.conformance
+@pytest.mark.parametrize(("source", "expected"), [("batches", NOT_ATTACHABLE), ("iter([])", 1)])
+def test_next_after_the_end_of_a_pass_is_not_restarted(start, source, expected):
+    body = f"""
+from accelerate import Accelerator
+model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
+model, optimizer, loader = Accelerator(cpu=True).prepare(model, torch.optim.SGD(model.parameters()), loader)
+batches = iter(loader)
+for source in (batches, {source}, batches):
+    model(next(source)).sum().backward()
+    optimizer.step()
+"""
+    code, log = start(body, HF_DILOCO_TOTAL_STEPS="10")
+    assert code == expected, log
+    assert ("catch StopIteration" in log) == (expected == NOT_ATTACHABLE)
+
+
+@pytest.mark.conformance
 def test_second_stage_is_announced_and_rejected(start):
     code, log = start(TWO_STAGES)
     assert code == NOT_ATTACHABLE, log

@@ -171,7 +171,7 @@ def test_merge_matches_reference(rule, shapes, seed, updates):
         for index, (weight, scale) in enumerate(updates):
             accumulator.add(encoded(scale * (3 + normal(fragment.num_parameters, seed + index)), "bf16"), weight)
         results.append(accumulator.result())
-        assert accumulator.room[-1].isnan()
+        assert accumulator.buffer[-1].isnan()
     torch.testing.assert_close(*results, rtol=0, atol=1e-5 * max(scale for _, scale in updates))
 
 

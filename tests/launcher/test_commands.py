@@ -29,7 +29,7 @@ def config(tmp_path):
 
 def parsed(launcher):
     """Parse the launcher's options with Accelerate."""
-    given = launch_command_parser().parse_args([*launcher.words, "train.py", "--lr", "1"])
+    given = launch_command_parser().parse_args([*launcher.accelerate_options, "train.py", "--lr", "1"])
     args, _, _ = _validate_launch_command(given)
     assert args.main_process_port == 0
     assert (args.training_script, args.training_script_args) == ("train.py", ["--lr", "1"])

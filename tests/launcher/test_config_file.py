@@ -63,7 +63,7 @@ def test_equivalent_config_formats_are_parsed_identically(write, content):
     assert (config.accelerate, config.section) == (ACCELERATE, SECTION)
     (launcher,) = plan_launchers(1, [path], None, [])
     assert learner_settings(path) == {"HF_DILOCO_DISTRIBUTE_DATA": "False"}
-    assert load_config_from_file(launcher.words[-1]).mixed_precision == "bf16"
+    assert load_config_from_file(launcher.accelerate_options[-1]).mixed_precision == "bf16"
 
 
 @pytest.mark.parametrize(

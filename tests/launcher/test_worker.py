@@ -93,7 +93,7 @@ def test_error_is_identified_by_type_and_origin(tmp_path, code, expected):
 
 @pytest.mark.distributed
 def test_killed_rank_is_reported(tmp_path):
-    rank = "import os, hf_diloco.processes.lifecycle as l; l.report(l.Kind.STARTED); os.kill(os.getpid(), 9)"
+    rank = "import os, hf_diloco.processes.lifecycle as l; l.report(l.EventKind.STARTED); os.kill(os.getpid(), 9)"
     launcher = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {rank!r}], check=True)"
     (message,) = supervise(launcher, tmp_path / "log", 0)
     assert message.startswith("It failed (exit code 1, after a rank was killed or crashed).")

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from children import DEADLINE_SECONDS
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.learner.agreement import Control, Kind, OneRank, Operation, Plan, SeveralRanks
+from hf_diloco.learner.agreement import Control, OneRank, Operation, OperationKind, Plan, SeveralRanks
 
 pytestmark = pytest.mark.fast
 
@@ -77,10 +77,17 @@ def payload(index: int, value: float) -> torch.Tensor:
 def test_ranks_execute_operations_in_lockstep() -> None:
     def run(ranks: SeveralRanks) -> Any:
         plans = [
-            [Operation(Kind.ADD, 2, 4, payload(2, 1.0)), Operation(Kind.CUT, 2), Operation(Kind.CUT, 0)],
-            [Operation(Kind.WRITE, 1, 5, payload(1, 2.0)), Operation(Kind.ADD, 0, 6, payload(0, 3.0))],
-            [Operation(Kind.START_OVER, outer_step=6)],
-            [Operation(Kind.CUT, 1)],
+            [
+                Operation(OperationKind.ADD, 2, 4, payload(2, 1.0)),
+                Operation(OperationKind.CUT, 2),
+                Operation(OperationKind.CUT, 0),
+            ],
+            [
+                Operation(OperationKind.WRITE, 1, 5, payload(1, 2.0)),
+                Operation(OperationKind.ADD, 0, 6, payload(0, 3.0)),
+            ],
+            [Operation(OperationKind.START_OVER, outer_step=6)],
+            [Operation(OperationKind.CUT, 1)],
         ]
         return boundaries(ranks, iter(plans), 40)
 
@@ -89,31 +96,34 @@ def test_ranks_execute_operations_in_lockstep() -> None:
     done = [one for at in first for one in at]
     assert sorted(done) == sorted(
         [
-            (Kind.ADD, 2, 4, float(SIZES[2])), (Kind.CUT, 2, 0, None), (Kind.CUT, 0, 0, None),
-            (Kind.WRITE, 1, 5, 14.0), (Kind.ADD, 0, 6, 15.0), (Kind.START_OVER, 0, 6, None), (Kind.CUT, 1, 0, None),
+            (OperationKind.ADD, 2, 4, float(SIZES[2])), (OperationKind.CUT, 2, 0, None),
+            (OperationKind.CUT, 0, 0, None), (OperationKind.WRITE, 1, 5, 14.0), (OperationKind.ADD, 0, 6, 15.0),
+            (OperationKind.START_OVER, 0, 6, None), (OperationKind.CUT, 1, 0, None),
         ]
     )  # fmt: skip
     assert first[0] == [], "a header is read at the boundary after it was sent"
-    assert first[1] == [(Kind.CUT, 0, 0, None)], "it has no payload, and nothing to wait for"
+    assert first[1] == [(OperationKind.CUT, 0, 0, None)], "it has no payload, and nothing to wait for"
     order = [one[:2] for one in done]
-    assert order.index((Kind.ADD, 2)) < order.index((Kind.CUT, 2)), "operations on one fragment keep their order"
-    assert order.index((Kind.START_OVER, 0)) == 5, "what concerns all fragments has nothing before it undone"
-    assert order[6] == (Kind.CUT, 1)
+    assert order.index((OperationKind.ADD, 2)) < order.index((OperationKind.CUT, 2)), (
+        "operations on one fragment keep their order"
+    )
+    assert order.index((OperationKind.START_OVER, 0)) == 5, "what concerns all fragments has nothing before it undone"
+    assert order[6] == (OperationKind.CUT, 1)
 
 
 def test_planned_payload_is_sent_before_later_broadcasts() -> None:
     def run(ranks: SeveralRanks) -> Any:
-        ranks.agree(Plan(operations=[] if ranks.rank else [Operation(Kind.ADD, 2, 4, payload(2, 1.0))]))
+        ranks.agree(Plan(operations=[] if ranks.rank else [Operation(OperationKind.ADD, 2, 4, payload(2, 1.0))]))
         shared = ranks.share_fragment(2, payload(2, 0.0 if ranks.rank else 2.0))  # follows the announced payload
         return float(shared.sum()), boundaries(ranks, iter([]), ranks.lag_steps)
 
-    assert on_all_ranks(run) == [(2.0 * SIZES[2], [[], [(Kind.ADD, 2, 4, float(SIZES[2]))]])] * 3
+    assert on_all_ranks(run) == [(2.0 * SIZES[2], [[], [(OperationKind.ADD, 2, 4, float(SIZES[2]))]])] * 3
 
 
 def test_pending_operations_do_not_exceed_window_size() -> None:
     def run(ranks: SeveralRanks) -> Any:
         rooms, done = [], []
-        waiting = [Operation(Kind.ADD, 0, step, payload(0, 1.0)) for step in range(1, 31)]
+        waiting = [Operation(OperationKind.ADD, 0, step, payload(0, 1.0)) for step in range(1, 31)]
         while len(done) < 30:
             rooms.append(ranks.num_free_slots)
             now, waiting = (
@@ -159,7 +169,7 @@ def test_exited_rank_raises_diloco_error() -> None:
 
 
 def test_single_rank_returns_plan_unchanged() -> None:
-    plan = Plan(control=Control.STOP, operations=[Operation(Kind.CUT, 1)], steps=1, tokens=5)
+    plan = Plan(control=Control.STOP, operations=[Operation(OperationKind.CUT, 1)], steps=1, tokens=5)
     assert OneRank().agree(plan) is plan
 
 
@@ -173,7 +183,7 @@ def test_ranks_receive_only_their_rows() -> None:
     spans = [[(0, 2)], [(2, 4), (6, 7)], []]
 
     def run(ranks: SeveralRanks) -> Any:
-        planned = [Operation(Kind.ADD, 1, step, torch.arange(7.0) + step) for step in (0, 10)]
+        planned = [Operation(OperationKind.ADD, 1, step, torch.arange(7.0) + step) for step in (0, 10)]
         done = ranks.agree(Plan(operations=[] if ranks.rank else planned)).operations
         while len(done) < 2:
             done += ranks.agree(Plan()).operations

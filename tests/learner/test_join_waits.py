@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from hf_diloco.core import messages as ms
+from hf_diloco.core.progress import LinkState
 from hf_diloco.errors import SyncerUnreachableError
 from hf_diloco.learner import joining
 
@@ -23,7 +24,7 @@ def clock(monkeypatch):
 
 @pytest.fixture
 def exchange():
-    progress = SimpleNamespace(linked=True, ever_linked=True, welcome=None, num_connections=1, fragments=[])
+    progress = SimpleNamespace(link=LinkState(is_up=True, num_connections=1), welcome=None, fragments=[])
     return Mock(progress=progress, fatal=None)
 
 
@@ -36,15 +37,15 @@ def test_join_times_out_if_syncer_exits(clock, exchange, saw_the_end, was_admitt
         joining.has_ended("localhost:1")
     if was_admitted:
         exchange.progress.welcome = Mock(start_timeout_seconds=300)
-    patience = joining.Patience(0, exchange, "localhost:1", 60, 600)
+    join_timeout = joining.JoinTimeout(0, exchange, "localhost:1", 60, 600)
     clock.monotonic.return_value = 1000
-    patience.check()
-    exchange.progress.linked, exchange.progress.down_since = False, 1000
+    join_timeout.check()
+    exchange.progress.link.is_up, exchange.progress.link.down_since = False, 1000
     clock.monotonic.return_value += limit
-    patience.check()
+    join_timeout.check()
     clock.monotonic.return_value += 1
     with pytest.raises(SyncerUnreachableError, match=message):
-        patience.check()
+        join_timeout.check()
 
 
 def test_upload_waits_for_send_queue_to_drain(clock, exchange):
@@ -54,13 +55,13 @@ def test_upload_waits_for_send_queue_to_drain(clock, exchange):
     assert (clock.sleep.call_count, exchange.send.call_count) == (2, 1)
 
 
-@pytest.mark.parametrize("change", [{"linked": False}, {"num_connections": 2}, {"interrupted": True}])
+@pytest.mark.parametrize("change", [{"is_up": False}, {"num_connections": 2}, {"interrupted": True}])
 def test_interrupted_upload_sends_no_further_messages(clock, exchange, change):
     exchange.queued_bytes.return_value = 1 << 30
-    clock.sleep.side_effect = lambda _: vars(exchange.progress).update(change)
-    upload = joining.Upload(0, exchange, lambda: hasattr(exchange.progress, "interrupted"))
+    clock.sleep.side_effect = lambda _: vars(exchange.progress.link).update(change)
+    upload = joining.Upload(0, exchange, lambda: hasattr(exchange.progress.link, "interrupted"))
     upload.send(ms.SupplyFragment(fragment_index=0), torch.empty(0))
-    exchange.queued_bytes.return_value, exchange.progress.linked = 0, True
+    exchange.queued_bytes.return_value, exchange.progress.link.is_up = 0, True
     upload.send(ms.Supplied(), torch.empty(0))
     exchange.send.assert_not_called()
 

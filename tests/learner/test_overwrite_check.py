@@ -6,7 +6,7 @@ from torch import nn
 from transformers.optimization import Adafactor
 
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.learner.overwrite_check import Undone
+from hf_diloco.learner.overwrite_check import OverwriteCheck
 from hf_diloco.model.parameters import ModelParameters
 
 pytestmark = pytest.mark.fast
@@ -56,7 +56,7 @@ class Learner:
         self.model = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 8)).to(dtype)
         self.optimizer = make_optimizer(self.model.parameters())
         self.parameters = ModelParameters(self.model, optimizer=self.optimizer)
-        self.undone = Undone(self.parameters.trainable)
+        self.check = OverwriteCheck(self.parameters.trainable)
         self.generator = torch.Generator().manual_seed(number)
 
     def step(self):
@@ -74,16 +74,16 @@ def merges_are_undone(make_optimizer, *, every, dtype=torch.float32, steps=100):
     for step in range(steps):
         for learner in learners:
             learner.step()
-            seen = learner.undone.after_step()
-            if seen is not None and learner.undone.judge(seen):
+            seen = learner.check.after_step()
+            if seen is not None and learner.check.are_merges_reverted(seen):
                 return True
         if step % every == 0:
             fragment = fragments[step // every % len(fragments)]
             values = [learner.parameters.read(fragment).result() for learner in learners]
             for learner, value in zip(learners, values, strict=True):
-                learner.undone.before_merge(fragment)
+                learner.check.before_merge(fragment)
                 learner.parameters.add_(fragment, (values[0] + values[1]) / 2 - value)
-                learner.undone.after_merges()
+                learner.check.after_merges()
     return False
 
 
@@ -117,14 +117,14 @@ def test_merge_that_sets_a_learner_back_is_not_flagged(num_steps_back):
     """A restarted peer warms up, so each merge takes back some progress, which the next step makes again."""
     weight = torch.zeros(128)
     (fragment,) = FragmentLayout.build({"weight": weight.shape}, 1).fragments
-    undone = Undone({"weight": weight})
+    check = OverwriteCheck({"weight": weight})
     verdicts = []
     for step in range(60):
         weight += 1
-        if (seen := undone.after_step()) is not None:
-            verdicts.append(undone.judge(seen))
+        if (seen := check.after_step()) is not None:
+            verdicts.append(check.are_merges_reverted(seen))
         if step % 6 == 0:
-            undone.before_merge(fragment)
+            check.before_merge(fragment)
             weight -= num_steps_back
-        undone.after_merges()
+        check.after_merges()
     assert verdicts == [False] * 10

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from transformers import Adafactor
 
-from hf_diloco.learner.warm_up import MOST_STEPS, has_learned, warm_up, warm_up_steps
+from hf_diloco.learner.warm_up import MOST_STEPS, has_optimizer_state, warm_up, warm_up_steps
 
 pytestmark = pytest.mark.fast
 
@@ -44,19 +44,19 @@ class Trained:
 @pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
 def test_optimizer_state_is_detected(make: Callable[..., torch.optim.Optimizer]) -> None:
     trained = Trained(make)
-    assert not has_learned(trained.optimizer), "Adagrad begins with sums of zero"
+    assert not has_optimizer_state(trained.optimizer), "Adagrad begins with sums of zero"
     trained.step()
-    assert has_learned(trained.optimizer)
+    assert has_optimizer_state(trained.optimizer)
 
 
 def test_state_of_custom_optimizer_is_detected() -> None:
     model = nn.Linear(4, 2)
     optimizer = Adafactor(model.parameters(), lr=0.01, relative_step=False, scale_parameter=False)
-    assert not has_learned(optimizer)
+    assert not has_optimizer_state(optimizer)
     model(torch.ones(1, 4)).sum().backward()
     optimizer.step()
-    assert has_learned(optimizer)
-    assert not has_learned(None)
+    assert has_optimizer_state(optimizer)
+    assert not has_optimizer_state(None)
 
 
 def test_warm_up_reaches_scheduled_learning_rate() -> None:

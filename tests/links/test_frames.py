@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from hf_diloco.links.direct import connection as direct
 from hf_diloco.links.direct import flow_control
-from hf_diloco.links.direct.connection import CONTROL_HEADER, PAYLOAD_HEADER, STATUS, Connection, Kind, Outgoing
+from hf_diloco.links.direct.connection import CONTROL_HEADER, PAYLOAD_HEADER, STATUS, Connection, FrameKind, Outgoing
 from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES
 from hf_diloco.links.host.channel import MAX_FRAME_BYTES
 from hf_diloco.links.port.stream import Stream, StreamError
@@ -87,16 +87,16 @@ def payload_parts(content, after=0):
 @pytest.mark.parametrize(
     ("data", "cause"),
     [
-        (CONTROL_HEADER.pack(Kind.MESSAGE, MAX_FRAME_BYTES + 1), "invalid control frame of kind 1"),
-        (CONTROL_HEADER.pack(Kind.BYE, 2**32 - 1), "invalid control frame of kind 4"),
+        (CONTROL_HEADER.pack(FrameKind.MESSAGE, MAX_FRAME_BYTES + 1), "invalid control frame of kind 1"),
+        (CONTROL_HEADER.pack(FrameKind.BYE, 2**32 - 1), "invalid control frame of kind 4"),
         (frame(99), "invalid control frame of kind 99"),
-        (frame(Kind.STATUS, b"short"), "invalid control frame of kind 2"),
-        (frame(Kind.STATUS, STATUS.pack(0, 1, 0)), "acknowledgement does not match"),
-        (frame(Kind.MESSAGE, b"[" * 50_000), "not valid JSON"),
-        (frame(Kind.MESSAGE, b"\xff\xfe\xfd"), "not valid JSON"),
-        (frame(Kind.MESSAGE, TEXT)[:-1], "ended in the middle of a frame"),
-        (frame(Kind.READY), "unexpected READY"),
-        (frame(Kind.BYE, b"no\x1b[2J\nescape"), r"^no\[2Jescape$"),
+        (frame(FrameKind.STATUS, b"short"), "invalid control frame of kind 2"),
+        (frame(FrameKind.STATUS, STATUS.pack(0, 1, 0)), "acknowledgement does not match"),
+        (frame(FrameKind.MESSAGE, b"[" * 50_000), "not valid JSON"),
+        (frame(FrameKind.MESSAGE, b"\xff\xfe\xfd"), "not valid JSON"),
+        (frame(FrameKind.MESSAGE, TEXT)[:-1], "ended in the middle of a frame"),
+        (frame(FrameKind.READY), "unexpected READY"),
+        (frame(FrameKind.BYE, b"no\x1b[2J\nescape"), r"^no\[2Jescape$"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -147,7 +147,7 @@ def test_out_of_order_chunks_are_delivered_in_order():
         wait_until(lambda: end.connection.stripe._arrived, "the last chunk")
         first.sendall(chunks(header, text, content[:3]))
         wait_until(lambda: end.connection.stripe._num_received == 4, "all chunks")
-        control.sendall(frame(Kind.MESSAGE, TEXT))
+        control.sendall(frame(FrameKind.MESSAGE, TEXT))
         assert end.next().payload is None
         assert end.next().payload.numpy().tobytes() == content
 
@@ -192,7 +192,9 @@ def corrupted(draw, valid):
     return bytes(data[: draw(st.just(len(data)) | st.integers(0, len(data)))]) + draw(st.binary(max_size=16))
 
 
-VALID_CONTROL = frame(Kind.MESSAGE, TEXT) + frame(Kind.STATUS, STATUS.pack(0, 0, 0)) + frame(Kind.STATUS_REQUEST)
+VALID_CONTROL = (
+    frame(FrameKind.MESSAGE, TEXT) + frame(FrameKind.STATUS, STATUS.pack(0, 0, 0)) + frame(FrameKind.STATUS_REQUEST)
+)
 VALID_STREAM = chunks(*payload_parts(b"abcdef"), *payload_parts(b"g"))
 
 

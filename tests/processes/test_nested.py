@@ -24,7 +24,7 @@ TRAINER = """
 import os, pathlib, signal
 from hf_diloco.processes import lifecycle
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-lifecycle.report(lifecycle.Kind.TRAINING)
+lifecycle.report(lifecycle.EventKind.TRAINING)
 parent = os.getppid()
 print("training", flush=True)
 signal.sigwait([signal.SIGTERM])
@@ -95,7 +95,7 @@ def test_stop_is_forwarded_to_child_that_is_still_loading(start):
     [
         ("raise ValueError('cannot connect these layers')", 1, False),
         ("raise OSError('no such model') from ConnectionResetError()", 1, True),
-        ("import os; lifecycle.report(lifecycle.Kind.TRAINING); os.kill(os.getpid(), 9)", 137, True),
+        ("import os; lifecycle.report(lifecycle.EventKind.TRAINING); os.kill(os.getpid(), 9)", 137, True),
     ],
 )
 def test_failure_is_classified_by_type(start, failure, code, is_external):

@@ -13,7 +13,7 @@ SCRIPT = """
 import os, signal, sys, time
 from hf_diloco.processes import lifecycle
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-lifecycle.report(lifecycle.Kind.TRAINING)
+lifecycle.report(lifecycle.EventKind.TRAINING)
 print("training", flush=True)
 signal.sigwait([signal.SIGTERM])
 time.sleep(20)
@@ -34,8 +34,8 @@ def test_save_of_20_seconds_survives_sigterm_to_every_process(tmp_path):
         plan_launchers(1, files, num_ranks, [])[0] for files, num_ranks in (([], 1), ([config], 1), ([], 2))
     )
     commands = {
-        "one process": (1, ["accelerate", "launch", *configured.words, "train.py"]),
-        "two ranks": (2, ["accelerate", "launch", *two_ranks.words, "train.py"]),
+        "one process": (1, ["accelerate", "launch", *configured.accelerate_options, "train.py"]),
+        "two ranks": (2, ["accelerate", "launch", *two_ranks.accelerate_options, "train.py"]),
         "launch with a config file": (1, [sys.executable, *configured.command(["train.py"])]),
         "launch of a shell script": (1, [sys.executable, *plain.command(["./train.sh"])]),
     }

@@ -384,11 +384,11 @@ def test_log_explains_why_learner_is_waiting(monkeypatch: pytest.MonkeyPatch, ca
         library_version="0", global_step=0, held=(),
     )  # fmt: skip
     exchange = Exchange(3, link, hello, Clock())
-    patience = joining.Patience(3, exchange, "host:1", 60.0)
+    join_timeout = joining.JoinTimeout(3, exchange, "host:1", 60.0)
     said = []
     for change in (lambda: None, exchange.progress.link_up, lambda: exchange.progress.link_down(0.0)):
         change()
-        patience.check()
+        join_timeout.check()
         said.append(caplog.messages[-1])
     assert "waiting for a connection to the syncer at host:1: " in said[0]
     assert "waiting for the syncer at host:1 to respond" in said[1]

@@ -21,7 +21,7 @@ from hf_diloco.cli.options import (
     Module,
     RunDir,
     ScriptArgs,
-    script_words,
+    script_command,
     with_settings,
 )
 from hf_diloco.cli.signals import on_stop_signal
@@ -139,7 +139,7 @@ def chaos(
         script_args = [f"--max_steps={max_steps}", f"--step_seconds={step_seconds}", f"--seed={seed}"]
     elif step_seconds is not None:
         typer.echo("Warning: --step-seconds applies only to the default script.", err=True)
-    words = training_command(script_words(script, script_args, module))
+    command = training_command(script_command(script, script_args, module))
     faults = fault_schedule(
         seed, seconds=seconds, every_seconds=every_seconds, num_learners=num_learners, kinds=kinds_of_faults
     )
@@ -148,11 +148,11 @@ def chaos(
         remedy = "Raise --minutes or lower --every-seconds."
         typer.echo(f"Warning: the random schedule does not include {', '.join(absent)}. {remedy}", err=True)
     console = Console(highlight=False)
-    report = _train(ChaosRun(RunDirectory(path / "storm"), launchers, words, faults), settings, seconds, console)
+    report = _train(ChaosRun(RunDirectory(path / "storm"), launchers, command, faults), settings, seconds, console)
     report |= {"seed": seed, "seconds": seconds, "every_seconds": every_seconds, "num_learners": num_learners}
     if compare:
         console.print("\nRepeating the run without faults.")
-        calm = _train(ChaosRun(RunDirectory(path / "calm"), launchers, words, []), settings, seconds, console)
+        calm = _train(ChaosRun(RunDirectory(path / "calm"), launchers, command, []), settings, seconds, console)
         report |= comparison(report, calm)
     (path / "report.json").write_text(json.dumps(report, indent=2) + "\n")
     console.print(render(report), soft_wrap=True)

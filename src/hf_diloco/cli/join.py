@@ -119,7 +119,7 @@ def join(
     completion, 78 if a restart would not help, and by default 1 otherwise.
     """
     split_address(address, name="HOST:PORT")
-    command = training_command(options.script_words(script, script_args, module), attach=not no_attach)
+    command = training_command(options.script_command(script, script_args, module), attach=not no_attach)
     token: dict[str, Any] = {"token_file": str(token_file), "token": None} if token_file else {}
     length: dict[str, Any] = {} if epochs is None else {"epochs": epochs}
     section = read_config_file(accelerate_config).section if accelerate_config else {}

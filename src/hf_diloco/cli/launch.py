@@ -153,11 +153,11 @@ def launch(
     Ctrl-C or SIGTERM stops the run gracefully and saves the global model. A second Ctrl-C kills the learners. The exit
     code is 0 if the run finished and no learner failed permanently, and 1 otherwise.
     """
-    command = options.script_words(script, script_args, module)
+    command = options.script_command(script, script_args, module)
     if num_learners is None:
         raise ConfigError(
             "--num-learners is required. Put it before the script: hf-diloco launch --num-learners 2 "
-            f"{shlex.join(options.script_words(script, None, module))} ..."
+            f"{shlex.join(options.script_command(script, None, module))} ..."
         )
     if backend not in ("local", "ray"):
         raise ConfigError(f"--backend {backend!r} is not supported. Use local or ray.")
@@ -199,8 +199,8 @@ def launch(
     with Display(Console(highlight=False), run.run_dir) as display, on_stop_signal(run.request_stop):
         run.start(display)
         added = ([] if resume else ["--resume"]) + ([] if run_dir else ["--run-dir", str(shorter(run.run_dir))])
-        words = [*added, *sys.argv[sys.argv.index("launch") + 1 :]] if "launch" in sys.argv else added
-        resume_command = shlex.join(["hf-diloco", "launch", *words])
+        argv = [*added, *sys.argv[sys.argv.index("launch") + 1 :]] if "launch" in sys.argv else added
+        resume_command = shlex.join(["hf-diloco", "launch", *argv])
         remember_resume_command(run.run_dir, resume_command)
         result = run.wait()
         if result.resumable:

@@ -18,10 +18,10 @@ def main() -> None:
                 from hf_diloco.monitoring.status import show_status
 
                 show_status(run, as_json=bool(json))
-            case words:
+            case argv:
                 from hf_diloco.cli.app import COMMANDS, make_app
 
-                make_app(*(name for name in words[:1] if name in COMMANDS))()
+                make_app(*(name for name in argv[:1] if name in COMMANDS))()
     except ConfigError as error:
         _fail(error, 2)
     except DiLoCoError as error:

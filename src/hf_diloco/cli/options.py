@@ -9,10 +9,11 @@ import os
 import typing
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import TRANSPORT_VARIABLE, choose_transport
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.launcher.commands import as_flags as as_flags
@@ -165,7 +166,7 @@ def max_restarts_option(show_default: str | bool) -> Any:
     )
 
 
-def script_words(script: str, script_args: list[str] | None, module: bool) -> list[str]:
+def script_command(script: str, script_args: list[str] | None, module: bool) -> list[str]:
     """Return the training command as the user typed it."""
     return [*(["-m"] if module else []), script, *(script_args or [])]
 
@@ -255,3 +256,7 @@ def _shown(default: Any) -> str | bool:
     return (
         False if default is None else ":".join(map(str, default if isinstance(default, tuple) else [default])).lower()
     )
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

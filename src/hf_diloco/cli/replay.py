@@ -13,7 +13,7 @@ import typer
 from rich.console import Console
 from rich.progress import Progress
 
-from hf_diloco.cli.options import AccelerateConfig, Module, RunDir, Script, ScriptArgs, script_words
+from hf_diloco.cli.options import AccelerateConfig, Module, RunDir, Script, ScriptArgs, script_command
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
 from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers, shared_environment, training_command
@@ -45,7 +45,7 @@ def replay(
     command reports it and exits with code 1. Trainer's output_dir is redirected to `outputs` in the new run directory,
     and Trainer uploads nothing to the Hub.
     """
-    words = training_command(script_words(script, script_args, module))
+    command = training_command(script_command(script, script_args, module))
     source = RunDirectory(recorded, create=False)
     if not source.has_run:
         raise ConfigError(f"{recorded} is not a run directory: it has no event tape ({source.tape.name}).")
@@ -67,7 +67,7 @@ def replay(
         raise ConfigError(f"{directory.path} already holds a run. To keep its model, choose another --run-dir.")
     directory.claim()
     links = NetworkSyncerLinks("127.0.0.1", 0, directory.read_or_make_token(tls=False))
-    learners = _Learners(links, directory, launchers, words, recording)
+    learners = _Learners(links, directory, launchers, command, recording)
     with learners, Progress(console=console) as progress:
         task = progress.add_task("Merges", total=recording.num_merges)
         replayed = Replay(recording, links, learners, lambda: progress.advance(task))

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.core import codec
 from hf_diloco.core.codec import Encoded, Slabs, slabs
 from hf_diloco.core.fragments import Fragment
@@ -59,9 +60,10 @@ class Arithmetic:
         """Return the norm of each row, like :func:`~hf_diloco.core.merge.row_norms`."""
         return row_norms(fragment, update)
 
-    def new_accumulator(self, fragment: Fragment, merge: str, room: Tensor | None) -> MergeAccumulator:
+    @renamed_arguments(room="buffer")
+    def new_accumulator(self, fragment: Fragment, merge: str, buffer: Tensor | None) -> MergeAccumulator:
         """Return a :class:`~hf_diloco.core.merge.MergeAccumulator`."""
-        return MergeAccumulator(fragment, merge, room)
+        return MergeAccumulator(fragment, merge, buffer)
 
     @exact_denormals()
     def step_and_publish(
@@ -78,13 +80,13 @@ class Arithmetic:
         The difference between the new global parameters and ``published`` is quantized and added to ``published``.
         Returns the encoded difference and the new checksum of ``published``. ``merged`` may be overwritten.
         """
-        room = codec.new_slab(published)
+        scratch = codec.new_slab(published)
         difference = new_buffer(codec.encoded_size(len(published), wire_format), torch.uint8)
         moved = outer.moved_slabs({"value": merged}, num_learners)
         parts = zip(moved, slabs(published), codec.encoded_slabs(difference, wire_format), strict=True)
         for true, known, encoded in parts:
-            codec.encode_slab(torch.sub(true, known, out=room[: len(known)]), wire_format, encoded)
-            known.add_(codec.decode_slab(encoded, wire_format, room[: len(known)]))
+            codec.encode_slab(torch.sub(true, known, out=scratch[: len(known)]), wire_format, encoded)
+            known.add_(codec.decode_slab(encoded, wire_format, scratch[: len(known)]))
         return difference, codec.digest(published)
 
 

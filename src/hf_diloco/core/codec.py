@@ -82,10 +82,10 @@ def encode(tensor: Tensor, wire_format: str, *, minus: Tensor | None = None) -> 
         for values, out in zip(slabs(flat), encoded_slabs(data, wire_format), strict=True):
             encode_slab(values, wire_format, out)
         return data
-    room = new_slab(flat)
+    scratch = new_slab(flat)
     others = slabs(minus.detach().reshape(-1))
     for values, other, out in zip(slabs(flat), others, encoded_slabs(data, wire_format), strict=True):
-        encode_slab(torch.sub(values, other, out=room[: len(values)]), wire_format, out)
+        encode_slab(torch.sub(values, other, out=scratch[: len(values)]), wire_format, out)
     return data
 
 
@@ -138,11 +138,11 @@ def decoded_slabs(data: Tensor, wire_format: str, num_values: int, *, out: Tenso
     check_encoded(data, wire_format, num_values)
     if not data.is_contiguous() or data.storage_offset() % 4:  # required for a view as another dtype
         data = data.clone(memory_format=torch.contiguous_format)
-    room = new_slab(data)
+    scratch = new_slab(data)
     begin = 0
     for encoded in encoded_slabs(data, wire_format):
         size = min(_SLAB, num_values - begin)
-        yield decode_slab(encoded, wire_format, room[:size] if out is None else out[begin : begin + size])
+        yield decode_slab(encoded, wire_format, scratch[:size] if out is None else out[begin : begin + size])
         begin += size
 
 

@@ -18,7 +18,7 @@ from hf_diloco.core.data_records import (
 )
 from hf_diloco.core.data_shard_leases import ShardStock
 from hf_diloco.core.messages import DataLease, DataReport, DataRequest
-from hf_diloco.core.progress import Progress
+from hf_diloco.core.progress import LearnerState
 from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
 
 _LEAD_SECONDS = 2.0  # seconds of training data that a learner keeps leased; it requests more when half is left
@@ -201,7 +201,7 @@ class DataCursor:
             return None
         return DataReport(first_record=first, steps=steps, held=() if is_last else None, epoch_ends=self._new_ends())
 
-    def request(self, progress: Progress, now: float) -> DataRequest | None:
+    def request(self, progress: LearnerState, now: float) -> DataRequest | None:
         """Return a request for more training data, or ``None`` if no request is needed yet."""
         if self._request is not None or self._script is not None or self.is_complete:
             return None
@@ -225,7 +225,7 @@ class DataCursor:
             if is_early or not (is_low or is_stale):
                 return None
         # Compare tokens rather than steps, because steps without tokens are never merged.
-        is_settled = all(own.accounted_tokens == progress.tokens for own in progress.fragments)
+        is_settled = all(own.accounted_tokens == progress.counters.tokens for own in progress.fragments)
         self._num_requests += 1
         self._requested_at, self._num_read_at_request, self._unleased = now, self._num_read, SpanSet()
         self._request = DataRequest(
@@ -236,7 +236,7 @@ class DataCursor:
             epoch_ends=self._new_ends(),
             num_wanted=max(lead - len(self._leased), 0),
             is_waiting=is_waiting,
-            is_settled=is_waiting and is_settled and progress.steps == self.num_steps,
+            is_settled=is_waiting and is_settled and progress.counters.steps == self.num_steps,
             global_step=progress.clock.global_step,
             num_shards_wanted=num_shards_wanted,
             attempt=self._attempt if self.has_attempt else None,

@@ -14,6 +14,7 @@ from dataclasses import replace
 from itertools import chain
 
 from hf_diloco.core.coverage import Coverage
+from hf_diloco.core.data_bookmark import write_bookmark
 from hf_diloco.core.data_quarantine import Skipped, Suspect
 from hf_diloco.core.data_records import SHARD_SIZE, UNLIMITED, DataFault, DataPlan, DataSpec, ShardLease, StepData
 from hf_diloco.core.data_shard_leases import pick_shards
@@ -41,7 +42,7 @@ class DataLedger:
         self._config = config
         self._datasets, self._readers = self.state.datasets, self.state.readers
         self._expired: set[int] = set()  # learners whose positions may be leased to others
-        self._heard_at: dict[int, float] = {}
+        self._requested_at: dict[int, float] = {}
         self._rejected_until: dict[int, float] = {}  # by learner, the last inner step that may have been rejected
         self._taken: dict[str, SpanSet] = {}  # cache, by dataset, of the positions that are not free
         self._machines: dict[int, str] = {}
@@ -138,7 +139,7 @@ class DataLedger:
         """Assign examples to a learner in response to ``request``, which must be passed to :meth:`record` first."""
         reader = self._readers[learner_id]
         data = self._datasets[reader.dataset]
-        self._heard_at[learner_id] = now
+        self._requested_at[learner_id] = now
         self._expire(members, now, wanted=reader.dataset if request.is_waiting else None)
         peers = self._active(reader.dataset)
         taken = self._taken_of(reader.dataset)
@@ -172,6 +173,7 @@ class DataLedger:
             shards=shards,
             spare_shards=spare_shards,
             watched=data.quarantine.announced(reader.held),
+            bookmark=write_bookmark(data),
         )
 
     def skip(self, item: Skipped) -> None:
@@ -298,7 +300,7 @@ class DataLedger:
             return ()
         for suspect in quarantine.suspects:
             is_ready = reader.is_healthy and reader.num_records > suspect.trial_step
-            if (is_ready or is_last) and self._is_best_judge(learner_id, suspect):
+            if (is_ready or is_last) and self._is_most_independent(learner_id, suspect):
                 free = SpanQueue()
                 free.extend(self._taken_of(reader.dataset).missing(suspect.fault.spans))
                 if free and (reader.is_healthy or not reader.failed_twice.common(free)):
@@ -306,7 +308,7 @@ class DataLedger:
                     return free.take(SHARD_SIZE if suspect.fault.is_shard else size)
         return ()
 
-    def _is_best_judge(self, learner_id: int, suspect: Suspect) -> bool:
+    def _is_most_independent(self, learner_id: int, suspect: Suspect) -> bool:
         """Return whether no other learner is more independent of those that have failed on a suspect."""
         machines = {self._machines.get(who) for who in suspect.learner_ids}
 
@@ -335,10 +337,10 @@ class DataLedger:
             elif not member.linked:
                 has_expired = now >= member.absent_since + self._config.link_timeout_seconds
             else:
-                patience = IDLE_SECONDS if self._readers[learner_id].dataset == wanted else _MAX_STALL_SECONDS
-                patience = max(patience, self._config.finish_wait_seconds, IDLE_STEPS * member.step_seconds)
-                active_at = max(member.linked_at, member.progressed_at or 0.0, self._heard_at.get(learner_id, 0.0))
-                has_expired = now >= active_at + patience
+                timeout = IDLE_SECONDS if self._readers[learner_id].dataset == wanted else _MAX_STALL_SECONDS
+                timeout = max(timeout, self._config.finish_wait_seconds, IDLE_STEPS * member.step_seconds)
+                active_at = max(member.linked_at, member.progressed_at or 0.0, self._requested_at.get(learner_id, 0.0))
+                has_expired = now >= active_at + timeout
             if has_expired:
                 if member is not None and not (member.left or member.finished):
                     self._on_lost(learner_id)

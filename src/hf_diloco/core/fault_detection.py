@@ -262,7 +262,7 @@ class FaultDetector:
         self._records.pop(learner_id, None)
         self._healthy.discard(learner_id)
 
-    def judge(
+    def classify(
         self, learner_id: int, update: Update, norm: float, *, loss: float | None, problem: str | None = None
     ) -> Verdict | None:
         """Examine an update with at least one step, and return ``None`` if it may be merged.

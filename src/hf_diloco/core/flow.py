@@ -59,24 +59,24 @@ class Flow:
         num_steps = (config.overlap_steps + member.apply_lag_steps) * slowdown
         return max(round(num_steps * config.num_fragments / config.sync_every), config.syncer_shards, 2)
 
-    def _update_room(self, member: Member) -> int:
+    def _update_capacity(self, member: Member) -> int:
         """Return how many more updates the learner may send before it has to apply pending merges to free memory."""
         return 2 * self.window(member) - sum(held.awaits_merge and held.reachable for held in member.fragments)
 
     def may_ask(self, member: Member, num_older_rounds: int) -> bool:
         """Return whether flow control allows another update request, after reserving capacity for older rounds."""
-        return self._is_unlimited or self._update_room(member) > num_older_rounds
+        return self._is_unlimited or self._update_capacity(member) > num_older_rounds
 
     def max_open_rounds(self) -> int:
         """Return the maximum number of concurrent merge rounds."""
         limit = self._config.max_open_rounds
         if self._is_unlimited or not self._members.present:
             return limit
-        room = [self._update_room(member) for member in self._members.present]
-        # Only a quorum needs room, so that a paused learner does not stop the merges of the others.
-        quorum_room = sorted(room, reverse=True)[: self._members.quorum()][-1]
+        capacity = [self._update_capacity(member) for member in self._members.present]
+        # Only a quorum needs capacity, so that a paused learner does not stop the merges of the others.
+        quorum_capacity = sorted(capacity, reverse=True)[: self._members.quorum()][-1]
         adapts = isinstance(limit, DefaultNumber) and self._min_window < limit
-        return quorum_room if adapts else min(quorum_room, limit)
+        return quorum_capacity if adapts else min(quorum_capacity, limit)
 
     def select(self, member: Member, outdated: Collection[int], previous: Sequence[Version | None]) -> Collection[int]:
         """Choose the fragments to send to a learner now.
@@ -93,15 +93,15 @@ class Flow:
         in_flight = [held for held in fragments if held.in_flight is not None]
         if not member.healed:
             # Send only missing fragments. Refreshing held ones would starve a joiner whose round trip outlasts a merge.
-            room = min(window // 2, _MAX_JOIN_TRANSFERS) - len(in_flight)
-            return [index for index in outdated if fragments[index].version is None][: max(room, 0)]
+            capacity = min(window // 2, _MAX_JOIN_TRANSFERS) - len(in_flight)
+            return [index for index in outdated if fragments[index].version is None][: max(capacity, 0)]
         # Limit full fragments to half of the window. Otherwise the differences queued behind them would expire too.
-        full_room = window // 2 - sum(held.is_full_in_flight for held in in_flight)
+        full_capacity = window // 2 - sum(held.is_full_in_flight for held in in_flight)
         selected = []
         for index in sorted(outdated, key=lambda index: (not fragments[index].awaits_merge, fragments[index].version)):
             if fragments[index].accepts_difference(previous[index]):
                 selected.append(index)
-            elif full_room > 0:
+            elif full_capacity > 0:
                 selected.append(index)
-                full_room -= 1
+                full_capacity -= 1
         return selected[: max(window - len(in_flight), 0)]

@@ -1,6 +1,6 @@
 """The learner's state for one fragment: its last global parameters ("anchor"), unmerged steps and updates in transit.
 
-Tensors are treated as opaque values. They are only read by the caller of :class:`~hf_diloco.core.progress.Progress`.
+Tensors are treated as opaque values. They are only read by the caller of ``LearnerState``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class SentUpdate:
 
 @dataclass(eq=False)
 class PendingUpdate:
-    """An outgoing update, to be encoded and passed to ``Progress.encoded``."""
+    """An outgoing update, to be encoded and passed to ``LearnerState.encoded``."""
 
     ask: ms.Ask
     held_seconds: float  # from the request until the read was planned; any later time counts as transit
@@ -40,7 +40,7 @@ class PendingUpdate:
 
 @dataclass(eq=False)
 class Arrival:
-    """A global update received from the syncer, to be decoded and passed to ``Progress.decoded``."""
+    """A global update received from the syncer, to be decoded and passed to ``LearnerState.decoded``."""
 
     publication: ms.Publication
     anchor: Any  # the value that a difference is added to

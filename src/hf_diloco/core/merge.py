@@ -21,6 +21,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.core.codec import Slabs, slabs
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.settings import MERGE_RULES
@@ -72,26 +73,27 @@ def radial_directional_average(tensors: Sequence[Tensor], weights: Sequence[floa
     return _merge(tensors, weights, directional=True)
 
 
+@renamed(room="buffer")
 class MergeAccumulator:
     """Merges the updates of one fragment as they arrive, in one fp32 vector.
 
     Args:
         fragment: The fragment that the updates belong to.
         merge: The merge rule. "auto" and "orthogonal" accumulate like "rda" and differ in the outer step.
-        room: An fp32 buffer for the sum, at least as long as the fragment. By default, one is allocated.
+        buffer: An fp32 buffer for the sum, at least as long as the fragment. By default, one is allocated.
 
     Raises:
         ValueError: The merge rule is unknown.
     """
 
-    def __init__(self, fragment: Fragment, merge: str, room: Tensor | None = None) -> None:
+    def __init__(self, fragment: Fragment, merge: str, buffer: Tensor | None = None) -> None:
         if merge not in MERGE_RULES:
             raise ValueError(f"merge must be one of {', '.join(MERGE_RULES)}, got {merge!r}")
         self.num_updates = 0  # with a positive weight
         self.total_weight = 0.0
-        self.room = torch.empty(fragment.num_parameters) if room is None else room
+        self.buffer = torch.empty(fragment.num_parameters) if buffer is None else buffer
         self._fragment = fragment
-        self._sum = self.room[: fragment.num_parameters]
+        self._sum = self.buffer[: fragment.num_parameters]
         self._mean = _Mean(directional=merge != "average")
         self._is_per_tensor = merge == "rda-per-tensor"
 
@@ -111,7 +113,7 @@ class MergeAccumulator:
         """
         _check_weight(weight)
         if isinstance(update, Tensor):
-            update = partial(slabs, update.reshape(-1).to(self.room.dtype))
+            update = partial(slabs, update.reshape(-1).to(self.buffer.dtype))
         norms = self._row_norms(update) if norms is None else norms
         if not math.isfinite(norm := float(norms.norm())):
             names = [piece.name for piece in self._fragment.slices for _ in range(count_rows(piece.shape))]
@@ -299,12 +301,12 @@ def _merge(tensors: Sequence[Tensor], weights: Sequence[float], *, directional: 
     _check_total(sum(weights))
     shape = tensors[0].shape
     (fragment,) = FragmentLayout.build({"tensor": shape}, 1).fragments
-    room = torch.empty(shape.numel(), dtype=torch.promote_types(tensors[0].dtype, torch.float32))
-    accumulator = MergeAccumulator(fragment, "rda" if directional else "average", room)
+    buffer = torch.empty(shape.numel(), dtype=torch.promote_types(tensors[0].dtype, torch.float32))
+    accumulator = MergeAccumulator(fragment, "rda" if directional else "average", buffer)
     for tensor, weight in zip(tensors, weights, strict=True):
         if tensor.shape != shape:
             raise ValueError(f"tensors of shape {tuple(shape)} and {tuple(tensor.shape)} cannot be merged")
-        accumulator.add(partial(slabs, tensor.detach().reshape(-1).to(room.dtype)), weight)
+        accumulator.add(partial(slabs, tensor.detach().reshape(-1).to(buffer.dtype)), weight)
     return accumulator.result().reshape(shape)
 
 

@@ -50,6 +50,7 @@ class Hello:
     applied_at: tuple[int, ...] = ()  # the inner step at which each version was applied
     apply_lag_steps: int = 0  # extra inner steps that its ranks need to share a global update before applying it
     data: DataSpec | None = None  # the training set, if the syncer should distribute it
+    bookmark: str = ""  # from the `DataLease` that its checkpoint holds
 
     @property
     def arrivals(self) -> list[list[int]]:
@@ -279,6 +280,7 @@ class DataLease:
     shards: tuple[ShardLease, ...] = ()  # instead of spans, for a stream that is leased by shard
     spare_shards: tuple[ShardLease, ...] = ()  # likewise, instead of spare
     watched: Spans = ()  # held positions that may have caused a failure; see DataRequest.attempt
+    bookmark: str = ""  # the run's position in a stream that is leased by shard; see data_bookmark.py
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -185,8 +185,8 @@ def length_ratio(own_squares: float, both_squares: float) -> float:
 def _squared_lengths(parts: Iterable[tuple[Tensor, ...]], momentum: float) -> tuple[float, float]:
     """Return the squared norms of the pseudogradient Δ and the momentum step Δ + μ b, computed in a single pass."""
     own = both = 0.0
-    room = torch.empty(0)
+    scratch = torch.empty(0)
     for delta, mean in parts:
         own += squared_norm(delta)
-        both += squared_norm(torch.add(delta, mean, alpha=momentum, out=room.resize_(delta.shape)))
+        both += squared_norm(torch.add(delta, mean, alpha=momentum, out=scratch.resize_(delta.shape)))
     return own, both

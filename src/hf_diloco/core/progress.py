@@ -1,6 +1,6 @@
 """Learner-side protocol state machine, the counterpart of :class:`~hf_diloco.core.rounds.Rounds`.
 
-``Progress`` does no I/O and never blocks. :class:`~hf_diloco.learner.exchange.Exchange` drives it as follows:
+``LearnerState`` does no I/O and never blocks. :class:`~hf_diloco.learner.exchange.Exchange` drives it as follows:
 
 - To apply a global update, it decodes the ``Arrival`` from ``handle``, calls ``decoded``, and runs the operation
   returned by ``plan``.
@@ -17,7 +17,7 @@ later, when the token counts of all ranks are available.
 
 The learner as a whole has three independent states. A row gives the old state, the input and the new state::
 
-    connection  down       link_up                      up (`linked`); pending requests and arrivals are dropped
+    connection  down       link_up                      up (`link.is_up`); pending requests and arrivals are dropped
                 up         link_down                    down; training continues
     life cycle  new        Welcome                      joining (`welcome`, `fragments`)
                 joining    Start, all fragments held    training (`has_begun`)
@@ -34,16 +34,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import Flag, IntEnum, auto
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from hf_diloco._deprecated import renamed
+from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core import messages as ms
-from hf_diloco.core.local_fragment import AppliedVersion, Arrival, InModel, LocalFragment, PendingUpdate, SentUpdate
-from hf_diloco.core.pace import Clock, StepTimer
+from hf_diloco.core.learner_counters import Counters
+from hf_diloco.core.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
+from hf_diloco.core.pace import Clock
 from hf_diloco.errors import LearnerRefusedError, MessageError
 
 
-class Kind(IntEnum):
+class OperationKind(IntEnum):
     """The type of an ``Operation``. The payload of an operation, if any, is a flat fp32 vector for one fragment."""
 
     WELCOME = 1  # share the run's settings with all ranks
@@ -59,19 +60,19 @@ class Kind(IntEnum):
 
     @property
     def has_payload(self) -> bool:
-        return self in (Kind.ADD, Kind.WRITE, Kind.MIX)
+        return self in (OperationKind.ADD, OperationKind.WRITE, OperationKind.MIX)
 
     @property
     def concerns_all(self) -> bool:
         """Whether the operation affects all fragments rather than one."""
-        return not self.has_payload and self is not Kind.CUT
+        return not self.has_payload and self is not OperationKind.CUT
 
 
 @dataclass(eq=False)
 class Operation:
     """An operation that all ranks run at the same step boundary. Fields after ``payload`` are set only on rank 0."""
 
-    kind: Kind
+    kind: OperationKind
     fragment_index: int = 0
     outer_step: int = 0  # of the version to apply, or the clock's new value
     payload: Any = None
@@ -88,12 +89,33 @@ class _Reset(Flag):
     PLANNED = auto()
 
 
+@dataclass
+class LinkState:
+    """The state of a learner's connection to the syncer."""
+
+    is_up: bool = False
+    num_connections: int = 0
+    down_since: float = 0.0
+    sent_reason: str | None = None  # the leaving reason last sent on this connection
+
+    @property
+    def was_up(self) -> bool:
+        """Whether the learner has been connected at any time."""
+        return self.num_connections > 0
+
+
 # Work for the driver: send a message or an update, decode, encode, or acknowledge a version.
 Action = ms.Message | SentUpdate | Arrival | PendingUpdate | AppliedVersion
 
 
-@renamed(last_words="final_messages")
-class Progress:
+@renamed(
+    last_words="final_messages",
+    linked="link.is_up",
+    ever_linked="link.was_up",
+    **{name: f"link.{name}" for name in ("num_connections", "down_since")},
+    **{name: f"counters.{name}" for name in Counters.__dataclass_fields__},
+)
+class LearnerState:
     """Tracks a learner's synchronization state and plans the operations to run between training steps.
 
     The state may be read from any thread, but methods that modify it must not be called concurrently.
@@ -107,39 +129,23 @@ class Progress:
     def __init__(self, learner_id: int, hello: ms.Hello, clock: Clock) -> None:
         self._learner_id = learner_id
         self._hello = hello
+        self.clock = clock
         self.fragments: list[LocalFragment] = []
-        # The connection
-        self.linked = False
-        self.num_connections = 0
-        self.down_since = 0.0
-        self._sent_reason: str | None = None  # the leaving reason last sent on this connection
+        self.link = LinkState()
+        self.counters = Counters()
         # The life cycle
         self.welcome: ms.Welcome | None = None
         self.started_at: int | None = None  # outer step at the start of training or at the last reconnection
         self.stopped = self.released = self.uploads = False
         self.has_trained = self._finished = False
         # The syncer's requests for the next step boundary
-        self._priority_operations: dict[Kind, Operation] = {}  # operations that precede all others, in order
+        self._priority_operations: dict[OperationKind, Operation] = {}  # operations that precede all others, in order
         self._reset = _Reset.NONE
         self.must_evaluate = False
         self.best_score: float | None = None  # of the run's previous evaluations
         self._pause_at_step: int | None = None  # in a replay, the inner step to pause at
-        # Counters and measurements
-        self.clock = clock
-        self.steps = self.tokens = 0  # completed steps whose token count is known
-        self.tokens_overwritten = self.steps_overwritten = 0.0  # mean over the fragments
-        self.paused_seconds = 0.0  # total time that synchronization has blocked training
-        self._newest_outer_step = self._num_participants = 0  # from the publications received
-        self.has_peers = False  # another learner has taken part in a merge
-        self._loss: float | None = None
-        self._timer = StepTimer()
 
     # Queries
-
-    @property
-    def ever_linked(self) -> bool:
-        """Whether the learner has been connected at any time."""
-        return self.num_connections > 0
 
     @property
     def has_begun(self) -> bool:
@@ -169,54 +175,27 @@ class Progress:
     @property
     def halts(self) -> bool:
         """Whether the learner has reached the step at which it must pause during a replay."""
-        return self._pause_at_step is not None and self.steps >= self._pause_at_step
+        return self._pause_at_step is not None and self.counters.steps >= self._pause_at_step
 
     def unmerged_steps(self) -> int:
         """Return the largest number of unmerged steps in any fragment."""
-        return max((self.steps - fragment.accounted_steps for fragment in self.fragments), default=0)
+        return max((self.counters.steps - fragment.accounted_steps for fragment in self.fragments), default=0)
 
     def metrics(self) -> dict[str, float]:
-        """Return the metrics to log. ``steps_overwritten`` and ``merged_fraction`` refer to this process only.
-
-        - ``diloco/outer_step``: global step of the newest merge received.
-        - ``diloco/staleness``: mean age of the applied fragments in steps. About H/2 or more, as merges are staggered.
-        - ``diloco/participants``: number of learners in the newest merge.
-        - ``diloco/steps_overwritten``: discarded inner steps, averaged over fragments.
-        - ``diloco/merged_fraction``: tokens merged / tokens trained. ``diloco/goodput`` is its deprecated name.
-        """
-        held = [fragment.version.outer_step for fragment in self.fragments if fragment.version is not None]
-        accounted = sum(fragment.accounted_tokens for fragment in self.fragments) / max(len(self.fragments), 1)
-        total_steps = self.welcome.total_steps if self.welcome else 0
-        merged_fraction = (accounted - self.tokens_overwritten) / self.tokens if self.tokens else 0.0
-        return {
-            "diloco/outer_step": min(self._newest_outer_step, total_steps),  # the last merges come after the end
-            "diloco/staleness": self._newest_outer_step - sum(held) / len(held) if held else 0.0,
-            "diloco/participants": self._num_participants,
-            "diloco/steps_overwritten": self.steps_overwritten,
-            "diloco/merged_fraction": merged_fraction,
-            "diloco/goodput": merged_fraction,
-        }
+        """Return the metrics of :meth:`Counters.metrics`."""
+        return self.counters.metrics(self.fragments, self.welcome.total_steps if self.welcome else 0)
 
     def report(self) -> ms.Progress:
         """Return a progress message for the syncer."""
-        return ms.Progress(
-            global_step=self.clock.global_step,
-            steps=self.steps,
-            tokens=self.tokens,
-            step_seconds=max(self._timer.step_seconds, 1e-6),
-            loss=self._loss,
-            finished=self._finished or self.released,
-            tokens_overwritten=round(self.tokens_overwritten),
-            paused_seconds=round(self.paused_seconds, 3),
-        )
+        return self.counters.report(self.clock.global_step, finished=self._finished or self.released)
 
     # Connection and messages
 
     def link_up(self) -> ms.Hello:
         """Record a new connection and return the ``Hello`` message with the learner's current fragment versions."""
-        self.linked = True
-        self.num_connections += 1
-        self._sent_reason = None
+        self.link.is_up = True
+        self.link.num_connections += 1
+        self.link.sent_reason = None
         for fragment in self.fragments:
             fragment.ask = fragment.arrival = fragment.asked_at = None
         held = tuple(fragment.applied.version for fragment in self.fragments)
@@ -225,8 +204,8 @@ class Progress:
 
     def link_down(self, now: float) -> None:
         """Record a lost connection. Unmerged steps and received global updates are kept."""
-        self.down_since = now if self.linked else self.down_since
-        self.linked = False
+        self.link.down_since = now if self.link.is_up else self.link.down_since
+        self.link.is_up = False
         for fragment in self.fragments:
             fragment.ask = None
 
@@ -248,16 +227,16 @@ class Progress:
             case ms.Welcome():
                 self._on_welcome(message)
             case ms.SendValues():
-                self._priority_operations[Kind.SUPPLY] = Operation(Kind.SUPPLY)
+                self._priority_operations[OperationKind.SUPPLY] = Operation(OperationKind.SUPPLY)
             case ms.Start():
                 self.started_at = message.outer_step
-                self._priority_operations[Kind.ADVANCE_CLOCK] = Operation(
-                    Kind.ADVANCE_CLOCK, outer_step=message.outer_step
+                self._priority_operations[OperationKind.ADVANCE_CLOCK] = Operation(
+                    OperationKind.ADVANCE_CLOCK, outer_step=message.outer_step
                 )
             case ms.Publication():
                 return self._on_publication(message)
             case ms.Ask():
-                return self._fragment(message.fragment_index).ask_for(message, self.steps, now)
+                return self._fragment(message.fragment_index).ask_for(message, self.counters.steps, now)
             case ms.RoundClosed():
                 self._fragment(message.fragment_index).close(message.round)
             case ms.Attached():
@@ -288,13 +267,13 @@ class Progress:
         elif message.legacy_digest not in ("", self.welcome.legacy_digest):
             raise LearnerRefusedError("The syncer now serves a different run. Restart this learner to join it.")
         if self.welcome is None or self.welcome.total_steps != message.total_steps:
-            self._priority_operations[Kind.WELCOME] = Operation(Kind.WELCOME)  # all ranks need the run's length
+            self._priority_operations[OperationKind.WELCOME] = Operation(
+                OperationKind.WELCOME
+            )  # all ranks need the run's length
         self.welcome = message
 
     def _on_publication(self, message: ms.Publication) -> Action | None:
-        self._newest_outer_step = max(self._newest_outer_step, message.version.outer_step)
-        self._num_participants = message.num_participants
-        self.has_peers = self.has_peers or any(who != self._learner_id for who, _ in message.merged_updates)
+        self.counters.record_publication(message, self._learner_id)
         action = self._fragment(message.fragment_index).publish(message, self._learner_id)
         return None if message.is_offer and isinstance(action, Arrival) else action
 
@@ -336,14 +315,14 @@ class Progress:
 
     def begin(self, now: float) -> None:
         """Start timing the first inner step."""
-        self._timer.begin(now)
+        self.counters.timer.begin(now)
 
     def step(self, loss: float | None, now: float) -> None:
         """Record one inner step and its duration."""
         self.clock.step()
-        self._loss = loss
+        self.counters.loss = loss
         self.has_trained = True
-        self._timer.step(now)
+        self.counters.timer.step(now)
 
     def final_messages(self, reason: str = "") -> list[ms.Message]:
         """Return the messages to send after the last step. They are resent on reconnect in case the syncer restarted.
@@ -352,9 +331,9 @@ class Progress:
             reason: Why the learner is leaving early. Empty if it has finished.
         """
         self._finished = self._finished or not reason
-        if not self.linked or self._sent_reason == reason:
+        if not self.link.is_up or self.link.sent_reason == reason:
             return []
-        self._sent_reason = reason
+        self.link.sent_reason = reason
         return [self.report(), *([ms.Leaving(reason=reason)] if reason else [])]
 
     def plan(self, max_operations: int, now: float, max_copies: int | None = None) -> list[Operation]:
@@ -387,15 +366,15 @@ class Progress:
             if fragment.has_offer and len(planned) < max_operations:
                 assert fragment.arrival is not None
                 fragment.arrival.is_read = True
-                planned.append(Operation(Kind.CUT, fragment.index, offer=fragment.arrival))
+                planned.append(Operation(OperationKind.CUT, fragment.index, offer=fragment.arrival))
             if fragment.ask is not None and fragment.index in answered and len(planned) < max_operations:
                 (ask, arrived_at), fragment.ask = fragment.ask, None
                 if fragment.version is not None:
                     fragment.cut = PendingUpdate(ask, now - arrived_at, fragment.anchor, fragment.version)
-                    planned.append(Operation(Kind.CUT, fragment.index, cut=fragment.cut))
+                    planned.append(Operation(OperationKind.CUT, fragment.index, cut=fragment.cut))
         if self.must_evaluate and len(planned) < max_operations:  # after applying the pending global updates
             self.must_evaluate = False
-            planned.append(Operation(Kind.EVALUATE))
+            planned.append(Operation(OperationKind.EVALUATE))
         return planned
 
     def _apply(self, fragment: LocalFragment) -> Operation:
@@ -403,20 +382,23 @@ class Progress:
         assert fragment.arrival is not None
         carries = self.welcome.on_arrival == "carry"
         arrival = fragment.arrival
-        keeps = carries and self.has_trained and not fragment.carries_too_much(self.steps, self.welcome.sync_every)
+        is_stale = fragment.carries_too_much(self.counters.steps, self.welcome.sync_every)
+        keeps = carries and self.has_trained and not is_stale
         settled = fragment.take(discards_progress=not keeps)
-        kind, payload = (Kind.ADD, arrival.correction) if keeps else (Kind.WRITE, arrival.value)
+        kind, payload = (OperationKind.ADD, arrival.correction) if keeps else (OperationKind.WRITE, arrival.value)
         if arrival.pinned_value is not None:
             payload = arrival.pinned_value
         if self.welcome.local_mix and self.has_trained:
-            kind = Kind.MIX
+            kind = OperationKind.MIX
         return Operation(kind, fragment.index, settled.version.outer_step, payload, [settled])
 
     def _plan_reset(self) -> Operation:
         """Plan to restore the global parameters of all fragments together, and block other operations until then."""
         self._reset = _Reset.PLANNED
         settled = [fragment.start_over() for fragment in self.fragments]
-        return Operation(Kind.START_OVER, outer_step=max(one.version.outer_step for one in settled), settled=settled)
+        return Operation(
+            OperationKind.START_OVER, outer_step=max(one.version.outer_step for one in settled), settled=settled
+        )
 
     def settle(self, steps: int, tokens: int, done: Iterable[tuple[Operation, Any]]) -> list[Action]:
         """Record the steps and operations that were completed at a step boundary.
@@ -429,13 +411,13 @@ class Progress:
         Returns:
             The actions to perform, in order.
         """
-        self.steps += steps
-        self.tokens += tokens
+        self.counters.steps += steps
+        self.counters.tokens += tokens
         actions: list[Action] = []
         for operation, live in done:
             for settled in operation.settled:
                 settled.live = live
-                self._account(settled)
+                self.counters.record_applied(settled, self.fragments)
                 actions.append(settled)
             if operation.cut is not None:
                 operation.cut.live = live
@@ -443,28 +425,12 @@ class Progress:
             if operation.offer is not None:
                 operation.offer.live = live
                 actions.append(operation.offer)
-            if operation.kind is Kind.START_OVER:
+            if operation.kind is OperationKind.START_OVER:
                 self._reset &= ~_Reset.PLANNED
-                actions.append(ms.WasReset(at_step=self.steps))
-        if steps and not self._finished and self._timer.take_report(force=self.halts):
+                actions.append(ms.WasReset(at_step=self.counters.steps))
+        if steps and not self._finished and self.counters.timer.take_report(force=self.halts):
             actions.append(self.report())
         return actions
-
-    def _account(self, settled: AppliedVersion) -> None:
-        fragment = self.fragments[settled.fragment_index]
-        settled.at_step = self.steps
-        fragment.applied = InModel(settled.version, self.steps)
-        if settled.merged is not None:
-            fragment.accounted_steps += settled.merged.steps
-            fragment.accounted_tokens += settled.merged.tokens
-            fragment.asked_at = None
-        if settled.discards_progress:
-            settled.overwritten_steps = self.steps - fragment.accounted_steps
-            self.steps_overwritten += settled.overwritten_steps / len(self.fragments)
-            self.tokens_overwritten += (self.tokens - fragment.accounted_tokens) / len(self.fragments)
-            fragment.accounted_steps = self.steps
-            fragment.accounted_tokens = self.tokens
-            fragment.asked_at = None
 
     def _answer(self, cut: PendingUpdate) -> Action:
         """Return the update to encode, or an empty update if the fragment has no unmerged step."""
@@ -475,11 +441,15 @@ class Progress:
             round=ask.round,
             fragment_index=ask.fragment_index,
             update_id=f"{self._hello.incarnation}/{ask.round.incarnation}.{ask.round.number}",
-            steps=self.steps - fragment.accounted_steps,
-            tokens=self.tokens - fragment.accounted_tokens,
+            steps=self.counters.steps - fragment.accounted_steps,
+            tokens=self.counters.tokens - fragment.accounted_tokens,
             anchor=cut.version,
             wire_format=self.welcome.wire_format,
             held_seconds=cut.held_seconds,
-            at_step=self.steps,
+            at_step=self.counters.steps,
         )
         return cut if cut.update.steps else fragment.encoded(None)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

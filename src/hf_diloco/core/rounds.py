@@ -1,7 +1,7 @@
 """Syncer-side protocol state machine (Algorithm 2 of the paper).
 
 ``Rounds`` takes messages and returns actions. It does no I/O, never blocks and takes the time as an argument, so real
-runs, simulations and tests use the same code. Its learner-side counterpart is ``core.progress.Progress``.
+runs, simulations and tests use the same code. Its learner-side counterpart is ``core.progress.LearnerState``.
 
 After every input, ``_settle`` recomputes all pending work from the current state, so that reordered or lost messages
 cannot leave work undone. Messages from unknown learners or about unknown fragments are ignored.

@@ -52,6 +52,7 @@ class Source:
     non_blocking: bool = False
     warmup_steps: int = 0  # of the learning-rate schedule, if given as a number of steps
     decay_steps: int = 0  # likewise, at the end of the schedule
+    bookmark: str = ""  # the position in a stream of shards, from the checkpoint that the learner resumes from
 
     def own_part(self, batch: list[_T], filler: Iterator[_T]) -> tuple[list[_T], int]:
         """Pad a global batch if needed, and return this rank's slice along with the number of padding examples."""

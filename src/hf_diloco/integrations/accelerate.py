@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from types import TracebackType
 from typing import Any
 
@@ -26,7 +25,7 @@ from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.shared.arguments import check_loop, epochs_of, plugin_of, updates_of
 from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import check_token
-from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.schedules import num_steps, warn_if_stuck
 from hf_diloco.links.base import LearnerLink
 
@@ -133,7 +132,7 @@ class DiLoCo:
         )
         self._session: LoopSession | None = None  # the current or most recent `with` block's session
         self._loaded: dict[str, int] = {}  # checkpoint state for the next `with` block
-        self._cleanup = ExitStack()
+        self._cleanup = Hooks()
         self._register()
         if not plugin.syncer:
             logger.info("hf-diloco is off: no syncer address is set (HF_DILOCO_SYNCER). Training continues without it.")
@@ -153,13 +152,13 @@ class DiLoCo:
             return self
         setup = self._setup
         session = LoopSession(setup, self._loaded)
-        with ExitStack() as cleanup:
+        with Hooks() as cleanup:
             cleanup.callback(session.close)
             warn_if_stuck(setup.scheduler, stacklevel=2)
             cleanup.callback(intercept(self._batches))
             if session.data is not None:
                 cleanup.callback(set_pass_length, setup.dataloader, None)
-            cleanup.callback(Override(setup.accelerator, "backward", self._backward).remove)
+            cleanup.override(setup.accelerator, "backward", self._backward)
             self._cleanup = cleanup.pop_all()
         self._session = session
         self._loaded = {}

@@ -8,6 +8,7 @@ from argparse import Namespace
 from collections.abc import Sequence
 from typing import Any
 
+from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.autoattach.hooks import install, program, reject
 from hf_diloco.integrations.autoattach.imports import when_imported
@@ -18,12 +19,13 @@ from hf_diloco.processes.target import LEARNER_ID_PLACEHOLDER, NOT_ATTACHABLE, T
 _PROGRAM_OPTIONS = ("training_script", "training_script_args", "module", "no_python", "quiet")
 
 
-def find_target(words: Sequence[str]) -> Target:
+@renamed_arguments(words="argv")
+def find_target(argv: Sequence[str]) -> Target:
     """Parse the training command, expanding ``{learner_id}``. Exit with an error if the program does not exist."""
     if learner_id := os.environ.get("HF_DILOCO_LEARNER_ID"):
-        words = [word.replace(LEARNER_ID_PLACEHOLDER, learner_id) for word in words]
+        argv = [word.replace(LEARNER_ID_PLACEHOLDER, learner_id) for word in argv]
     try:
-        return Target.parse(words)
+        return Target.parse(argv)
     except ConfigError as error:
         reject(str(error))
 

@@ -27,8 +27,8 @@ _READ_AT_IMPORT = (
 
 def main() -> None:
     """Import the libraries, wait until stdin is closed, and then run the training script."""
-    words = sys.argv[1:]
-    target = find_target(words)
+    argv = sys.argv[1:]
+    target = find_target(argv)
     target.set_import_path()
     if target.kind != "executable":
         if choose_transport() != "direct":
@@ -39,12 +39,12 @@ def main() -> None:
     sys.stdin.read()
     helper.set_name("learner")
     if target.kind != "executable":
-        sys.addaudithook(partial(_restart_if_environment_changes, words, os.getcwd(), sys.path[0]))
+        sys.addaudithook(partial(_restart_if_environment_changes, argv, os.getcwd(), sys.path[0]))
     run(target)
 
 
 def _restart_if_environment_changes(
-    words: list[str], directory: str, sources: str, event: str, arguments: tuple[Any, ...]
+    argv: list[str], directory: str, sources: str, event: str, arguments: tuple[Any, ...]
 ) -> None:
     """Restart the process if the script sets an environment variable that a preloaded library may have read.
 
@@ -64,7 +64,7 @@ def _restart_if_environment_changes(
     is_script = module == "__main__" or (path.startswith(sources) and not is_library)
     if is_script or (name.startswith(_READ_AT_IMPORT) and module.partition(".")[0] not in _PRELOADED):
         os.chdir(directory)
-        os.execv(sys.executable, [sys.executable, "-m", RUNNER, *words])
+        os.execv(sys.executable, [sys.executable, "-m", RUNNER, *argv])
 
 
 if __name__ == "__main__":

@@ -99,58 +99,24 @@ class DiLoCoCallback(TrainerCallback):
         self._adapt(trainer_above(), args)
 
     def on_train_begin(
-        self,
-        args: TrainingArguments,
-        state: TrainerState,
-        control: TrainerControl,
-        *,
-        model: Any = None,
-        processing_class: Any = None,
-        optimizer: Any = None,
-        lr_scheduler: Any = None,
-        train_dataloader: Any = None,
-        **kwargs: Any,
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Join the run, and block until it starts."""
         if not self._plugin.syncer:
             return
-        adapter = self._adapter(state) or self._adapt_late(args)
-        if adapter is None:
-            link = self._make_link() if self._make_link else None
-            self._foreign.begin(args, state, model, processing_class, optimizer, lr_scheduler, train_dataloader, link)
-            return
-        _check_alone(adapter.trainer)
-        adapter.begin(
-            model=model,
-            processing_class=processing_class,
-            optimizer=optimizer,
-            scheduler=lr_scheduler,
-            dataloader=train_dataloader,
-            make_link=self._make_link,
-        )
+        if adapter := self._adapter(state) or self._adapt_late(args):
+            _check_alone(adapter.trainer)
+            adapter.begin(kwargs, self._make_link)
+        else:
+            self._foreign.begin(args, state, kwargs, self._make_link)
 
-    def on_step_end(
-        self,
-        args: TrainingArguments,
-        state: TrainerState,
-        control: TrainerControl,
-        *,
-        optimizer: Any = None,
-        **kwargs: Any,
-    ) -> None:
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Send local updates to the syncer and apply any global updates that have arrived."""
-        was_skipped = getattr(optimizer, "step_was_skipped", False)
+        was_skipped = getattr(kwargs.get("optimizer"), "step_was_skipped", False)
         if adapter := self._adapter(state):
             adapter.after_step(was_skipped=was_skipped)
         else:
             self._foreign.after_step(state, control, was_skipped=was_skipped)
-
-    def on_epoch_end(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
-    ) -> None:
-        """Skip evaluation if the learner is being preempted."""
-        if adapter := self._adapter(state):
-            adapter.after_epoch()
 
     def on_prediction_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -159,25 +125,10 @@ class DiLoCoCallback(TrainerCallback):
         if adapter := self._adapter(state):
             adapter.after_prediction()
 
-    def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        """Record that a checkpoint was saved at the current step."""
-        if adapter := self._adapter(state):
-            adapter.after_save()
-
-    def on_log(
-        self,
-        args: TrainingArguments,
-        state: TrainerState,
-        control: TrainerControl,
-        *,
-        logs: dict[str, Any] | None = None,
-        **kwargs: Any,
-    ) -> None:
+    def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Add the run's metrics to the logs."""
-        if adapter := self._adapter(state):
-            adapter.extend_logs({} if logs is None else logs)
-        elif logs is not None:
-            self._foreign.extend_logs(logs)
+        logs = {} if kwargs.get("logs") is None else kwargs["logs"]
+        (self._adapter(state) or self._foreign).extend_logs(logs)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any

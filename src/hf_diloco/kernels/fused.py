@@ -17,6 +17,7 @@ import xxhash
 from numpy.typing import NDArray
 from torch import Tensor
 
+from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.core import codec, orthogonalize
 from hf_diloco.core.arithmetic import Arithmetic, exact_denormals
 from hf_diloco.core.codec import BLOCK_VALUES, Encoded, Slabs
@@ -163,8 +164,9 @@ class FusedArithmetic(Arithmetic):
         self._run(run, size, [_Operand.of(encoded, size)], span_values=size)
         return torch.from_numpy(np.sqrt(squares[:-1]))
 
-    def new_accumulator(self, fragment: Fragment, merge: str, room: Tensor | None) -> MergeAccumulator:
-        return _FusedAccumulator(self, fragment, merge, room)
+    @renamed_arguments(room="buffer")
+    def new_accumulator(self, fragment: Fragment, merge: str, buffer: Tensor | None) -> MergeAccumulator:
+        return _FusedAccumulator(self, fragment, merge, buffer)
 
     def combine(self, fragment: Fragment, total: Tensor, update: Slabs, operation: Operation, factors: PerRow) -> None:
         """Accumulate ``update`` into ``total`` in place, weighting each row by its entry in ``factors``."""
@@ -256,8 +258,8 @@ class FusedArithmetic(Arithmetic):
 
 
 class _FusedAccumulator(MergeAccumulator):
-    def __init__(self, arithmetic: FusedArithmetic, fragment: Fragment, merge: str, room: Tensor | None) -> None:
-        super().__init__(fragment, merge, room)
+    def __init__(self, arithmetic: FusedArithmetic, fragment: Fragment, merge: str, buffer: Tensor | None) -> None:
+        super().__init__(fragment, merge, buffer)
         self._arithmetic = arithmetic
 
     def _row_norms(self, update: Slabs) -> Tensor:

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from hf_diloco._deprecated import renamed, renamed_arguments
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.config_file import file_for_accelerate, read_config_file
 from hf_diloco.launcher.devices import names_of_gpus as names_of_gpus
@@ -55,6 +56,7 @@ class AccelerateConfig(msgspec.Struct, frozen=True):
         return self.distributed_type in _ONE_PROCESS
 
 
+@renamed(words="accelerate_options")
 @dataclass(frozen=True, kw_only=True)
 class Launcher:
     """Launch settings for one learner: its Accelerate config, process count and devices.
@@ -75,7 +77,9 @@ class Launcher:
     def command(self, script: Sequence[str], options: Sequence[str] = (), *, module: str = RUNNER) -> list[str]:
         """Return the Python interpreter arguments that run `script`, passing `options` to `accelerate launch`."""
         runner = ["-m", module, *script]
-        return runner if self.is_plain else ["-m", ACCELERATE_LAUNCH, "--quiet", *self.words, *options, *runner]
+        if self.is_plain:
+            return runner
+        return ["-m", ACCELERATE_LAUNCH, "--quiet", *self.accelerate_options, *options, *runner]
 
     def standby_command(self, script: Sequence[str]) -> list[str] | None:
         """Return the interpreter arguments of a standby process, or None if `torchrun` starts the learner's ranks."""
@@ -87,14 +91,14 @@ class Launcher:
         return self.config_file is None and self.num_processes == 1
 
     @property
-    def words(self) -> list[str]:
+    def accelerate_options(self) -> list[str]:
         """Command-line options to pass to `accelerate launch`."""
-        words = ["--main_process_port", "0", "--num_processes", str(self.num_processes), "--num_machines", "1"]
+        options = ["--main_process_port", "0", "--num_processes", str(self.num_processes), "--num_machines", "1"]
         if self.num_processes > 1 and self.one_process_kind:
-            words.append("--multi_gpu")  # also starts several processes on the CPU
+            options.append("--multi_gpu")  # also starts several processes on the CPU
         if self.config_file is not None:
-            return [*words, "--config_file", str(file_for_accelerate(self.config_file))]
-        return [*words, "--mixed_precision", "no", "--dynamo_backend", "no"]
+            return [*options, "--config_file", str(file_for_accelerate(self.config_file))]
+        return [*options, "--mixed_precision", "no", "--dynamo_backend", "no"]
 
     @property
     def environment(self) -> dict[str, str]:
@@ -104,9 +108,10 @@ class Launcher:
         return {"ACCELERATE_USE_CPU": "true"}  # --cpu would start only one process
 
 
-def training_command(words: Sequence[str | os.PathLike[str]], *, attach: bool = True) -> list[str]:
+@renamed_arguments(words="argv")
+def training_command(argv: Sequence[str | os.PathLike[str]], *, attach: bool = True) -> list[str]:
     """Convert a training command to script runner arguments. Raise `ConfigError` if the program does not exist."""
-    command = [str(word) for word in words]
+    command = [str(word) for word in argv]
     Target.parse(command)
     return command if attach else [NO_ATTACH, *command]
 

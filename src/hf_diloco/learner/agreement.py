@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_diloco.core.memory import new_buffer
-from hf_diloco.core.progress import Kind, Operation
+from hf_diloco.core.progress import Operation, OperationKind
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.learner.groups import new_gloo_group
 from hf_diloco.learner.scatter import Background, Scatter, Spans, Transfer
@@ -243,7 +243,7 @@ class SeveralRanks:
         operations = self._announced
         if self.rank:
             rows = self._header[_HELD.stop :].view(-1, _FIELDS).tolist()
-            operations = [Operation(Kind(kind), index, outer) for kind, index, outer in rows if kind]
+            operations = [Operation(OperationKind(kind), index, outer) for kind, index, outer in rows if kind]
         self._started = [self._begin(operation) for operation in operations]
 
     def _join_starter(self) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.data_records import Allotment, DataFault
-from hf_diloco.core.progress import Progress
+from hf_diloco.core.progress import LearnerState
 from hf_diloco.core.spans import Spans
 
 _CONFIRM_SECONDS = 3.0  # longest wait for the syncer to confirm an announcement
@@ -27,7 +27,7 @@ class DataClient:
     """
 
     def __init__(
-        self, cursor: DataCursor, progress: Progress, lock: threading.Condition, send: Callable[[ms.Message], None]
+        self, cursor: DataCursor, progress: LearnerState, lock: threading.Condition, send: Callable[[ms.Message], None]
     ) -> None:
         self.cursor = cursor
         self._progress = progress
@@ -44,7 +44,7 @@ class DataClient:
                 count = min(count, self._steps_left * cursor.spec.step_size - num_queued)
             allotment = cursor.allot(
                 count,
-                is_linked=progress.linked,
+                is_linked=progress.link.is_up,
                 global_step=progress.clock.global_step,
                 warmup_steps=warmup_steps,
                 decay_steps=decay_steps,
@@ -71,7 +71,7 @@ class DataClient:
             self.cursor.announce(fault)
             self._request()
             is_answering = self.cursor.lease is not self._unanswered
-            while fault.is_fatal and is_answering and self._progress.linked and not self.cursor.is_confirmed:
+            while fault.is_fatal and is_answering and self._progress.link.is_up and not self.cursor.is_confirmed:
                 if (seconds := deadline - time.monotonic()) <= 0:
                     self._unanswered = self.cursor.lease
                     return
@@ -82,7 +82,7 @@ class DataClient:
     def poll(self) -> bool:
         """Return whether this learner has data left to read, and request more from the syncer if it does not."""
         with self._lock:
-            if self.cursor.has_data(is_linked=self._progress.linked):
+            if self.cursor.has_data(is_linked=self._progress.link.is_up):
                 return True
             self._request()
             return False
@@ -100,7 +100,7 @@ class DataClient:
     def report(self, *, is_last: bool = False) -> None:
         """Notify the syncer of the examples that were read since the last report."""
         with self._lock:
-            if self._progress.linked and (report := self.cursor.report(is_last=is_last)):
+            if self._progress.link.is_up and (report := self.cursor.report(is_last=is_last)):
                 self._send(report)
 
     @property
@@ -108,5 +108,5 @@ class DataClient:
         return max(self._progress.clock.total_steps - self._progress.clock.global_step, 1)
 
     def _request(self) -> None:
-        if self._progress.linked and (request := self.cursor.request(self._progress, time.monotonic())):
+        if self._progress.link.is_up and (request := self.cursor.request(self._progress, time.monotonic())):
             self._send(request)

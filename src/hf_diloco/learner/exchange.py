@@ -1,7 +1,7 @@
 """Background communication between a learner and the syncer.
 
 One daemon thread queues incoming network events. A second one handles them in order, and also encodes and hashes
-fragments. The :class:`~hf_diloco.core.progress.Progress` state is guarded by a lock that is released during this work.
+fragments. The :class:`~hf_diloco.core.progress.LearnerState` is guarded by a lock that is released during this work.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate
 from hf_diloco.core.memory import BufferRecycler
 from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.pace import Clock
-from hf_diloco.core.progress import Action, Operation, Progress
+from hf_diloco.core.progress import Action, LearnerState, Operation
 from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError, MessageError
 from hf_diloco.kernels import arithmetic_for, check_environment
 from hf_diloco.learner.constants import ConstantsClient
@@ -87,13 +87,13 @@ def decoded(
 
 @renamed(last_words="final_messages")
 class Exchange:
-    """Manages the connection to the syncer, the background threads and the learner's ``Progress`` state."""
+    """Manages the connection to the syncer, the background threads and the ``LearnerState``."""
 
     def __init__(
         self, learner_id: int, link: LearnerLink, hello: ms.Hello, clock: Clock, *, pins: bool = False
     ) -> None:
         check_environment()
-        self.progress = Progress(learner_id, hello, clock)  # read-only for callers
+        self.progress = LearnerState(learner_id, hello, clock)  # read-only for callers
         self.fragments: Sequence[Fragment] = ()  # set on admission
         self.final_buffers = b""
         self.constants = ConstantsClient({})
@@ -223,7 +223,7 @@ class Exchange:
             return self.progress.final_messages(reason)
 
     def metrics(self) -> dict[str, float]:
-        """Return the metrics from :meth:`Progress.metrics`, plus the number of payload bytes sent and received."""
+        """Return the metrics from :meth:`LearnerState.metrics`, plus the number of payload bytes sent and received."""
         with self._changed:
             metrics = self.progress.metrics()
         return {**metrics, "diloco/bytes_sent": self._bytes_sent, "diloco/bytes_received": self._bytes_received}
@@ -231,7 +231,7 @@ class Exchange:
     def send(self, message: ms.Message, payload: Tensor | None = None) -> None:
         if self.data is not None and isinstance(message, ms.Update | ms.Progress | ms.Goodbye):
             self.data.report(is_last=isinstance(message, ms.Goodbye))
-        if payload is not None and self.progress.linked:
+        if payload is not None and self.progress.link.is_up:
             with self._changed:
                 self._bytes_sent += payload.numel()
         self._link.send(message, payload)
@@ -285,7 +285,7 @@ class Exchange:
             return
         with self._changed:
             if isinstance(event, LinkUp):
-                if self.progress.ever_linked:
+                if self.progress.link.was_up:
                     logger.warning("[learner %d] reconnected to the syncer", self._learner_id)
                 if self.data is not None:
                     self.data.cursor.link_up()
@@ -295,7 +295,7 @@ class Exchange:
             elif event.fatal is not None:
                 self._fail(event.fatal)
             else:
-                if self.progress.linked:
+                if self.progress.link.is_up:
                     logger.warning(
                         "[learner %d] disconnected from the syncer: %s; training continues",
                         self._learner_id,

@@ -80,6 +80,12 @@ class DataFeed(ABC):
         """Whether the end of the epoch or of the assigned data was reached, which ends gradient accumulation."""
 
     @property
+    def bookmark(self) -> str:
+        """The run's latest known position in a stream of shards. Only rank 0 receives new ones."""
+        lease = self._learner.data.cursor.lease if isinstance(self._learner, Leader) else None
+        return lease.bookmark if lease else self.source.bookmark
+
+    @property
     def has_read(self) -> bool:
         """Whether the training loop has fetched a batch since the last optimizer step."""
         return bool(self._read)

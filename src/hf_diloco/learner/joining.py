@@ -6,10 +6,12 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core import messages as ms
 from hf_diloco.core.codec import as_exact_bf16
@@ -62,7 +64,7 @@ class WaitLog:
             )
 
 
-class Patience:
+class JoinTimeout:
     """Enforces the connection timeout while a learner joins a run, and periodically logs its status.
 
     Args:
@@ -91,11 +93,11 @@ class Patience:
     def check(self) -> None:
         """Raise ``SyncerUnreachableError`` if the connection timeout has expired, and otherwise log the status."""
         progress = self._exchange.progress
-        if progress.welcome is not None:  # not `linked`, because a syncer that is exporting accepts connections
+        if progress.welcome is not None:  # not `link.is_up`, because a syncer that is exporting accepts connections
             _ended_at.discard(self._address)
         error = self._exchange.last_error() or "still connecting"
-        if not progress.linked:
-            self._check_deadline(time.monotonic() - max(self._opened_at, progress.down_since), error)
+        if not progress.link.is_up:
+            self._check_deadline(time.monotonic() - max(self._opened_at, progress.link.down_since), error)
         self._log.waiting_for(self._waits_for(error))
 
     def _check_deadline(self, seconds: float, error: str) -> None:
@@ -110,7 +112,7 @@ class Patience:
         limit = self._timeout_seconds if progress.welcome is None else self._lost_timeout_seconds
         if seconds <= limit:
             return
-        if progress.ever_linked:
+        if progress.link.was_up:
             raise SyncerUnreachableError(
                 f"the syncer at {self._address} disconnected while this learner was joining and did not return within "
                 f"{limit:.0f} s (last error: {error}). The run may have finished: check `hf-diloco status` on the "
@@ -123,8 +125,8 @@ class Patience:
 
     def _waits_for(self, error: str) -> str:
         progress = self._exchange.progress
-        if not progress.linked:
-            connection = "a new connection" if progress.ever_linked else "a connection"
+        if not progress.link.is_up:
+            connection = "a new connection" if progress.link.was_up else "a connection"
             return f"{connection} to the syncer at {self._address}: {error}"
         if progress.welcome is None:
             return f"the syncer at {self._address} to respond; it may be loading or saving the model"
@@ -147,14 +149,14 @@ class Upload:
     def __init__(self, learner_id: int, exchange: Exchange, interrupted: Callable[[], bool]) -> None:
         self._exchange = exchange
         self._interrupted = interrupted
-        self._connection = exchange.progress.num_connections
+        self._connection = exchange.progress.link.num_connections
         self._log = WaitLog(learner_id, _SAY_EVERY_SECONDS)
 
     def send(self, message: ms.Message, payload: Tensor) -> None:
         """Queue a message, blocking while the send queue is full."""
         exchange = self._exchange
         progress = self._exchange.progress
-        while progress.linked and progress.num_connections == self._connection:
+        while progress.link.is_up and progress.link.num_connections == self._connection:
             if exchange.queued_bytes() <= MAX_QUEUED_BYTES:
                 exchange.send(message, payload)
                 return
@@ -247,3 +249,7 @@ def rpc_link(plugin: DiLoCoPlugin, incarnation: str) -> LearnerLink:
         return link(*locate(), with_fingerprint(token, shard.fingerprint), locate=locate)
 
     return ShardedLink(coordinator, connect)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -31,8 +31,8 @@ from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
 from hf_diloco.learner.constants import ConstantsClient, adopt_constants
 from hf_diloco.learner.data_client import DataClient
 from hf_diloco.learner.exchange import Exchange
-from hf_diloco.learner.joining import Patience, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
-from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, Undone
+from hf_diloco.learner.joining import JoinTimeout, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
+from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
 from hf_diloco.learner.rank import Rank, never
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parameters import ModelParameters
@@ -63,6 +63,7 @@ class Leader(Rank):
         link: A custom connection, used in tests. Defaults to a network connection to ``plugin.syncer``.
         ranks: The object used to communicate with the other ranks of a multi-process learner.
         data: A description of the training set, if the syncer distributes the data.
+        bookmark: The position in a stream of shards that the checkpoint holds. A new run starts there.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class Leader(Rank):
         link: LearnerLink | None = None,
         ranks: Ranks | None = None,
         data: DataSpec | None = None,
+        bookmark: str = "",
     ) -> None:
         super().__init__(parameters, plugin, ranks or OneRank(), optimizer)
         assert self._ranks.rank == 0
@@ -101,13 +103,14 @@ class Leader(Rank):
             held=(),
             apply_lag_steps=self._ranks.lag_steps,
             data=data,
+            bookmark=bookmark,
         )
         link = link or rpc_link(plugin, self._incarnation)
         self._exchange = Exchange(self.learner_id, link, hello, self.clock, pins=parameters.is_on_accelerator)
         # A checkpoint's buffers are newer than the initial ones that the run stores.
         self._exchange.constants = ConstantsClient(parameters.shared_digests(with_buffers=not resumed_at))
-        self._overwrite_check = Undone(parameters.trainable)
-        self._patience: Patience
+        self._overwrite_check = OverwriteCheck(parameters.trainable)
+        self._join_timeout: JoinTimeout
         self._final_wait = WaitLog(self.learner_id)
 
     def join(self, *, interrupted: Callable[[], bool] = never) -> bool:
@@ -127,7 +130,7 @@ class Leader(Rank):
         logger.info("[learner %d] connecting to the syncer at %s", self.learner_id, self._plugin.syncer)
         self._interrupted = interrupted
         exchange = self._exchange
-        self._patience = Patience(
+        self._join_timeout = JoinTimeout(
             self.learner_id,
             exchange,
             self._plugin.syncer,
@@ -164,7 +167,7 @@ class Leader(Rank):
             return Control.ABORT
         if self._exchange.progress.has_begun and self._exchange.constants.is_complete and self._ranks.is_idle:
             return Control.DONE
-        self._patience.check()
+        self._join_timeout.check()
         return Control.CONTINUE
 
     def _on_welcome(self) -> tuple[ms.Welcome, Sequence[Fragment]]:
@@ -214,7 +217,7 @@ class Leader(Rank):
         if control is Control.FAILED:
             exchange.check()
         self._show_notices()
-        progress.paused_seconds += time.monotonic() - began_at
+        progress.counters.paused_seconds += time.monotonic() - began_at
         return control is not Control.STOP and self.global_step < self.total_steps
 
     @property
@@ -247,10 +250,14 @@ class Leader(Rank):
     def _waits_for_data(self, log: WaitLog) -> Control:
         progress = self._exchange.progress
         self._exchange.check()
-        is_lost = not progress.linked and time.monotonic() - progress.down_since > self._plugin.lost_timeout_seconds
+        is_lost = (
+            not progress.link.is_up and time.monotonic() - progress.link.down_since > self._plugin.lost_timeout_seconds
+        )
         if self._is_over or self.interrupted or is_lost:
             return Control.ABORT
-        log.waiting_for("the other learners to finish their data" if progress.linked else "the syncer to lease data")
+        log.waiting_for(
+            "the other learners to finish their data" if progress.link.is_up else "the syncer to lease data"
+        )
         return Control.DONE if self.data.poll() else Control.CONTINUE
 
     @property
@@ -261,7 +268,9 @@ class Leader(Rank):
     @property
     def has_peers(self) -> bool:
         """Whether the run expects more than one learner or has already merged an update from another learner."""
-        return self._exchange.progress.has_peers or (self._welcome is not None and self._welcome.expected_learners > 1)
+        return self._exchange.progress.counters.has_peers or (
+            self._welcome is not None and self._welcome.expected_learners > 1
+        )
 
     @property
     def versions(self) -> tuple[object, ...]:
@@ -303,7 +312,7 @@ class Leader(Rank):
         return super()._apply(operation)
 
     def _check_overwrite(self, seen: Download) -> None:
-        if self._overwrite_check.judge(seen):
+        if self._overwrite_check.are_merges_reverted(seen):
             name = type(self._optimizer).__name__ if self._optimizer is not None else "the optimizer"
             raise UnsupportedError(
                 f"{name} undoes merged updates: each step restores the weights from a copy that hf-diloco cannot "
@@ -376,8 +385,8 @@ class Leader(Rank):
             send_files(exchange, self._changed_files)
             send_statistics(exchange, self._parameters)
             exchange.send(report, _EMPTY)  # stays ordered after the statistics
-        self._final_wait.waiting_for("the final merges" if progress.linked else "a new connection to the syncer")
-        away_seconds = 0.0 if progress.linked else time.monotonic() - progress.down_since
+        self._final_wait.waiting_for("the final merges" if progress.link.is_up else "a new connection to the syncer")
+        away_seconds = 0.0 if progress.link.is_up else time.monotonic() - progress.link.down_since
         if away_seconds > self._plugin.lost_timeout_seconds:
             warnings.warn(
                 f"The syncer at {self._plugin.syncer} was unreachable for {away_seconds:.0f} s, so the model keeps "

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.model.zero import is_zero
@@ -17,7 +19,8 @@ _MAX_SAMPLE, _MIN_SAMPLE = 512, 64  # values sampled per tensor; smaller samples
 _IN_A_ROW = 5
 
 
-class Undone:
+@renamed(judge="are_merges_reverted")
+class OverwriteCheck:
     """Detects optimizers that revert merged updates, by comparing small samples of the weights without blocking.
 
     The weights are sampled before a merge, after it, and after the next two optimizer steps. The merge is considered
@@ -31,7 +34,7 @@ class Undone:
         self._values: Tensor | None = None  # the sample; None while no merge is being checked
         self._before = self._after = self._is_merged = torch.empty(0)
         self._norms: list[Tensor] = []  # of the merge and of what the first step left of it, once that step is taken
-        self._num_undone = 0  # consecutive merges that were undone
+        self._num_reverted = 0  # consecutive merges that were reverted
 
     def before_merge(self, fragment: Fragment) -> None:
         """Sample the weights of a fragment before it is updated. One fragment is sampled at a time."""
@@ -60,11 +63,11 @@ class Undone:
         self._values, self._norms = None, []
         return Download(torch.stack(norms))
 
-    def judge(self, seen: Download) -> bool:
+    def are_merges_reverted(self, seen: Download) -> bool:
         """Wait for the measurement and return whether several consecutive merges were reverted by the optimizer."""
         merged, left, step = seen.result().tolist()
-        self._num_undone = self._num_undone + 1 if max(left, step) < merged / 2 else 0
-        return self._num_undone >= _IN_A_ROW
+        self._num_reverted = self._num_reverted + 1 if max(left, step) < merged / 2 else 0
+        return self._num_reverted >= _IN_A_ROW
 
 
 def _sample(tensor: Tensor) -> Tensor | None:
@@ -75,3 +78,7 @@ def _sample(tensor: Tensor) -> Tensor | None:
     if not held.is_contiguous() or held.numel() < _MIN_SAMPLE:
         return None
     return held.view(-1)[:: -(-held.numel() // _MAX_SAMPLE)]
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

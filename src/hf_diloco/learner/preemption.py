@@ -60,7 +60,7 @@ class Preemption:
             signal.signal(signal.SIGTERM, self._on_signal)
             _shield_data_workers()
             self._is_watching = True
-            lifecycle.report(lifecycle.Kind.TRAINING)
+            lifecycle.report(lifecycle.EventKind.TRAINING)
 
     def end(self) -> None:
         """Restore the previous SIGTERM handler and stop monitoring the launcher. Idempotent."""
@@ -69,7 +69,7 @@ class Preemption:
             self._is_watching = False
             _unshield_data_workers()
             if self._signalled_at is None:  # otherwise a checkpoint may still have to be saved
-                lifecycle.report(lifecycle.Kind.STARTED)
+                lifecycle.report(lifecycle.EventKind.STARTED)
             if signal.getsignal(signal.SIGTERM) == self._on_signal:  # unless it was replaced since
                 signal.signal(signal.SIGTERM, self._previous)
 

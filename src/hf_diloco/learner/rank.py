@@ -17,11 +17,11 @@ from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import DataPlan
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.pace import Clock
-from hf_diloco.core.progress import Kind, Operation
+from hf_diloco.core.progress import Operation, OperationKind
 from hf_diloco.data.tokens import Count
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.learner.agreement import Control, Plan, Ranks
-from hf_diloco.learner.warm_up import has_learned, warm_up
+from hf_diloco.learner.warm_up import has_optimizer_state, warm_up
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.model.stash import Stash
@@ -153,7 +153,7 @@ class Rank(ABC):
         """Warm up the inner learning rate, unless the optimizer state was restored on any rank."""
         if self._optimizer is None:
             return
-        if self._ranks.any(has_learned(self._optimizer)):
+        if self._ranks.any(has_optimizer_state(self._optimizer)):
             logger.info("[learner %d] resuming with the restored optimizer state", self.learner_id)
         else:
             num_steps = warm_up(self._optimizer)
@@ -190,7 +190,7 @@ class Rank(ABC):
 
     def _execute(self, operation: Operation) -> Snapshot | None:
         """Execute an operation on the model. If it returns a snapshot, only rank 0 can read the snapshot."""
-        if operation.kind is Kind.WELCOME:
+        if operation.kind is OperationKind.WELCOME:
             is_first = self._welcome is None
             self._welcome, self._fragments = self._on_welcome()
             if is_first and self._welcome.legacy_digest:
@@ -200,17 +200,17 @@ class Rank(ABC):
                 [fragment.num_parameters for fragment in self._fragments],
                 [self._parameters.held_spans(fragment) for fragment in self._fragments],
             )
-        elif operation.kind is Kind.SUPPLY:
+        elif operation.kind is OperationKind.SUPPLY:
             self._supply()
-        elif operation.kind is Kind.START_OVER:
+        elif operation.kind is OperationKind.START_OVER:
             self.restore()
             self.clock.advance_to(operation.outer_step)
             self._starts_over = True
-        elif operation.kind is Kind.EVALUATE:
+        elif operation.kind is OperationKind.EVALUATE:
             self._evaluates = True
-        elif operation.kind is Kind.ADVANCE_CLOCK:
+        elif operation.kind is OperationKind.ADVANCE_CLOCK:
             self.clock.advance_to(operation.outer_step)
-        elif operation.kind is Kind.CUT:
+        elif operation.kind is OperationKind.CUT:
             return self._parameters.read(self._fragments[operation.fragment_index])
         else:
             return self._apply(operation)
@@ -230,9 +230,9 @@ class Rank(ABC):
         welcome = self._welcome
         assert operation.payload is not None
         assert welcome is not None
-        if operation.kind is Kind.ADD:
+        if operation.kind is OperationKind.ADD:
             self._parameters.add_(fragment, operation.payload)
-        elif operation.kind is Kind.MIX:
+        elif operation.kind is OperationKind.MIX:
             self._parameters.write_(fragment, operation.payload, welcome.local_mix)
         else:
             self._parameters.write_(fragment, operation.payload)

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
+from hf_diloco._deprecated import moved_attributes
+
 MOST_STEPS = 20  # the loss spike without a warm-up lasts about ten steps (benchmarks/rejoin.py)
 
 _END = "_hf_diloco_end_warm_up"  # attribute of the optimizer, so that a later warm-up can end this one
 
 
-def has_learned(optimizer: Any) -> bool:
+def has_optimizer_state(optimizer: Any) -> bool:
     """Return whether the optimizer has accumulated state on this rank, ignoring scalars and all-zero tensors."""
     for entry in getattr(optimizer, "state", {}).values():
         for value in entry.values():
@@ -91,3 +93,7 @@ def around_steps(
         optimizer.step = watched
     # Leave the hooks and wrapper installed: torch may be iterating over the hooks, or `step` may be wrapped again.
     return calls.clear
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -39,7 +39,8 @@ def main() -> None:
     """Run ``accelerate launch`` with the arguments in ``sys.argv``."""
     from accelerate.commands import launch
 
-    launch.simple_launcher = lambda args: become_script(*launch.prepare_simple_launcher_cmd_env(args))
+    prepare = launch.prepare_simple_launcher_cmd_env
+    launch.prepare_simple_launcher_cmd_env = lambda args: become_script(*prepare(args))
     launch.main()
 
 

@@ -95,11 +95,11 @@ class LearnerProcesses:
         # SIGTERM itself has exited with 1 or 143.
         if self._nested or code == TERMINATED or (code == 1 and has_launcher and stopped_exit_code):
             endings = {states[pid] for pid in lifecycle.trainers(events)}
-            if lifecycle.Kind.TRAINING in endings:
+            if lifecycle.EventKind.TRAINING in endings:
                 return KILLED
             if endings.intersection(lifecycle.FAILURES):
                 return lifecycle.exit_code(events) or 1
-            if lifecycle.Kind.STARTED in endings:  # the code after training was interrupted
+            if lifecycle.EventKind.STARTED in endings:  # the code after training was interrupted
                 return TERMINATED
             return stopped_exit_code or (0 if self._nested else code)
         if code > 256 - signal.SIGRTMAX and lifecycle.find_failure(events).is_external:

@@ -17,8 +17,9 @@ import sys
 import traceback
 from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes import tree
 
@@ -38,7 +39,7 @@ _CHILD_ERRORS = (
 _NETWORK_ERRNOS = (errno.EADDRINUSE, errno.EAGAIN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
 
 
-class Kind(enum.IntEnum):
+class EventKind(enum.IntEnum):
     """The type of a lifecycle event. All but the last two change the state of the process."""
 
     STARTED = 0  # as a rank of the learner
@@ -51,13 +52,13 @@ class Kind(enum.IntEnum):
     SAVED_LOCAL = 7  # the script saved its local parameters, not the run's result
 
 
-FAILURES = (Kind.FAILED, Kind.DISRUPTED, Kind.LOST_RANK)
+FAILURES = (EventKind.FAILED, EventKind.DISRUPTED, EventKind.LOST_RANK)
 
 
 class Event(NamedTuple):
     """A lifecycle event, stored as one JSON line."""
 
-    kind: Kind
+    kind: EventKind
     pid: int
     detail: str = ""  # `Failure.error`, the exit code, or the path of the saved parameters
 
@@ -70,7 +71,7 @@ class Failure(NamedTuple):
     error: str = ""  # the type of the script's exception and the file and line that raised it, if known
 
 
-def report(kind: Kind, detail: str = "") -> None:
+def report(kind: EventKind, detail: str = "") -> None:
     """Append an event for this process to the lifecycle file, and register the exit handler."""
     if path := os.environ.get(VARIABLE):
         watch_exit()
@@ -80,7 +81,7 @@ def report(kind: Kind, detail: str = "") -> None:
 
 def report_exit_code(code: int) -> None:
     """Make the guard exit with `code` if the command fails, whatever the launchers in between return."""
-    report(Kind.EXIT_CODE, str(code))
+    report(EventKind.EXIT_CODE, str(code))
 
 
 @functools.cache
@@ -95,27 +96,27 @@ def read(path: str | os.PathLike[str]) -> list[Event]:
         lines = Path(path).read_bytes().split(b"\n")[:-1]
     except OSError:
         return []
-    return [Event(Kind(kind), *fields) for kind, *fields in map(json.loads, lines)]
+    return [Event(EventKind(kind), *fields) for kind, *fields in map(json.loads, lines)]
 
 
-def last_states(events: Iterable[Event]) -> dict[int, Kind]:
+def last_states(events: Iterable[Event]) -> dict[int, EventKind]:
     """Return the last reported state of each process, by process id."""
-    return {event.pid: event.kind for event in events if event.kind < Kind.EXIT_CODE}
+    return {event.pid: event.kind for event in events if event.kind < EventKind.EXIT_CODE}
 
 
 def trainers(events: Iterable[Event]) -> set[int]:
     """Return the processes that have started to train."""
-    return {event.pid for event in events if event.kind is Kind.TRAINING}
+    return {event.pid for event in events if event.kind is EventKind.TRAINING}
 
 
 def exit_code(events: Iterable[Event]) -> int | None:
     """Return the first exit code that was passed to `report_exit_code`, if any."""
-    return next((int(event.detail) for event in events if event.kind is Kind.EXIT_CODE), None)
+    return next((int(event.detail) for event in events if event.kind is EventKind.EXIT_CODE), None)
 
 
 def local_saves(events: Iterable[Event]) -> list[str]:
     """Return the paths to which the script saved local parameters."""
-    return list(dict.fromkeys(event.detail for event in events if event.kind is Kind.SAVED_LOCAL))
+    return list(dict.fromkeys(event.detail for event in events if event.kind is EventKind.SAVED_LOCAL))
 
 
 def find_failure(events: list[Event]) -> Failure:
@@ -124,11 +125,11 @@ def find_failure(events: list[Event]) -> Failure:
     if first is None:
         has_killed_rank = bool(_without_exit(events))
         return Failure(has_killed_rank, is_external=has_killed_rank)
-    return Failure(first.kind is Kind.LOST_RANK, first.kind is not Kind.FAILED, first.detail)
+    return Failure(first.kind is EventKind.LOST_RANK, first.kind is not EventKind.FAILED, first.detail)
 
 
 def _without_exit(events: Iterable[Event]) -> list[int]:
-    return [pid for pid, kind in last_states(events).items() if kind < Kind.EXITED]
+    return [pid for pid, kind in last_states(events).items() if kind < EventKind.EXITED]
 
 
 def _report_exit(pid: int) -> None:
@@ -138,13 +139,13 @@ def _report_exit(pid: int) -> None:
     if isinstance(error, DiLoCoError) and (code := getattr(error, "exit_code", None)):
         report_exit_code(code)
     if error is None:
-        report(Kind.EXITED)
+        report(EventKind.EXITED)
     elif not all(map(tree.command_of, _without_exit(read(os.environ.get(VARIABLE, ""))))):
-        report(Kind.LOST_RANK)
+        report(EventKind.LOST_RANK)
     elif _is_network_error(error):
-        report(Kind.DISRUPTED)
+        report(EventKind.DISRUPTED)
     else:
-        report(Kind.FAILED, _identify(error))
+        report(EventKind.FAILED, _identify(error))
 
 
 def _identify(error: BaseException) -> str:
@@ -168,3 +169,7 @@ def _is_network_error(error: BaseException | None) -> bool:
         seen.add(id(error))
         error = error.__cause__ or error.__context__
     return False
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.errors import ConfigError
 
 RUNNER = "hf_diloco.integrations.runner"
@@ -46,13 +47,14 @@ class Target:
     attaches: bool = True
 
     @classmethod
-    def parse(cls, words: Sequence[str]) -> Target:
+    @renamed_arguments(words="argv")
+    def parse(cls, argv: Sequence[str]) -> Target:
         """Parse ``[--no-attach] (SCRIPT | -m MODULE | COMMAND) [ARGUMENT ...]`` without importing the program.
 
         Raises:
             ConfigError: The program does not exist.
         """
-        rest = list(words)
+        rest = list(argv)
         attaches = True
         while rest and rest[0] in ("--", NO_ATTACH):
             attaches &= rest.pop(0) != NO_ATTACH

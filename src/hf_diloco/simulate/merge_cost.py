@@ -77,7 +77,7 @@ def _measure(wire_format: str, orthogonalizes: bool) -> MergeCost:
     state = GlobalState(layout, SyncerConfig(wire_format=wire_format, merge="orthogonal" if orthogonalizes else "rda"))
     learner = kernels.arithmetic_for("learner", size)
     live = new_buffer(size).uniform_(-1, 1, generator=torch.Generator())
-    room = new_buffer(size)
+    buffer = new_buffer(size)
     buffers = BufferRecycler(max_spares=2)
 
     def exchange() -> Encoded:
@@ -87,7 +87,7 @@ def _measure(wire_format: str, orthogonalizes: bool) -> MergeCost:
 
     def merge() -> MergeCost:
         update, learner_seconds = _timed(exchange)
-        accumulator = state.new_accumulator(0, room)
+        accumulator = state.new_accumulator(0, buffer)
         _, add_seconds = _timed(lambda: [accumulator.add(update, 1.0) for _ in range(_NUM_UPDATES)])
         updates = dict.fromkeys(range(_NUM_UPDATES), "")
         _, step_seconds = _timed(lambda: state.merge(0, accumulator.result(), Version(1, 1), updates))

@@ -27,7 +27,7 @@ from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate
 from hf_diloco.core.merge import token_weight
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound
 from hf_diloco.core.pace import Clock
-from hf_diloco.core.progress import Action, Kind, Operation, Progress
+from hf_diloco.core.progress import Action, LearnerState, Operation, OperationKind
 from hf_diloco.core.rounds import Rounds
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import MessageError
@@ -189,7 +189,7 @@ class VirtualRun:
             self._perform(self._rounds.saved(self.now))
             return
         elif isinstance(message, ms.Update) and message.steps:
-            if verdict := self._judge(learner, message, payload):
+            if verdict := self._classify(learner, message, payload):
                 self._refuse(learner, message, verdict)
                 return
         elif isinstance(message, ms.Progress):
@@ -203,7 +203,7 @@ class VirtualRun:
             return
         self._perform(self._rounds.handle(learner.learner_id, message, self.now))
 
-    def _judge(self, learner: VirtualLearner, update: ms.Update, payload: Tensor | None) -> Verdict | None:
+    def _classify(self, learner: VirtualLearner, update: ms.Update, payload: Tensor | None) -> Verdict | None:
         norm, problem = 0.0, None
         try:
             checked = self._executor.check(update, payload)
@@ -212,7 +212,7 @@ class VirtualRun:
         except (MessageError, ValueError) as error:
             problem = str(error)
         loss = self._losses.get(learner.learner_id)
-        return self._detector.judge(learner.learner_id, update, norm, loss=loss, problem=problem)
+        return self._detector.classify(learner.learner_id, update, norm, loss=loss, problem=problem)
 
     def _refuse(self, learner: VirtualLearner, update: ms.Update, verdict: Verdict) -> None:
         learner_id = learner.learner_id
@@ -298,7 +298,7 @@ class VirtualRun:
 
 
 class VirtualLearner:
-    """A simulated single-rank learner that uses :class:`Progress` in the same way as a real learner."""
+    """A simulated single-rank learner that uses :class:`LearnerState` in the same way as a real learner."""
 
     def __init__(self, run: VirtualRun, learner_id: int, hello: ms.Hello, model: Model, speed: Speed) -> None:
         self.learner_id = learner_id
@@ -310,13 +310,13 @@ class VirtualLearner:
         self.paused_seconds = 0.0  # added to the current step
         self._run = run
         self._fragments = run.run_spec.layout.fragments
-        self._progress = Progress(learner_id, hello, Clock())
+        self._progress = LearnerState(learner_id, hello, Clock())
         self._is_training = self._has_finished = False
 
     @property
     def tokens(self) -> int:
         """The number of tokens that this learner process has trained on."""
-        return self._progress.tokens
+        return self._progress.counters.tokens
 
     def connect(self) -> None:
         """Connect to the syncer."""
@@ -422,22 +422,22 @@ class VirtualLearner:
     def _execute(self, operation: Operation) -> Tensor | None:
         progress = self._progress
         fragment = self._fragments[operation.fragment_index]
-        if operation.kind is Kind.WELCOME:
+        if operation.kind is OperationKind.WELCOME:
             assert progress.welcome is not None
             progress.clock.total_steps = progress.welcome.total_steps
-        elif operation.kind is Kind.SUPPLY:
+        elif operation.kind is OperationKind.SUPPLY:
             self._send_to_syncer(ms.Supplied())
-        elif operation.kind is Kind.CUT:
+        elif operation.kind is OperationKind.CUT:
             return self.model.read(fragment)
-        elif operation.kind is Kind.ADD:
+        elif operation.kind is OperationKind.ADD:
             self.model.add_(fragment, operation.payload)
-        elif operation.kind is Kind.MIX:
+        elif operation.kind is OperationKind.MIX:
             assert progress.welcome is not None
             self.model.write_(fragment, operation.payload.lerp(self.model.read(fragment), progress.welcome.local_mix))
-        elif operation.kind is Kind.START_OVER:
+        elif operation.kind is OperationKind.START_OVER:
             for one, local in zip(self._fragments, progress.fragments, strict=True):
                 self.model.write_(one, local.anchor)
-        elif operation.kind is Kind.WRITE:
+        elif operation.kind is OperationKind.WRITE:
             self.model.write_(fragment, operation.payload)
         progress.clock.advance_to(operation.outer_step)
         return None

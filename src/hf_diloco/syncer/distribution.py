@@ -12,6 +12,7 @@ from pathlib import Path
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.coverage import Coverage
+from hf_diloco.core.data_bookmark import Bookmark, read_bookmark
 from hf_diloco.core.data_ledger import DataLedger
 from hf_diloco.core.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
 from hf_diloco.core.data_shards import digest_of
@@ -123,11 +124,16 @@ class Distribution:
         )
         if not _is_valid(spec):
             raise MessageError(f"Invalid description of the training data: {str(spec)[:400]}")
+        bookmark = None
         if spec.dataset not in self._ledger.state.datasets:
             self._warn_of_new_dataset(learner_id, spec, is_shard=hello.num_shards is not None)
+            if spec.shards is not None and spec.start and (bookmark := self._bookmark(learner_id, hello, spec)):
+                spec = spec._replace(start=bookmark.start)
         if spec.shards is not None:
             spec = self._with_shard_changes(learner_id, spec)
         plan = self._ledger.join(learner_id, hello.incarnation, spec, machine=hello.host.partition(",")[0])
+        if bookmark is not None:  # the run's first checkpoint stores the result
+            bookmark.apply(self._ledger.state.datasets[spec.dataset])
         if spec.shards is not None:  # a replay recognizes the learner's data by its own fingerprint
             plan = plan._replace(spec=plan.spec._replace(dataset=hello.data.dataset))
         self._tape.record(events.DataJoin(learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan))
@@ -274,17 +280,22 @@ class Distribution:
         name = f"{spec.dataset}-{len(datasets)}" if spec.dataset in datasets else spec.dataset
         return spec._replace(dataset=name, shards=shards)
 
+    def _bookmark(self, learner_id: int, hello: ms.Hello, spec: DataSpec) -> Bookmark | None:
+        """Return the position in a stream of shards from a learner's checkpoint, or warn that it has none."""
+        bookmark = read_bookmark(hello.bookmark, spec)
+        if bookmark is None:
+            self._tape.warn(
+                f"The checkpoint of learner {learner_id} holds no position for these files and this seed, so the "
+                "stream is read from its start, in a new order.",
+                [learner_id],
+            )
+        return bookmark
+
     def _with_shard_changes(self, learner_id: int, spec: DataSpec) -> DataSpec:
         """Complete a learner's list of shards for the ledger and the tape, and say how it changes the stream."""
         assert spec.shards is not None
         shards, data = spec.shards, self._ledger.state.datasets.get(spec.dataset)
         if data is None or data.catalog is None:
-            if spec.start:
-                self._tape.warn(
-                    "A checkpoint does not hold the position in each file of a stream, so this new run reads the "
-                    "stream from its start, in a new order. To keep the position, resume the earlier run.",
-                    [learner_id],
-                )
             return spec._replace(shards=shards._replace(epochs=(0,) * len(shards.keys)))
         if data.catalog.knows(shards.digest):
             return spec._replace(shards=shards._replace(keys=("",) * len(shards.keys)))

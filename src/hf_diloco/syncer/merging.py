@@ -71,7 +71,7 @@ class MergeExecutor:
         """Discard any updates accumulated for a round."""
         accumulator = self._sums.pop(round_id, None)
         if accumulator is not None and sum(buffer.nbytes for buffer in self._spare) < MERGE_CACHE_BYTES:
-            self._spare.append(accumulator.room)
+            self._spare.append(accumulator.buffer)
 
     def clear(self) -> None:
         """Drop all open rounds and free their memory."""

@@ -10,11 +10,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 import msgspec
 from torch import Tensor
 
-from hf_diloco._deprecated import renamed
+from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.data_state import DataState
@@ -54,7 +55,7 @@ logger = logging.getLogger(__name__)
 
 
 @renamed(terms="run_spec", supply="initial_model", look_after_checkpoints="poll_checkpoints")
-class Run:
+class RunCoordinator:
     """Drives the merge protocol of one training run. Must only be used from the event loop thread.
 
     ``incarnation`` increases with every syncer restart. To resume a run, pass its checkpoint and history as ``saved``.
@@ -269,7 +270,7 @@ class Run:
 
     def _on_update(self, arrived: sm.UpdateArrived) -> None:
         try:
-            update, verdict = self._updates.judge(arrived)
+            update, verdict = self._updates.classify(arrived)
             if verdict is not None:
                 self.data.rejected(arrived.learner_id)
             self._handle(arrived.learner_id, update)
@@ -491,3 +492,7 @@ class Run:
         has_no_learners = not any(member.linked for member in self.rounds.members.values())
         phases = {"draining": "finishing", "saving": "finishing", "finished": "finished"}
         return phases.get(self.rounds.phase, "no learners" if has_no_learners else "training")
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

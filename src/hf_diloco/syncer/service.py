@@ -1,4 +1,4 @@
-"""The syncer's event loop, which accepts learners and drives a :class:`~hf_diloco.syncer.run.Run`."""
+"""The syncer's event loop, which accepts learners and drives a :class:`~hf_diloco.syncer.run.RunCoordinator`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from hf_diloco.syncer.export import export_model, run_facts
 from hf_diloco.syncer.extension import extend, longer_spec
 from hf_diloco.syncer.mirror.background import Mirror
 from hf_diloco.syncer.pump import EventPump
-from hf_diloco.syncer.run import Run
+from hf_diloco.syncer.run import RunCoordinator
 from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
 from hf_diloco.syncer.shards.remote import RemoteShards
 
@@ -95,7 +95,7 @@ class Syncer:
         self._shards: RemoteShards | None = None  # set by `run`
         self._status_at = 0.0
         self._load = ProcessLoad()
-        self._run: Run | None = None  # set when the first learner connects
+        self._run: RunCoordinator | None = None  # set when the first learner connects
 
     def run(self, leave_model: Callable[[], None] | None = None) -> None:
         """Serve learners until the run finishes or :meth:`stop` is called, then export the model.
@@ -229,21 +229,24 @@ class Syncer:
             now = time.monotonic()
             wake_at = self._run.wake_at(now) if self._run is not None else math.inf
             event = self._pump.receive(max(min(self._status_at, wake_at, now + _STOP_POLL_SECONDS) - now, 0.0))
-            if event is not None:
-                self._on_link_event(event)
-            elif self._run is not None and not self._pump.shards.reports:
-                self._run.tick()
+            self._advance(event)
             if self._run is not None:
-                self._run.poll()
                 self._run.poll_checkpoints(time.monotonic())
 
     def _handle_backlog(self) -> None:
         """Handle the events that are already queued, such as the last reports of learners that have just exited."""
         deadline = time.monotonic() + _STOP_BACKLOG_SECONDS
         while self._run is not None and time.monotonic() < deadline and (event := self._pump.receive(0.0)) is not None:
+            self._advance(event)
+
+    def _advance(self, event: LinkEvent | None) -> None:
+        """Handle an event, or the timeouts if there is none, and then the reports of the shards."""
+        if event is not None:
             self._on_link_event(event)
-            if self._run is not None:
-                self._run.poll()
+        elif self._run is not None and not self._pump.shards.reports:
+            self._run.tick()
+        if self._run is not None:
+            self._run.poll()
 
     def _on_link_event(self, event: LinkEvent) -> None:
         if isinstance(event, Received):
@@ -314,16 +317,18 @@ class Syncer:
             self._reject(learner_id, str(error))
             raise
 
-    def _begin(self, run_spec: RunSpec) -> Run:
+    def _begin(self, run_spec: RunSpec) -> RunCoordinator:
         self._tape.record(run_spec.layout_event())
         return self._new_run(run_spec)
 
-    def _new_run(self, run_spec: RunSpec, saved: tuple[SavedRun, History] | None = None) -> Run:
-        run = Run(run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation, saved, self.mirror)
+    def _new_run(self, run_spec: RunSpec, saved: tuple[SavedRun, History] | None = None) -> RunCoordinator:
+        run = RunCoordinator(
+            run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation, saved, self.mirror
+        )
         run.num_restarts = self._resumption.num_restarts
         return run
 
-    def _reopen(self, hello: ms.Hello) -> Run:
+    def _reopen(self, hello: ms.Hello) -> RunCoordinator:
         """Reopen a finished run. Extend it if requested; otherwise only serve the final parameters."""
         saved = self._resumption.saved
         assert saved is not None
@@ -344,7 +349,7 @@ class Syncer:
         self._awaits_extension = False
         return self._resume()
 
-    def _resume(self) -> Run:
+    def _resume(self) -> RunCoordinator:
         stored = self._resumption.begin(self._links, self._tape), self._resumption.history
         run = self._new_run(stored[0].run_spec, stored)
         self._resumption.commit()

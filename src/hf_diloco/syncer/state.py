@@ -9,6 +9,7 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
+from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.core.arithmetic import Arithmetic
 from hf_diloco.core.codec import Encoded, Slabs, decode, digest, encode, encoded_size, slabs
 from hf_diloco.core.fragments import FragmentLayout
@@ -141,9 +142,10 @@ class GlobalState:
         self.versions[fragment_index], self.digests[fragment_index] = result.version, result.digest
         self.merged[fragment_index].update(result.merged)
 
-    def new_accumulator(self, fragment_index: int, room: Tensor | None = None) -> MergeAccumulator:
+    @renamed_arguments(room="buffer")
+    def new_accumulator(self, fragment_index: int, buffer: Tensor | None = None) -> MergeAccumulator:
         rule = self._configs[fragment_index].merge
-        return self.arithmetic.new_accumulator(self.layout.fragments[fragment_index], rule, room)
+        return self.arithmetic.new_accumulator(self.layout.fragments[fragment_index], rule, buffer)
 
     def pseudogradient(self, fragment_index: int, shipped: Slabs, *, stale_anchor: bool) -> Slabs:
         """Convert a learner's update (parameters before local training minus parameters after) to a pseudogradient.

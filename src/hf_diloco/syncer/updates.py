@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from hf_diloco._deprecated import moved_attributes
+from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.fault_detection import FaultDetector, Verdict
@@ -83,6 +83,7 @@ def refusal_event(learner_id: int, update: ms.Update, verdict: Verdict) -> event
     )
 
 
+@renamed(judge="classify")
 class Updates:
     """Tracks the updates of all open rounds and sends merge commands to the shard that owns each fragment.
 
@@ -118,7 +119,7 @@ class Updates:
         """Whether a merge has started and is not committed yet."""
         return bool(self._merging)
 
-    def judge(self, arrived: sm.UpdateArrived) -> tuple[ms.Update, Verdict | None]:
+    def classify(self, arrived: sm.UpdateArrived) -> tuple[ms.Update, Verdict | None]:
         """Validate an update. If it is rejected, return it with zero steps and tokens, together with the verdict.
 
         Must be followed by :meth:`accept` or :meth:`drop`. Raises ``MessageError`` if the update is malformed.
@@ -130,7 +131,7 @@ class Updates:
         if not message.steps:
             return message, None
         loss = self._ledger.account(arrived.learner_id).loss
-        verdict = self.detector.judge(arrived.learner_id, message, arrived.norm, loss=loss, problem=arrived.problem)
+        verdict = self.detector.classify(arrived.learner_id, message, arrived.norm, loss=loss, problem=arrived.problem)
         if verdict is None:
             return message, None
         self._refuse(arrived.learner_id, message, verdict)
@@ -158,7 +159,7 @@ class Updates:
             )
 
     def accept(self, *, stale_anchor: bool) -> None:
-        """Add the update last passed to :meth:`judge` to its round."""
+        """Add the update last passed to :meth:`classify` to its round."""
         arrived = self._arrived
         self._arrived = None
         assert arrived is not None
@@ -177,7 +178,7 @@ class Updates:
         )
 
     def drop(self) -> None:
-        """Release the update last passed to :meth:`judge`, unless it was accepted."""
+        """Release the update last passed to :meth:`classify`, unless it was accepted."""
         arrived = self._arrived
         self._arrived = None
         if arrived is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import sys
+import traceback
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -165,6 +166,11 @@ def program() -> Iterator[None]:
     except SystemExit as error:
         if not error.code:
             _after_success()
+        raise
+    except StopIteration:
+        for training in [loop.training for loop in _hooks.loops if loop.training and loop.training.is_between_passes]:
+            traceback.print_exc()
+            training.contract.reject_next()
         raise
     _after_success()
 

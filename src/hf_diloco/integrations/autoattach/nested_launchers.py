@@ -35,8 +35,8 @@ def _patch_torchrun(module: Any) -> None:
         rank = int(os.environ["RANK"])
         if callable(entrypoint):
             return {rank: entrypoint(*args)}
-        words = [str(word).replace("${local_rank}", os.environ["LOCAL_RANK"]) for word in args]
-        if code := subprocess.call([entrypoint, *words], env=os.environ | own):
+        argv = [str(word).replace("${local_rank}", os.environ["LOCAL_RANK"]) for word in args]
+        if code := subprocess.call([entrypoint, *argv], env=os.environ | own):
             raise SystemExit(code if code > 0 else 128 - code)
         return {rank: None}
 

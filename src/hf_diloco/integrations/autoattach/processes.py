@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import logging
 import os
-from typing import Any
 
 from hf_diloco.integrations.autoattach.nested_launchers import limit_nested_launchers
 from hf_diloco.integrations.autoattach.turns import take_turns_in_main_process_blocks
@@ -19,7 +18,7 @@ def begin_rank(target: Target) -> None:
     if int(os.environ.get("WORLD_SIZE") or 1) > 1:
         os.environ[NUM_RANKS] = os.environ["WORLD_SIZE"]
     if target.kind != "executable":  # an executable would never report its exit
-        lifecycle.report(lifecycle.Kind.STARTED)
+        lifecycle.report(lifecycle.EventKind.STARTED)
     install_process_hooks()
 
 
@@ -29,17 +28,13 @@ def install_process_hooks() -> None:
     lifecycle.watch_exit()
     limit_nested_launchers()
     take_turns_in_main_process_blocks()
-    _mark_warnings()
+    logging.getLogger("hf_diloco").addHandler(_WarningMarker(logging.WARNING))
 
 
-def _mark_warnings() -> None:
-    """Prefix the warnings of hf-diloco, so that the launcher finds them however the script formats its log."""
-    create = logging.getLogRecordFactory()
+class _WarningMarker(logging.Handler):
+    """Prefixes the warnings of hf-diloco, so that the launcher finds them however the script formats its log."""
 
-    def create_marked(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        record = create(*args, **kwargs)
-        if str(record.name).startswith("hf_diloco.") and record.levelno >= logging.WARNING:
-            record.msg = f"{WARNING_PREFIX}{record.msg}"
-        return record
-
-    logging.setLogRecordFactory(create_marked)
+    def emit(self, record: logging.LogRecord) -> None:
+        record.msg = f"{WARNING_PREFIX}{record.msg}"
+        if logging.lastResort and not logging.getLogger().handlers:  # `logging` uses it only if there is no handler
+            logging.lastResort.handle(record)

@@ -12,6 +12,7 @@ from accelerate.utils import DistributedType
 from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
 from hf_diloco.integrations.loop.session import LoopSetup
 from hf_diloco.integrations.shared.membership import inner_optimizer
+from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.refusals import say_once
 
 
@@ -22,13 +23,13 @@ class AfterRun:
     dataloader would cause a division by zero in ``total_loss / num_batches``, or an endless ``while step < max_steps``.
     """
 
-    def __init__(self, setup: LoopSetup) -> None:
+    def __init__(self, setup: LoopSetup, hooks: Hooks) -> None:
         self.inner = inner_optimizer(setup.optimizer)
         self._setup = setup
         self._buffers = [(buffer, buffer.clone()) for buffer in setup.model.buffers()]
         self._is_deepspeed = setup.accelerator.distributed_type == DistributedType.DEEPSPEED
-        register = getattr(self.inner, "register_step_pre_hook", None)
-        self._hook = register(self._drop_gradients) if register and not self._is_deepspeed else None
+        if hasattr(self.inner, "register_step_pre_hook") and not self._is_deepspeed:
+            hooks.callback(self.inner.register_step_pre_hook(self._drop_gradients).remove)
 
     def batches(self, own_batches: OwnBatches, num_extra_passes: int) -> Iterator[Any]:
         """Yield the batches for one optimizer step, or exponentially more if the script keeps starting new epochs."""
@@ -44,11 +45,6 @@ class AfterRun:
         result = None if self._is_deepspeed else backward()  # DeepSpeed updates the model in its backward pass
         self._restore_buffers()
         return result
-
-    def close(self) -> None:
-        """Remove the hook that discards gradients."""
-        if self._hook is not None:
-            self._hook.remove()
 
     def _restore_buffers(self) -> None:
         for buffer, value in self._buffers:

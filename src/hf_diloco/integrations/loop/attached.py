@@ -7,7 +7,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -33,7 +33,7 @@ from hf_diloco.integrations.loop.models import frozen_for_now, trainable
 from hf_diloco.integrations.loop.trackers import init_trackers
 from hf_diloco.integrations.loop.training import AttachedTraining
 from hf_diloco.integrations.shared.membership import check_token, inner_optimizer
-from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.refusals import is_earlier_stage, is_training_step, reject, reject_loop, say_once
 from hf_diloco.links.base import LearnerLink
 
@@ -81,7 +81,8 @@ class AttachedLoop:
 
     def __init__(self, accelerator: Accelerator, plugin: DiLoCoPlugin) -> None:
         self.training: AttachedTraining | None = None
-        self._checkpoints = LoopCheckpoints(plugin.learner_id)
+        self._hooks = Hooks()
+        self._checkpoints = LoopCheckpoints(plugin.learner_id, self._hooks)
         self.configure(plugin, {}, is_automatic=False)
         self._accelerator = accelerator
         self._thread = threading.get_ident()
@@ -95,14 +96,12 @@ class AttachedLoop:
         self._was_in_training_mode = False
         self._trusts_mode = True
         self._max_lookahead: int | None = accelerator.gradient_accumulation_steps + 1  # batches
-        self._hooks = ExitStack()
         self._hooks.callback(intercept(self._intercept))
         for name in _OVERRIDDEN:
-            self._hooks.callback(Override(accelerator, name, getattr(self, f"_{name}")).remove)
+            self._hooks.override(accelerator, name, getattr(self, f"_{name}"))
         check_step = weakref.WeakMethod(self._check_step)
         handle = register_optimizer_step_pre_hook(lambda optimizer, *_: (check := check_step()) and check(optimizer))
         self._hooks.callback(weakref.finalize(self, handle.remove))
-        self._hooks.callback(self._checkpoints.close)
         self._note_prepared()
 
     def configure(self, plugin: DiLoCoPlugin, options: dict[str, Any], *, is_automatic: bool) -> None:

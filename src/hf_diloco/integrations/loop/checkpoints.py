@@ -15,11 +15,11 @@ from accelerate.scheduler import AcceleratedScheduler
 
 from hf_diloco.integrations.loop import state_directories as states
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.position import is_rolled_back, set_aside
 from hf_diloco.integrations.shared.refusals import reject, say
 from hf_diloco.integrations.shared.results import locked, replacing
-from hf_diloco.integrations.shared.saves import override_function, shares_directory, unguarded
+from hf_diloco.integrations.shared.saves import shares_directory, unguarded
 from hf_diloco.integrations.shared.schedules import num_steps
 
 _NUMBERED = re.compile(r"(.*?)(\d+)")
@@ -36,18 +36,14 @@ class LoopCheckpoints:
     to delete only this learner's state, because another learner may be saving to the same checkpoint or deleting it.
     """
 
-    def __init__(self, learner_id: int | None) -> None:
+    def __init__(self, learner_id: int | None, hooks: Hooks) -> None:
         self.learner_id = learner_id
         self._latest: tuple[Path, int] | None = None  # the script's last checkpoint, and its number of updates
         self._unchecked: tuple[Path, int] | None = None  # a state that was just saved, and its inode
-        self._override: Override | None = None
+        self._hooks = hooks
+        self._is_shared = False
         if shares_directory():
             self._share()
-
-    def close(self) -> None:
-        """Restore ``shutil.rmtree``."""
-        if self._override is not None:
-            self._override.remove()
 
     def save(
         self, accelerator: Accelerator, save_state: Callable[[str], Any], output_dir: Any, state: dict[str, Any]
@@ -80,7 +76,7 @@ class LoopCheckpoints:
 
     def check_renamed(self) -> None:
         """Stop the script if its last checkpoint was renamed in a shared directory. Call this between batches."""
-        if self._unchecked is None or self._override is None:
+        if self._unchecked is None or not self._is_shared:
             return
         (own, inode), self._unchecked = self._unchecked, None
         if not own.exists() and any(_inode(path) == inode for path in own.parents[1].glob(f"*/{own.name}")):
@@ -163,7 +159,9 @@ class LoopCheckpoints:
         return directory / f"checkpoint_{settings.iteration}"
 
     def _share(self) -> None:
-        self._override = self._override or override_function(shutil, "rmtree", self._rmtree)
+        if not self._is_shared:
+            self._is_shared = True
+            self._hooks.override(shutil, "rmtree", self._rmtree)
 
     def _rmtree(self, rmtree: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
         checkpoint = Path(os.fsdecode(path)).absolute()

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, NoReturn
 
 from hf_diloco.integrations.loop.length import Length, steps_per_epoch
 from hf_diloco.integrations.loop.schedule import LoopSchedule
@@ -117,6 +117,15 @@ class Contract:
                 f"the run ended after {self.planned_passes} epochs, as T_max implies, but the script made "
                 f"{self._num_passes} passes. To train the others, launch it again with --epochs {self._num_passes}."
             )
+
+    def reject_next(self) -> NoReturn:
+        """Stop a script that has failed with ``StopIteration``. A restart would fail in the same way."""
+        has_ended = self._session.member.holds_global
+        reject(
+            "the script calls next() on a dataloader whose pass has ended. A learner's pass can be shorter than "
+            "len(dataloader) was before it. Iterate with `for batch in dataloader`, or catch StopIteration."
+            + (" The run has finished, and its model is in RUN_DIR/model." if has_ended else "")
+        )
 
     def after_load(self) -> None:
         """Record that the script has replaced its parameters after training, so that it may not train again."""

@@ -12,9 +12,9 @@ import torch
 from accelerate import Accelerator
 from torch import nn
 
-from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.results import Result
-from hf_diloco.integrations.shared.saves import SaveGuard, override_function, shares_directory
+from hf_diloco.integrations.shared.saves import SaveGuard, shares_directory
 
 
 class LoopOutputs:
@@ -27,30 +27,25 @@ class LoopOutputs:
         guard: The guard that stages the saves.
     """
 
-    def __init__(self, accelerator: Accelerator, learner_id: int | None, result: Callable[[], Result]) -> None:
+    def __init__(
+        self, accelerator: Accelerator, learner_id: int | None, result: Callable[[], Result], hooks: Hooks
+    ) -> None:
         models = nn.ModuleList(accelerator._models)
         self._run_result = result
         self._has_loaded_local = False
         self.guard = SaveGuard(models, learner_id, self._result, is_writer=accelerator.is_main_process)
         self._names = {_plain_name(name) for model in models for name, _ in model.named_parameters()}
         self._saver = os.getpid(), threading.get_ident()  # not a dataloader worker
-        self._overrides = [
-            Override(accelerator, "save_model", self._save_model),
-            Override(accelerator, "save", self._save_file),
-        ]
+        hooks.callback(self.guard.close)
+        hooks.override(accelerator, "save_model", self._save_model)
+        hooks.override(accelerator, "save", self._save_file)
         if shares_directory():
-            self._overrides.append(override_function(torch, "save", self._save_file))
+            hooks.override(torch, "save", self._save_file)
 
     def after_load(self, *, is_global: bool) -> None:
         """Record that the script has loaded a checkpoint after training, such as its best one."""
         self._has_loaded_local = not is_global
         self.guard.training_stopped()
-
-    def close(self) -> None:
-        """Restore the original save functions."""
-        self.guard.close()
-        for override in self._overrides:
-            override.remove()
 
     def _result(self) -> Result:
         result = self._run_result()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, NoReturn
 
 import torch
@@ -20,7 +20,7 @@ from hf_diloco.integrations.loop.data import LoopData
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.shared.late_loss import LateLoss
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
-from hf_diloco.integrations.shared.position import forget_rolled_back, run_position, start_position
+from hf_diloco.integrations.shared.position import forget_rolled_back, resumed, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.learner.warm_up import around_steps
 from hf_diloco.links.base import LearnerLink
@@ -154,9 +154,8 @@ class LoopSession:
     def _source(self) -> Source:
         setup = self.setup
         source = source_of(setup.dataloader, setup.accelerator, setup.accelerator.gradient_accumulation_steps)
-        start = start_position(source, self._resumed) if self._resumed.get("global_step") else 0
-        spec = source.spec._replace(num_epochs=setup.length.num_epochs, start=start)
-        return replace(source, spec=spec, warmup_steps=setup.phases[0], decay_steps=setup.phases[1])
+        saved = self._resumed if self._resumed.get("global_step") else {}
+        return resumed(source, saved, setup.length.num_epochs, setup.phases)
 
     def _count_update(self) -> None:
         if not getattr(inner_optimizer(self.setup.optimizer), "overflow", False):  # DeepSpeed with fp16

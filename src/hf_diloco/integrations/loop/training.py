@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from itertools import islice
 from typing import Any
 
@@ -26,7 +26,7 @@ from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import inner_optimizer
 from hf_diloco.integrations.shared.model_group import ModelGroup
-from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.refusals import is_training_step, reject, reject_loop, say
 from hf_diloco.processes.target import LOOP_ATTACHED
 
@@ -104,7 +104,8 @@ class AttachedTraining:
         self.dataloader = dataloader
         self.num_ranks = accelerator.num_processes
         self.num_updates = (loaded or {}).get("num_updates", 0) + num_updates
-        self.outputs = LoopOutputs(accelerator, plugin.learner_id, member.result)
+        self._hooks = Hooks()
+        self.outputs = LoopOutputs(accelerator, plugin.learner_id, member.result, self._hooks)
         self._accelerator = accelerator
         self._reading = reading
         self._schedule = LoopSchedule(schedulers, member, accelerator)
@@ -117,10 +118,8 @@ class AttachedTraining:
         self._num_batches = 0  # of the current update
         self._num_unscheduled = 0  # batches in the update not yet reported to the schedule
         self._has_trained = self.has_stepped = self._uses_backward = False
-        self._hooks = ExitStack()
-        self._hooks.callback(self.outputs.close)
         self._hooks.callback(set_pass_length, dataloader, None)
-        self._hooks.callback(Override(optimizer, "step", self._optimizer_step).remove)
+        self._hooks.override(optimizer, "step", self._optimizer_step)
         vars(optimizer.step)["_wrapped_by_lr_sched"] = True  # otherwise a scheduler warns that step() was replaced
         for handle in model.relay_inputs() if isinstance(model, ModelGroup) else ():
             self._hooks.callback(handle.remove)
@@ -147,6 +146,11 @@ class AttachedTraining:
         """The number of batches fetched in this pass before the loop started training, or 0 once it has."""
         data = self.session.data
         return data.num_untrained if data and self.is_open else 0
+
+    @property
+    def is_between_passes(self) -> bool:
+        """Whether the last pass over the training dataloader has ended."""
+        return self.dataloader not in self._reading
 
     @property
     def _is_past_plan(self) -> bool:
@@ -294,8 +298,7 @@ class AttachedTraining:
             self.session.finish()
         finally:
             self.session.close()
-        self._after_run = AfterRun(self.session.setup)
-        self._hooks.callback(self._after_run.close)
+        self._after_run = AfterRun(self.session.setup, self._hooks)
         _announce_later_training(self._after_run.inner)
 
     def _raise_deferred(self) -> None:

@@ -140,6 +140,7 @@ class Membership:
                 link=link,
                 ranks=self._ranks,
                 data=self._source.spec if self._source else None,
+                bookmark=self._source.bookmark if self._source else "",
             )
         else:
             self.learner = Follower(parameters, plugin, ranks=self._ranks, optimizer=self._optimizer)

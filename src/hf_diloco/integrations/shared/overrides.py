@@ -6,6 +6,7 @@ import functools
 import inspect
 import weakref
 from collections.abc import Callable
+from contextlib import ExitStack
 from types import MethodType
 from typing import Any
 
@@ -17,7 +18,7 @@ class Override:
     which disconnects its learner. If ``wrapper.__self__`` has been collected, the original method is called directly.
 
     Args:
-        target: An instance, or a class to override the method for all its instances.
+        target: A module, an instance, or a class to override the method for all its instances.
         name: The name of the method.
         wrapper: A function that is called with the bound original method, followed by the arguments of the call.
     """
@@ -43,6 +44,8 @@ class Override:
                 return self._call(original, *args, **kwargs)
 
             vars(method).update(__signature__=inspect.signature(current))
+            if inspect.ismodule(target):  # so that the function can still be pickled, e.g. for a process pool
+                functools.update_wrapper(method, current).__module__ = target.__name__
         self._method = weakref.ref(method)
         setattr(target, name, method)
 
@@ -58,3 +61,11 @@ class Override:
     def _call(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         wrapper = self._wrapper()
         return wrapper(original, *args, **kwargs) if wrapper else original(*args, **kwargs)
+
+
+class Hooks(ExitStack):
+    """Overrides and other changes that are undone together, by ``close``."""
+
+    def override(self, target: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        """Install an :class:`Override`."""
+        self.callback(Override(target, name, wrapper).remove)

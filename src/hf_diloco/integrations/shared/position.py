@@ -1,7 +1,8 @@
 """Converts between a checkpoint and a position in the run, for both Trainer and Accelerate loops.
 
-A checkpoint's position is a JSON object. A learner's checkpoint has ``global_step``, ``run_key`` and, if the data is
-distributed, ``position``. One from plain training has ``global_step``, and either ``epochs_done`` or ``num_ranks``.
+A checkpoint's position is a JSON object. A learner's checkpoint has ``global_step``, ``run_key``, the ``from_step`` at
+which it first joined and, if the data is distributed, ``position`` and ``bookmark``. One from plain training has
+``global_step``, and either ``epochs_done`` or ``num_ranks``.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import logging
 import math
 import uuid
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +26,14 @@ GONE_BACK = "_gone-back"  # Trainer does not upload names that start with an und
 
 def run_position(member: Membership) -> dict[str, Any]:
     """Return the position in the run for a checkpoint that is saved now."""
-    position = {"position": member.feed.progress} if member.feed is not None else {}
+    position = {"position": member.feed.progress, "bookmark": member.feed.bookmark} if member.feed else {}
     return {"global_step": member.learner.global_step, "run_key": member.learner.run_key, **position}
+
+
+def resumed(source: Source, saved: Mapping[str, Any], num_epochs: float | None, phases: tuple[int, int]) -> Source:
+    """Add a checkpoint's position, the epochs and the fixed steps of warm-up and decay to a training set."""
+    spec = source.spec._replace(num_epochs=num_epochs, start=start_position(source, saved))
+    return replace(source, spec=spec, bookmark=saved.get("bookmark", ""), warmup_steps=phases[0], decay_steps=phases[1])
 
 
 def start_position(source: Source, saved: Mapping[str, Any]) -> int:

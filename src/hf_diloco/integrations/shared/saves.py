@@ -10,7 +10,6 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from types import ModuleType
 from typing import Any, TypeVar
 
 from torch import nn
@@ -31,14 +30,6 @@ _thread = threading.local()
 def shares_directory() -> bool:
     """Return whether the launcher or the user has said that other learners save to the same paths as this one."""
     return os.environ.get("HF_DILOCO_SHARED_DIRECTORY", "").lower() in ("1", "true", "yes", "on")
-
-
-def override_function(module: ModuleType, name: str, wrapper: Callable[..., Any]) -> Override:
-    """Override a module's function so that it can still be pickled, e.g. for a process pool."""
-    original = getattr(module, name)
-    override = Override(module, name, wrapper)
-    functools.update_wrapper(getattr(module, name), original).__module__ = module.__name__
-    return override
 
 
 @contextmanager
@@ -109,7 +100,7 @@ class SaveGuard:
         """Record a save of the model. If it has the local parameters of a stopped learner, tell the launcher."""
         self._local_path = None if self._result().is_global else directory
         if self._has_stopped and self._local_path is not None and self._is_writer:
-            lifecycle.report(lifecycle.Kind.SAVED_LOCAL, str(directory))
+            lifecycle.report(lifecycle.EventKind.SAVED_LOCAL, str(directory))
 
     def training_stopped(self) -> None:
         """Record that the learner will not train again, so that its last save and all later ones are final."""

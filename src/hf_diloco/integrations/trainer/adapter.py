@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import warnings
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, NoReturn, cast
@@ -19,12 +19,12 @@ from hf_diloco.data.samplers import reseed
 from hf_diloco.data.sharding import data_seed
 from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.overrides import Hooks, Override
 from hf_diloco.integrations.shared.position import forget_rolled_back, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
 from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_all, saved_position, set_aside_rolled_back
-from hf_diloco.integrations.trainer.data import OpenEpochs, TrainerData, trainer_source
+from hf_diloco.integrations.trainer.data import TrainerData, UnboundedEpochs, trainer_source
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.integrations.trainer.epochs import RunEpochs
 from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, EvaluationAborted, Evaluations
@@ -57,15 +57,15 @@ class TrainerAdapter:
         self._reference = weakref.ref(trainer)
         self._callback = weakref.ref(callback)
         self._plugin = plugin
-        self._open_epochs = OpenEpochs(trainer) if distributes else None
+        self._distributes = distributes
+        self._num_epochs = 0  # that the script asks for, if the data is distributed
         self._evaluations = Evaluations(trainer)
         self._outputs: Outputs | None = None
         self._data: TrainerData | None = None
         self._epochs: RunEpochs | None = None
-        self._batches: Override | None = None
-        self._loss = RecentLoss()
+        self._loss: RecentLoss  # during train()
+        self._hooks = Hooks()  # likewise
         self._has_warned_of_schedule = False
-        self._saved_at = -1  # Trainer's step at its last checkpoint
         self._has_loaded_best = False
         self._ended_with_global: bool | None = None  # None until train() has ended
         self._prepare_arguments()
@@ -79,44 +79,38 @@ class TrainerAdapter:
         """The Trainer that this adapter belongs to."""
         return cast(Trainer, self._reference())
 
-    def begin(
-        self,
-        *,
-        model: Any,
-        processing_class: Any,
-        optimizer: Any,
-        scheduler: Any,
-        dataloader: Any,
-        make_link: Callable[[], LearnerLink] | None,
-    ) -> None:
-        """Join the run and block until it starts. Called again on each ``train()`` call or out-of-memory retry."""
+    def begin(self, objects: Mapping[str, Any], make_link: Callable[[], LearnerLink] | None) -> None:
+        """Join the run with the ``objects`` of ``on_train_begin``, and block until it starts.
+
+        This is called again on each ``train()`` call or out-of-memory retry.
+        """
         self.close()
         trainer, callback = self.trainer, self._callback
         args, state = trainer.args, trainer.state
         use_learner_directory(args, self._plugin.learner_id)
         separate_trackers(trainer, self._plugin.learner_id)
         saved = saved_position(state)
-        self._saved_at = -1
         self._has_loaded_best = False
         self._ended_with_global = None
         self._evaluations.reset()
-        num_epochs = self._open_epochs and self._open_epochs.num_epochs
-        state.num_train_epochs = num_epochs or state.num_train_epochs
+        state.num_train_epochs = self._num_epochs or state.num_train_epochs
+        optimizer, scheduler, dataloader = map(objects.get, ("optimizer", "lr_scheduler", "train_dataloader"))
         member = Membership(
-            model,
+            objects["model"],
             self._plugin,
             total_steps=state.max_steps,
             steps_from_epochs=args.max_steps <= 0,
             resumed_at=saved["global_step"],
-            processing_class=processing_class,
+            processing_class=objects.get("processing_class"),
             optimizer=optimizer,
             scheduler=scheduler,
             link=make_link() if make_link else None,
             is_training=lambda frame: serves(callback(), frame),  # the signal handler outlives a train() that raises
-            source=partial(trainer_source, trainer, dataloader) if self._open_epochs else None,
+            source=partial(trainer_source, trainer, dataloader) if self._distributes else None,
         )
         member.join()
         self.member = member
+        self._hooks.callback(member.end)
         set_aside_rolled_back(trainer, member)
         forget_rolled_back(saved, member, optimizer)
         depends_on_length = args.max_steps <= 0 and args.lr_scheduler_type != SchedulerType.CONSTANT
@@ -125,11 +119,11 @@ class TrainerAdapter:
         # A checkpoint can be newer than the run's last merge. The steps in between are repeated.
         state.max_steps += max(state.global_step - member.learner.global_step, 0)
         self._order_data(member, dataloader)
-        self._loss = RecentLoss(trainer)
+        self._loss = RecentLoss(trainer, self._hooks)
         if member.feed is not None:
-            self._data = TrainerData(trainer, member, ends_epochs=bool(num_epochs))
-            self._epochs = RunEpochs(trainer, member)
-            self._batches = Override(trainer, "get_batch_samples", self._get_batch_samples)
+            self._data = TrainerData(trainer, member, self._hooks, ends_epochs=bool(self._num_epochs))
+            self._epochs = RunEpochs(trainer, member, self._hooks)
+            self._hooks.override(trainer, "get_batch_samples", self._get_batch_samples)
         self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(scheduler, stacklevel=3)
         put_first(trainer, cast(TrainerCallback, callback()))
         self._outputs = Outputs.begin(trainer, member.learner.run_key)
@@ -155,12 +149,6 @@ class TrainerAdapter:
         if member.stop_requested:
             member.drain()
             control.should_training_stop = control.should_save = True
-            control.should_evaluate = False
-
-    def after_epoch(self) -> None:
-        """Skip the evaluation if the learner is being preempted."""
-        if self.member is not None and self.member.stop_requested:
-            self.trainer.control.should_evaluate = False
 
     def after_prediction(self) -> None:
         """Abort the evaluation if the learner is being preempted."""
@@ -168,10 +156,6 @@ class TrainerAdapter:
             if self._evaluations.is_swapped:
                 raise EvaluationAborted
             self._exit_preempted(self.member, after=None)
-
-    def after_save(self) -> None:
-        """Record that a checkpoint was saved at the current step."""
-        self._saved_at = self.trainer.state.global_step
 
     def extend_logs(self, logs: dict[str, Any]) -> None:
         """Add the run's metrics to training logs, and ``eval_of_global_model`` to evaluation logs."""
@@ -182,7 +166,7 @@ class TrainerAdapter:
             if is_global is not None:
                 added = {OF_GLOBAL_MODEL: int(is_global)}
         elif member is not None:
-            self._loss.update(logs.get("loss"))
+            self._loss.put(logs.get("loss"))
             added = member.learner.metrics()
         logs.update(added)
         if state.log_history and state.log_history[-1].get("step") == state.global_step:
@@ -211,15 +195,8 @@ class TrainerAdapter:
 
     def close(self) -> None:
         """Disconnect and remove the overrides installed for the current ``train()`` call. Idempotent."""
-        if self._batches is not None:
-            self._batches.remove()
-        for part in (self._epochs, self._data, self._loss):
-            if part is not None:
-                part.close()
-        self._epochs = self._data = None
-        if self.member is not None:
-            self.member.end()
-            self.member = None
+        self._hooks.close()
+        self.member = self._epochs = self._data = None
 
     def _prepare_arguments(self) -> None:
         trainer = self.trainer
@@ -233,7 +210,9 @@ class TrainerAdapter:
 
     def _set_initial_training_values(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._prepare_arguments()  # the script may have changed them
-        return original(*args, **kwargs)
+        values = original(*args, **kwargs)
+        self._num_epochs = values[0] if self._distributes else 0
+        return (UnboundedEpochs(values[0]), *values[1:]) if self._distributes else values
 
     def _get_batch_samples(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with self._saving_on_failure():
@@ -247,7 +226,7 @@ class TrainerAdapter:
         """Save a checkpoint of the current step, unless Trainer has done so, and return its path."""
         trainer = self.trainer
         assert self.member is not None
-        if self._saved_at != trainer.state.global_step:
+        if self._evaluations.last_saved[0] != trainer.state.global_step:
             saved_position(trainer.state).update(run_position(self.member))
             save(trainer)
         return f"{trainer.args.output_dir}/checkpoint-{trainer.state.global_step}"

@@ -6,7 +6,6 @@ import math
 import sys
 import weakref
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from typing import Any
 
 import torch
@@ -16,8 +15,8 @@ from hf_diloco.data.readers import Source
 from hf_diloco.data.sources import source_of
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.overrides import Override
-from hf_diloco.integrations.shared.position import start_position
+from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.integrations.shared.position import resumed
 from hf_diloco.integrations.shared.schedules import final_decay_steps
 from hf_diloco.integrations.trainer.checkpoints import saved_position
 
@@ -34,41 +33,30 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
     is_default = getattr(trainer.get_train_dataloader, "__func__", None) is Trainer.get_train_dataloader
     stream = trainer.train_dataset if is_default else None
     source = source_of(dataloader, trainer.accelerator, args.gradient_accumulation_steps, stream)
-    start = start_position(source, {"epochs_done": state.epoch, **saved_position(state)})
-    by_epochs = args.max_steps <= 0
-    spec = source.spec._replace(
-        num_epochs=float(args.num_train_epochs) if by_epochs else None,
-        start=0 if args.ignore_data_skip and not by_epochs else start,
+    num_epochs = float(args.num_train_epochs) if args.max_steps <= 0 else None
+    saved = (
+        {} if args.ignore_data_skip and num_epochs is None else {"epochs_done": state.epoch, **saved_position(state)}
     )
-    decay_steps = final_decay_steps(trainer.lr_scheduler)
-    return replace(source, spec=spec, warmup_steps=int(args.warmup_steps), decay_steps=decay_steps)
+    return resumed(source, saved, num_epochs, (int(args.warmup_steps), final_decay_steps(trainer.lr_scheduler)))
 
 
-class _UnboundedEpochs(int):
-    """An ``int`` that acts as an unlimited number of epochs, but is printed as the requested number in logs."""
-
-    requested: int
-
-    def __format__(self, spec: str) -> str:
-        return format(self.requested, spec)
-
-
-class OpenEpochs:
-    """Removes the limit on the number of epochs from Trainer's training loop.
+class UnboundedEpochs(int):
+    """Lifts the limit of Trainer's epoch loop, but is printed as the requested number of epochs in logs.
 
     A learner reads only part of each epoch and may have to repeat lost work, so it may need more iterations of the
     epoch loop than requested. Training still stops at ``state.max_steps``, or when ``DiLoCoCallback`` stops it.
     """
 
-    def __init__(self, trainer: Trainer) -> None:
-        self.num_epochs: int | None = None  # Trainer's own bound, once it has been lifted
-        Override(trainer, "set_initial_training_values", self._initial_values)
+    requested: int
 
-    def _initial_values(self, original: Callable[..., tuple[Any, ...]], *args: Any, **kwargs: Any) -> tuple[Any, ...]:
-        requested, *others = original(*args, **kwargs)
-        bound = _UnboundedEpochs(sys.maxsize if requested else 0)
-        self.num_epochs = bound.requested = requested
-        return bound, *others
+    def __new__(cls, requested: int) -> UnboundedEpochs:
+        """Return the largest number of epochs, or 0 if none are requested."""
+        self = super().__new__(cls, sys.maxsize if requested else 0)
+        self.requested = requested
+        return self
+
+    def __format__(self, spec: str) -> str:
+        return format(self.requested, spec)
 
 
 class _NoBatch(dict[str, Any]):
@@ -81,10 +69,11 @@ class TrainerData:
     Args:
         trainer: The Trainer. Create this object during its ``on_train_begin`` event.
         member: The learner's ``Membership``. The run must use data distribution.
+        hooks: The overrides of this ``train()`` call.
         ends_epochs: Whether to end the Trainer's current epoch when the assigned data reaches a new epoch.
     """
 
-    def __init__(self, trainer: Trainer, member: Membership, *, ends_epochs: bool) -> None:
+    def __init__(self, trainer: Trainer, member: Membership, hooks: Hooks, *, ends_epochs: bool) -> None:
         assert member.feed is not None
         self._trainer: Trainer = weakref.proxy(trainer)
         self._member = member
@@ -93,10 +82,8 @@ class TrainerData:
         self._epoch = self._feed.next_epoch
         self._num_batches = 0
         self._first_step, self._first_progress = trainer.state.global_step, self._feed.progress
-        self._overrides = [
-            Override(trainer, "get_batch_samples", self._get_batch_samples),
-            Override(trainer, "training_step", self._training_step),
-        ]
+        hooks.override(trainer, "get_batch_samples", self._get_batch_samples)
+        hooks.override(trainer, "training_step", self._training_step)
         if member.is_by_epochs:
             self._estimate_max_steps(trainer.state, self._feed.source.spec.step_size * self._feed.num_readers)
             state: Any = trainer.state
@@ -122,11 +109,6 @@ class TrainerData:
             self._estimate_max_steps(state, (progress - self._first_progress) / (state.global_step - self._first_step))
             if self._member.has_ended:
                 state.max_steps = state.global_step
-
-    def close(self) -> None:
-        """Restore the Trainer's original batch loading."""
-        for override in self._overrides:
-            override.remove()
 
     def _estimate_max_steps(self, state: TrainerState, examples_per_step: float) -> None:
         steps_left = math.ceil((self._feed.spec.limit - self._feed.progress) / max(examples_per_step, 1))

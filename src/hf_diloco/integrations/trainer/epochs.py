@@ -10,7 +10,7 @@ from typing import Any
 from transformers import Trainer, TrainerControl
 
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.overrides import Hooks
 
 
 class RunEpochs:
@@ -20,7 +20,7 @@ class RunEpochs:
     local step. Create this object in ``on_train_begin``, and only if the run uses data distribution.
     """
 
-    def __init__(self, trainer: Trainer, member: Membership) -> None:
+    def __init__(self, trainer: Trainer, member: Membership, hooks: Hooks) -> None:
         assert member.progress is not None
         assert member.feed is not None
         self._trainer: Trainer = weakref.proxy(trainer)
@@ -30,10 +30,8 @@ class RunEpochs:
         self._epoch = trainer.state.epoch = self._progress.first_epoch
         self._num_ended = int(self._epoch)
         self._is_open = False  # on_epoch_begin was sent, and on_epoch_end was not
-        self._overrides = [
-            Override(trainer.callback_handler, "on_epoch_begin", self._on_own_begin),
-            Override(trainer.callback_handler, "on_epoch_end", lambda original, args, state, control: control),
-        ]
+        hooks.override(trainer.callback_handler, "on_epoch_begin", self._on_own_begin)
+        hooks.override(trainer.callback_handler, "on_epoch_end", lambda original, args, state, control: control)
 
     def after_step(self) -> None:
         """Update ``state.epoch``, without advancing it past an epoch whose ``on_epoch_end`` has not fired yet."""
@@ -55,11 +53,6 @@ class RunEpochs:
             yield
         if not self._trainer.control.should_training_stop:
             self._begin()
-
-    def close(self) -> None:
-        """Restore the Trainer's original epoch handling."""
-        for override in self._overrides:
-            override.remove()
 
     def _next_end(self) -> float | None:
         num_complete = int(self._progress.epoch)

@@ -40,7 +40,7 @@ class Evaluations:
     def reset(self) -> None:
         """Reset the best-model tracking for a new ``train()`` call."""
         self._is_best_global = True  # a checkpoint's best model was chosen by the same rule
-        self._last_saved: tuple[int, float | None] | None = None  # step and best metric
+        self.last_saved: tuple[int, float | None] = -1, None  # the step and best metric of the last checkpoint
 
     @property
     def best_score(self) -> float | None:
@@ -57,6 +57,8 @@ class Evaluations:
     def log_save_evaluate(self, member: Membership, original: Callable[[], Any]) -> None:
         """Call ``_maybe_log_save_evaluate``, swapping in the global parameters if Trainer selects a best model."""
         trainer = self._trainer
+        if member.stop_requested and member.has_ended:  # the learner is about to exit
+            trainer.control.should_evaluate = False
         if not (trainer.control.should_evaluate and _keeps_best(trainer.args)):
             original()
             return
@@ -122,9 +124,9 @@ class Evaluations:
         state = self._trainer.state
         saved = state.global_step, state.best_metric
         is_best_step = _keeps_best(self._trainer.args) and state.best_global_step == state.global_step
-        if not (is_best_step and saved == self._last_saved):
+        if not (is_best_step and saved == self.last_saved):
             original(*args, **kwargs)
-            self._last_saved = saved
+            self.last_saved = saved
 
 
 def _keeps_best(args: TrainingArguments) -> bool:

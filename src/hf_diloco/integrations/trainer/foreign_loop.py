@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from transformers import TrainerControl, TrainerState, TrainingArguments
@@ -27,14 +28,10 @@ class ForeignLoop:
         self,
         args: TrainingArguments,
         state: TrainerState,
-        model: Any,
-        processing_class: Any,
-        optimizer: Any,
-        scheduler: Any,
-        dataloader: Any,
-        link: LearnerLink | None,
+        objects: Mapping[str, Any],
+        make_link: Callable[[], LearnerLink] | None,
     ) -> None:
-        """Join the run and block until it starts."""
+        """Join the run with the ``objects`` of ``on_train_begin``, and block until it starts."""
         if self._plugin.epochs is not None:
             raise ConfigError("--epochs needs a transformers.Trainer or an Accelerate loop. Set max_steps instead.")
         self._close()
@@ -42,13 +39,13 @@ class ForeignLoop:
         setup = LoopSetup(
             accelerator=None,
             plugin=self._plugin,
-            model=model,
-            optimizer=optimizer,
-            dataloader=dataloader,
+            model=objects["model"],
+            optimizer=objects.get("optimizer"),
+            dataloader=objects.get("train_dataloader"),
             length=Length(state.max_steps, is_inferred=args.max_steps <= 0),
-            scheduler=scheduler,
-            processing_class=processing_class,
-            link=(lambda: link) if link else None,
+            scheduler=objects.get("lr_scheduler"),
+            processing_class=objects.get("processing_class"),
+            link=make_link,
         )
         seed = args.seed if args.data_seed is None else args.data_seed
         self._session = LoopSession(setup, {**saved_position(state), "seed": seed})

@@ -17,12 +17,13 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from socket import socket
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import MessageError
 from hf_diloco.links.direct.flow_control import STATUS, ReceiveWindow, SendWindow
@@ -34,7 +35,7 @@ from hf_diloco.links.port.stripe import Stripe
 from hf_diloco.links.transports import Arrival, Document
 
 
-class Kind(enum.IntEnum):
+class FrameKind(enum.IntEnum):
     """Frame types on the control stream."""
 
     MESSAGE = 1  # JSON
@@ -48,11 +49,11 @@ CONTROL_HEADER = struct.Struct("!BI")  # kind, size
 PAYLOAD_HEADER = struct.Struct("!IQQ")  # size of the JSON, size of the payload, control messages sent before it
 _MAX_REASON_BYTES = 1024
 _MAX_SIZES = {
-    Kind.MESSAGE: MAX_FRAME_BYTES,
-    Kind.STATUS: STATUS.size,
-    Kind.STATUS_REQUEST: 0,
-    Kind.BYE: _MAX_REASON_BYTES,
-    Kind.READY: 0,
+    FrameKind.MESSAGE: MAX_FRAME_BYTES,
+    FrameKind.STATUS: STATUS.size,
+    FrameKind.STATUS_REQUEST: 0,
+    FrameKind.BYE: _MAX_REASON_BYTES,
+    FrameKind.READY: 0,
 }
 _MAX_QUEUED = 10_000  # messages in either send queue
 _LINGER_SECONDS = 1.0  # for the peer to read why the connection ends
@@ -107,7 +108,7 @@ class Connection:
         self._reason: str | None = None
         self._ended = threading.Event()
         self._peer_closed = threading.Event()
-        self._frames: deque[tuple[Kind, bytes]] = deque()
+        self._frames: deque[tuple[FrameKind, bytes]] = deque()
         self._payloads: deque[tuple[bytes, memoryview, int]] = deque()
         self._is_status_due = False
         self._sent = SendWindow()
@@ -147,7 +148,7 @@ class Connection:
                 return
             if outgoing.payload is None:
                 self._sent.num_messages_sent += 1
-                self._queue_frame(Kind.MESSAGE, outgoing.text)
+                self._queue_frame(FrameKind.MESSAGE, outgoing.text)
             else:
                 self._payloads.append((outgoing.text, outgoing.payload, self._sent.num_messages_sent))
                 self._sent.unacknowledged.append(len(outgoing.payload))
@@ -157,7 +158,7 @@ class Connection:
         """Notify the peer that the data streams are open, and call `on_ready` before sending any other frame."""
         with self._lock:
             if self._reason is None:
-                self._queue_frame(Kind.READY, b"")
+                self._queue_frame(FrameKind.READY, b"")
                 on_ready()
 
     def queued_bytes(self) -> int:
@@ -168,7 +169,7 @@ class Connection:
     def drain(self, seconds: float) -> None:
         """Wait at most `seconds` for the peer to acknowledge all messages."""
         with self._lock:
-            self._queue_frame(Kind.STATUS_REQUEST, b"")
+            self._queue_frame(FrameKind.STATUS_REQUEST, b"")
             self._progress.wait_for(lambda: self._reason is not None or self._sent.is_drained, seconds)
 
     def end(self, reason: str) -> None:
@@ -177,7 +178,7 @@ class Connection:
             if self._reason is not None:
                 return
             self._reason = reason
-            self._queue_frame(Kind.BYE, reason.encode(errors="replace")[:_MAX_REASON_BYTES])
+            self._queue_frame(FrameKind.BYE, reason.encode(errors="replace")[:_MAX_REASON_BYTES])
             self._has_payload.notify()
             self._progress.notify_all()
             self._ended.set()
@@ -201,13 +202,13 @@ class Connection:
         else:
             self.end(f"{type(error).__name__}: {error}")
 
-    def _queue_frame(self, kind: Kind, body: bytes) -> None:
+    def _queue_frame(self, kind: FrameKind, body: bytes) -> None:
         self._frames.append((kind, body))
         self._has_frame.notify()
 
     def _write_control(self) -> None:
-        kind = Kind.STATUS
-        while kind is not Kind.BYE:
+        kind = FrameKind.STATUS
+        while kind is not FrameKind.BYE:
             with self._lock:
                 self._has_frame.wait_for(
                     lambda: self._frames or self._is_status_due, tick_seconds(self._timeout_seconds)
@@ -216,17 +217,17 @@ class Connection:
                     kind, body = self._frames.popleft()
                 else:
                     self._is_status_due = False
-                    kind, body = Kind.STATUS, self._received.status()
+                    kind, body = FrameKind.STATUS, self._received.status()
             self._control.write(CONTROL_HEADER.pack(kind, len(body)) + body)
 
     def _read_control(self) -> None:
         try:
             while True:
                 kind, size = CONTROL_HEADER.unpack(self._control.read_header(CONTROL_HEADER.size))
-                if size > _MAX_SIZES.get(kind, -1) or (kind == Kind.STATUS and size != STATUS.size):
+                if size > _MAX_SIZES.get(kind, -1) or (kind == FrameKind.STATUS and size != STATUS.size):
                     raise StreamError(f"invalid control frame of kind {kind} with {size} bytes")
                 body = self._control.read(size)
-                if kind == Kind.BYE:
+                if kind == FrameKind.BYE:
                     self.end("".join(filter(str.isprintable, body.decode(errors="replace"))))
                     break
                 self._handle(kind, body)
@@ -235,20 +236,20 @@ class Connection:
         self._peer_closed.set()  # after any other error, the peer is alive and gets time to read the reason
 
     def _handle(self, kind: int, body: bytearray) -> None:
-        if kind == Kind.READY:
+        if kind == FrameKind.READY:
             if self.on_peer_ready is None:
                 raise StreamError("unexpected READY frame")
             self.on_peer_ready()
-        elif kind == Kind.MESSAGE:
+        elif kind == FrameKind.MESSAGE:
             if self.on_peer_ready is not None:
                 raise StreamError("a message arrived before the READY frame")
             self._deliver(Arrival(_parse(body), None, lambda: None, len(body)))
         with self._lock:
-            if kind == Kind.MESSAGE:
+            if kind == FrameKind.MESSAGE:
                 self._received.num_messages_delivered += 1
-            elif kind == Kind.READY:
+            elif kind == FrameKind.READY:
                 self.on_peer_ready = None
-            elif kind == Kind.STATUS_REQUEST:
+            elif kind == FrameKind.STATUS_REQUEST:
                 self._request_status()
             else:
                 self._sent.acknowledge(body)
@@ -323,3 +324,7 @@ def _parse(text: bytes | bytearray) -> Any:
         return json.loads(text)
     except (ValueError, RecursionError):
         raise StreamError("a message is not valid JSON") from None
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

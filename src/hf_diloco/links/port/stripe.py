@@ -68,7 +68,7 @@ class Stripe:
         self._has_unsent = threading.Condition(self._lock)
         self._all_sent = threading.Condition(self._lock)
         self._has_next = threading.Condition(self._lock)
-        self._has_room = threading.Condition(self._lock)
+        self._has_capacity = threading.Condition(self._lock)
         self._streams: list[Stream] = []
         self._threads: list[threading.Thread] = []
         self._over = threading.Event()
@@ -140,7 +140,7 @@ class Stripe:
             if self._num_received not in self._arrived:
                 raise EOFError
             self._num_received += 1
-            self._has_room.notify_all()
+            self._has_capacity.notify_all()
             return self._arrived.pop(self._num_received - 1)
 
     def shut_down(self) -> bool:
@@ -149,7 +149,7 @@ class Stripe:
             if self._over.is_set():
                 return False
             self._over.set()
-            for condition in (self._has_unsent, self._all_sent, self._has_next, self._has_room):
+            for condition in (self._has_unsent, self._all_sent, self._has_next, self._has_capacity):
                 condition.notify_all()
             for stream in self._streams:
                 stream.shut_down()
@@ -241,13 +241,13 @@ class Stripe:
             if size > CHUNK_BYTES:
                 raise StreamError(f"a chunk has {size} bytes; at most {CHUNK_BYTES} are allowed")
             if size:
-                self._wait_for_room(number)
+                self._wait_for_capacity(number)
                 self._store(number, stream.read(size))
 
-    def _wait_for_room(self, number: int) -> None:
+    def _wait_for_capacity(self, number: int) -> None:
         with self._lock:
             while not self._over.is_set() and number >= self._num_received + _MAX_CHUNKS_AHEAD:
-                if not self._has_room.wait(2 * self._stall_seconds):  # a stalled stream reports its own error first
+                if not self._has_capacity.wait(2 * self._stall_seconds):  # a stalled stream reports its own error first
                     raise StreamError(f"chunk {number} arrived, but chunk {self._num_received} is still outstanding")
             if self._over.is_set():
                 raise EOFError

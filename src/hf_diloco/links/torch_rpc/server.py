@@ -264,12 +264,12 @@ class RpcServer:
 
     def _answer_puts(self) -> None:
         with self._lock:
-            has_room = self._pool.held_bytes < MAX_HELD_BYTES
+            has_capacity = self._pool.held_bytes < MAX_HELD_BYTES
             waiting = []
             for number, is_last, future in self._unanswered:
                 is_delivered = number < self._next_transfer
                 is_oldest = number == self._next_transfer
-                if (is_delivered and has_room) or (not is_last and (has_room or is_oldest)):
+                if (is_delivered and has_capacity) or (not is_last and (has_capacity or is_oldest)):
                     future.set_result(None)
                 else:
                     waiting.append((number, is_last, future))
