@@ -2,6 +2,7 @@
 
 import importlib
 import math
+import re
 from dataclasses import replace
 
 import pytest
@@ -30,8 +31,9 @@ def train(quality, **changes):
 
 
 def test_docs_match_the_recorded_results(quality):
-    for name, table in quality.tables(quality.Results(BENCHMARKS / "quality_results.jsonl")).items():
-        assert f"<!-- table: {name} -->\n{table}\n" in quality.PAGE.read_text("utf-8")
+    tables = quality.tables(quality.Results(BENCHMARKS / "quality_results.jsonl"))
+    shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", quality.PAGE.read_text("utf-8")))
+    assert shown == {name: f"{tables[name]}\n" for name in ("tasks", "boost", "traffic")}
 
 
 @pytest.mark.parametrize("data_parallel", [False, True])
