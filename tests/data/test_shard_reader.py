@@ -236,7 +236,7 @@ UNSPLITTABLE = {
     "skip after shuffle": lambda: generated().shuffle(seed=0).skip(10),
     "with_indices": lambda: generated().map(lambda row, index: row, with_indices=True),
     "a single shard": lambda: generated(files=[0]),
-    "a few rows": lambda: datasets.Dataset.from_dict({"id": range(20)}).to_iterable_dataset(10),
+    "fewer than 8 rows": lambda: datasets.Dataset.from_dict({"id": range(20)}).to_iterable_dataset(10),
     "stay together": lambda: generated().map(like_grpo, batched=True, batch_size=2),
 }
 

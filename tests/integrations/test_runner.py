@@ -146,6 +146,7 @@ for source in (batches, {source}, batches):
     code, log = start(body, HF_DILOCO_TOTAL_STEPS="10")
     assert code == expected, log
     assert ("catch StopIteration" in log) == (expected == NOT_ATTACHABLE)
+    assert "the same length as the script" not in log
 
 
 @pytest.mark.conformance

@@ -214,7 +214,8 @@ class StreamReader:
             logger.warning(
                 "Every rank of every learner reads and preprocesses the whole training stream, and a restart reads it "
                 "again from the start of the epoch, because %s. This is slow for a large corpus. A stream of "
-                "`datasets` with at least two files per rank and DataLoader worker is read only once.",
+                "`datasets` is read only once if it has at least two files of a few hundred rows per rank and "
+                "DataLoader worker.",
                 source.why_unsplit or "it has too few shards for this run, or the run was started that way",
             )
 

@@ -112,7 +112,7 @@ class SplitStream:
                 has_long_shard |= len(rows) == count or sum(map(len, rows)) >= _MIN_PACKED_BYTES
                 samples.append((key, xxhash.xxh64_hexdigest(b"".join(rows[:_MIN_ROWS]))))
         if not has_long_shard:
-            raise NotSplittableError("its shards hold only a few rows each")
+            raise NotSplittableError(f"its shards hold fewer than {count} rows each")
         return tuple(samples)
 
     def _any_shard(self) -> Shard:

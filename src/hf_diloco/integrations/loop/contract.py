@@ -32,6 +32,7 @@ class Contract:
         planned_passes: The number of passes over the dataloader that these steps take, or 0 for a stream.
         is_inferred: Whether the length of the run was taken from the scheduler.
         starts_with_run: Whether the script's first pass is the first epoch of a run by epochs.
+        is_broken: Whether the loop was stopped because of a rule.
     """
 
     def __init__(
@@ -55,14 +56,14 @@ class Contract:
         self._num_groups = len(setup.optimizer.param_groups)
         self._num_passes = 0  # that trained
         self._last_pass = 0
-        self._has_loaded = False
+        self._has_loaded = self.is_broken = False
 
     def check_step(self, pass_number: int, reading: list[Any]) -> None:
         """Check an optimizer step before it is taken. ``reading`` holds the dataloaders that are being read."""
         self._num_passes += pass_number != self._last_pass
         self._last_pass = pass_number
         if self._has_loaded:
-            reject(
+            self._reject(
                 "the loop trains after accelerator.load_state replaced the global parameters. Load a checkpoint "
                 "before the first loop over the training dataloader or after the last. To go back in a run, resume it "
                 "from an earlier step."
@@ -77,7 +78,7 @@ class Contract:
         schedule = self._schedule
         if self.is_inferred and (schedule.accumulation > 1 or not schedule.per_step):
             problem = "accumulates gradients by hand" if schedule.per_step else "does not step it with the optimizer"
-            reject(
+            self._reject(
                 f"the run's length was taken from the scheduler, but that is ambiguous, because the script {problem}. "
                 f"Start a new run with an explicit length. {SET_LENGTH}"
             )
@@ -85,7 +86,7 @@ class Contract:
             return
         slack = max(LENGTH_TOLERANCE * self.planned_updates, self.planned_passes * (schedule.accumulation - 1))
         if self._in_run_steps(self._restored_step - MAX_LOCAL_STEPS) - self._first_step > slack:
-            reject(
+            self._reject(
                 f"the scheduler was restored to step {self._restored_step}, but the run starts earlier, so the "
                 "learning rate would jump. Start a new run, and either resume with accelerator.load_state and "
                 "accumulate with accelerator.accumulate, or load only the weights and schedule the remaining steps."
@@ -106,14 +107,14 @@ class Contract:
         else:
             ends_with_schedule = num_updates == steps < self.planned_updates
         if steps and ends_with_schedule and not (member.holds_global or member.stop_requested):
-            reject(
+            self._reject(
                 f"the script ended with its schedule of {steps} steps, but the run takes {self.planned_updates}, so "
                 f"its model is not the run's. Start a new run with the length of the script. {SET_LENGTH}"
             )
         # A loop that counts its steps makes more passes with several learners, but ends at the planned step.
         has_more_epochs = self._num_passes > self.planned_passes and num_updates != self.planned_updates
         if has_more_epochs and self.is_inferred and self.starts_with_run and self._schedule.is_periodic:
-            reject(
+            self._reject(
                 f"the run ended after {self.planned_passes} epochs, as T_max implies, but the script made "
                 f"{self._num_passes} passes. To train the others, launch it again with --epochs {self._num_passes}."
             )
@@ -121,7 +122,7 @@ class Contract:
     def reject_next(self) -> NoReturn:
         """Stop a script that has failed with ``StopIteration``. A restart would fail in the same way."""
         has_ended = self._session.member.holds_global
-        reject(
+        self._reject(
             "the script calls next() on a dataloader whose pass has ended. A learner's pass can be shorter than "
             "len(dataloader) was before it. Iterate with `for batch in dataloader`, or catch StopIteration."
             + (" The run has finished, and its model is in RUN_DIR/model." if has_ended else "")
@@ -131,6 +132,10 @@ class Contract:
         """Record that the script has replaced its parameters after training, so that it may not train again."""
         self._has_loaded = True
 
+    def _reject(self, reason: str) -> NoReturn:
+        self.is_broken = True
+        reject(reason)
+
     def _in_run_steps(self, scheduler_steps: int) -> int:
         """Convert scheduler steps to the steps of the run, in which each batch accumulated by hand counts."""
         return scheduler_steps * (self._schedule.accumulation if self._session.member.is_by_epochs else 1)
@@ -138,7 +143,7 @@ class Contract:
     def _check_loaders(self, reading: list[Any]) -> None:
         later = self._session.setup.accelerator._dataloaders[self._num_loaders :]
         if self._session.member.is_by_epochs and reading and all(loader in later for loader in reading):
-            reject(
+            self._reject(
                 "the loop trains on a dataloader that it prepared after joining the run, so its epochs cannot be "
                 "divided among the learners. Prepare one dataloader before the loop, or start a new run with "
                 "--total-steps, in which each learner reads later dataloaders in full."
@@ -150,7 +155,7 @@ class Contract:
         added = {id(one) for group in groups[self._num_groups :] for one in group["params"] if one.requires_grad}
         self._num_groups = len(groups)
         if added and added - set(map(id, setup.model.parameters())):
-            reject(
+            self._reject(
                 "the optimizer gained parameters that are not in the run's model. Give them to the optimizer "
                 "before the loop with a learning rate of 0, or use a separate run for each stage."
             )

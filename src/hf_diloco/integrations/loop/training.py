@@ -234,6 +234,8 @@ class AttachedTraining:
         finally:
             self.session.close()
         self.outputs.guard.training_stopped()
+        if self.contract.is_broken:  # the user has been given another remedy
+            return
         say(
             "the script stopped training before the end of the run, so what it saved holds this learner's local "
             "parameters. Its steps are merged into `model` in the run directory. If this was not early stopping, give "
