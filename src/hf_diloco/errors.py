@@ -64,6 +64,12 @@ class LearnerEvictedError(LearnerRefusedError):
     exit_code = 78
 
 
+class RunLostError(LearnerRefusedError):
+    """The syncer has lost the learner's run. An automatic restart could train a new model over its checkpoints."""
+
+    exit_code = 78
+
+
 class MessageError(DiLoCoError):
     """A peer sent an invalid message."""
 

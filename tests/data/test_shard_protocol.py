@@ -7,8 +7,10 @@ import pytest
 from data_world import SYNC_EVERY, World, hello, sharded
 
 from hf_diloco.core import messages as ms
+from hf_diloco.core.data_bookmark import read_bookmark
 from hf_diloco.core.data_records import SHARD_SIZE, StepData, shard_key
 from hf_diloco.core.data_shards import Component
+from hf_diloco.core.spans import size_of
 
 pytestmark = pytest.mark.fast
 
@@ -241,3 +243,11 @@ def test_new_run_starts_over_if_the_bookmark_does_not_fit(change):
     world = new_run(bookmark, files, seed=int(change == "seed"))
     assert finish(world)[1] == examples_of(files)
     assert ["read from its start" in text for text in world.warnings] == [True]
+
+
+def test_bookmark_stays_current_while_long_shards_are_read():
+    files = {f"file-{number}": 1000 for number in range(24)}
+    (world := make_world(files, total_steps=200)).run(until=30)
+    known = read_bookmark(world.learners[0].cursor.lease.bookmark, world.spec)
+    num_behind = len(world.in_global_model()) - size_of(known.trained)
+    assert 0 <= num_behind <= 3 * SYNC_EVERY * BATCH * len(SPEEDS) < size_of(known.trained)

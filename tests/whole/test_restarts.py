@@ -249,8 +249,9 @@ def test_syncer_without_checkpoints_rejects_running_learners(tmp_path: Path) -> 
             threading.Event().wait(0.005)
             learner.step(tokens=1)
 
-    with pytest.raises(LearnerRefusedError, match="no checkpoint to resume from"):
+    with pytest.raises(LearnerRefusedError, match="no checkpoint to resume from") as raised:
         train_on()
+    assert raised.value.exit_code == 78, "a restart could train a new model over the learner's checkpoints"
     learner.close()
     world.syncer.stop()
     world.join()

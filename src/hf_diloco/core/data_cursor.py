@@ -219,6 +219,8 @@ class DataCursor:
         if not (self._must_request or self.has_news) and self.lease is not None:
             num_new = self._num_read - self._num_read_at_request
             is_stale = num_new * len(self.lease.readers) * _PROGRESS_UPDATES >= self.plan.spec.limit
+            if self._stock is not None and progress.welcome is not None:  # only a lease renews the bookmark
+                is_stale = num_new >= max(lead_steps, progress.welcome.sync_every) * step_size
             is_low = 2 * len(self._leased) < lead or any(num_shards_wanted)
             is_denied = is_waiting or (self._stock is not None and self.lease.is_scarce)
             is_early = is_denied and not num_new and now < self._requested_at + _POLL_SECONDS

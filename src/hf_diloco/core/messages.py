@@ -248,6 +248,7 @@ class Refused:
 
     reason: str  # the cause and the remedy
     is_evicted: bool = False
+    is_run_lost: bool = False  # the learner may hold the only current model
 
 
 @dataclass(frozen=True, kw_only=True)

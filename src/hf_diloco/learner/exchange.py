@@ -28,7 +28,7 @@ from hf_diloco.core.memory import BufferRecycler
 from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, LearnerState, Operation
-from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError, MessageError
+from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError, MessageError, RunLostError
 from hf_diloco.kernels import arithmetic_for, check_environment
 from hf_diloco.learner.constants import ConstantsClient
 from hf_diloco.learner.data_client import DataClient
@@ -313,6 +313,7 @@ class Exchange:
             self.final_buffers = payload.numpy().tobytes()
         elif isinstance(message, ms.Refused):
             kind = LearnerEvictedError if message.is_evicted else LearnerRefusedError
+            kind = RunLostError if message.is_run_lost else kind
             self._fail(kind(f"The syncer rejected learner {self._learner_id}: {message.reason}"))
         elif isinstance(message, ms.UpdateRefused):
             logger.log(

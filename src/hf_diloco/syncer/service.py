@@ -280,7 +280,9 @@ class Syncer:
                 self._reject(
                     learner_id,
                     f"This learner has trained to step {hello.global_step}, but the syncer has no checkpoint to resume "
-                    "from. Start the syncer with that run's --run-dir, or restart the learner to begin a new run.",
+                    "from. Start the syncer with that run's --run-dir or --mirror, or begin a new run with a command "
+                    "that resumes from the learner's checkpoint.",
+                    is_run_lost=True,
                 )
                 return
             if problem := num_fragments_error(self.config, hello):
@@ -356,10 +358,10 @@ class Syncer:
         run.tick()
         return run
 
-    def _reject(self, learner_id: int, reason: str) -> None:
+    def _reject(self, learner_id: int, reason: str, *, is_run_lost: bool = False) -> None:
         logger.warning("[syncer] Rejected learner %d: %s", learner_id, reason)
         self._tape.record(events.Refusal(learner_id=learner_id, reason=reason))
-        self._links.send([learner_id], ms.Refused(reason=reason))
+        self._links.send([learner_id], ms.Refused(reason=reason, is_run_lost=is_run_lost))
 
     def status(self) -> dict[str, Any]:
         """Return the run's status, as written to ``status.json`` every second."""
