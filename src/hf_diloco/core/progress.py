@@ -227,12 +227,10 @@ class LearnerState:
             case ms.Welcome():
                 self._on_welcome(message)
             case ms.SendValues():
-                self._priority_operations[OperationKind.SUPPLY] = Operation(OperationKind.SUPPLY)
+                self._prioritize(OperationKind.SUPPLY)
             case ms.Start():
                 self.started_at = message.outer_step
-                self._priority_operations[OperationKind.ADVANCE_CLOCK] = Operation(
-                    OperationKind.ADVANCE_CLOCK, outer_step=message.outer_step
-                )
+                self._prioritize(OperationKind.ADVANCE_CLOCK, message.outer_step)
             case ms.Publication():
                 return self._on_publication(message)
             case ms.Ask():
@@ -256,6 +254,9 @@ class LearnerState:
                 self.uploads = message.uploads
         return None
 
+    def _prioritize(self, kind: OperationKind, outer_step: int = 0) -> None:
+        self._priority_operations[kind] = Operation(kind, outer_step=outer_step)
+
     def _on_welcome(self, message: ms.Welcome) -> None:
         if self.welcome is None:
             self.fragments = [LocalFragment(index) for index in range(message.num_fragments)]
@@ -267,9 +268,7 @@ class LearnerState:
         elif message.legacy_digest not in ("", self.welcome.legacy_digest):
             raise LearnerRefusedError("The syncer now serves a different run. Restart this learner to join it.")
         if self.welcome is None or self.welcome.total_steps != message.total_steps:
-            self._priority_operations[OperationKind.WELCOME] = Operation(
-                OperationKind.WELCOME
-            )  # all ranks need the run's length
+            self._prioritize(OperationKind.WELCOME)  # all ranks need the run's length
         self.welcome = message
 
     def _on_publication(self, message: ms.Publication) -> Action | None:

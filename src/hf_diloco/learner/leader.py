@@ -248,16 +248,12 @@ class Leader(Rank):
         return has_data
 
     def _waits_for_data(self, log: WaitLog) -> Control:
-        progress = self._exchange.progress
+        link = self._exchange.progress.link
         self._exchange.check()
-        is_lost = (
-            not progress.link.is_up and time.monotonic() - progress.link.down_since > self._plugin.lost_timeout_seconds
-        )
+        is_lost = not link.is_up and time.monotonic() - link.down_since > self._plugin.lost_timeout_seconds
         if self._is_over or self.interrupted or is_lost:
             return Control.ABORT
-        log.waiting_for(
-            "the other learners to finish their data" if progress.link.is_up else "the syncer to lease data"
-        )
+        log.waiting_for("the other learners to finish their data" if link.is_up else "the syncer to lease data")
         return Control.DONE if self.data.poll() else Control.CONTINUE
 
     @property
@@ -268,9 +264,8 @@ class Leader(Rank):
     @property
     def has_peers(self) -> bool:
         """Whether the run expects more than one learner or has already merged an update from another learner."""
-        return self._exchange.progress.counters.has_peers or (
-            self._welcome is not None and self._welcome.expected_learners > 1
-        )
+        expects_peers = self._welcome is not None and self._welcome.expected_learners > 1
+        return expects_peers or self._exchange.progress.counters.has_peers
 
     @property
     def versions(self) -> tuple[object, ...]:

@@ -34,9 +34,8 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
     stream = trainer.train_dataset if is_default else None
     source = source_of(dataloader, trainer.accelerator, args.gradient_accumulation_steps, stream)
     num_epochs = float(args.num_train_epochs) if args.max_steps <= 0 else None
-    saved = (
-        {} if args.ignore_data_skip and num_epochs is None else {"epochs_done": state.epoch, **saved_position(state)}
-    )
+    starts_over = args.ignore_data_skip and num_epochs is None
+    saved = {} if starts_over else {"epochs_done": state.epoch, **saved_position(state)}
     return resumed(source, saved, num_epochs, (int(args.warmup_steps), final_decay_steps(trainer.lr_scheduler)))
 
 
