@@ -8,6 +8,8 @@ from pathlib import Path
 
 if "--fail" in sys.argv:
     sys.exit("a mistake in the script")
+if "--refused" in sys.argv:
+    sys.exit(78)
 if "--without-us" in sys.argv:
     sys.exit(0)
 if "--deaf" in sys.argv:

@@ -195,6 +195,13 @@ def test_run_ends_when_all_scripts_fail(launch):
 
 
 @pytest.mark.long
+def test_exit_code_says_that_a_restart_would_not_help(launch):
+    run = launch("--refused", options=("--restart",))
+    assert run.wait() == 78, run.text()
+    run.assert_nothing_left()
+
+
+@pytest.mark.long
 def test_dead_processes_are_restarted(launch):
     """Kill a learner and then the syncer, and check that training continues."""
     run = launch("--steps", 100_000, "--slow", options=("--restart",))

@@ -21,6 +21,7 @@ from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.monitoring.status import remember_resume_command
+from hf_diloco.processes.target import NOT_ATTACHABLE
 
 _RAY = "Ray cluster"
 
@@ -151,7 +152,8 @@ def launch(
     the script, with {learner_id} replaced by each learner's id.
 
     Ctrl-C or SIGTERM stops the run gracefully and saves the global model. A second Ctrl-C kills the learners. The exit
-    code is 0 if the run finished and no learner failed permanently, and 1 otherwise.
+    code is 0 if the run finished and no learner failed permanently, 78 if it did not finish and a learner exited with
+    78, and 1 otherwise.
     """
     command = options.script_command(script, script_args, module)
     if num_learners is None:
@@ -208,7 +210,8 @@ def launch(
             advice = "Fix the cause of the failure first. " if has_failures else ""
             display.message(f"{advice}To resume the run: {resume_command}")
     if not result.ok:
-        raise typer.Exit(1)
+        is_refused = not result.finished and NOT_ATTACHABLE in result.failed_learners.values()
+        raise typer.Exit(NOT_ATTACHABLE if is_refused else 1)
 
 
 def _parse_variable(assignment: str) -> tuple[str, str]:
