@@ -117,12 +117,18 @@ def kill_a_learner(process, directory):
         with suppress(psutil.NoSuchProcess):
             if child.cmdline()[1:3] == ["-m", RUNNER]:
                 learners.setdefault(int(child.environ()["HF_DILOCO_LEARNER_ID"]), child)
-    learners[1 - victim].suspend()
+    other = learners[1 - victim]  # trl trains in a child process
+    paused = [other, *(child for child in other.children(recursive=True) if not child.name().startswith("hfd-"))]
+    for one in paused:
+        with suppress(psutil.NoSuchProcess):
+            one.suspend()
     try:
         learners[victim].kill()
         until(lambda: num_starts() >= 2, "the restarted learner")
     finally:
-        learners[1 - victim].resume()
+        for one in paused:
+            with suppress(psutil.NoSuchProcess):
+                one.resume()
     return victim
 
 
