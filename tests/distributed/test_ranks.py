@@ -71,7 +71,9 @@ def test_learners_with_different_layouts_train_together(start_run: Any) -> None:
         run.start_learner(learner_id, launcher=launcher, kind=kind, max_steps=60, step_seconds=0.3, evaluate=8)
     for process in (*run.learners.values(), run.syncer):
         assert process.wait() == 0, process.tail()
-    assert sum(len(line["participants"]) == 3 for line in run.rounds()) >= 6
+    assert any(len(line["participants"]) == 3 for line in run.rounds())  # how many depends on their speeds
+    merged = {(one["learner_id"], line["fragment_index"]) for line in run.rounds() for one in line["participants"]}
+    assert merged == {(learner_id, index) for learner_id in range(3) for index in range(4)}
     check_best(run)
     saved = latest_run(RunDirectory(run.directory, create=False)).tensors()
     for learner_id, kind in enumerate(kinds):
