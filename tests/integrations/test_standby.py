@@ -14,6 +14,8 @@ if "--change" in sys.argv:
     os.environ.setdefault("HF_HUB_ETAG_TIMEOUT", "7")
 if "--dotenv" in sys.argv:
     exec("os.environ['HF_HUB_ETAG_TIMEOUT'] = '7'", {"__name__": "dotenv.main", "os": os})
+if "--keep" in sys.argv:
+    exec("os.environ['PYTORCH_NVML_BASED_CUDA_CHECK'] = '1'", {"__name__": "deepspeed", "os": os})
 from huggingface_hub import constants
 print(__name__, constants.HF_HUB_ETAG_TIMEOUT, sys.argv)
 """

@@ -18,7 +18,8 @@ from hf_diloco.links.host import helper
 from hf_diloco.links.torch_rpc import CLIENT_ROLE, FORK_SERVER
 from hf_diloco.processes.target import RUNNER
 
-_PRELOADED = ("accelerate", "datasets", "hf_diloco", "huggingface_hub", "torch", "transformers")
+# These set variables for their own use, as they would in a new process.
+_LIBRARIES = ("accelerate", "datasets", "deepspeed", "hf_diloco", "huggingface_hub", "torch", "transformers")
 # The preloaded libraries read variables with these prefixes when they are imported.
 _READ_AT_IMPORT = (
     "HF_", "HUGGINGFACE_", "TRANSFORMERS_", "TORCH_", "PYTORCH_", "CUDA_", "OMP_", "MKL_", "OPENBLAS_", "XDG_", "USE_",
@@ -62,7 +63,7 @@ def _restart_if_environment_changes(
     module = frame.f_globals.get("__name__", "")
     is_library = "-packages" in path or module.startswith("hf_diloco.")
     is_script = module == "__main__" or (path.startswith(sources) and not is_library)
-    if is_script or (name.startswith(_READ_AT_IMPORT) and module.partition(".")[0] not in _PRELOADED):
+    if is_script or (name.startswith(_READ_AT_IMPORT) and module.partition(".")[0] not in _LIBRARIES):
         os.chdir(directory)
         os.execv(sys.executable, [sys.executable, "-m", RUNNER, *argv])
 
