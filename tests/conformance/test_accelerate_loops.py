@@ -53,6 +53,9 @@ def train(path, script, *arguments, num_ranks=1, **environment):
             victim = int(os.readlink(path / "killed"))
             learners[victim].wait()
             learners[victim] = start(victim)
+            # Each rank of the script lists the checkpoints while the other learner adds new ones.
+            while learners[victim].wait() and "load different checkpoints" in learners[victim].tail():
+                learners[victim] = start(victim)
         for process in learners:
             assert process.wait() == 0, process.tail()
         run.syncer.signal(signal.SIGTERM)

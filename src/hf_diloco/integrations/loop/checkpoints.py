@@ -12,7 +12,9 @@ from typing import Any
 
 from accelerate import Accelerator
 from accelerate.scheduler import AcceleratedScheduler
+from accelerate.utils import gather_object
 
+from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.loop import state_directories as states
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
@@ -87,20 +89,25 @@ class LoopCheckpoints:
             )
 
     def load(self, accelerator: Accelerator, load_state: Callable[[Any], Any], input_dir: Any) -> dict[str, Any]:
-        """Load with Accelerate's ``load_state`` and return the learner's state."""
+        """Load with Accelerate's ``load_state`` and return the learner's state. Must be called on all ranks."""
+        is_named = input_dir is not None
         if input_dir is None and (automatic := _automatic_directory(accelerator)):
             input_dir = next(reversed(self._own_checkpoints(automatic) or _numbered(automatic)), None)
         if input_dir is None:
             load_state(None)  # raises Accelerate's own error
         checkpoint = Path(input_dir).expanduser()
-        if source := states.find_state(checkpoint, self.learner_id):
+        source, state = self._find(checkpoint)
+        if shares_directory():  # another learner may save after one rank has looked, and before the next one does
+            by_rank = gather_object([(checkpoint, source, state)])
+            if is_named and len(named := sorted({str(one[0]) for one in by_rank})) > 1:
+                raise DiLoCoError(
+                    f"The ranks of this learner load different checkpoints ({', '.join(named)}), probably because "
+                    "another learner saved one while they were looking for the newest. Restart this learner."
+                )
+            checkpoint, source, state = by_rank[0]
+        if source is not None:
             load_state(str(source))
-            state = _read(source / states.STATE_FILE)
-        elif states.states_in(checkpoint):
-            state = self._load_earlier(load_state, checkpoint)
-        else:
-            load_state(str(checkpoint))
-            state = _plain_state(accelerator, checkpoint)
+        state = _plain_state(accelerator, checkpoint) if state is None else state
         self._latest = checkpoint.absolute(), state["num_updates"]
         return state
 
@@ -123,19 +130,23 @@ class LoopCheckpoints:
         path = _automatic_directory(accelerator) or (self._latest and _next_path(*self._latest, num_updates))
         return path or (Path(accelerator.project_dir or ".", _RESCUED) if is_needed else None)
 
-    def _load_earlier(self, load_state: Callable[[Any], Any], checkpoint: Path) -> dict[str, Any]:
-        """Load the newest complete checkpoint of a series instead of one whose save was interrupted."""
+    def _find(self, checkpoint: Path) -> tuple[Path | None, dict[str, Any] | None]:
+        """Return the directory to load, if any, and the learner's state, which plain training has not stored.
+
+        A checkpoint whose save was interrupted is replaced by the newest complete one of its series.
+        """
+        if source := states.find_state(checkpoint, self.learner_id):
+            return source, _read(source / states.STATE_FILE)
+        if not states.states_in(checkpoint):
+            return checkpoint, None
         match = _NUMBERED.fullmatch(checkpoint.name)
         series = _numbered(checkpoint.parent, match[1]) if match else []
         source = next(filter(None, (states.find_state(one, self.learner_id) for one in reversed(series))), None)
         say(f"{checkpoint} is incomplete. Training continues from {source or 'the parameters of the run'}.")
-        state = {"num_updates": 0}
-        if source is not None:
-            load_state(str(source))
-            state = _read(source / states.STATE_FILE)
+        state = {"num_updates": 0} if source is None else _read(source / states.STATE_FILE)
         # The script takes its own step count from the name of the checkpoint that it asked for.
         asked = [_read(one / states.PARTIAL_STATE_FILE).get("num_updates", 0) for one in states.states_in(checkpoint)]
-        return {**state, "num_updates": max([state["num_updates"], *asked])}
+        return source, {**state, "num_updates": max([state["num_updates"], *asked])}
 
     def _own_checkpoints(self, directory: Path) -> list[Path]:
         """Return the numbered checkpoints that this learner or plain training has saved, oldest first."""
