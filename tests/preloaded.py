@@ -219,7 +219,6 @@ def run_launcher(command: list[str], environment: dict[str, str]) -> None:
 
 def prepare_descendant(command: list[str]) -> None:
     """Arrange that the processes which a launcher's descendant starts are forked too."""
-    from hf_diloco.links.host import helper
 
     match command[1:]:
         case ["-m", "hf_diloco.processes.guard", *_]:
@@ -228,12 +227,8 @@ def prepare_descendant(command: list[str]) -> None:
             descendants.replace_execv()
         case ["-m", "hf_diloco.cli.main", "syncer", *_] if uses_rpc():
             start_fork_server("gateway")
-        case ["-m", "hf_diloco.integrations.runner", *_] if uses_rpc():
+        case ["-m", "hf_diloco.integrations.runner" | "hf_diloco.integrations.standby", *_] if uses_rpc():
             start_fork_server("courier")
-        case ["-m", "hf_diloco.integrations.standby", *_] if uses_rpc():
-            start_fork_server("courier")
-            start = helper.start  # a standby calls it to fill `ahead`
-            helper.start = lambda module, arguments: helper.ahead.pop(module, None) or start(module, arguments)
         case _ if os.environ.get("RANK") == "0" and uses_rpc():
             start_fork_server("courier")
 

@@ -6,16 +6,16 @@ has imported them and started its RPC fork server. The process runs the training
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import sys
 from functools import partial
 from typing import Any
 
-from hf_diloco.config import choose_transport
 from hf_diloco.integrations.runner import find_target, run
 from hf_diloco.links.host import helper
-from hf_diloco.links.torch_rpc import CLIENT_ROLE, FORK_SERVER
+from hf_diloco.links.prestart import prestart_link
 from hf_diloco.processes.target import RUNNER
 
 # These set variables for their own use, as they would in a new process.
@@ -32,10 +32,11 @@ def main() -> None:
     target = find_target(argv)
     target.set_import_path()
     if target.kind != "executable":
-        if choose_transport() != "direct":
-            helper.ahead[FORK_SERVER] = helper.start(FORK_SERVER, [CLIENT_ROLE])
+        prestart_link()
         for name in ("transformers", "accelerate"):
             importlib.import_module(f"hf_diloco.integrations.{name}")
+        gc.collect()
+        gc.freeze()  # otherwise the script's first allocations start a full collection of the libraries' objects
     helper.set_name("standby")
     sys.stdin.read()
     helper.set_name("learner")

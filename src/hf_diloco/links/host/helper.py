@@ -32,6 +32,7 @@ PARENT_POLL_SECONDS = 0.2
 _THREAD_STACK_BYTES = 8 << 20  # with less, deeply nested JSON can overflow the stack on Python 3.12 and later
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
+_SETTINGS = ("HF_DILOCO_PROXY", "HF_DILOCO_LOG_LEVEL")  # the variables that a helper reads
 
 
 def begin(name: str) -> tuple[socket.socket, int]:
@@ -98,7 +99,9 @@ def require_linux() -> None:
         )
 
 
-ahead: dict[str, tuple[subprocess.Popen[bytes], socket.socket]] = {}  # processes that a standby learner has started
+ahead: dict[str, tuple[subprocess.Popen[bytes], socket.socket]] = {}  # processes that wait for their first use
+_settings_ahead: dict[str, list[str | None]] = {}  # the values of _SETTINGS when each of them was started
+os.register_at_fork(after_in_child=ahead.clear)  # they belong to the parent
 has_opened_link = threading.Event()  # once set, a standby learner must not restart itself
 
 
@@ -116,6 +119,18 @@ def start(module: str, arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes
             cwd="/" if sys.version_info < (3, 11) else None,  # Python 3.10 ignores PYTHONSAFEPATH
         )
     return process, ours
+
+
+def start_ahead(module: str, arguments: Sequence[str]) -> None:
+    """Start a helper process for a later `Helper`, unless one is waiting already."""
+    if module not in ahead:
+        with contextlib.suppress(OSError):  # `Helper` tries again and reports the error
+            ahead[module] = start(module, arguments)
+            _settings_ahead[module] = _settings()
+
+
+def _settings() -> list[str | None]:
+    return [os.environ.get(name) for name in _SETTINGS]
 
 
 def end_unused() -> None:
@@ -138,6 +153,8 @@ class Helper:
         on_message: Callable[[dict[str, Any]], None],
         on_closed: Callable[[str], None],
     ) -> None:
+        if _settings_ahead.pop(module, _settings()) != _settings():  # the script has changed them
+            end_unused()
         self._process, ours = ahead.pop(module) if module in ahead else start(module, arguments)
         self.channel = Channel(ours, loop, lambda message, _payload, _release: on_message(message), on_closed)
 

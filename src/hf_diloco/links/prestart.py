@@ -1,0 +1,15 @@
+"""Starts a learner's helper processes early, so that they import torch while the training script does."""
+
+from __future__ import annotations
+
+import os
+
+from hf_diloco.config import TRANSPORT_VARIABLE
+from hf_diloco.links.host import helper
+from hf_diloco.links.torch_rpc import CLIENT_ROLE, FORK_SERVER
+
+
+def prestart_link() -> None:
+    """Start the RPC fork server for this process's first link, unless it is running or RPC is turned off."""
+    if os.environ.get(TRANSPORT_VARIABLE) != "direct":
+        helper.start_ahead(FORK_SERVER, [CLIENT_ROLE])

@@ -1,0 +1,62 @@
+"""Tests for helper processes that start before their link is opened."""
+
+import os
+
+import pytest
+
+from hf_diloco.links.host import helper
+from hf_diloco.links.host.loop import Loop
+from hf_diloco.links.prestart import prestart_link
+from hf_diloco.links.torch_rpc import CLIENT_ROLE, FORK_SERVER
+
+pytestmark = pytest.mark.distributed
+
+
+@pytest.fixture(autouse=True)
+def clean(monkeypatch):
+    monkeypatch.delenv("HF_DILOCO_TRANSPORT", raising=False)
+    helper.end_unused()
+    yield
+    helper.end_unused()
+
+
+def pid_of_next_helper():
+    loop = Loop()
+    loop.start("test")
+    used = helper.Helper(loop, FORK_SERVER, [CLIENT_ROLE], lambda _message: None, lambda _reason: None)
+    used.kill()
+    used.end()
+    loop.stop()
+    used.channel.close()
+    return used.pid
+
+
+def test_link_uses_the_process_that_was_started_first():
+    prestart_link()
+    pid = helper.ahead[FORK_SERVER][0].pid
+    prestart_link()
+    assert pid_of_next_helper() == pid
+
+
+@pytest.mark.parametrize(("name", "value"), [("PROXY", "socks5://127.0.0.1:1"), ("LOG_LEVEL", "CRITICAL")])
+def test_process_is_replaced_if_the_script_changes_its_settings(monkeypatch, name, value):
+    prestart_link()
+    process, _ = helper.ahead[FORK_SERVER]
+    monkeypatch.setenv(f"HF_DILOCO_{name}", value)
+    assert pid_of_next_helper() != process.pid
+    assert process.poll() is not None
+
+
+def test_direct_transport_starts_no_process(monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_TRANSPORT", "direct")
+    prestart_link()
+    assert not helper.ahead
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_forked_child_leaves_the_process_to_its_parent():
+    prestart_link()
+    if not (pid := os.fork()):
+        os._exit(len(helper.ahead))
+    assert os.waitpid(pid, 0)[1] == 0
+    assert helper.ahead[FORK_SERVER][0].poll() is None
