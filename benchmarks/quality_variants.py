@@ -18,17 +18,18 @@ from hf_diloco.core.codec import slabs
 from hf_diloco.core.outer import OuterOptimizer
 
 
-def _newton_schulz_(blocks: Tensor, wire_format: str) -> None:
+def _newton_schulz_(group: list[Tensor], wire_format: str) -> None:
     """Orthogonalize each block in place with Muon's five Newton-Schulz iterations, preserving its norm.
 
     Unlike the default implementation, this applies no noise floor.
     """
-    norms = blocks.norm(dim=(1, 2), keepdim=True).clamp(min=1e-20)
-    result = blocks / norms
-    for _ in range(5):
-        gram = result @ result.mT
-        result = 3.4445 * result + (2.0315 * gram @ gram - 4.775 * gram) @ result
-    blocks.copy_(result * norms / result.norm(dim=(1, 2), keepdim=True).clamp(min=1e-20))
+    for blocks in group:
+        norms = blocks.norm(dim=(1, 2), keepdim=True).clamp(min=1e-20)
+        result = blocks / norms
+        for _ in range(5):
+            gram = result @ result.mT
+            result = 3.4445 * result + (2.0315 * gram @ gram - 4.775 * gram) @ result
+        blocks.copy_(result * norms / result.norm(dim=(1, 2), keepdim=True).clamp(min=1e-20))
 
 
 def _step_after_momentum(self: OuterOptimizer, merged: Mapping[str, Tensor], num_learners: int) -> Iterator[Tensor]:

@@ -40,7 +40,7 @@ def test_fragments_in_transit_stay_bounded_during_a_pause():
             num_arrivals.add(sum(own.arrival is not None for own in learner.progress.fragments))
             num_sent.add(sum(own.shipped is not None for own in learner.progress.fragments))
     assert world.done
-    assert max(num_arrivals) == 2
+    assert 2 <= max(num_arrivals) <= 3  # the pause raises the average step time, and the window with it
     assert max(num_sent) <= 6
     world.check_everything_merged()
 
@@ -73,7 +73,7 @@ def test_default_layout_limits_fragment_size(billions, num_fragments):
 
 @pytest.mark.parametrize(
     ("millions", "given", "num_fragments"),
-    [(1, {}, 4), (11, {}, 10), (26, {}, 24), (1, {"syncer_shards": 6}, 6), (1, {"preset": "paper"}, 24)],
+    [(1, {}, 1), (11, {}, 10), (26, {}, 24), (1, {"syncer_shards": 6}, 6), (1, {"preset": "paper"}, 24)],
 )
 def test_small_models_get_fewer_fragments(millions, given, num_fragments):
     layout = layout_of(SyncerConfig(**given), {f"layer.{index}": (100, 100 * millions) for index in range(100)})

@@ -105,3 +105,22 @@ def test_merge_rule_selects_orthogonalization(settings, num_learners, head, is_o
     optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, SyncerConfig(outer_boost=0, **settings))
     optimizer.step({"value": update.flatten().clone()}, num_learners)
     assert torch.allclose(-value.view(8, 20), by_svd(update) if is_orthogonal else update, atol=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("settings", "num_learners", "head", "factor"),
+    [
+        ({}, 4, "lm_head", 1.5),
+        ({}, 4, "classifier", 2),
+        ({}, 2, "classifier", 2),
+        ({}, 1, "classifier", 1),
+        ({"outer_boost": 0.5}, 2, "classifier", 1.5),
+        ({"merge": "orthogonal"}, 4, "classifier", 1.5),
+    ],
+)
+def test_default_gives_a_classifier_an_orthogonalized_step_with_the_full_boost(settings, num_learners, head, factor):
+    update, value = random(8, 20), torch.zeros(160)
+    layout = FragmentLayout.build({"a.weight": update.shape, f"{head}.weight": update.shape}, 2)
+    optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, SyncerConfig(**settings))
+    optimizer.step({"value": update.flatten().clone()}, num_learners)
+    assert torch.allclose(-value.view(8, 20), factor * (by_svd(update) if num_learners > 1 else update), atol=2e-4)

@@ -56,7 +56,7 @@ def test_number_of_merges_matches_the_protocol(num_steps, settings):
     run.run()
     site = Site(num_learners=2, step_seconds=1, learner_mbit=1000, syncer_mbit=1000)
     estimate = Needs(models[0].shapes, config, 2).num_merges(site, num_steps)
-    assert estimate == pytest.approx(run.participants.total(), rel=0.1)
+    assert estimate == pytest.approx(run.participants.total(), rel=0.1, abs=0.5)  # the count is whole
 
 
 def test_coordinator_disk_estimate_includes_complete_checkpoints():
@@ -90,9 +90,9 @@ def test_paused_learner_needs_extra_memory_only_with_small_fragments():
 
 
 def test_early_merges_increase_journal_size_estimate():
-    needs = Needs({"all": (10**6,)}, SyncerConfig(keep_checkpoints=1, checkpoint_every_seconds=24), 2)
+    needs = Needs({"all": (10**7,)}, SyncerConfig(keep_checkpoints=1, checkpoint_every_seconds=24), 2)
     early = needs.early_merges(Site(num_learners=2, step_seconds=1, learner_mbit=1000, syncer_mbit=1000))
-    assert needs.shard_disk(1, early) - needs.shard_disk(1) == pytest.approx(8e6 - 2e6)
+    assert needs.shard_disk(1, early) - needs.shard_disk(1) == pytest.approx(8e7 - 2e7)
 
 
 def test_early_merges_respect_bandwidth_limit():

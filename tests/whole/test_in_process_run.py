@@ -286,7 +286,7 @@ def test_default_fragment_count_adapts_to_small_models(tmp_path: Path) -> None:
     world = World(tmp_path)
     world.start(train, world, 0, model=nn.Sequential(nn.Linear(4, 2)))
     world.join()
-    assert world.syncer.status()["num_fragments"] == 4  # two rows of the weight, two values of the bias
+    assert world.syncer.status()["num_fragments"] == 1
 
 
 def test_learner_without_total_steps_is_rejected(tmp_path: Path) -> None:

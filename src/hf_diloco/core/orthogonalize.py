@@ -13,7 +13,7 @@ cost per parameter does not depend on the width of the layer.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -31,12 +31,18 @@ _MIN_FLOOR = 0.01  # relative to a block's root mean square singular value; cove
 _TASK_HEAD = re.compile(r"(^|\.)(classifier|classification_head|score|qa_outputs)\.|^(timm_model\.)?(head|fc)\.")
 
 
-def is_orthogonalized(merge: str, parameter_names: Iterable[str]) -> bool:
+def is_classifier(parameter_names: Iterable[str]) -> bool:
+    """Return whether a model with these trainable parameters has a classification head."""
+    return any(map(_TASK_HEAD.search, parameter_names))
+
+
+def is_orthogonalized(merge: str, parameter_names: Iterable[str], outer_boost: float = 0.0) -> bool:
     """Return whether a merge rule orthogonalizes the updates of a model with these trainable parameters.
 
-    `auto` excludes classifiers, whose loss falls more slowly with orthogonalized updates (see docs/quality.md).
+    A classifier learns along a few dominant directions, which orthogonalization shortens. `auto` therefore applies it
+    to a classifier only if a boost makes up for that (see docs/quality.md).
     """
-    return merge == "orthogonal" or (merge == "auto" and not any(map(_TASK_HEAD.search, parameter_names)))
+    return merge == "orthogonal" or (merge == "auto" and (outer_boost > 0 or not is_classifier(parameter_names)))
 
 
 def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str) -> None:
@@ -51,8 +57,21 @@ def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str) -> None:
         wire_format: The format in which the updates were sent, which determines the noise floor.
     """
     with single_thread():
-        for blocks in batches(step, fragment):
-            equalize_(blocks, wire_format)
+        for group in _groups(batches(step, fragment)):
+            equalize_(group, wire_format)
+
+
+def _groups(all_batches: Iterable[Tensor]) -> Iterator[list[Tensor]]:
+    """Group consecutive small batches of one block height, because most of their cost is per call."""
+    group: list[Tensor] = []
+    for blocks in all_batches:
+        is_full = sum(one.numel() for one in [*group, blocks]) > _BATCH_VALUES
+        if group and (is_full or blocks.shape[1] != group[0].shape[1]):
+            yield group
+            group = []
+        group.append(blocks)
+    if group:
+        yield group
 
 
 def batches(step: Tensor, fragment: Fragment, num_values: int = _BATCH_VALUES, min_blocks: int = 1) -> Iterator[Tensor]:
@@ -92,14 +111,16 @@ def _matrices(tensor: Tensor) -> tuple[Tensor, ...]:
     return (tensor.flatten(1),)
 
 
-def equalize_(blocks: Tensor, wire_format: str) -> None:
-    """Orthogonalize a batch of blocks from :func:`batches` in place."""
-    source = blocks.clone()  # compact, even for the columns of a tall matrix
-    mixing = mixing_matrices(torch.bmm(source, source.mT), wire_format)
-    if blocks.is_contiguous():
-        torch.bmm(mixing, source, out=blocks)
-    else:  # avoids a transposing copy
-        blocks.mT.copy_(torch.bmm(source.mT, mixing.mT))
+def equalize_(group: Sequence[Tensor], wire_format: str) -> None:
+    """Orthogonalize batches from :func:`batches` in place. All their blocks must have the same number of rows."""
+    sources = [blocks.clone() for blocks in group]  # compact, even for the columns of a tall matrix
+    grams = torch.cat([torch.bmm(source, source.mT) for source in sources])
+    mixings = torch.split(mixing_matrices(grams, wire_format), [len(blocks) for blocks in group])
+    for blocks, source, mixing in zip(group, sources, mixings, strict=True):
+        if blocks.is_contiguous():
+            torch.bmm(mixing, source, out=blocks)
+        else:  # avoids a transposing copy
+            blocks.mT.copy_(torch.bmm(source.mT, mixing.mT))
 
 
 def mixing_matrices(gram: Tensor, wire_format: str) -> Tensor:

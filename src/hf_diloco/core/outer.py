@@ -13,7 +13,8 @@ merged learners M, and is zero for a single learner:
     μ = 1 - 1 / √M       Θ ← Θ - lr ‖Δ‖ φ(u)       φ(x) = x / ‖x‖
 
 With the `orthogonal` merge rule and M > 1, Δ is orthogonalized first (see orthogonalize.py), which keeps its norm.
-`outer_boost` multiplies lr by 1 + boost (1 - 1 / √M).
+`outer_boost` multiplies lr by 1 + boost (1 - 1 / √M). With the `auto` rule and M > 1, a classifier gets the limit of
+that factor, 1 + boost.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from hf_diloco.core.codec import slabs
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.merge import squared_norm
-from hf_diloco.core.orthogonalize import is_orthogonalized, orthogonalize_
+from hf_diloco.core.orthogonalize import is_classifier, is_orthogonalized, orthogonalize_
 from hf_diloco.core.settings import SyncerConfig
 
 
@@ -74,6 +75,7 @@ class OuterOptimizer:
         self._buffers: dict[str, Tensor] = {}  # b above
         self._orthogonalize: Callable[[Tensor], None] | None = None
         self._boost = 0.0
+        self._boosts_fully = False
 
     @classmethod
     def for_fragment(
@@ -85,7 +87,8 @@ class OuterOptimizer:
         """
         optimizer = cls({"value": value}, lr=config.outer_lr, momentum=config.outer_momentum)
         optimizer._boost = config.outer_boost
-        if is_orthogonalized(config.merge, layout.shapes):
+        optimizer._boosts_fully = config.merge == "auto" and is_classifier(layout.shapes)
+        if is_orthogonalized(config.merge, layout.shapes, config.outer_boost):
             optimizer._orthogonalize = partial(orthogonalize_, fragment=fragment, wire_format=config.wire_format)
         return optimizer
 
@@ -126,6 +129,7 @@ class OuterOptimizer:
         """Prepare the momentum buffer for ``name``, and return the state and coefficients for its next step."""
         value = self._values[name]
         momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
+        boost_share = float(num_learners > 1) if self._boosts_fully else 1 - num_learners**-0.5
         is_first = name not in self._buffers
         if not momentum:
             self._buffers.pop(name, None)
@@ -135,7 +139,7 @@ class OuterOptimizer:
             value=value,
             buffer=self._buffers.get(name),
             is_first=is_first,
-            lr=self._lr * (1 + self._boost * (1 - num_learners**-0.5)),
+            lr=self._lr * (1 + self._boost * boost_share),
             momentum=momentum,
             keeps_length=self._momentum is None,
             orthogonalizes=self._orthogonalize is not None and num_learners > 1,

@@ -77,7 +77,7 @@ class SyncerConfig:
     num_fragments: int = _setting(
         DEFAULT_NUM_FRAGMENTS,
         "Number of fragments (P) that the parameters are split into. The default adapts to the model's size, from "
-        "4 for a small model or adapter. An explicit value that the model is too small for is an error.",
+        "1 for a small model or adapter. An explicit value that the model is too small for is an error.",
     )
     sync_every: int = _setting(
         DEFAULT_SYNC_EVERY,
@@ -103,8 +103,8 @@ class SyncerConfig:
     merge: str = _setting(
         _DefaultText("auto"),
         "Merge rule: rda (radial-directional average of each row), orthogonal (rda, then orthogonalized), "
-        "rda-per-tensor (as in the paper), average, or auto (rda for a model with a classification head, otherwise "
-        "orthogonal). If an outer optimizer setting is given, the default is rda.",
+        "rda-per-tensor (as in the paper), average, or auto (orthogonal, except that a model with a classification "
+        "head gets rda if outer_boost is 0). If an outer optimizer setting is given, the default is rda.",
     )
     on_arrival: str = _setting(
         _DefaultText("carry"),
@@ -119,8 +119,9 @@ class SyncerConfig:
     )
     outer_boost: float = _setting(
         _DefaultRate(1.0),
-        "Multiply the outer step of a merge of M learners by 1 + outer_boost * (1 - 1/sqrt(M)). If outer_lr or "
-        "outer_momentum is given, the default is 0.",
+        "Multiply the outer step of a merge of M learners by 1 + outer_boost * (1 - 1/sqrt(M)), or by 1 + "
+        "outer_boost for a classifier with merge=auto and M > 1. If outer_lr or outer_momentum is given, the "
+        "default is 0.",
     )
     wire_format: str = _setting(
         _DefaultText("bf16"), "Compression of transferred updates, both ways: fp32, bf16, int8, int4 or int2."

@@ -27,7 +27,7 @@ from hf_diloco.kernels.pool import Pool
 logger = logging.getLogger(__name__)
 
 Role = Literal["syncer", "learner"]
-MIN_FUSED_VALUES = 1 << 18  # smaller fragments merge in a few milliseconds without kernels
+MIN_FUSED_VALUES = 1_000_000  # on smaller fragments, the kernels need hundreds of merges to repay their compilation
 MAX_SYNCER_THREADS = 16  # by default; memory bandwidth limits the gain from more
 MAX_LEARNER_THREADS = 4  # by default; data loaders need the other cores
 _THREAD_VARIABLES = {"syncer": "HF_DILOCO_SYNCER_THREADS", "learner": "HF_DILOCO_LEARNER_THREADS"}

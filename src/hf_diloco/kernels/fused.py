@@ -285,7 +285,7 @@ def _equalize_(blocks: Tensor, wire_format: str) -> None:
     """Orthogonalize a batch of matrices in place, using PyTorch for any part that does not fill a 32 x 32 tile."""
     num_blocks, height, length = blocks.shape
     if height != BLOCK_ROWS:
-        orthogonalize.equalize_(blocks, wire_format)
+        orthogonalize.equalize_([blocks], wire_format)
         return
     layout, stride = ("wide", blocks.stride(1)) if blocks.stride(2) == 1 else ("tall", blocks.stride(2))
     arguments = blocks.numpy(), stride, layout, num_blocks, length // BLOCK_ROWS

@@ -26,7 +26,7 @@ from hf_diloco.simulate.cluster_run import measure
 from hf_diloco.simulate.merge_cost import SyncerCpu
 from hf_diloco.syncer.admission import layout_of
 from hf_diloco.syncer.disk.rollback import NUM_HOURLY
-from hf_diloco.syncer.disk.saver import JOURNAL_BYTES_A_PARAMETER
+from hf_diloco.syncer.disk.saver import max_journal_bytes
 from hf_diloco.syncer.disk.tape_parts import PART_BYTES
 from hf_diloco.syncer.shards.capacity import checkpoint_bytes_per_parameter, state_bytes_per_parameter
 
@@ -217,8 +217,8 @@ class Needs:
 
     def cpu_seconds(self, cpu: SyncerCpu) -> CpuSeconds:
         """Return the time needed to merge the updates of all learners for one fragment."""
-        orthogonalizes = self.num_learners > 1 and is_orthogonalized(self.config.merge, self.layout.shapes)
-        cost = cpu.cost(self.config.wire_format, orthogonalizes=orthogonalizes)
+        orthogonalizes = is_orthogonalized(self.config.merge, self.layout.shapes, self.config.outer_boost)
+        cost = cpu.cost(self.config.wire_format, orthogonalizes=orthogonalizes and self.num_learners > 1)
         size = self.layout.num_parameters / self._num_fragments
         journal = self.traffic(1) * _JOURNAL_SECONDS_PER_BYTE / cpu.cores
         per_update = size * cost.update + _PROTOCOL_SECONDS_PER_UPDATE
@@ -303,7 +303,7 @@ class Needs:
         early = early_merges[: int(num_steps)]
         journals = min(
             self.traffic(sum(early)) + (num_steps - len(early)) * self.per_step,
-            num_journals * JOURNAL_BYTES_A_PARAMETER * self.layout.num_parameters,
+            num_journals * self._max_journal_bytes,
         )
         last_merges = 0 if finishes else self.merges  # the smaller final checkpoint leaves room for them
         return self.shard_fraction * ((num_kept + 1) * self.checkpoint + journals + last_merges)
@@ -335,8 +335,13 @@ class Needs:
         scale = self.shard_fraction / step_seconds
         return scale * self.per_step, scale * self.checkpoint / self._steps_per_checkpoint(step_seconds)
 
+    @property
+    def _max_journal_bytes(self) -> float:
+        """The size of all shards' journals when the coordinator's starts a checkpoint."""
+        return max_journal_bytes(self.shard_fraction * self.layout.num_parameters) / self.shard_fraction
+
     def _steps_per_checkpoint(self, step_seconds: float) -> float:
-        until_journal_is_full = JOURNAL_BYTES_A_PARAMETER * self.layout.num_parameters / self.per_step
+        until_journal_is_full = self._max_journal_bytes / self.per_step
         return min(self.config.checkpoint_every_seconds / step_seconds, until_journal_is_full)
 
     def seconds_to_first_merge(self, site: Site, *, is_bf16: bool = False) -> float:

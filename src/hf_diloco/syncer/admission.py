@@ -20,7 +20,6 @@ from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.syncer.disk import events
 
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
-_MIN_NUM_FRAGMENTS = 4
 
 
 @renamed(objection="rejection_reason", lengthen="extend")
@@ -164,7 +163,7 @@ def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> Frag
     if isinstance(num_fragments, DefaultNumber):
         if config.preset != "paper":
             num_parameters = sum(math.prod(shape) for shape in shapes.values())
-            num_fragments = min(num_fragments, max(num_parameters // _MIN_FRAGMENT_PARAMETERS, _MIN_NUM_FRAGMENTS))
+            num_fragments = min(num_fragments, num_parameters // _MIN_FRAGMENT_PARAMETERS)
         num_needed = max(config.syncer_shards, min_num_fragments(shapes.values()))
         num_fragments = min(max(int(num_fragments), num_needed), most_fragments(shapes))
     return FragmentLayout.build(shapes, num_fragments)

@@ -120,7 +120,15 @@ def test_merges_continue_on_a_full_disk(make_run: MakeRun) -> None:
     assert "File too large" in warning
 
 
-def test_large_journal_triggers_a_checkpoint(make_run: MakeRun) -> None:
+def test_small_journal_triggers_no_checkpoint(make_run: MakeRun) -> None:
+    run = make_run(checkpoint_every_seconds=1000.0)
+    run.save()
+    run.merge(5 * NUM_FRAGMENTS)
+    assert not run.saver.is_due(0.0)
+
+
+def test_large_journal_triggers_a_checkpoint(make_run: MakeRun, monkeypatch) -> None:
+    monkeypatch.setattr("hf_diloco.syncer.disk.saver._MIN_JOURNAL_BYTES", 0)
     run = make_run(checkpoint_every_seconds=1000.0)
     run.save()
     run.merge(4 * NUM_FRAGMENTS)

@@ -28,9 +28,15 @@ logger = logging.getLogger(__name__)
 _WARN_EVERY_SECONDS = 30.0
 _RETRY_SECONDS = 10.0
 _FINAL_RETRY_SECONDS = 1.0
-JOURNAL_BYTES_A_PARAMETER = 8  # checkpoint when the journal reaches the size of two fp32 copies
+JOURNAL_BYTES_A_PARAMETER = 8  # the size of two fp32 copies
+_MIN_JOURNAL_BYTES = 64 << 20  # less replays in a moment, so a checkpoint would cost more than it saves
 
 Remote = Callable[[], Mapping[int, RemoteFragment]]  # waits for the checkpoints of the other shards
+
+
+def max_journal_bytes(num_parameters: float) -> float:
+    """Return the size of a journal above which a checkpoint is due."""
+    return max(JOURNAL_BYTES_A_PARAMETER * num_parameters, _MIN_JOURNAL_BYTES)
 
 
 class Saver:
@@ -71,7 +77,7 @@ class Saver:
         return (
             now >= self.due_at
             or self._has_passed_save_every()
-            or self._journal.size_bytes > JOURNAL_BYTES_A_PARAMETER * self._state.num_owned_parameters
+            or self._journal.size_bytes > max_journal_bytes(self._state.num_owned_parameters)
         )
 
     def _has_passed_save_every(self) -> bool:
