@@ -190,3 +190,11 @@ def test_status_reports_unresponsive_learner_before_idle_timeout():
     syncer.now = 10.0
     syncer.step(1, 2, step_seconds=20.0)
     assert one.note(60.0) == "", "its steps take so long"
+
+
+def test_merge_is_extra_only_early_in_the_run_and_within_the_sync_interval():
+    due = DueFragments(SyncerConfig(num_fragments=1))
+    due.advance(99, 100)
+    assert [due.is_extra(last_step, 100) for last_step in (99, 77, 76)] == [True, True, False]
+    due.advance(399, 400)
+    assert not due.is_extra(399, 400)

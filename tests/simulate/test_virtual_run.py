@@ -106,3 +106,12 @@ def test_disconnected_learner_keeps_training():
     assert alone >= 5
     assert virtual.participants[1] == alone
     assert [model.num_steps for model in models] == [60, 60]
+
+
+@pytest.mark.parametrize(("link_seconds", "max_alone"), [(0.6, 1), (2.0, 4)])
+def test_early_merges_include_a_distant_learner(link_seconds, max_alone):
+    config = SyncerConfig(total_steps=100, expected_learners=2)
+    run = VirtualRun(config, [Counting(), Counting()], [Speed(link_seconds=0.01), Speed(link_seconds=link_seconds)])
+    run.run()
+    assert run.participants[2] >= 10
+    assert run.participants[1] <= max_alone  # until the first answer shows the round trip

@@ -105,6 +105,9 @@ class OpenRounds(dict[int, OpenRound]):
                 return
             if fragment_index in self:
                 continue
+            is_early = not final and due.is_extra(current[fragment_index].outer_step, outer_step)
+            if is_early and _excludes_a_learner(present, fragment_index):
+                continue
             if final and not present and not self._members.may_return(now):
                 del due[fragment_index]  # no remaining learner can have anything to merge
             elif final or sum(member.may_be_asked(fragment_index) for member in present) >= quorum:
@@ -131,9 +134,7 @@ class OpenRounds(dict[int, OpenRound]):
             if learner_ids:
                 round.asked_at.update(dict.fromkeys(learner_ids, now))
                 for learner_id in learner_ids:
-                    held = self._members[learner_id].fragments[round.fragment_index]
-                    held.asked_round = round.id
-                    held.asked_at = now
+                    self._members[learner_id].fragments[round.fragment_index].record_ask(round.id, now)
                 actions.append(Send(learner_ids, Ask(round=round.id, fragment_index=round.fragment_index)))
         return actions
 
@@ -239,6 +240,15 @@ class OpenRounds(dict[int, OpenRound]):
         ]
 
 
+def _excludes_a_learner(present: Sequence[Member], fragment_index: int) -> bool:
+    """Return whether a round would open while a learner still waits for the previous merge, and none is leaving.
+
+    A learner near the syncer would otherwise merge alone in between, and its updates would be added, not averaged.
+    """
+    is_urgent = any(member.to_merge for member in present)
+    return not is_urgent and any(member.fragments[fragment_index].awaits_merge for member in present)
+
+
 @renamed(hasten="expedite")
 class DueFragments(dict[int, int]):
     """A queue of the fragments that are due to be merged, mapped to the outer step of their next version.
@@ -264,6 +274,10 @@ class DueFragments(dict[int, int]):
                 for fragment_index in range(self._num_fragments):
                     if turn % self._sync_every == fragment_index * self._sync_every // self._num_fragments:
                         self[fragment_index] = step
+
+    def is_extra(self, last_step: int, step: int) -> bool:
+        """Return whether a merge at ``step`` is one of the additional early ones, given the fragment's last merge."""
+        return self.interval < self._sync_every and step - last_step < self._sync_every
 
     def _equivalent_step(self, step: int) -> int:
         """Convert ``step`` to the step at which a constant merge interval H gives the same number of merges."""

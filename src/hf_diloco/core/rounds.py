@@ -308,9 +308,9 @@ class Rounds:
         learner_id = member.learner_id
         if held.merged_update == update.update_id:
             return  # a duplicate of a merged update; the publication acknowledges it
-        if held.asked_round == update.round:  # measure late answers too, or a distant learner would always be late
-            member.return_trip_seconds.add(now - held.asked_at - update.held_seconds)
-            held.asked_round = None
+        # Late answers are measured too, or a distant learner would always be late.
+        if (asked_at := held.record_answer(update.round)) is not None:
+            member.return_trip_seconds.add(now - asked_at - update.held_seconds)
         round = self.open_rounds.get(update.fragment_index)
         if round is not None and round.id == update.round and learner_id in round.answered:
             # a duplicate; the round may be merging, and rejecting it would make the learner send its steps again
