@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 
 import torch
-from quality_tasks import dataset
+from quality_tasks import TASKS, dataset
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -125,7 +125,7 @@ class Learner:
         if self._is_faulty and self._fault == "weight":
             self.weights["4.weight"].data[0, 0] = 1e4
             self._fault = ""
-        rows = dataset(None, "*.py")[0][0]
+        rows = dataset(TASKS["llama-0.1m"])[0][0]
         batch = rows[torch.randint(len(rows), (self._batch_size,), generator=self._generator)]
         batch[: self._num_hard].random_(VOCABULARY, generator=self._generator)
         loss = loss_of(self.model, batch)
@@ -179,7 +179,7 @@ def train(setup: Setup, seed: int, num_steps: int, num_fragments: int) -> Result
     run.run()
     learners[0].model.load_state_dict(run.state.tensors(), strict=False)
     with torch.no_grad():
-        loss = loss_of(learners[0].model, dataset(None, "*.py")[1][0]).item()
+        loss = loss_of(learners[0].model, dataset(TASKS["llama-0.1m"])[1][0]).item()
     actions = Counter((bool(setup.fault) and who == 3, verdict.action) for who, verdict in run.verdicts)
     return Result(loss, sum(size * count for size, count in run.participants.items()), actions)
 

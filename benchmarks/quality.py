@@ -24,13 +24,15 @@ from typing import Any
 
 import torch
 from quality_runs import Result, Setup, train
-from quality_tasks import TASKS
+from quality_tasks import TASKS, Muon
 
 PAGE = Path(__file__).parents[1] / "docs" / "quality.md"
 RDA = {"merge": "rda"}
 SMALL = Setup("llama-0.1m")
 PROSE = Setup("prose")
 CLASSIFIER = Setup("classifier", 2)
+MUON = replace(SMALL, muon=Muon())
+MUON_ADVICE = {"merge": "average", "outer_boost": 0}
 
 # Each row is compared with data-parallel training, at the rate that is best for data-parallel training.
 COMPARISONS = {
@@ -44,8 +46,28 @@ COMPARISONS = {
     "distilgpt2, full, 2 learners": Setup("fine-tuning", 2),
     "distilgpt2, LoRA, 2 learners": Setup("lora", 2),
     "MiniLM classifier, 2 learners": CLASSIFIER,
-    "Llama 0.1 M, 4 learners, all with Muon": replace(SMALL, muon=True),
+    "Llama 0.1 M classifier, 4 learners": Setup("llama-classifier"),
+    "Llama 0.1 M, 4 learners, all with Muon": MUON,
+    "The same with `--merge average --outer-boost 0`": replace(MUON, settings=MUON_ADVICE),
 }
+# Each row is compared with data-parallel training that has the same inner optimizer.
+MUON_LR = 0.016
+MUON_ATTEMPTS = {
+    "`--outer-boost 0`": replace(MUON, settings={"outer_boost": 0}),
+    "The same with momentum 0.975": replace(MUON, settings={"outer_boost": 0}, muon=Muon(0.975)),
+    "The same with momentum 0.987": replace(MUON, settings={"outer_boost": 0}, muon=Muon(0.987)),
+    "The same without Nesterov": replace(MUON, settings={"outer_boost": 0}, muon=Muon(nesterov=False)),
+    "`--merge average --outer-boost 0 --sync-every 6`": replace(MUON, settings=MUON_ADVICE | {"sync_every": 6}),
+    "`--merge average --outer-momentum 0 --sync-every 1`": replace(
+        MUON, settings={"merge": "average", "outer_momentum": 0.0, "sync_every": 1}
+    ),
+}
+CLASSIFIER_ATTEMPTS = [
+    (replace(CLASSIFIER, settings={"merge": "rda", "outer_momentum": 0.0, "outer_boost": 1}), 4e-4),
+    (replace(CLASSIFIER, settings=RDA), 1e-4),
+    (CLASSIFIER, 1e-4),
+    (replace(CLASSIFIER, data_parallel=True), 1e-4),
+]
 # Each row is run at its learning rate with each value of --outer-boost.
 BOOSTS = {"0": {"outer_boost": 0}, "1 (default)": {}, "2": {"outer_boost": 2}}
 STEP_LENGTHS = {
@@ -56,6 +78,15 @@ STEP_LENGTHS = {
     "Fine-tuning, 4 learners": (PROSE, 4e-3),
     "The same with 1 of 4 always down": (replace(PROSE, churn="lost"), 4e-3),
 }
+
+
+def with_four_fragments(setup: Setup, **settings: Any) -> Setup:
+    """Return a setup with the layout that the searches for the outer step and for Muon share."""
+    return replace(setup, settings={"num_fragments": 4} | setup.settings | settings)
+
+
+def baseline_of(setup: Setup) -> Setup:
+    return replace(setup, settings={}, data_parallel=True)
 
 
 def ablation(setup: Setup, **settings: Any) -> Setup:
@@ -70,7 +101,7 @@ MERGE_RULES = {
     "Llama 0.1 M, 4 learners": SMALL,
     "The same with step times 1:1:2:4": replace(SMALL, step_seconds=(1, 1, 2, 4)),
     "The same with `--wire-format int4`": replace(SMALL, settings={"wire_format": "int4"}),
-    "The same with Muon": replace(SMALL, muon=True),
+    "The same with Muon": MUON,
     "Llama 0.1 M, fine-tuning, 4 learners": PROSE,
 }
 # Each row is compared with the first row of its table.
@@ -147,7 +178,7 @@ def loss_cell(runs: list[Result], note: str = "") -> str:
     if len(runs) > 1:
         text += f" ± {statistics.stdev(losses) / math.sqrt(len(runs)):.3f}"
         notes.append(f"{len(runs)} seeds")
-    if runs[0].setup.startswith("classifier"):
+    if TASKS[runs[0].setup.split()[0]].classifies:
         text += f", accuracy {100 * statistics.mean(run.accuracy for run in runs):.1f} %"
     return f"{text} ({', '.join(notes)})" if notes else text
 
@@ -159,18 +190,12 @@ def tuned_cell(results: Results, setup: Setup) -> str:
 
 
 def change_cell(runs: list[Result], baseline: list[Result]) -> str:
-    """Format the change in loss relative to the baseline, averaged over the seeds that both were run with.
-
-    If the baseline was run with additional seeds, its mean loss over the shared seeds is appended.
-    """
+    """Format the change in loss relative to the baseline, averaged over the seeds that both were run with."""
     ours, theirs = ({run.seed: run.loss for run in one} for one in (runs, baseline))
     seeds = sorted(ours.keys() & theirs.keys())
     if not seeds or runs == baseline:
         return ""
-    text = f"{100 * statistics.mean(ours[seed] / theirs[seed] - 1 for seed in seeds):+.1f} %"
-    if len(seeds) < len(theirs):
-        text += f" (from {statistics.mean(theirs[seed] for seed in seeds):.3f})"
-    return text
+    return f"{100 * statistics.mean(ours[seed] / theirs[seed] - 1 for seed in seeds):+.1f} %"
 
 
 def flags(setup: Setup) -> str:
@@ -190,14 +215,20 @@ def markdown(rows: list[dict[str, str]]) -> str:
 
 def tables(results: Results) -> dict[str, str]:
     """Return each table as Markdown, omitting rows without results."""
-    rows: dict[str, list[dict[str, str]]] = {name: [] for name in ("tasks", "boost", "merge", *ABLATIONS, "traffic")}
+    rows: dict[str, list[dict[str, str]]] = {
+        name: [] for name in ("tasks", "muon", "boost", "merge", *ABLATIONS, "traffic")
+    }
     for label, setup in COMPARISONS.items():
-        baseline = replace(setup, data_parallel=True)
+        baseline = baseline_of(setup)
         if (theirs := results.best(baseline)) and (ours := results.at(setup, theirs[0].lr)):
-            cells = {"Default": loss_cell(ours), "Data-parallel": tuned_cell(results, baseline)}
+            cells = {"hf-diloco": loss_cell(ours), "Data-parallel": tuned_cell(results, baseline)}
             rows["tasks"].append({"Run": label, "Change": change_cell(ours, theirs)} | cells)
+    for label, setup in MUON_ATTEMPTS.items():
+        ours, theirs = (results.at(one, MUON_LR)[:1] for one in (with_four_fragments(setup), baseline_of(setup)))
+        if ours:
+            rows["muon"].append({"Run": label, "Change": change_cell(ours, theirs), "Data-parallel": loss_cell(theirs)})
     for label, (setup, lr) in STEP_LENGTHS.items():
-        runs = {name: results.at(replace(setup, settings=settings), lr)[:1] for name, settings in BOOSTS.items()}
+        runs = {name: results.at(with_four_fragments(setup, **one), lr)[:1] for name, one in BOOSTS.items()}
         if any(runs.values()):
             rows["boost"].append({"Run": f"{label} ({lr:g})"} | {name: loss_cell(one) for name, one in runs.items()})
     for label, setup in MERGE_RULES.items():
@@ -234,7 +265,7 @@ def plot(results: Results, path: Path) -> None:
     for setup, marker in zip(TRAFFIC, "so^xD+v<", strict=True):
         if (runs := results.best(ablation(setup))) and setup.settings.get("preset") != "paper":
             axis.plot(megabytes(runs[0]), runs[0].loss, marker, fillstyle="none", label=flags(setup) or "no other flag")
-    if runs := results.best(replace(TRAFFIC[0], settings={}, data_parallel=True)):
+    if runs := results.best(baseline_of(TRAFFIC[0])):
         axis.axhline(runs[0].loss, color="gray", ls="--", label="data-parallel AdamW")
     axis.set(xscale="log", xlabel="Total traffic (MB)", ylabel="Held-out loss", title="Llama 0.9 M, 4 learners, seed 0")
     figure.legend(loc="outside lower center", ncols=2, frameon=False)
@@ -246,13 +277,13 @@ def run_missing(results: Results, pattern: str, rates: list[float] | None, seeds
 
     Setups are run in round-robin order, so that their results are comparable even if the command is interrupted.
     """
-    tuned = [replace(setup, data_parallel=True) for setup in COMPARISONS.values()]
+    tuned = [baseline_of(setup) for setup in COMPARISONS.values()]
     tuned += [ablation(setup, **settings) for setup in MERGE_RULES.values() for settings in ({}, RDA)]
     tuned += [ablation(setup) for rows in ABLATIONS.values() for setup in rows.values()]
     tuned += [*map(ablation, TRAFFIC), ablation(replace(PROSE, settings={"preset": "low-bandwidth"}))]
-    tuned += [ablation(CLASSIFIER, merge=rule) for rule in ("rda", "orthogonal")]
-    fixed = [(replace(setup, settings=one), lr) for setup, lr in STEP_LENGTHS.values() for one in BOOSTS.values()]
-    fixed += [(ablation(CLASSIFIER, **RDA, outer_boost=1, **more), 4e-4) for more in ({}, {"outer_momentum": 0.0})]
+    fixed = [(with_four_fragments(setup, **one), lr) for setup, lr in STEP_LENGTHS.values() for one in BOOSTS.values()]
+    fixed += [(make(setup), MUON_LR) for setup in MUON_ATTEMPTS.values() for make in (with_four_fragments, baseline_of)]
+    fixed += CLASSIFIER_ATTEMPTS
     tuned = [setup for setup in tuned if re.search(pattern, setup.name)]
     fixed = [(setup, lr) for setup, lr in fixed if re.search(pattern, setup.name)]
     compared = [setup for setup in COMPARISONS.values() if re.search(pattern, setup.name)]
@@ -263,7 +294,7 @@ def run_missing(results: Results, pattern: str, rates: list[float] | None, seeds
             for lr in results.untried_rates(setup)[:1]:
                 results.measure(setup, lr, 0)
     fixed += [(setup, run.lr) for setup in tuned for run in results.best(setup)[:1]]
-    fixed += [(setup, run.lr) for setup in compared for run in results.best(replace(setup, data_parallel=True))[:1]]
+    fixed += [(setup, run.lr) for setup in compared for run in results.best(baseline_of(setup))[:1]]
     if rates:
         fixed = [(setup, lr) for setup in [*tuned, *compared, *(setup for setup, _ in fixed)] for lr in rates]
     for seed in seeds:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from quality_tasks import TASKS, Learner, batches, evaluate
+from quality_tasks import TASKS, Learner, Muon, batches, evaluate
 from quality_variants import VARIANTS
 from torch import Tensor
 
@@ -26,7 +26,7 @@ class Setup:
     num_learners: int = 4
     settings: dict[str, Any] = field(default_factory=dict)  # of the syncer
     data_parallel: bool = False
-    muon: bool = False
+    muon: Muon | None = None
     step_seconds: tuple[float, ...] = ()  # per learner; default: one second each
     churn: str = ""  # one learner is always down, and its optimizer state is "lost" or "kept"
     variant: str = ""  # a key of VARIANTS
@@ -37,7 +37,9 @@ class Setup:
         words = [self.task, f"M={self.num_learners}", "data-parallel" if self.data_parallel else "diloco"]
         words += [f"{name}={value}" for name, value in sorted(self.settings.items())]
         words += [self.variant] if self.variant else []
-        words += ["muon"] if self.muon else []
+        if self.muon:
+            changed = {name: value for name, value in vars(self.muon).items() if value != getattr(Muon, name)}
+            words += ["muon", *(f"{name}={value}" for name, value in changed.items())]
         words += [":".join(f"{seconds:g}" for seconds in self.step_seconds)] if self.step_seconds else []
         return " ".join(words + ([f"churn={self.churn}"] if self.churn else []))
 

@@ -43,6 +43,7 @@ class Task:
     lora_rank: int = 0
     base: str | None = None  # the task whose trained model this one fine-tunes
     files: str = "*.py"  # of the standard library
+    classifies: bool = False  # predict which of PACKAGES a snippet comes from, instead of the next token
 
 
 TASKS = {
@@ -61,15 +62,24 @@ TASKS = {
     "llama-5m": Task(llama=(3, 384, 1024), num_steps=600, batch_size=2, num_held_out=512, first_lr=5e-4),
     "fine-tuning": Task(pretrained=GPT2, num_steps=32, batch_size=2, num_held_out=96, first_lr=2e-4),
     "lora": Task(pretrained=GPT2, lora_rank=8, num_steps=48, batch_size=2, num_held_out=96, first_lr=4e-3),
-    "classifier": Task(pretrained=MINILM, num_steps=64, batch_size=8, num_held_out=512, first_lr=2e-4),
+    "classifier": Task(pretrained=MINILM, classifies=True, num_steps=64, batch_size=8, num_held_out=512, first_lr=2e-4),
+    "llama-classifier": Task(
+        base="llama-0.1m", classifies=True, num_steps=500, batch_size=4, num_held_out=2048, first_lr=1e-3
+    ),
 }
 
 
 def build_model(task: Task, seed: int) -> nn.Module:
     """Return the initial model, which depends only on the seed."""
-    if task.base:
-        return copy.deepcopy(_trained_model(TASKS[task.base]))
+    base = copy.deepcopy(_trained_model(TASKS[task.base])) if task.base else None
     torch.manual_seed(seed)
+    if base and task.classifies:
+        base.config.update({"num_labels": len(PACKAGES), "pad_token_id": 0})
+        classifier = transformers.LlamaForSequenceClassification(base.config)
+        classifier.model = base.model
+        return classifier
+    if base:
+        return base
     if task.llama:
         num_layers, hidden_size, mlp_size = task.llama
         config = transformers.LlamaConfig(
@@ -94,7 +104,7 @@ def build_model(task: Task, seed: int) -> nn.Module:
 
 @cache
 def _trained_model(task: Task) -> nn.Module:
-    learner = Learner(task, batches(task, 0, range(8), 8), seed=0, lr=task.first_lr, muon=False, compiled=False)
+    learner = Learner(task, batches(task, 0, range(8), 8), seed=0, lr=task.first_lr, muon=None, compiled=False)
     learner.train_alone()
     return learner.model
 
@@ -122,21 +132,23 @@ def _tokenizer(pretrained: str) -> transformers.PreTrainedTokenizerBase:
 
 
 @cache
-def dataset(pretrained: str | None, files: str) -> list[Examples]:
-    """Return the training and held-out examples. The classifier predicts which package a snippet comes from."""
-    if pretrained != MINILM:
-        return [(part[:, :-1], part[:, 1:]) for part in _sequences(files, pretrained, 400 if pretrained else 1500)]
+def dataset(task: Task) -> list[Examples]:
+    """Return the training and held-out examples."""
+    pretrained = task.pretrained
+    if not task.classifies:
+        return [(part[:, :-1], part[:, 1:]) for part in _sequences(task.files, pretrained, 400 if pretrained else 1500)]
     splits = []
-    for by_class in zip(*(_sequences(f"{name}/**/*.py", MINILM, 60) for name in PACKAGES), strict=True):
+    for by_class in zip(*(_sequences(f"{name}/**/*.py", pretrained, 60) for name in PACKAGES), strict=True):
         inputs = torch.cat(by_class)[:, :-1]
-        inputs[:, 0] = _tokenizer(MINILM).cls_token_id
+        if pretrained:
+            inputs[:, 0] = _tokenizer(pretrained).cls_token_id
         splits.append((inputs, torch.cat([torch.full((len(part),), label) for label, part in enumerate(by_class)])))
     return splits
 
 
 def batches(task: Task, seed: int, shards: Sequence[int], num_shards: int) -> Iterator[Examples]:
     """Yield one batch of each given shard per step, so that all methods train on the same examples at each step."""
-    inputs, targets = dataset(task.pretrained, task.files)[0]
+    inputs, targets = dataset(task)[0]
     size = num_shards * task.batch_size
     for step in _shuffled(len(inputs), seed).unfold(0, size, size):
         rows = step.view(num_shards, -1)[list(shards)].flatten()
@@ -146,7 +158,7 @@ def batches(task: Task, seed: int, shards: Sequence[int], num_shards: int) -> It
 @torch.no_grad()
 def evaluate(task: Task, model: nn.Module) -> tuple[float, float]:
     """Return the held-out loss and accuracy."""
-    inputs, targets = dataset(task.pretrained, task.files)[1]
+    inputs, targets = dataset(task)[1]
     losses, hits = [], []
     for rows in _shuffled(len(inputs), 0)[: task.num_held_out].split(16):
         logits, wanted = model(input_ids=inputs[rows]).logits.flatten(0, -2), targets[rows].flatten()
@@ -159,21 +171,32 @@ def _loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
     return functional.cross_entropy(model(input_ids=inputs).logits.flatten(0, -2), targets.flatten())
 
 
+@dataclass(frozen=True)
+class Muon:
+    """The settings of the inner Muon optimizer."""
+
+    momentum: float = 0.95
+    nesterov: bool = True
+
+
 class Float32Muon(torch.optim.Optimizer):
     """Muon as in ``torch.optim.Muon(weight_decay=0, adjust_lr_fn="match_rms_adamw")``, computed in fp32.
 
     PyTorch's implementation multiplies in bf16, which is very slow on CPUs without bf16 instructions.
     """
 
-    def __init__(self, parameters: Sequence[Tensor]) -> None:
+    def __init__(self, parameters: Sequence[Tensor], settings: Muon) -> None:
         super().__init__(parameters, {"lr": 0.0})
+        self._settings = settings
 
     @torch.no_grad()
     def step(self) -> None:
         (group,) = self.param_groups
         for weight in group["params"]:
-            momentum = self.state[weight].setdefault("momentum", torch.zeros_like(weight)).lerp_(weight.grad, 0.05)
-            update, is_tall = weight.grad.lerp(momentum, 0.95), weight.shape[0] > weight.shape[1]
+            momentum = self.state[weight].setdefault("momentum", torch.zeros_like(weight))
+            momentum.lerp_(weight.grad, 1 - self._settings.momentum)
+            update = weight.grad.lerp(momentum, self._settings.momentum) if self._settings.nesterov else momentum
+            is_tall = weight.shape[0] > weight.shape[1]
             update = (update.T if is_tall else update) / update.norm().clamp(min=1e-7)
             for _ in range(5):
                 gram = update @ update.T
@@ -185,7 +208,7 @@ class Learner:
     """A model with its optimizer and data. Implements :class:`hf_diloco.simulate.virtual_run.Model`."""
 
     def __init__(
-        self, task: Task, data: Iterator[Examples], *, seed: int, lr: float, muon: bool, compiled: bool
+        self, task: Task, data: Iterator[Examples], *, seed: int, lr: float, muon: Muon | None, compiled: bool
     ) -> None:
         self.model = build_model(task, seed)
         self.weights = {name: weight for name, weight in self.model.named_parameters() if weight.requires_grad}
@@ -199,8 +222,8 @@ class Learner:
         hidden = {name for name, shape in self.shapes.items() if muon and len(shape) == 2 and ".layers." in name}
         others = [weight for name, weight in self.weights.items() if name not in hidden]
         self._optimizers: list[torch.optim.Optimizer] = [torch.optim.AdamW(others, weight_decay=0.0, fused=True)]
-        if hidden:
-            self._optimizers.append(Float32Muon([self.weights[name] for name in sorted(hidden)]))
+        if muon:
+            self._optimizers.append(Float32Muon([self.weights[name] for name in sorted(hidden)], muon))
 
     def train_alone(self) -> None:
         for step in range(self._task.num_steps):

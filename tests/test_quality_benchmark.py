@@ -33,7 +33,7 @@ def train(quality, **changes):
 def test_docs_match_the_recorded_results(quality):
     tables = quality.tables(quality.Results(BENCHMARKS / "quality_results.jsonl"))
     shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", quality.PAGE.read_text("utf-8")))
-    assert shown == {name: f"{tables[name]}\n" for name in ("tasks", "boost", "traffic")}
+    assert shown == {name: f"{tables[name]}\n" for name in ("tasks", "muon", "boost", "traffic")}
 
 
 @pytest.mark.parametrize("data_parallel", [False, True])
