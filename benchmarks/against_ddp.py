@@ -49,7 +49,7 @@ def run_sampled(arguments: list[str], directory: Path) -> list[tuple[float, floa
                 seconds_by_pid |= {one.pid: sum(one.cpu_times()[:2]) for one in (job, *job.children(recursive=True))}
             samples.append((time.time(), sum(seconds_by_pid.values())))
             time.sleep(0.5)
-    if job.returncode:
+    if job.returncode and not (directory / "out" / "eval_results.json").exists():  # Gloo sometimes aborts at exit
         raise SystemExit(f"{arguments} failed:\n{(directory / 'log').read_text()[-3000:]}")
     return samples
 

@@ -15,9 +15,11 @@ for torchft. torchft-nightly 2026.10.26 requires opentelemetry-sdk==1.39.1.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import itertools
 import json
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -135,6 +137,12 @@ def step_times(processes: Processes, learner_id: int, begin: float, end: float) 
     return [line["at"] for line in processes.log(learner_id) if "step" in line and begin <= line["at"] <= end]
 
 
+def wait_for_exit(process: psutil.Process) -> None:
+    with contextlib.suppress(psutil.NoSuchProcess):
+        while process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1:
+            time.sleep(0.005)
+
+
 def measure(name: str, processes: Processes, restart: Callable[[], None], num_kills: int, counted: Callable) -> None:
     deadline = time.time() + DEADLINE_SECONDS
     while any(len(step_times(processes, who, 0, deadline)) < SYNC_EVERY for who in (0, 1)):
@@ -146,8 +154,10 @@ def measure(name: str, processes: Processes, restart: Callable[[], None], num_ki
     on_loopback = loopback_bytes() - on_loopback
     killed_at = []
     for number in range(num_kills):
-        psutil.Process([line["pid"] for line in processes.log(1) if "pid" in line][-1]).kill()
+        victim = psutil.Process([line["pid"] for line in processes.log(1) if "pid" in line][-1])
+        victim.kill()
         killed_at.append(time.time())
+        wait_for_exit(victim)  # a supervisor learns of the death only when the memory has been released
         restart()
         time.sleep(killed_at[0] + (number + 1) * EVERY_SECONDS - time.time())
     end = time.time()
@@ -160,13 +170,20 @@ def measure(name: str, processes: Processes, restart: Callable[[], None], num_ki
     alone = step_times(processes, 0, killed_at[0], end)
     longest = max(later - earlier for earlier, later in itertools.pairwise(alone))
     back = [min(step_times(processes, 1, at, end), default=end) - at for at in killed_at]
+    # torchft trains on its initial weights until it has copied a peer's, and then discards those steps.
+    healed_at = [line["at"] for line in processes.log(1) if "healed" in line]
+    current_at = [min((one for one in healed_at if one > at), default=end) for at in killed_at]
+    kept = [
+        min(step_times(processes, 1, one, end), default=end) - at for at, one in zip(killed_at, current_at, strict=True)
+    ]
     print(
         f"{name:9s}  in peace: {trained / peace:.2f} steps a second, "
         f"{sum(steps for steps, _ in in_peace) / trained:.2f} of them count, "
         f"{sent / trained / 1e6:.1f} MB sent for each\n"
         f"{'':9s}  with kills: {merged * peace / trained:.2f} of so many count ({merged:.2f} steps a second); "
-        "the killed one steps again after "
-        f"{min(back):.1f} to {max(back):.1f} s; longest step of the other one {longest:.1f} s",
+        f"longest step of the other one {longest:.1f} s\n"
+        f"{'':9s}  medians: the killed one steps again after {statistics.median(back):.2f} s, "
+        f"and on the run's current model after {statistics.median(kept):.2f} s",
         flush=True,
     )
 

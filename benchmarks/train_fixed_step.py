@@ -62,6 +62,7 @@ def with_hf_diloco(model: nn.Module, optimizer: torch.optim.Optimizer, step: Cal
     accelerator = Accelerator(cpu=True)
     model, optimizer = accelerator.prepare(model, optimizer)
     with DiLoCo(accelerator, model, optimizer, total_steps=100_000) as diloco:
+        log.say(healed=True)
         while diloco.step():
             step()
 

@@ -28,7 +28,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from multiprocessing.connection import Connection
@@ -37,6 +37,7 @@ from typing import Any
 
 import psutil
 import torch
+from emulated_path import NEAR, Link, emulated_path
 
 from hf_diloco.core.messages import Notice
 from hf_diloco.links import learner_end, syncer_end
@@ -44,8 +45,6 @@ from hf_diloco.links.base import LinkUp, Received
 from hf_diloco.links.loopback_check import wait_for
 from hf_diloco.links.port.token import make_certificate, write_token
 
-NEAR = "10.91.0.1"
-FAR = "10.91.0.2"
 PLAIN_PORT = 7000
 STEPS_PER_TURN = 10
 NUM_IN_FLIGHT = 6
@@ -75,30 +74,6 @@ def seconds_of(action: Callable[[], object]) -> float:
     began = time.monotonic()
     action()
     return time.monotonic() - began
-
-
-@contextlib.contextmanager
-def long_path(options: argparse.Namespace, directory: Path) -> Iterator[str]:
-    """Create the path, and yield the name of the far namespace."""
-    namespace = f"hfd-far-{os.getpid()}"
-    program = directory / "long_path"
-    subprocess.run(["gcc", "-O2", "-pthread", Path(__file__).with_name("long_path.c"), "-o", program], check=True)
-    subprocess.run(["ip", "netns", "add", namespace], check=True)
-    command = [program, namespace, str(round(options.mbps * 1e6)), str(round(options.round_trip_ms * 500))]
-    command.append(str(options.loss_percent / 100))
-    try:
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as path:
-            path.stdout.readline()
-            for ip, device, address in ((["ip"], "near", NEAR), (["ip", "-n", namespace], "far", FAR)):
-                subprocess.run([*ip, "link", "set", "lo", "up"], check=True)
-                subprocess.run([*ip, "address", "add", f"{address}/24", "dev", device], check=True)
-                subprocess.run([*ip, "link", "set", device, "mtu", "9000", "txqueuelen", "5000", "up"], check=True)
-                if options.congestion_control:
-                    route = ["route", "replace", "10.91.0.0/24", "dev", device, "congctl", options.congestion_control]
-                    subprocess.run([*ip, *route], check=True)
-            yield namespace
-    finally:
-        subprocess.run(["ip", "netns", "delete", namespace], check=True)
 
 
 def move_plain(sock: socket.socket, num_bytes: int, *, sends: bool) -> None:
@@ -276,7 +251,8 @@ def start_learner(namespace: str, *arguments: str) -> subprocess.Popen[bytes]:
 
 def compare(options: argparse.Namespace) -> None:
     gigabytes = options.megabytes * options.num_payloads / 1000
-    with tempfile.TemporaryDirectory() as name, long_path(options, Path(name)) as namespace:
+    link = Link(options.mbps, options.round_trip_ms, options.loss_percent, options.congestion_control)
+    with tempfile.TemporaryDirectory() as name, emulated_path(link, Path(name)) as namespace:
         certificate = Path(name) / "certificate.pem"
         certificate.write_text(make_certificate())
         if options.part == "throughput":

@@ -135,3 +135,12 @@ def test_against_ddp_benchmark_runs(tmp_path):
 def test_long_run_benchmark_runs(tmp_path):
     output = run_benchmark("long_run.py --merges 30 60 --learners 2", tmp_path, may_miss_target=True)
     assert figures(output, "memory ratio: syncer #, report #, replay #") == pytest.approx([1, 1, 1], abs=0.2)
+
+
+def test_race_benchmark_runs(tmp_path):
+    command = "race.py --systems DDP PowerSGD LocalSGD hf-diloco --scenarios slow --seeds 1 --steps 10 --results new"
+    output = run_benchmark(command, tmp_path)
+    for system in ("DDP", "PowerSGD", "LocalSGD", "hf-diloco"):
+        loss, seconds, megabytes = figures(output, f"system='{system}'.*: loss # after # s, # MB")
+        assert loss < UNTRAINED_LOSS
+        assert min(seconds, megabytes) > 0

@@ -18,6 +18,9 @@ def test_every_benchmark_has_a_test():
     others = {path.stem for path in BENCHMARKS.glob("*.py") if path.name not in tested}
     assert {name for name in others if not name.startswith("quality")} == {
         "baseline",
+        "emulated_path",
+        "race_runs",
+        "race_train",
         "scripted_learners",
         "train_fixed_step",
     }  # parts of other benchmarks
