@@ -49,7 +49,9 @@ def run_sampled(arguments: list[str], directory: Path) -> list[tuple[float, floa
                 seconds_by_pid |= {one.pid: sum(one.cpu_times()[:2]) for one in (job, *job.children(recursive=True))}
             samples.append((time.time(), sum(seconds_by_pid.values())))
             time.sleep(0.5)
-    if job.returncode and not (directory / "out" / "eval_results.json").exists():  # Gloo sometimes aborts at exit
+    # Gloo sometimes aborts a DDP rank at exit. A run of learners, which has a run directory, must always succeed.
+    is_ddp_done = not (directory / "run").exists() and (directory / "out" / "eval_results.json").exists()
+    if job.returncode and not is_ddp_done:
         raise SystemExit(f"{arguments} failed:\n{(directory / 'log').read_text()[-3000:]}")
     return samples
 

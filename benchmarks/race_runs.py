@@ -118,6 +118,7 @@ def _wait_for_end(machines: Machines, directory: Path, has_faults: bool) -> None
 
     def wait(name: str, seconds: float) -> bool:
         """Return whether a file appears in time."""
+        nonlocal may_restart
         deadline = time.monotonic() + seconds
         while not any(directory.glob(name)):
             if time.monotonic() > deadline:
@@ -125,16 +126,16 @@ def _wait_for_end(machines: Machines, directory: Path, has_faults: bool) -> None
             if machines.has_exited(0) and not any(directory.glob(name)):
                 if not may_restart:
                     raise SystemExit(f"Machine 0 failed:\n{(directory / '0.log').read_text()[-3000:]}")
-                may_restart.pop()
+                may_restart = False
                 machines.start(0)  # a synchronous system fails with its peer, and resumes from its checkpoint
             time.sleep(0.1)
         return True
 
-    may_restart: list[bool] = []
+    may_restart = False
     wait("*.snapshot", _DEADLINE_SECONDS)
     if has_faults and not wait("finished-0", PREEMPTED_AT_SECONDS):
         machines.kill(1)
-        may_restart.append(True)
+        may_restart = True
         if not wait("finished-0", DOWN_SECONDS):
             machines.start(1)
     if not wait("finished-0", _DEADLINE_SECONDS):

@@ -219,7 +219,6 @@ def run_launcher(command: list[str], environment: dict[str, str]) -> None:
 
 def prepare_descendant(command: list[str]) -> None:
     """Arrange that the processes which a launcher's descendant starts are forked too."""
-
     match command[1:]:
         case ["-m", "hf_diloco.processes.guard", *_]:
             descendants.replace_posix_spawn()

@@ -44,7 +44,7 @@ def test_memory_and_disk_estimates_match_real_syncer(tmp_path, num_learners, on_
     [
         (60, {}),
         (500, {"num_fragments": 3}),
-        (60, {"sync_every": 24}),
+        (60, {"sync_every": 24, "num_fragments": 4}),
         (10, {"sync_every": 100}),
         (300, {"preset": "low-bandwidth"}),
     ],
@@ -56,7 +56,7 @@ def test_number_of_merges_matches_the_protocol(num_steps, settings):
     run.run()
     site = Site(num_learners=2, step_seconds=1, learner_mbit=1000, syncer_mbit=1000)
     estimate = Needs(models[0].shapes, config, 2).num_merges(site, num_steps)
-    assert estimate == pytest.approx(run.participants.total(), rel=0.1, abs=0.5)  # the count is whole
+    assert estimate == pytest.approx(run.participants.total(), rel=0.1)
 
 
 def test_coordinator_disk_estimate_includes_complete_checkpoints():
