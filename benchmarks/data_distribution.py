@@ -46,7 +46,7 @@ def train(directory: Path) -> None:
     from hf_diloco import DiLoCoCallback
     from hf_diloco.core.data_cursor import DataCursor
     from hf_diloco.learner.data_client import DataClient
-    from hf_diloco.learner.feed import DataFeed
+    from hf_diloco.learner.feed import SpanFeed
 
     seconds = {"data": 0.0, "steps": 0.0}
 
@@ -59,7 +59,7 @@ def train(directory: Path) -> None:
 
         return call
 
-    methods = {DataFeed: ("commit", "next_batch", "_allot"), DataClient: ("report",), DataCursor: ("receive",)}
+    methods = {SpanFeed: ("commit", "next_batch", "_allot"), DataClient: ("report",), DataCursor: ("receive",)}
     for owner, names in methods.items():
         for name in names:
             setattr(owner, name, timed(getattr(owner, name), "data"))

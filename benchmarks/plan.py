@@ -12,7 +12,12 @@ coordinator between its first and last periodic checkpoints, after the more freq
 Disk use reaches its peak only in a run that replaces a periodic checkpoint, so the run should last at least two more
 checkpoint intervals than --keep-checkpoints.
 
-The exit code is 1 if an estimate is off by more than 10 %.
+The exit code is 1 if an estimate is off by more than 10 %. docs/benchmarks.md reports the runs with these options:
+
+    --layers 36 --learners 4 --early-merges --steps 70 --step-seconds 3
+    --layers 60 --learners 3 --syncer-shards 2 --wire-format fp32 --steps 70 --step-seconds 3
+    --layers 72 --learners 3 --syncer-shards 2 --wire-format int8 --steps 105 --step-seconds 2
+    --layers 288 --syncer-shards 3 --early-merges --steps 34 --step-seconds 8
 """
 
 from __future__ import annotations
