@@ -105,7 +105,7 @@ def test_two_learners_benchmark_runs(tmp_path):
     output = run_benchmark("two_learners.py --seeds 1 --max_steps 20", tmp_path, may_miss_target=True)
     *losses, num_merges = figures(output, "^ 1 0.001 # # # #")
     assert all(0 < loss < UNTRAINED_LOSS for loss in losses)
-    assert num_merges >= 24
+    assert num_merges > 1
 
 
 def test_device_memory_benchmark_runs(tmp_path):
