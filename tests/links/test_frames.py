@@ -4,6 +4,7 @@ import contextlib
 import json
 import queue
 import re
+import select
 import socket
 import threading
 
@@ -260,3 +261,21 @@ def test_too_many_streams_or_missing_chunk_raises():
         peers[0].sendall(chunks(b"x", first=1 << 40))
         assert "chunk 0 is still outstanding" in str(failures.get(timeout=DEADLINE_SECONDS))
         assert not lane._arrived
+
+
+def test_stream_failure_is_reported_before_the_peer_can_see_a_shutdown():
+    """Otherwise the peer's "a data stream was lost" can arrive first, and hide the cause."""
+    ours, theirs = socket.socketpair()
+    reports = queue.Queue()
+
+    def report(error):
+        hang_up = select.poll()
+        hang_up.register(theirs, select.POLLRDHUP)
+        reports.put((str(error), hang_up.poll(0)))
+
+    with theirs, contextlib.closing(Stripe(0.1, 0.05, report)) as stripe:
+        stripe.add(ours)
+        assert reports.get(timeout=DEADLINE_SECONDS) == ("data stream 0 stalled for 0.1 s", [])
+        with pytest.raises(EOFError):
+            stripe.receive()
+    assert reports.empty()

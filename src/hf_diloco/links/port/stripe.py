@@ -64,6 +64,7 @@ class Stripe:
         self._keepalive_seconds = tick_seconds(timeout_seconds)
         self._stall_seconds = 2 * timeout_seconds
         self._on_failure = on_failure
+        self._has_failed = False
         self._lock = threading.Lock()
         self._has_unsent = threading.Condition(self._lock)
         self._all_sent = threading.Condition(self._lock)
@@ -175,8 +176,18 @@ class Stripe:
             work(stream, index)
         except Exception as error:
             stalled = StreamError(f"data stream {index} stalled for {self._stall_seconds:g} s")
-            if self.shut_down():
-                self._on_failure(stalled if isinstance(error, TimeoutError) else error)
+            self._fail(stalled if isinstance(error, TimeoutError) else error)
+
+    def _fail(self, error: Exception) -> None:
+        """Report the first error before the shutdown, whose follow-up errors would otherwise hide it."""
+        with self._lock:
+            if self._has_failed or self._over.is_set():
+                return
+            self._has_failed = True
+        try:
+            self._on_failure(error)
+        finally:
+            self.shut_down()
 
     def _write(self, stream: Stream, index: int) -> None:
         def may_send() -> bool:
