@@ -13,7 +13,7 @@ import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
 from accelerate.utils import DataLoaderConfiguration
-from children import DEADLINE_SECONDS
+from children import DEADLINE_SECONDS, wait_until
 from in_process import InProcessHub
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch.nn.functional import softplus
@@ -328,7 +328,8 @@ def test_preempted_loop_saves_and_resumes(start, tmp_path, accumulate, batch, di
         signal.signal(signal.SIGTERM, before)
     assert raised.value.code == 0
     assert (loop.updates, len(loop.batches)) == (8, 8 * accumulate), "what is accumulated goes into an update"
-    assert run.lines("leave")[0]["reason"] == "told to stop (SIGTERM)"
+    (leave,) = wait_until(lambda: run.lines("leave"), "the syncer to handle the goodbye, which it does not acknowledge")
+    assert leave["reason"] == "told to stop (SIGTERM)"
     assert run.account()["tokens_merged"] == pytest.approx(loop.num_tokens, abs=1), (
         "the steps were merged before leaving"
     )
