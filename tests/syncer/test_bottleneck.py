@@ -37,7 +37,8 @@ def test_busiest_resource_is_reported(cpu, disk, expected, remedy):
     line = merges_line(Status(sync_every=24, effective_sync_every=60, bottleneck=expected))
     assert expected in line.lower()
     assert remedy in line
-    flags = re.findall(r"--([\w-]+)", line.partition("new run")[0])
+    assert "new run" not in line
+    flags = re.findall(r"--([\w-]+)", line)
     assert {flag.replace("-", "_") for flag in flags} <= {*MAY_CHANGE, "run_dir"}
 
 

@@ -21,9 +21,9 @@ _MISSING = "-"
 _MIN_MERGES = 3  # per fragment; with fewer, a second learner does not help (docs/quality.md)
 _BARS = "▁▂▃▄▅▆▇█"
 _BOTTLENECKS: dict[str | None, str] = {
-    "cpu": "limited by the syncer's CPU: add cores or --syncer-shards, or start a new run with a higher --sync-every",
-    "disk": "limited by the syncer's disk: use a faster --run-dir, or start a new run with a smaller --wire-format",
-    "network": "limited by the network: start a new run with a smaller --wire-format or a higher --sync-every",
+    "cpu": "limited by the syncer's CPU: add cores or --syncer-shards, or resume with a higher --sync-every",
+    "disk": "limited by the syncer's disk: use a faster --run-dir, or resume with a smaller --wire-format",
+    "network": "limited by the network: resume with a smaller --wire-format or a higher --sync-every",
 }
 
 

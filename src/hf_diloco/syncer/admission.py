@@ -143,8 +143,8 @@ class RunSpec:
         if is_by_steps and hello.total_steps not in (None, self.config.total_steps):
             return (
                 f"this learner is set to train {hello.total_steps} steps, but the run has {self.config.total_steps}. "
-                f"Set max_steps={self.config.total_steps} in its training arguments (--max_steps), or start a new run "
-                f"with --total-steps {hello.total_steps} and another --run-dir."
+                f"Set max_steps={self.config.total_steps} in its training arguments (--max_steps), or resume the run "
+                f"with --total-steps {hello.total_steps}."
             )
         if None not in (hello.num_shards, self.config.num_shards) and hello.num_shards != self.config.num_shards:
             return (

@@ -96,7 +96,7 @@ def warn_of_length(own_steps: int, run_steps: int, *, stacklevel: int) -> None:
     warnings.warn(
         f"This learner's epochs take {own_steps} steps, but the run has {run_steps}. Its learning rate schedule "
         "therefore differs from that of other learners, and it stops at the smaller number. Set "
-        f"max_steps={run_steps} on every learner. For another length, start a new run with --total-steps and the same "
+        f"max_steps={run_steps} on every learner. For another length, resume the run with --total-steps and the same "
         "max_steps on every learner.",
         DiLoCoWarning,
         stacklevel=stacklevel + 1,

@@ -267,9 +267,9 @@ class TrainerAdapter:
             best = trainer.state.best_model_checkpoint if trainer.args.load_best_model_at_end else None
             keeps = f"is its best checkpoint ({best})" if best else "keeps its local parameters"
             warnings.warn(
-                "training ended early at this learner. Its steps are merged and the other learners continue. Its "
-                f"model {keeps}. The global model is written to `model` in the run directory when the run ends; "
-                "use `hf-diloco export` to get it earlier.",
+                f"training ended early at this learner. Its steps are merged, and its model {keeps}. The global model "
+                "is written to `model` in the run directory when the run ends; use `hf-diloco export` to get it "
+                "earlier.",
                 DiLoCoWarning,
                 stacklevel=4,
             )

@@ -97,7 +97,7 @@ class TrainerData:
         if self._member.is_by_epochs and not self._num_batches:
             raise UnsupportedError(
                 "This Trainer does not fetch its batches with get_batch_samples, so its data cannot be distributed. "
-                "Use DiLoCoCallback(distribute_data=False) and shard_dataset."
+                "Set HF_DILOCO_DISTRIBUTE_DATA=0, and give each learner its own data."
             )
         feed = self._feed
         progress = feed.progress
