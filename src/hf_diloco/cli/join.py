@@ -17,7 +17,7 @@ from hf_diloco.errors import ConfigError, SyncerUnreachableError
 from hf_diloco.launcher.commands import plan_launchers, training_command
 from hf_diloco.launcher.config_file import read_config_file
 from hf_diloco.launcher.devices import names_of_gpus
-from hf_diloco.launcher.join import Ending, JoinedLearner
+from hf_diloco.launcher.join import JoinedLearner, JoinOutcome
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 from hf_diloco.monitoring.display import Display
 from hf_diloco.processes.target import NOT_ATTACHABLE
@@ -153,13 +153,13 @@ def join(
             ending = learner.run(Display(Console(highlight=False)), _echo)
     except SyncerUnreachableError as error:
         typer.echo(f"Error: {error}", err=True)
-        ending = Ending.NO_SYNCER
+        ending = JoinOutcome.NO_SYNCER
     codes = {
-        Ending.FINISHED: 0,
-        Ending.STOPPED: stopped_exit_code,
-        Ending.NO_SYNCER: no_syncer_exit_code,
-        Ending.REFUSED: NOT_ATTACHABLE,
-        Ending.FAILED: 1,
+        JoinOutcome.FINISHED: 0,
+        JoinOutcome.STOPPED: stopped_exit_code,
+        JoinOutcome.NO_SYNCER: no_syncer_exit_code,
+        JoinOutcome.REFUSED: NOT_ATTACHABLE,
+        JoinOutcome.FAILED: 1,
     }
     raise typer.Exit(codes[ending])
 

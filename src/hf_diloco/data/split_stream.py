@@ -50,7 +50,7 @@ class Shard(NamedTuple):
     label: str = ""
 
 
-class Component(NamedTuple):
+class WeightedShards(NamedTuple):
     """One source of a mixture, or the whole stream if it is not a mixture."""
 
     weight: float
@@ -182,11 +182,11 @@ def _after_skip(shards: list[Shard], skip: Any) -> list[Shard]:
     raise NotSplittableError("it skips all of its rows")
 
 
-def _component(weight: float, shards: Sequence[Shard]) -> Component:
+def _component(weight: float, shards: Sequence[Shard]) -> WeightedShards:
     names = [name_of([values[0] for values in _own_lists(shard).values() if values]) for shard in shards]
     labeled = (shard._replace(label=name.label) for shard, name in zip(shards, names, strict=True))
     by_path = sorted(zip(keys_of(names), labeled, strict=True), key=lambda item: (item[1].label, item[0]))
-    return Component(weight, dict(by_path))
+    return WeightedShards(weight, dict(by_path))
 
 
 def _own_lists(shard: Shard) -> dict[str, list[Any]]:

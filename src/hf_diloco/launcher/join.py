@@ -35,7 +35,7 @@ _REQUEST_SECONDS = 5.0
 _STATUS_EVERY_SECONDS = 2.0
 
 
-class Ending(enum.Enum):
+class JoinOutcome(enum.Enum):
     """How a joined learner ended."""
 
     FINISHED = enum.auto()  # it completed its training, or the run had already finished
@@ -102,7 +102,7 @@ class JoinedLearner:
         """Request a graceful stop. A second request skips the grace period. Safe to call from signal handlers."""
         self._num_stop_requests += 1
 
-    def run(self, reporter: Reporter, echo: Callable[[bytes], object]) -> Ending:
+    def run(self, reporter: Reporter, echo: Callable[[bytes], object]) -> JoinOutcome:
         """Run the learner until it exits and is not restarted.
 
         Args:
@@ -114,10 +114,10 @@ class JoinedLearner:
             DiLoCoError: The state directory is not usable.
         """
         if not self._retry(self._refresh_status, reporter):
-            return Ending.STOPPED
+            return JoinOutcome.STOPPED
         if self._run_is_over():
             reporter.message("The run has already finished training. There is nothing to join.")
-            return Ending.FINISHED
+            return JoinOutcome.FINISHED
         state_dir = self._state_dir or default_state_dir(self._run_id, self._token.secret)
         with contextlib.ExitStack() as stack:
             try:
@@ -129,7 +129,7 @@ class JoinedLearner:
                     "supports locks."
                 ) from error
             if not self._retry(lambda: self._request_id(owner), reporter):
-                return Ending.STOPPED
+                return JoinOutcome.STOPPED
             return self._supervise(state_dir / f"learner-{self._learner_id}.log", reporter, echo)
 
     def _retry(self, request: Callable[[], None], reporter: Reporter) -> bool:
@@ -185,7 +185,7 @@ class JoinedLearner:
             with contextlib.suppress(OSError, EOFError, ValueError, DiLoCoError):  # the learner reports outages
                 self._refresh_status()
 
-    def _supervise(self, log: Path, reporter: Reporter, echo: Callable[[bytes], object]) -> Ending:
+    def _supervise(self, log: Path, reporter: Reporter, echo: Callable[[bytes], object]) -> JoinOutcome:
         reporter.message(f"Joining as learner {self._learner_id}: {describe_devices([self._launcher])}. Log: {log}")
         output = LogFollower(log)
         worker = Worker(self._start(log), max_restarts=self._max_restarts, last_merged=self._progress)
@@ -211,10 +211,10 @@ class JoinedLearner:
         if paths := worker.process.local_saves():
             reporter.message(local_save_warning(paths), "yellow")
         if self._num_stop_requests and worker.exit_code in (0, TERMINATED):
-            return Ending.STOPPED
+            return JoinOutcome.STOPPED
         if worker.exit_code in (0, NOT_ATTACHABLE):
-            return Ending.REFUSED if worker.exit_code else Ending.FINISHED
-        return Ending.NO_SYNCER if self._syncer_is_gone() and not self._num_stop_requests else Ending.FAILED
+            return JoinOutcome.REFUSED if worker.exit_code else JoinOutcome.FINISHED
+        return JoinOutcome.NO_SYNCER if self._syncer_is_gone() and not self._num_stop_requests else JoinOutcome.FAILED
 
     def _start(self, log: Path) -> Child:
         launcher = self._launcher
