@@ -85,7 +85,21 @@ def test_printed_join_command_trains_an_unmodified_script(start, tmp_path):
     assert learner.wait() == 0, learner.tail()
     assert syncer.wait() == 0, syncer.tail()
     assert "attached DiLoCoCallback" in learner.log.read_text()
+    assert re.search(
+        r"The run has finished after [\d:]+: global step 8 of 8\n"
+        r"Trained on [\d,]+ tokens in \d+ examples; last training loss \d.*\n.* merges.*\nThe global model is in",
+        syncer.tail(),
+    ), syncer.tail()
     assert (RunDirectory(tmp_path / "my run").model / "model.safetensors").exists()
+
+
+@pytest.mark.distributed
+def test_syncer_without_learners_prints_no_placeholder_and_nothing_to_resume(start):
+    syncer, _ = start_syncer(start)
+    syncer.signal(signal.SIGTERM)
+    assert syncer.wait() == 1
+    assert re.search(r"The run stopped early after [\d:]+: global step 0\nThere is no model", syncer.tail())
+    assert "resume" not in syncer.tail().partition("stopped early")[2]
 
 
 @pytest.mark.distributed

@@ -119,6 +119,7 @@ def stop(run, learners):
         learner.kill()
     run.syncer.signal(signal.SIGTERM)
     assert run.syncer.wait() == 1, run.syncer.tail()
+    assert f"To resume the run: hf-diloco syncer --listen 127.0.0.1:0 --run-dir {run.directory} " in run.syncer.tail()
     (run.directory / "status.json").unlink()
     return address
 

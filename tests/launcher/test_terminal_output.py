@@ -111,7 +111,7 @@ def test_failure_is_shown_promptly_and_in_the_summary(output_of):
     output = output_of(World(7200, 2, killed_at=6000))
     assert "The other learners continue." in output
     assert "training · step 6,000 of 7,200" in output.partition("learner 1: disconnected")[0].splitlines()[-3]
-    assert "Learner 1 failed during the run, so it trained on fewer tokens than planned." in output
+    assert "Learner 1 missed steps, so the run trained on fewer tokens than planned." in output
 
 
 def test_local_save_is_no_plain_success(output_of):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 import signal
 import sys
 import threading
@@ -16,10 +17,11 @@ from hf_diloco.cli.options import NETWORK, Advertise, MetricsPort, ReportTo, con
 from hf_diloco.config import split_address
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.launcher.instructions import advertised_address, is_loopback, join_instructions
+from hf_diloco.launcher.outcome import RunResult, caveats, interrupted_learners, progress_lines
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.metrics import Tracking, serve
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.status_file import as_status, without_live_values
+from hf_diloco.syncer.disk.status_file import Status, as_status, without_live_values
 from hf_diloco.syncer.mirror.restore import restore_if_empty
 
 _REFRESH_SECONDS = 0.5
@@ -141,19 +143,33 @@ def _serve(
     status = as_status(without_live_values(service.status()))
     if tracking:
         tracking.end(status)
-    finished = status.state == "finished"
     display.end(status)
-    if service.has_model or finished:
-        display.message(f"The global model is in {directory.model}")
-    elif directory.has_checkpoints:
-        display.message(f"No new model was written. The checkpoints are in {directory.checkpoints}", style="yellow")
+    _summarize(status, directory, display, has_model=service.has_model, counts_epochs=service.counts_epochs)
+    return status.state == "finished"
+
+
+def _summarize(
+    status: Status, directory: RunDirectory, display: Display, *, has_model: bool, counts_epochs: bool
+) -> None:
+    """Print what the run has trained, where its model is and, after a stop, the command that resumes it."""
+    finished = status.state == "finished"
+    result = RunResult(
+        finished=finished,
+        failed_learners={},
+        model_dir=directory.model if has_model or finished else None,
+        resumable=not finished and directory.has_checkpoints,
+    )
+    warnings = caveats(result, status, [] if counts_epochs else interrupted_learners(status))
+    lines = [*progress_lines(result, status, status.seconds or 0), *warnings]
+    if result.model_dir:
+        lines.append(f"The global model is in {result.model_dir}")
+    elif result.resumable:
+        lines.append(f"No new model was written. The checkpoints are in {directory.checkpoints}")
     else:
-        display.message("There is no model: no learner has sent the initial parameters.", style="yellow")
-    if not finished:
-        total = status.total_steps or "?"
-        where = f"at global step {status.outer_step} of {total}"
-        display.message(f"The run stopped early, {where}. Repeat the command to resume it.", "yellow")
-    return finished
+        lines.append("There is no model: no learner has sent the initial parameters.")
+    if result.resumable:
+        lines.append(f"To resume the run: {shlex.join(['hf-diloco', *sys.argv[1:]])}")
+    display.message("\n".join(lines), "green" if finished and not warnings else "yellow")
 
 
 def _previous_port(directory: RunDirectory, host: str) -> int:

@@ -65,7 +65,7 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
     Args:
         result: The outcome.
         status: The final status.
-        interrupted: The learners that failed at some point, in a run whose length is set in steps. In a run by epochs,
+        interrupted: The learners that missed steps, in a run whose length is set in steps. In a run by epochs,
             the other learners take over their data.
     """
     lines = [local_save_warning(result.local_saves)] if result.local_saves else []
@@ -80,10 +80,15 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
         lines.append("Training ended before the last step: the data ran out or a learner stopped early. See the logs.")
     elif interrupted:
         lines.append(
-            f"{_learners(interrupted)} failed during the run, so it trained on fewer tokens than planned. To make up "
-            "for them, resume it with more steps."
+            f"{_learners(interrupted)} missed steps, so the run trained on fewer tokens than planned. To make up "
+            "for them, extend it."
         )
     return lines
+
+
+def interrupted_learners(status: Status) -> list[int]:
+    """Return the learners that restarted during a finished run, or disconnected before its end and did not return."""
+    return [row.learner_id for row in status.learners if row.restarts or (row.state == "absent" and not row.finished)]
 
 
 def local_save_warning(paths: Sequence[str]) -> str:

@@ -182,6 +182,11 @@ class Syncer:
         """Whether the shutdown checkpoint was saved. If so, the model is exported before :meth:`run` returns."""
         return self._run is not None and self._run.saved
 
+    @property
+    def counts_epochs(self) -> bool:
+        """Whether the length of the run is set in epochs of distributed data."""
+        return self._run is not None and self._run.run_spec.num_epochs is not None
+
     def model(self) -> tuple[dict[str, Tensor], dict[str, Tensor], dict[str, bytes]]:
         """Return the trained parameters, frozen parameters and buffers, and configuration files of the model."""
         assert self._run is not None, "there is no model before the first learner has joined"
