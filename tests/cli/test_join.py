@@ -46,9 +46,9 @@ def printed(process, pattern):
     return match[1]
 
 
-def start_syncer(start):
+def start_syncer(start, *options):
     """Start a syncer, and return its process and the arguments of the `hf-diloco join` command that it prints."""
-    syncer = start("syncer", "--listen", "127.0.0.1:0", "--run-dir", "my run", "--num-fragments", 4)
+    syncer = start("syncer", "--listen", "127.0.0.1:0", "--run-dir", "my run", "--num-fragments", 4, *options)
     return syncer, shlex.split(printed(syncer, r"hf-diloco (join .*) train\.py"))
 
 
@@ -64,6 +64,7 @@ def test_learner_ids_are_unique_and_survive_restarts(start, tmp_path):
     assert all(f"Learner {number} is restarting." in learner.tail() for number, learner in learners.items())
     learners["1"].signal(signal.SIGTERM)
     assert learners["1"].wait() == 75
+    assert shlex.split(printed(learners["1"], "To rejoin the run: hf-diloco (.*)")) == command
     learners["1"] = start(*command, forks=True)
     assert printed(learners["1"], running) == "1"
     (tmp_path / "exit").touch()
@@ -80,7 +81,7 @@ def test_learner_ids_are_unique_and_survive_restarts(start, tmp_path):
 @pytest.mark.distributed
 @pytest.mark.long
 def test_printed_join_command_trains_an_unmodified_script(start, tmp_path):
-    syncer, join = start_syncer(start)
+    syncer, join = start_syncer(start, "--linger-seconds", 0.1)
     learner = start(*join, TRAIN.with_name("unedited.py"), 8)
     assert learner.wait() == 0, learner.tail()
     assert syncer.wait() == 0, syncer.tail()
@@ -90,6 +91,10 @@ def test_printed_join_command_trains_an_unmodified_script(start, tmp_path):
         r"Trained on [\d,]+ tokens in \d+ examples; last training loss \d.*\n.* merges.*\nThe global model is in",
         syncer.tail(),
     ), syncer.tail()
+    assert "This learner is done." in learner.tail()
+    assert "Training has finished. Waiting 0.1 s for late learners" in syncer.tail()
+    assert " INFO " not in syncer.log.read_text()
+    assert "Learner 0 connected" in (tmp_path / "my run/logs/syncer.log").read_text()
     assert (RunDirectory(tmp_path / "my run").model / "model.safetensors").exists()
 
 

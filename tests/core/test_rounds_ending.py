@@ -260,4 +260,4 @@ def test_status_reports_missing_learners_after_restart():
     recovered = Recovered(held=[Version(1, 8)], merged=[{}], known_learners={0}, gone_learners=set(), started=True)
     (missing,) = Rounds(SyncerConfig(num_fragments=1), incarnation=2, recovered=recovered).members.values()
     assert missing.state(0.0) == "absent"
-    assert "since the syncer restarted" in missing.note(0.0)
+    assert "since the run resumed" in missing.note(0.0)

@@ -129,6 +129,7 @@ def test_run_survives_five_syncer_kills(start_run: Any) -> None:
         kill_and_restart(run)
     run.syncer.signal(signal.SIGTERM)
     run.syncer.wait()
+    assert "Learners that are still running keep training" in run.syncer.tail()
     check_kills(run, 5)
 
 

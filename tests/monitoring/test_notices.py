@@ -24,7 +24,7 @@ def test_each_notice_is_shown_once(tmp_path):
     tape.write("refusal", learner_id=1, fragment_index=0, reason="misfit")
     assert notices.poll() == [
         "Resumed the run at step 1,200.",
-        "Learner 1 restarted; 4,096 unmerged tokens were lost.",
+        "Learner 1 restarted; at least 4,096 unmerged tokens were lost.",
         "Warning: they read the same",
         "Learner 1 was rejected: another layout",
     ]

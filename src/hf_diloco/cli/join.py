@@ -17,6 +17,7 @@ from hf_diloco.errors import ConfigError, SyncerUnreachableError
 from hf_diloco.launcher.commands import plan_launchers, training_command
 from hf_diloco.launcher.config_file import read_config_file
 from hf_diloco.launcher.devices import names_of_gpus
+from hf_diloco.launcher.instructions import own_command
 from hf_diloco.launcher.join import JoinedLearner, JoinOutcome
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 from hf_diloco.monitoring.display import Display
@@ -148,12 +149,17 @@ def join(
         has_fixed_ranks=nproc_per_learner is not None,
         attach=attach_argument(attach, no_attach),
     )
+    display = Display(Console(highlight=False))
     try:
         with on_stop_signal(learner.request_stop):
-            ending = learner.run(Display(Console(highlight=False)), _echo)
+            ending = learner.run(display, _echo)
     except SyncerUnreachableError as error:
         typer.echo(f"Error: {error}", err=True)
         ending = JoinOutcome.NO_SYNCER
+    if ending is JoinOutcome.STOPPED:
+        display.message(f"To rejoin the run: {own_command()}")
+    elif ending is JoinOutcome.FINISHED:
+        display.message("This learner is done. The syncer writes the global model to `model` in its run directory.")
     codes = {
         JoinOutcome.FINISHED: 0,
         JoinOutcome.STOPPED: stopped_exit_code,

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
-import shlex
+import os
 import signal
 import sys
 import threading
@@ -16,9 +17,10 @@ from rich.console import Console
 from hf_diloco.cli.options import NETWORK, Advertise, MetricsPort, ReportTo, config_file_option, with_settings
 from hf_diloco.config import split_address
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
-from hf_diloco.launcher.instructions import advertised_address, is_loopback, join_instructions
+from hf_diloco.launcher.instructions import advertised_address, is_loopback, join_instructions, own_command
 from hf_diloco.launcher.outcome import RunResult, caveats, interrupted_learners, progress_lines
 from hf_diloco.monitoring.display import Display
+from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.monitoring.metrics import Tracking, serve
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.status_file import Status, as_status, without_live_values
@@ -85,6 +87,7 @@ def syncer(
         directory.read_or_make_run_id()  # `join` asks for it before the first learner connects
         with Display(console, directory.path) as display:
             _set_up_logging(console, directory)
+            display.message(f"Starting the syncer. Logs: {shorter(directory.logs)}")
             if no_tls and not is_loopback(host):
                 display.message(
                     "Connections are not encrypted (--no-tls). Anyone on this network can read the model.",
@@ -135,12 +138,19 @@ def _serve(
     watcher = threading.Thread(target=_watch, args=(directory, display, tracking, stopped), daemon=True)
     watcher.start()
 
+    def announce_linger() -> None:
+        if config.linger_seconds and service.status()["state"] == "finished":
+            display.message(f"Training has finished. Waiting {config.linger_seconds:g} s for late learners...")
+
     try:
-        service.run()
+        service.run(announce_linger)
     finally:
         stopped.set()
         watcher.join()
-    status = as_status(without_live_values(service.status()))
+    values = service.status()
+    if values["state"] == "stopped" and any(row.is_connected for row in as_status(values).learners):
+        display.message("Learners that are still running keep training, and reconnect when the run resumes.", "yellow")
+    status = as_status(without_live_values(values))
     if tracking:
         tracking.end(status)
     display.end(status)
@@ -168,7 +178,7 @@ def _summarize(
     else:
         lines.append("There is no model: no learner has sent the initial parameters.")
     if result.resumable:
-        lines.append(f"To resume the run: {shlex.join(['hf-diloco', *sys.argv[1:]])}")
+        lines.append(f"To resume the run: {own_command()}")
     display.message("\n".join(lines), "green" if finished and not warnings else "yellow")
 
 
@@ -202,20 +212,27 @@ def parse_listen(listen: str) -> tuple[str, int]:
 
 
 def _set_up_logging(console: Console, directory: RunDirectory) -> None:
-    """Configure logging. On a terminal, log to a file and print only warnings; otherwise log to stdout."""
+    """Log to a file in the run directory, and print only the warnings."""
     logging.captureWarnings(True)
+    logging.raiseExceptions = False  # a full disk would add a traceback to every record
     root = logging.getLogger()
-    handlers: list[logging.Handler] = []
+    root.setLevel(logging.WARNING)
+    logging.getLogger("hf_diloco").setLevel(logging.INFO)
+    formatter = logging.Formatter("%(asctime)s %(levelname)s %(message)s")
+    printed: logging.Handler
     if console.is_terminal:
         from rich.logging import RichHandler
 
-        handlers.append(RichHandler(logging.WARNING, console=console, show_path=False, markup=False))
-        handlers.append(logging.FileHandler(directory.logs / "syncer.log"))
+        printed = RichHandler(console=console, show_path=False, markup=False)
     else:
-        handlers.append(logging.StreamHandler(sys.stdout))
-    if not console.is_terminal or len(handlers) > 1:
-        handlers[-1].setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-    for handler in handlers:
-        root.addHandler(handler)
-    root.setLevel(logging.WARNING)
-    logging.getLogger("hf_diloco").setLevel(logging.INFO)
+        printed = logging.StreamHandler(sys.stdout)
+        printed.setFormatter(formatter)
+    root.addHandler(printed)
+    path = directory.logs / "syncer.log"
+    with contextlib.suppress(OSError):  # without a log file, everything is printed
+        path.touch()
+        if not os.path.samestat(path.stat(), os.fstat(sys.stdout.fileno())):  # `launch` redirects the output there
+            stored = logging.FileHandler(path, encoding="utf-8")
+            stored.setFormatter(formatter)
+            root.addHandler(stored)
+            printed.setLevel(logging.WARNING)

@@ -101,7 +101,7 @@ class Rounds:
             member.linked = False
             member.training = True
             member.absent_since = now
-            member.absent_because = "has not reconnected since the syncer restarted"
+            member.absent_because = "has not reconnected since the run resumed"
         for learner_id in set(recovered.gone_learners) - {RETIRED} if recovered else ():
             member = self._new_member(learner_id, "")
             member.linked = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import shlex
 import socket
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -22,6 +23,11 @@ TOKEN_COPY = "hf-diloco-token"
 def join_command(address: str, token_file: str, arguments: Sequence[str] = ("train.py",)) -> str:
     """Return a shell-quoted `hf-diloco join` command."""
     return shlex.join(["hf-diloco", "join", address, "--token-file", token_file, *arguments])
+
+
+def own_command() -> str:
+    """Return the shell-quoted `hf-diloco` command that started this process."""
+    return shlex.join(["hf-diloco", *sys.argv[1:]])
 
 
 def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: int = 1) -> str:

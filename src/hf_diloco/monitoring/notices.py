@@ -68,7 +68,7 @@ def _text(event: events.Event) -> str | None:
         case events.Recovered():
             return f"Resumed the run at step {event.outer_step:,}."
         case events.Join() if event.tokens_lost:
-            lost = f"{event.tokens_lost:,} unmerged tokens were lost"
+            lost = f"at least {event.tokens_lost:,} unmerged tokens were lost"  # as of its last report
             return f"Learner {event.learner_id} restarted; {lost}."
         case events.Warned():
             return f"Warning: {event.text}"
