@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import signal
 import sys
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -20,7 +20,6 @@ from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.launcher.instructions import advertised_address, is_loopback, join_instructions, own_command
 from hf_diloco.launcher.outcome import RunResult, caveats, interrupted_learners, progress_lines
 from hf_diloco.monitoring.display import Display
-from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.monitoring.metrics import Tracking, serve
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.status_file import Status, as_status, without_live_values
@@ -61,6 +60,9 @@ def syncer(
     extend: Annotated[
         bool, typer.Option("--extend", help="If the run has finished, continue it when a learner asks for more.")
     ] = False,
+    print_log: Annotated[
+        bool, typer.Option("--print-log", help="Print the log instead of writing it to DIR/logs/syncer.log.")
+    ] = False,
 ) -> None:
     """Start only the syncer, and print the command that adds a learner.
 
@@ -85,9 +87,9 @@ def syncer(
         console = Console(highlight=False)
         token = directory.read_or_make_token(tls=not no_tls)
         directory.read_or_make_run_id()  # `join` asks for it before the first learner connects
-        with Display(console, directory.path) as display:
-            _set_up_logging(console, directory)
-            display.message(f"Starting the syncer. Logs: {shorter(directory.logs)}")
+        log = None if print_log else directory.logs / "syncer.log"
+        with Display(console, directory.path) as display, _logging_to(console, log):
+            display.message("Starting the syncer...")
             if no_tls and not is_loopback(host):
                 display.message(
                     "Connections are not encrypted (--no-tls). Anyone on this network can read the model.",
@@ -211,8 +213,9 @@ def parse_listen(listen: str) -> tuple[str, int]:
     return split_address(listen, name="--listen", any_port=True)
 
 
-def _set_up_logging(console: Console, directory: RunDirectory) -> None:
-    """Log to a file in the run directory, and print only the warnings."""
+@contextlib.contextmanager
+def _logging_to(console: Console, path: Path | None) -> Iterator[None]:
+    """Log to a file and print only the warnings. Without a usable file, print all records."""
     logging.captureWarnings(True)
     logging.raiseExceptions = False  # a full disk would add a traceback to every record
     root = logging.getLogger()
@@ -228,11 +231,17 @@ def _set_up_logging(console: Console, directory: RunDirectory) -> None:
         printed = logging.StreamHandler(sys.stdout)
         printed.setFormatter(formatter)
     root.addHandler(printed)
-    path = directory.logs / "syncer.log"
-    with contextlib.suppress(OSError):  # without a log file, everything is printed
-        path.touch()
-        if not os.path.samestat(path.stat(), os.fstat(sys.stdout.fileno())):  # `launch` redirects the output there
+    stored = None
+    if path is not None:
+        with contextlib.suppress(OSError):
             stored = logging.FileHandler(path, encoding="utf-8")
             stored.setFormatter(formatter)
             root.addHandler(stored)
             printed.setLevel(logging.WARNING)
+    try:
+        yield
+    finally:
+        if stored is not None:
+            root.removeHandler(stored)
+            with contextlib.suppress(OSError):  # the disk is full
+                stored.close()
