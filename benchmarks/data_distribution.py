@@ -24,11 +24,11 @@ from typing import Any
 import msgspec
 
 from hf_diloco import Run, SyncerConfig
-from hf_diloco.core.data_ledger import DataLedger, DataState
 from hf_diloco.core.data_records import DataSpec, StepData
 from hf_diloco.core.members import Member
 from hf_diloco.core.messages import DataReport, DataRequest
-from hf_diloco.data.orders import epoch_order
+from hf_diloco.data.leases.ledger import DataLedger, DataState
+from hf_diloco.data.readers.orders import epoch_order
 
 NUM_LEARNERS = 8
 STEP_SIZE = 4096
@@ -44,9 +44,9 @@ def train(directory: Path) -> None:
     from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
     from hf_diloco import DiLoCoCallback
-    from hf_diloco.core.data_cursor import DataCursor
-    from hf_diloco.learner.data_client import DataClient
-    from hf_diloco.learner.feed import SpanFeed
+    from hf_diloco.data.leases.cursor import DataCursor
+    from hf_diloco.learner.data.client import DataClient
+    from hf_diloco.learner.data.feed import SpanFeed
 
     seconds = {"data": 0.0, "steps": 0.0}
 

@@ -25,13 +25,13 @@ from datasets import IterableDataset, load_dataset
 from torch.utils.data import DataLoader
 
 from hf_diloco import SyncerConfig
-from hf_diloco.core.data_ledger import DataLedger
 from hf_diloco.core.data_records import SHARD_SIZE, DataSpec, ShardList, StepData, shard_key
-from hf_diloco.core.data_shards import digest_of
 from hf_diloco.core.members import Member
 from hf_diloco.core.messages import DataReport, DataRequest
-from hf_diloco.data.shard_reader import ShardReader
-from hf_diloco.data.sources import source_of
+from hf_diloco.data.leases.catalog import digest_of
+from hf_diloco.data.leases.ledger import DataLedger
+from hf_diloco.data.readers.files.reader import ShardReader
+from hf_diloco.data.sources.inspection import source_of
 
 NUM_READERS = 8
 DOCUMENTS_PER_BLOCK = 4

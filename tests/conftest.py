@@ -91,7 +91,7 @@ def restore_logging() -> Iterator[None]:
 def reset_sharding() -> Iterator[None]:
     """Reset the global registry of sharded datasets after each test, because tests reuse the same learner ids."""
     yield
-    if sharding := sys.modules.get("hf_diloco.data.sharding"):
+    if sharding := sys.modules.get("hf_diloco.data.partition.datasets"):
         sharding._divided.clear()
 
 

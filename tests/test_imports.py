@@ -36,6 +36,7 @@ MAY_IMPORT = {
 }
 IMPURE = ("time", "threading", "os", "logging", "torch.distributed", "socket", "subprocess", "asyncio", "random")
 MODULES = sorted(SOURCE.rglob("*.py"))
+PURE_MODULES = [path for path in MODULES if path.parent in (SOURCE / "core", SOURCE / "data" / "leases")]
 
 
 @functools.cache
@@ -81,12 +82,12 @@ def test_no_import_cycles():
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError with the modules of a cycle
 
 
-@pytest.mark.parametrize(
-    "path", [path for path in MODULES if part_of(path) == "core"], ids=lambda path: str(path.relative_to(SOURCE))
-)
-def test_core_imports_no_io_time_or_random_modules(path):
+@pytest.mark.parametrize("path", PURE_MODULES, ids=lambda path: str(path.relative_to(SOURCE)))
+def test_state_machines_import_no_io_time_or_random_modules(path):
     impure = {name for name in imported_names(path) for no in IMPURE if name == no or name.startswith(no + ".")}
     assert not impure
+    ours = {name.removeprefix("hf_diloco.") for name in imported_names(path) if name.startswith("hf_diloco.")}
+    assert not {name for name in ours if not name.startswith(("core.", "data.leases.", "errors.", "_deprecated."))}
 
 
 def test_timeouts_do_not_use_the_wall_clock():

@@ -16,7 +16,7 @@ __version__ = "0.4.0"
 if TYPE_CHECKING:
     from hf_diloco.config import DiLoCoPlugin
     from hf_diloco.core.settings import SyncerConfig
-    from hf_diloco.data.sharding import shard_dataset
+    from hf_diloco.data.partition.datasets import shard_dataset
     from hf_diloco.errors import DiLoCoError
     from hf_diloco.integrations.accelerate import DiLoCo
     from hf_diloco.integrations.trainer.checkpoints import last_checkpoint
@@ -34,7 +34,7 @@ _HOMES = {
     "RunResult": "hf_diloco.launcher.supervisor",
     "SyncerConfig": "hf_diloco.core.settings",
     "last_checkpoint": "hf_diloco.integrations.trainer.checkpoints",
-    "shard_dataset": "hf_diloco.data.sharding",
+    "shard_dataset": "hf_diloco.data.partition.datasets",
     "DiLoCoError": "hf_diloco.errors",
 }
 

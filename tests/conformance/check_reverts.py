@@ -74,7 +74,7 @@ REVERTS = {
         SHARED + "schedules.py", "if self._states and", "if False and", "integrations/test_schedules.py", "torch"
     ),
     "progress: rejected steps do not count": Revert(
-        "core/data_ledger.py",
+        "data/leases/ledger.py",
         "self._rejected_until[learner_id] = math.inf",
         "pass",
         "conformance/test_rejected_steps.py",
@@ -93,27 +93,31 @@ REVERTS = {
         "learner/constants.py", "self.is_complete = not digests", "self.is_complete = True", RANDOMNESS, "classifier"
     ),
     "loaders: custom samplers are distributed": Revert(
-        "data/custom_loaders.py",
+        "data/sources/custom_loaders.py",
         "if order.batches(0, 0, NUM_COMPARED) != start:",
         "if True:",
         "conformance/test_loaders.py",
         "",
     ),
     "loaders: packing is distributed": Revert(
-        "data/sources.py", "elif not is_standard or", "elif False and not is_standard and", LOADERS, "packing"
+        "data/sources/inspection.py",
+        "elif not is_standard or",
+        "elif False and not is_standard and",
+        LOADERS,
+        "packing",
     ),
     "loaders: unshuffled endless samplers are distributed": Revert(
-        "data/custom_loaders.py", "if not wraps_iterator(sampler) and", "if False and", LOADERS, "unshuffled"
+        "data/sources/custom_loaders.py", "if not wraps_iterator(sampler) and", "if False and", LOADERS, "unshuffled"
     ),
     "loaders: the fallback reseeds": Revert(
         TRAINER + "adapter.py", "if member.feed is None:", "if False:", LOADERS, "different_batches"
     ),
     "loaders: fingerprints ignore rounding": Revert(
-        "data/fingerprint.py", "if not exact and (floats", "if False and (floats", LOADERS, "fingerprint"
+        "data/sources/fingerprint.py", "if not exact and (floats", "if False and (floats", LOADERS, "fingerprint"
     ),
     "length: --epochs applies": Revert(TRAINER + "length.py", "if epochs is None:", "if True:", LENGTH, "override"),
     "length: epochs given as steps are pointed out": Revert(
-        "syncer/distribution.py", "if not steps or not spec.epoch_size:", "if True:", LOADERS, "max_steps"
+        "syncer/data.py", "if not steps or not spec.epoch_size:", "if True:", LOADERS, "max_steps"
     ),
     "length: a finished run can be extended": Revert(
         "syncer/service.py", "= may_extend and self.has_ended", "= False", LENGTH, "extended"

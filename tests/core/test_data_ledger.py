@@ -2,11 +2,11 @@
 
 import pytest
 
-from hf_diloco.core.data_ledger import DataLedger
 from hf_diloco.core.data_records import DataSpec, StepData
 from hf_diloco.core.members import Member
 from hf_diloco.core.messages import DataRequest
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.data.leases.ledger import DataLedger
 
 pytestmark = pytest.mark.fast
 

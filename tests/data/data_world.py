@@ -16,9 +16,7 @@ import msgspec
 from torch.utils.data import DataLoader, IterableDataset
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.data_records import SHARD_SIZE, DataFault, DataSpec, ShardList, shard_key, split_keys
-from hf_diloco.core.data_state import DataState
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.open_rounds import MergeRound
@@ -27,10 +25,15 @@ from hf_diloco.core.progress import LearnerState, OperationKind
 from hf_diloco.core.rounds import Recovered, Rounds
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.spans import SpanSet
-from hf_diloco.data.readers import Batch, Source, StreamReader, TableReader
+from hf_diloco.data.leases.cursor import DataCursor
+from hf_diloco.data.leases.state import DataState
+from hf_diloco.data.readers.batch import Batch
+from hf_diloco.data.readers.indexed import TableReader
+from hf_diloco.data.readers.sequential import StreamReader
+from hf_diloco.data.sources.source import Source
 from hf_diloco.syncer.admission import RunSpec
+from hf_diloco.syncer.data import Distribution
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.distribution import Distribution
 
 NUM_FRAGMENTS = 2
 SYNC_EVERY = 4

@@ -7,10 +7,10 @@ import pytest
 from data_world import SYNC_EVERY, World, hello, sharded
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.data_bookmark import read_bookmark
 from hf_diloco.core.data_records import SHARD_SIZE, StepData, shard_key
-from hf_diloco.core.data_shards import Component
 from hf_diloco.core.spans import size_of
+from hf_diloco.data.leases.bookmark import read_bookmark
+from hf_diloco.data.leases.catalog import Component
 
 pytestmark = pytest.mark.fast
 

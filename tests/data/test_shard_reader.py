@@ -16,11 +16,11 @@ from accelerate.data_loader import DataLoaderDispatcher
 
 from hf_diloco import shard_dataset
 from hf_diloco.core.data_records import SHARD_SIZE, DataPlan, ShardLease, split_keys
-from hf_diloco.data import read_errors
-from hf_diloco.data.readers import StreamReader
-from hf_diloco.data.samplers import NotDistributableError
-from hf_diloco.data.shard_reader import ShardReader
-from hf_diloco.data.sources import source_of
+from hf_diloco.data.readers import read_errors
+from hf_diloco.data.readers.files.reader import ShardReader
+from hf_diloco.data.readers.sequential import StreamReader
+from hf_diloco.data.sources.inspection import source_of
+from hf_diloco.data.sources.samplers import NotDistributableError
 from hf_diloco.errors import ConfigError
 
 pytestmark = pytest.mark.fast

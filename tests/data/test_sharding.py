@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, TensorDataset
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.data.sharding import data_seed, num_shards_of, shard_dataset
+from hf_diloco.data.partition.datasets import data_seed, num_shards_of, shard_dataset
 from hf_diloco.errors import ConfigError
 
 pytestmark = pytest.mark.fast

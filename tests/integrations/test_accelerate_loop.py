@@ -22,7 +22,7 @@ from trainers import make_data, make_model, plugin
 from transformers import default_data_collator, get_scheduler
 
 from hf_diloco import DiLoCo, SyncerConfig
-from hf_diloco.data.sharding import shard_dataset
+from hf_diloco.data.partition.datasets import shard_dataset
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.tape import read_tape

@@ -23,11 +23,12 @@ from torch.utils.data import (
 
 from hf_diloco import shard_dataset
 from hf_diloco.core.data_records import DataPlan
-from hf_diloco.data.fingerprint import table_fingerprints
-from hf_diloco.data.readers import StreamReader, TableReader
-from hf_diloco.data.sampler_order import order_digest
-from hf_diloco.data.samplers import reseed
-from hf_diloco.data.sources import NotDistributableError, source_of
+from hf_diloco.data.readers.indexed import TableReader
+from hf_diloco.data.readers.sequential import StreamReader
+from hf_diloco.data.sources.fingerprint import table_fingerprints
+from hf_diloco.data.sources.inspection import NotDistributableError, source_of
+from hf_diloco.data.sources.sampler_order import order_digest
+from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.integrations.shared.distribution import _agree
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
@@ -334,7 +335,9 @@ def test_other_ranks_do_not_read_a_dispatched_queue(monkeypatch, batch_size):
                 yield rows.pop()
 
     sent, rows = [], ROWS * 9
-    monkeypatch.setattr("hf_diloco.data.sources.broadcast_object_list", lambda own: sent.append(own) or sent[0])
+    monkeypatch.setattr(
+        "hf_diloco.data.sources.inspection.broadcast_object_list", lambda own: sent.append(own) or sent[0]
+    )
     PartialState(cpu=True)
     for rank in range(2):
         with pytest.raises(NotDistributableError, match="rank 0 cannot" if rank else None):

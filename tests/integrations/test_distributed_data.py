@@ -15,7 +15,7 @@ from trainers import Recorder, make_model, make_trainer
 from transformers import PreTrainedTokenizerFast
 
 from hf_diloco import DiLoCo, DiLoCoCallback, DiLoCoPlugin
-from hf_diloco.data.fingerprint import stream_fingerprint, table_fingerprint
+from hf_diloco.data.sources.fingerprint import stream_fingerprint, table_fingerprint
 from hf_diloco.errors import ConfigError
 
 pytestmark = pytest.mark.fast

@@ -19,7 +19,7 @@ from transformers import (
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.data.sharding import shard_dataset
+from hf_diloco.data.partition.datasets import shard_dataset
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.transformers import DiLoCoCallback
 from hf_diloco.links.base import LinkDown

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from rich.console import Console
 
-from hf_diloco.core.coverage import Coverage
+from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.launcher import local, supervisor
 from hf_diloco.launcher.commands import plan_launchers
 from hf_diloco.monitoring.display import Display

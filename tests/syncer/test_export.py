@@ -8,9 +8,9 @@ import transformers
 from huggingface_hub import ModelCard
 from torch import nn
 
-from hf_diloco.core.coverage import Coverage
 from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.syncer import weight_files
 from hf_diloco.syncer.export import export_model, run_facts

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
-from hf_diloco.data.sharding import shard_dataset
+from hf_diloco.data.partition.datasets import shard_dataset
 from hf_diloco.integrations.transformers import DiLoCoCallback
 
 _TOKENS = 64  # per example

@@ -15,7 +15,7 @@ from accelerate.utils import DistributedType
 from torch import nn
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.data.sharding import num_shards_of
+from hf_diloco.data.partition.datasets import num_shards_of
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.length import given_length

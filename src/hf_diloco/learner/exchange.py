@@ -21,17 +21,17 @@ from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core.arithmetic import write_correction
 from hf_diloco.core.codec import Encoded, decoded_slabs, digest
-from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.memory import BufferRecycler
 from hf_diloco.core.message_json import from_wire, to_wire
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, LearnerState, Operation
+from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError, MessageError, RunLostError
 from hf_diloco.kernels import arithmetic_for, check_environment
 from hf_diloco.learner.constants import ConstantsClient
-from hf_diloco.learner.data_client import DataClient
+from hf_diloco.learner.data.client import DataClient
 from hf_diloco.links.base import LearnerLink, LinkEvent, LinkUp, Received
 from hf_diloco.model.snapshots import Snapshot
 

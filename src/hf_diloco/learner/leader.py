@@ -20,16 +20,16 @@ import hf_diloco
 from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core import messages as ms
-from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.data_records import DataSpec
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.message_json import to_wire
 from hf_diloco.core.progress import Operation
+from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
 from hf_diloco.learner.constants import ConstantsClient, adopt_constants
-from hf_diloco.learner.data_client import DataClient
+from hf_diloco.learner.data.client import DataClient
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import JoinTimeout, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
 from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck

@@ -12,7 +12,7 @@ from string import Template
 from plotly.graph_objects import Figure
 from plotly.offline import get_plotlyjs
 
-from hf_diloco.core.coverage import Coverage
+from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.report import charts
 from hf_diloco.report.timeline import Incident, IncidentKind, Timeline
 

@@ -13,7 +13,7 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 from hf_diloco._deprecated import renamed
-from hf_diloco.core.coverage import Coverage
+from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.syncer.disk import events
 
 MAX_SAMPLES = 4096  # merges that a timeline keeps, which is several for each point of a chart

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from torch import Tensor
 
-from hf_diloco.core.coverage import Coverage
+from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import load_tensors

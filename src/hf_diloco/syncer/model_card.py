@@ -6,9 +6,9 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from hf_diloco.core.coverage import Coverage
 from hf_diloco.core.model_notes import ModelNotes
 from hf_diloco.core.settings import DefaultNumber, SyncerConfig
+from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.syncer.accounting import Account
 
 

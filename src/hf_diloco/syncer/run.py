@@ -18,18 +18,19 @@ from torch import Tensor
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
-from hf_diloco.core.data_state import DataState
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.messages import Version
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.core.rounds import Action, Recovered, RetireLearner, Rounds
 from hf_diloco.core.shards import COORDINATOR, fragments_of
+from hf_diloco.data.leases.state import DataState
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.syncer.accounting import Ledger
 from hf_diloco.syncer.admission import RunSpec, unsharded_data_warning
 from hf_diloco.syncer.checkpointing import Checkpointer
 from hf_diloco.syncer.constants import ConstantsService
+from hf_diloco.syncer.data import Distribution
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.fragment_files import write_initial
 from hf_diloco.syncer.disk.journal import Journal
@@ -39,7 +40,6 @@ from hf_diloco.syncer.disk.saved_run import Facts, History, SavedRun, read_histo
 from hf_diloco.syncer.disk.saver import Saver
 from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.disk.tape import Tape, read_events
-from hf_diloco.syncer.distribution import Distribution
 from hf_diloco.syncer.evaluation import EvaluationSchedule
 from hf_diloco.syncer.evictions import Evictions, eviction_notice
 from hf_diloco.syncer.initialization import InitialModel

@@ -10,10 +10,10 @@ from collections.abc import Generator
 from itertools import count
 from typing import Any
 
-from hf_diloco.data.readers import Batch
+from hf_diloco.data.readers.batch import Batch
 from hf_diloco.integrations.loop.loaders import set_pass_length
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.learner.feed import SpanFeed
+from hf_diloco.learner.data.feed import SpanFeed
 
 logger = logging.getLogger(__name__)
 

@@ -12,10 +12,10 @@ from accelerate.utils import extract_model_from_parallel
 from torch import nn
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.data.readers import Source
-from hf_diloco.data.samplers import reseed
-from hf_diloco.data.sharding import data_seed
-from hf_diloco.data.sources import source_of
+from hf_diloco.data.partition.datasets import data_seed
+from hf_diloco.data.sources.inspection import source_of
+from hf_diloco.data.sources.samplers import reseed
+from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.loop.data import LoopData
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.shared.late_loss import LateLoss

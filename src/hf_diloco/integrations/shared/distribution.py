@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.data.fingerprint import digest_of
-from hf_diloco.data.readers import Source
-from hf_diloco.data.sampler_order import order_digest
-from hf_diloco.data.sharding import num_shards_of
-from hf_diloco.data.sources import NotDistributableError
+from hf_diloco.data.partition.datasets import num_shards_of
+from hf_diloco.data.sources.fingerprint import digest_of
+from hf_diloco.data.sources.inspection import NotDistributableError
+from hf_diloco.data.sources.sampler_order import order_digest
+from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
 
 logger = logging.getLogger(__name__)

@@ -20,8 +20,9 @@ from torch import nn
 
 from hf_diloco._deprecated import renamed, renamed_arguments
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.data.readers import Batch, Source
-from hf_diloco.data.sharding import num_shards_of
+from hf_diloco.data.partition.datasets import num_shards_of
+from hf_diloco.data.readers.batch import Batch
+from hf_diloco.data.sources.source import Source
 from hf_diloco.data.tokens import Count, TokenCounter
 from hf_diloco.errors import ConfigError, DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.arguments import check_optimizer, refuse_pruning
@@ -32,14 +33,14 @@ from hf_diloco.integrations.shared.progress import RunProgress
 from hf_diloco.integrations.shared.results import Result
 from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, ScheduleFollower
 from hf_diloco.learner.agreement import ranks_of_this_learner
-from hf_diloco.learner.feed import DataFeed, SpanFeed
+from hf_diloco.learner.data.feed import DataFeed, SpanFeed
+from hf_diloco.learner.data.file_feed import ShardFeed
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.groups import new_gloo_group
 from hf_diloco.learner.joining import has_ended
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.preemption import Preemption
 from hf_diloco.learner.randomness import LearnerRandomness
-from hf_diloco.learner.shard_feed import ShardFeed
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.model.parameters import ModelParameters

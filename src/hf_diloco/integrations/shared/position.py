@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from hf_diloco.data.readers import Source
+from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
 from hf_diloco.learner.warm_up import warm_up
 

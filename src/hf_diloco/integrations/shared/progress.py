@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hf_diloco.learner.feed import DataFeed
+from hf_diloco.learner.data.feed import DataFeed
 
 
 class RunProgress:

@@ -15,8 +15,8 @@ from transformers.trainer_callback import DefaultFlowCallback
 from transformers.trainer_utils import IntervalStrategy, SaveStrategy, SchedulerType
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.data.samplers import reseed
-from hf_diloco.data.sharding import data_seed
+from hf_diloco.data.partition.datasets import data_seed
+from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override

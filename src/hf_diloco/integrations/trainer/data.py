@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from transformers import Trainer, TrainerControl, TrainerState
 
-from hf_diloco.data.readers import Source
-from hf_diloco.data.sources import source_of
+from hf_diloco.data.sources.inspection import source_of
+from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks

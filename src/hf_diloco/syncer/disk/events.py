@@ -12,10 +12,10 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.coverage import Coverage
-from hf_diloco.core.data_quarantine import Skipped
 from hf_diloco.core.data_records import DataPlan, DataSpec
 from hf_diloco.core.messages import DataReport, RoundId, Version
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.errors import DiLoCoError
 
 TAPE_FORMAT = 1  # raise it only if an older reader would misread the tape

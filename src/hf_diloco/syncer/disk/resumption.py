@@ -10,11 +10,12 @@ from dataclasses import replace
 
 import msgspec
 
-from hf_diloco.core.data_state import DataState
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig
+from hf_diloco.data.leases.state import DataState
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.syncer.admission import RunSpec
+from hf_diloco.syncer.data import Distribution
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.checkpoint import checkpoint_paths, replace_meta
 from hf_diloco.syncer.disk.files import flush, write_whole
@@ -22,7 +23,6 @@ from hf_diloco.syncer.disk.rollback import Rollback, last_rollback, pending_roll
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import History, SavedRun, archive_newer_checkpoints, latest_run, run_at_step
 from hf_diloco.syncer.disk.tape import Tape, read_events
-from hf_diloco.syncer.distribution import Distribution
 from hf_diloco.syncer.extension import with_epochs, with_steps
 
 # The lost host may have restarted its syncer after its last upload. A restore skips far enough to stay above it.

@@ -17,12 +17,12 @@ from torch import Tensor
 import hf_diloco
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.codec import digest
-from hf_diloco.core.coverage import Coverage
-from hf_diloco.core.data_state import DataState
 from hf_diloco.core.messages import Version
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.shard_messages import FragmentInfo
 from hf_diloco.core.shards import owner_of
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.state import DataState
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk import events

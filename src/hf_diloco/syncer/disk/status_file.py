@@ -14,7 +14,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct, field
 
-from hf_diloco.core.coverage import Coverage
+from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.errors import DiLoCoError
 
 NAME = "status.json"

@@ -13,17 +13,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from hf_diloco.core.coverage import Coverage
-from hf_diloco.core.data_bookmark import write_bookmark
-from hf_diloco.core.data_quarantine import Skipped, Suspect
 from hf_diloco.core.data_records import SHARD_SIZE, UNLIMITED, DataFault, DataPlan, DataSpec, ShardLease, StepData
-from hf_diloco.core.data_shard_leases import pick_shards
-from hf_diloco.core.data_shards import Catalog, Component, span_of
-from hf_diloco.core.data_state import DatasetState, DataState, Reader
 from hf_diloco.core.members import IDLE_SECONDS, IDLE_STEPS, Member
 from hf_diloco.core.messages import DataLease, DataReport, DataRequest
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
+from hf_diloco.data.leases.bookmark import write_bookmark
+from hf_diloco.data.leases.catalog import Catalog, Component, span_of
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.file_leases import pick_shards
+from hf_diloco.data.leases.quarantine import Skipped, Suspect
+from hf_diloco.data.leases.state import DatasetState, DataState, Reader
 
 _MAX_REWIND = 50_000  # examples that a learner re-reads from the start of a stream to fill a gap in mid-epoch
 _MAX_STALL_SECONDS = 600.0  # how long the end of a run waits for a stalled learner that has its own dataset

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from hf_diloco.core.coverage import Coverage
-from hf_diloco.core.data_quarantine import Quarantine
 from hf_diloco.core.data_records import SHARD_SIZE, DataSpec, StepData
-from hf_diloco.core.data_shards import Catalog
 from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
+from hf_diloco.data.leases.catalog import Catalog
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.quarantine import Quarantine
 
 _MAX_CHECKS = 256
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from datasets.iterable_dataset import _BaseExamplesIterable
 
-from hf_diloco.data.read_errors import describe_error, is_environment_error
+from hf_diloco.data.readers.read_errors import describe_error, is_environment_error
 
 _MAX_CONSECUTIVE_ERRORS = 32  # more than this suggests a bad file or a bad script, rather than bad rows
 

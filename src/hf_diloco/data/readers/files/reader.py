@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader
 
 from hf_diloco.core.data_records import DataPlan, ShardLease
 from hf_diloco.core.spans import Spans
-from hf_diloco.data.open_shard import ReadError
-from hf_diloco.data.readers import Source
-from hf_diloco.data.shard_mixer import Mixed, Reads, ShardMixer
+from hf_diloco.data.readers.files.mixer import Mixed, Reads, ShardMixer
+from hf_diloco.data.readers.files.open_file import ReadError
+from hf_diloco.data.sources.source import Source
 
 logger = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from torch.utils.data import Dataset, get_worker_info
 from torch.utils.data._utils.pin_memory import pin_memory
 
 from hf_diloco.core.data_records import ShardLease
-from hf_diloco.data.open_shard import Example, Findings, OpenShard
-from hf_diloco.data.split_stream import SplitStream
+from hf_diloco.data.readers.files.open_file import Example, Findings, OpenShard
+from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.errors import ConfigError
 
 _MAX_INITIAL_FAILURES = 16  # shards that may fail before the first example, until the script is blamed instead

@@ -13,10 +13,10 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from hf_diloco.core.data_records import DataSpec
-from hf_diloco.data.fingerprint import is_one_shot, seeded, stream_fingerprint, table_fingerprint
-from hf_diloco.data.readers import Source, with_batches
-from hf_diloco.data.sampler_order import NUM_COMPARED, SamplerOrder, first_items, read_batches, uniform_size
-from hf_diloco.data.samplers import NotDistributableError, copy_for_epoch, seed_of, wraps_iterator
+from hf_diloco.data.sources.fingerprint import is_one_shot, seeded, stream_fingerprint, table_fingerprint
+from hf_diloco.data.sources.sampler_order import NUM_COMPARED, SamplerOrder, first_items, read_batches, uniform_size
+from hf_diloco.data.sources.samplers import NotDistributableError, copy_for_epoch, seed_of, wraps_iterator
+from hf_diloco.data.sources.source import Source, with_batches
 from hf_diloco.errors import ConfigError
 
 

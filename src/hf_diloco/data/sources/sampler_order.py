@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Any
 
-from hf_diloco.data.fingerprint import seeded
-from hf_diloco.data.samplers import copy_for_epoch
+from hf_diloco.data.sources.fingerprint import seeded
+from hf_diloco.data.sources.samplers import copy_for_epoch
 
 NUM_COMPARED = 64  # number of leading items that learners compare to check that their orders match
 

@@ -14,7 +14,7 @@ import datasets
 import torch
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.data.shard_assignment import shard_mask, shard_positions
+from hf_diloco.data.partition.assignment import shard_mask, shard_positions
 from hf_diloco.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -121,7 +121,7 @@ def data_seed(seed: int, learner_id: int, from_step: int = 0) -> int:
 def _select_shard(dataset: Any, num_shards: int, shard: int, by_files: bool) -> Any:
     if isinstance(dataset, datasets.IterableDataset):
         # Imported here so that a change in the internals of datasets can only affect streams.
-        from hf_diloco.data.stream_shard import shard_stream
+        from hf_diloco.data.partition.streams import shard_stream
 
         return dataset if num_shards == 1 else shard_stream(dataset, num_shards, shard, by_files=by_files)
     if by_files:

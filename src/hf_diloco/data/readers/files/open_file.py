@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from hf_diloco.core.data_records import ShardLease
-from hf_diloco.data.fingerprint import PrivateRandomness, content_of, digest_of
-from hf_diloco.data.read_errors import describe_error, is_environment_error, wait_to_retry
-from hf_diloco.data.split_stream import SplitStream
-from hf_diloco.data.stream_stages import Tally
+from hf_diloco.data.readers.files.split_stream import SplitStream
+from hf_diloco.data.readers.files.stream_stages import Tally
+from hf_diloco.data.readers.read_errors import describe_error, is_environment_error, wait_to_retry
+from hf_diloco.data.sources.fingerprint import PrivateRandomness, content_of, digest_of
 
 _CHUNK_SIZE = 16  # examples that are read together, because switching the random state is slow
 

@@ -10,11 +10,11 @@ from itertools import islice, takewhile
 import torch
 
 from hf_diloco.core.data_records import ShardList
-from hf_diloco.data.fingerprint import Fingerprints, content_of, seeded, stream_fingerprints
-from hf_diloco.data.read_errors import is_environment_error, wait_to_retry
-from hf_diloco.data.readers import Source
-from hf_diloco.data.samplers import NotDistributableError
-from hf_diloco.data.split_stream import NotSplittableError, SplitStream
+from hf_diloco.data.readers.files.split_stream import NotSplittableError, SplitStream
+from hf_diloco.data.readers.read_errors import is_environment_error, wait_to_retry
+from hf_diloco.data.sources.fingerprint import Fingerprints, content_of, seeded, stream_fingerprints
+from hf_diloco.data.sources.samplers import NotDistributableError
+from hf_diloco.data.sources.source import Source
 
 _FAMILY = "shards"  # streams are told apart by their shards, so that their preprocessing may change
 _MAX_REPEATS = 256

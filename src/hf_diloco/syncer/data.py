@@ -11,13 +11,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.coverage import Coverage
-from hf_diloco.core.data_bookmark import Bookmark, read_bookmark
-from hf_diloco.core.data_ledger import DataLedger
 from hf_diloco.core.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
-from hf_diloco.core.data_shards import digest_of
-from hf_diloco.core.data_state import DataState
 from hf_diloco.core.rounds import Rounds
+from hf_diloco.data.leases.bookmark import Bookmark, read_bookmark
+from hf_diloco.data.leases.catalog import digest_of
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.ledger import DataLedger
+from hf_diloco.data.leases.state import DataState
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.syncer.admission import RunSpec

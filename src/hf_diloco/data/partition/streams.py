@@ -19,7 +19,7 @@ import datasets
 import numpy as np
 from datasets.iterable_dataset import _BaseExamplesIterable
 
-from hf_diloco.data.shard_assignment import shard_at, shard_mask, shard_positions
+from hf_diloco.data.partition.assignment import shard_at, shard_mask, shard_positions
 from hf_diloco.errors import ConfigError
 
 logger = logging.getLogger(__name__)

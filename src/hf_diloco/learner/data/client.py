@@ -1,4 +1,4 @@
-"""Thread-safe wrapper around :class:`~hf_diloco.core.data_cursor.DataCursor`."""
+"""Thread-safe wrapper around :class:`~hf_diloco.data.leases.cursor.DataCursor`."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.data_records import Allotment, DataFault
 from hf_diloco.core.progress import LearnerState
 from hf_diloco.core.spans import Spans
+from hf_diloco.data.leases.cursor import DataCursor
 
 _CONFIRM_SECONDS = 3.0  # longest wait for the syncer to confirm an announcement
 

@@ -15,8 +15,8 @@ import datasets
 import numpy as np
 import torch
 
-from hf_diloco.data.read_errors import is_environment_error
-from hf_diloco.data.sharding import unsharded
+from hf_diloco.data.partition.datasets import unsharded
+from hf_diloco.data.readers.read_errors import is_environment_error
 from hf_diloco.errors import ConfigError
 
 _NUM_SAMPLES = 32

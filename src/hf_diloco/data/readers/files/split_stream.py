@@ -19,10 +19,10 @@ import numpy as np
 import xxhash
 
 from hf_diloco.core.data_records import MAX_COMPONENTS
-from hf_diloco.data.fingerprint import content_of, seeded
-from hf_diloco.data.read_errors import is_environment_error
-from hf_diloco.data.shard_names import keys_of, name_of
-from hf_diloco.data.stream_stages import CountedRows, GuardedMap, Tally
+from hf_diloco.data.readers.files.names import keys_of, name_of
+from hf_diloco.data.readers.files.stream_stages import CountedRows, GuardedMap, Tally
+from hf_diloco.data.readers.read_errors import is_environment_error
+from hf_diloco.data.sources.fingerprint import content_of, seeded
 
 MAX_OPEN_SHARDS = 8  # that a reader mixes; they share the size of the script's shuffle buffer
 _NUM_SAMPLES = 3

@@ -8,9 +8,9 @@ from typing import Annotated
 import msgspec
 
 from hf_diloco.core.data_records import DataSpec
-from hf_diloco.core.data_shards import digest_of
-from hf_diloco.core.data_state import DatasetState
 from hf_diloco.core.spans import SpanSet, size_of
+from hf_diloco.data.leases.catalog import digest_of
+from hf_diloco.data.leases.state import DatasetState
 
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 

@@ -11,9 +11,10 @@ from torch import Tensor
 
 from hf_diloco.core.data_records import SHARD_SIZE, DataFault, ShardLease
 from hf_diloco.core.spans import Spans, SpanSet, positions_of
-from hf_diloco.data.readers import Batch, Source
-from hf_diloco.data.shard_reader import ShardBatch, ShardReader
-from hf_diloco.learner.feed import DataFeed, RankError, describe
+from hf_diloco.data.readers.batch import Batch
+from hf_diloco.data.readers.files.reader import ShardBatch, ShardReader
+from hf_diloco.data.sources.source import Source
+from hf_diloco.learner.data.feed import DataFeed, RankError, describe
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
 

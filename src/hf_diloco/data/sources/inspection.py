@@ -28,11 +28,11 @@ from torch.utils.data import (
 )
 
 from hf_diloco.core.data_records import DataSpec, Order
-from hf_diloco.data.custom_loaders import batch_stream_source, follows_its_sampler, sampler_source
-from hf_diloco.data.fingerprint import table_fingerprints
-from hf_diloco.data.readers import Source
-from hf_diloco.data.samplers import NotDistributableError
-from hf_diloco.data.stream_sources import described
+from hf_diloco.data.sources.custom_loaders import batch_stream_source, follows_its_sampler, sampler_source
+from hf_diloco.data.sources.fingerprint import table_fingerprints
+from hf_diloco.data.sources.samplers import NotDistributableError
+from hf_diloco.data.sources.source import Source
+from hf_diloco.data.sources.streams import described
 from hf_diloco.errors import ConfigError
 
 __all__ = ["NotDistributableError", "source_of"]

@@ -16,10 +16,10 @@ from hf_diloco.core.data_records import (
     ShardLease,
     StepData,
 )
-from hf_diloco.core.data_shard_leases import ShardStock
 from hf_diloco.core.messages import DataLease, DataReport, DataRequest
 from hf_diloco.core.progress import LearnerState
 from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
+from hf_diloco.data.leases.file_leases import ShardStock
 
 _LEAD_SECONDS = 2.0  # seconds of training data that a learner keeps leased; it requests more when half is left
 _LEAD_ROUND_TRIPS = 6

@@ -15,10 +15,13 @@ from torch.distributed.tensor import DTensor
 
 from hf_diloco.core.data_records import Allotment, DataFault, DataSpec, FaultKind
 from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, positions_of, size_of
-from hf_diloco.data.orders import epoch_order
-from hf_diloco.data.readers import Batch, Source, StreamReader, TableReader
+from hf_diloco.data.readers.batch import Batch
+from hf_diloco.data.readers.indexed import TableReader
+from hf_diloco.data.readers.orders import epoch_order
+from hf_diloco.data.readers.sequential import StreamReader
+from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.learner.data_client import DataClient
+from hf_diloco.learner.data.client import DataClient
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
 

@@ -13,7 +13,7 @@ import datasets
 import xxhash
 
 from hf_diloco.core.data_records import shard_key
-from hf_diloco.data.fingerprint import content_of
+from hf_diloco.data.sources.fingerprint import content_of
 
 _VOLATILE = re.compile(r"@[0-9a-f]{40}(?=/)|\?.*")  # the commit of a Hub repository, and the signature of a URL
 

@@ -8,9 +8,9 @@ from collections.abc import Collection, Sequence
 from itertools import islice
 
 from hf_diloco.core.data_records import SHARD_SIZE, ShardLease
-from hf_diloco.core.data_shards import span_of
-from hf_diloco.core.data_state import DatasetState, Reader
 from hf_diloco.core.spans import Span, Spans, SpanSet
+from hf_diloco.data.leases.catalog import span_of
+from hf_diloco.data.leases.state import DatasetState, Reader
 
 _NUM_SPARE = 32  # shards per learner and component, for an outage of the syncer
 _MAX_STOCK = 64  # shards per component

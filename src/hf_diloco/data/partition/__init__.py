@@ -1,0 +1,1 @@
+"""Splits a dataset into fixed partitions, one for each learner."""

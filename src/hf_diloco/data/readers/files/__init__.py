@@ -1,0 +1,1 @@
+"""Reads a stream file by file."""

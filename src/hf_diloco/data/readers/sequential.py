@@ -1,0 +1,123 @@
+"""Loads the leased examples of a stream that can only be read from its start."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Generator, Iterable, Iterator
+from itertools import chain, cycle
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from hf_diloco.core.data_records import DataPlan
+from hf_diloco.core.spans import Span, SpanQueue, Spans, size_of
+from hf_diloco.data.readers.batch import Batch
+from hf_diloco.data.sources.fingerprint import PrivateRandomness, content_of, digest_of
+from hf_diloco.data.sources.source import Source
+from hf_diloco.errors import ConfigError
+
+logger = logging.getLogger(__name__)
+
+_CHECK_EVERY = 1 << 16  # examples of a stream, in addition to every power of two
+
+
+class StreamReader:
+    """Loads batches from an iterable dataset, skipping the examples that are assigned to other learners.
+
+    The stream is read under a private random state, so that an order from the global generators is the same everywhere.
+    """
+
+    def __init__(self, source: Source, plan: DataPlan) -> None:
+        self.queue = SpanQueue()
+        self.dropped = SpanQueue()
+        self.epoch_ends = plan.epoch_ends  # found by reading; packing can change the length from epoch to epoch
+        self.checks: list[tuple[int, int]] = []  # keys and digests of data on which all learners must agree
+        self.loading: Spans = ()  # the positions of the batch that is being collated
+        self.num_prefetched = 1 if source.drop_last else 0
+        self._source = source
+        self._spec = plan.spec
+        self._loader: Iterable[Any] = DataLoader(
+            source.dataset,
+            batch_size=plan.spec.worker_batch_size,
+            collate_fn=list,
+            num_workers=plan.spec.num_workers,
+            **(source.worker_options() if plan.spec.num_workers else {}),
+        )
+        self._examples: Iterator[Any] = iter(())
+        self._epoch, self._position = -1, 0  # of the next example
+        self._randomness = PrivateRandomness(plan.spec.seed)
+        if source.rank == 0 and (source.split or source.why_unsplit):
+            logger.warning(
+                "Every rank of every learner reads and preprocesses the whole training stream, and a restart reads it "
+                "again from the start of the epoch, because %s. This is slow for a large corpus. A stream of "
+                "`datasets` is read only once if it has at least two files of a few hundred rows per rank and "
+                "DataLoader worker.",
+                source.why_unsplit or "it has too few shards for this run, or the run was started that way",
+            )
+
+    def batches(self) -> Generator[Batch, None, None]:
+        """Yield batches until the queue is empty or the next position belongs to another epoch.
+
+        Raises:
+            ConfigError: The dataset is too short for a single batch, or is shorter than it was earlier in the run.
+        """
+        source = self._source
+        epoch, span = self._spec.epoch_at(self.queue.head, self.epoch_ends)
+        while True:
+            examples: list[Any] = []
+            positions = SpanQueue()
+            while len(examples) < source.batch_size and self.queue and span[0] <= self.queue.head < span[1]:
+                if found := self._read(epoch, span, self.queue.head):
+                    examples += found
+                    positions.extend(self.queue.take(1))
+                else:
+                    span = span[0], self._position
+            if not examples or (source.drop_last and len(examples) < source.batch_size):
+                self.dropped.extend(positions)
+                return
+            own, num_padded = source.own_part(examples, cycle(examples))
+            self.loading = tuple(positions)
+            inputs, self.loading = source.loader.collate_fn(own), ()
+            yield Batch(inputs, epoch, tuple(positions), num_padded)
+
+    def close(self) -> None:
+        """Stop the DataLoader workers."""
+        self._loader = ()
+        self._examples = iter(())
+
+    def _start(self, epoch: int) -> None:
+        # A DataLoader draws its workers' seed from the global generator. Draw too, to keep the script's random numbers.
+        torch.empty((), dtype=torch.int64).random_()
+        self._epoch, self._randomness = epoch, PrivateRandomness(self._spec.seed + epoch)
+        with self._randomness:
+            if set_epoch := self._source.set_epoch or getattr(self._source.dataset, "set_epoch", None):
+                set_epoch(epoch)
+            self._examples = chain.from_iterable(self._loader)
+
+    def _read(self, epoch: int, span: Span, position: int) -> list[Any]:
+        """Return the example at ``position`` as a one-element list, or an empty list if the epoch ends earlier."""
+        if epoch != self._epoch or position < self._position:
+            self._start(epoch)
+            self._position = span[0]
+        with self._randomness:
+            for example in self._examples:
+                self._position += 1
+                count = self._position - span[0]
+                if count.bit_count() == 1 or count % _CHECK_EVERY == 0:
+                    self.checks.append((digest_of(epoch, count), digest_of(content_of(example))))
+                if self._position > position:
+                    return [example]
+        size = self._position - span[0]
+        if epoch < len(self.epoch_ends):
+            raise ConfigError(
+                f"The training stream ended after {size:,} examples, but had {size_of([span]):,} earlier in this run. "
+                "Give every learner the original data, or start a new run."
+            )
+        if size < (self._source.batch_size if self._source.drop_last else 1):
+            raise ConfigError(
+                f"Epoch {epoch} of the training stream has {size} examples, too few for a batch of "
+                f"{self._source.batch_size}. Use more data or turn drop_last off."
+            )
+        self.epoch_ends += (self._position,)
+        return []

@@ -1,0 +1,66 @@
+"""Describes a training dataset and the way in which the script batches it."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import Any, TypeVar
+
+from torch.utils.data import DataLoader
+
+from hf_diloco.core.data_records import DataSpec
+from hf_diloco.data.readers.files.split_stream import SplitStream
+from hf_diloco.data.sources.sampler_order import SamplerOrder
+
+_T = TypeVar("_T")
+_WORKER_OPTIONS = ("timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor", "persistent_workers")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Source:
+    """A training dataset and its batching settings."""
+
+    dataset: Any
+    loader: DataLoader[Any]  # supplies the collate function and the worker settings
+    spec: DataSpec
+    batch_size: int  # over all ranks
+    drop_last: bool = False
+    rank: int = 0
+    num_ranks: int = 1
+    lengths: Sequence[int] = ()  # of the examples, for length grouping
+    order: SamplerOrder | None = None  # set for a custom sampler that ``spec`` cannot describe
+    first_items: tuple[str, ...] = ()  # identify this rank's order or batches, if the fingerprint does not
+    split: SplitStream | None = None  # of a stream whose shards can be read separately
+    why_unsplit: str = ""  # for any other stream of examples
+    set_epoch: Callable[[int], None] | None = None  # of a stream, if the dataset's own method is not enough
+    device: Any = None
+    non_blocking: bool = False
+    warmup_steps: int = 0  # of the learning-rate schedule, if given as a number of steps
+    decay_steps: int = 0  # likewise, at the end of the schedule
+    bookmark: str = ""  # the position in a stream of shards, from the checkpoint that the learner resumes from
+
+    def own_part(self, batch: list[_T], filler: Iterator[_T]) -> tuple[list[_T], int]:
+        """Pad a global batch if needed, and return this rank's slice along with the number of padding examples."""
+        num_padded = self.batch_size - len(batch) if self.num_ranks > 1 or self.drop_last else 0
+        size = self.batch_size // self.num_ranks
+        return [*batch, *islice(filler, num_padded)][self.rank * size : (self.rank + 1) * size], num_padded
+
+    def with_repetition(self, num_repeats: int, *, num_copies: int) -> Source:
+        """Describe data whose batches each come ``num_repeats`` times in a row, and examples ``num_copies`` times."""
+        block_size = math.lcm(self.spec.step_size, num_repeats * self.batch_size)
+        block_size = 0 if block_size == self.spec.step_size else block_size
+        return replace(self, spec=self.spec._replace(num_copies=num_copies, block_size=block_size))
+
+    def worker_options(self) -> dict[str, Any]:
+        """Return the worker-related keyword arguments of the script's DataLoader."""
+        return {name: getattr(self.loader, name) for name in _WORKER_OPTIONS}
+
+
+def with_batches(loader: DataLoader[Any], batches: Iterable[Any]) -> DataLoader[Any]:
+    """Return a shallow copy of a dataloader that uses ``batches`` as its batch sampler."""
+    loader = copy.copy(loader)
+    vars(loader).update({"sampler" if loader.batch_sampler is None else "batch_sampler": batches, "_iterator": None})
+    return loader
