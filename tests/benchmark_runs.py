@@ -27,7 +27,8 @@ def run_benchmark(
     target.
     """
     script, *arguments = command.split()
-    words = [sys.executable, *python_options.split(), BENCHMARKS / script, *arguments]
+    (path,) = BENCHMARKS.glob(f"*/{script}")
+    words = [sys.executable, *python_options.split(), path, *arguments]
     process = Process(words, directory / "log", environment, directory=directory)
     code, output = process.wait(_DEADLINE_SECONDS), process.log.read_text()
     assert code == 0 or (code == 1 and may_miss_target and "Traceback" not in output), process.tail()

@@ -41,38 +41,9 @@ def test_sorted_files_benchmark_runs(tmp_path):
         assert 0 < figures(output, f"{name}: mean loss #")[0] < UNTRAINED_LOSS
 
 
-def test_simulator_vs_chaos_benchmark_runs(tmp_path):
-    output = run_benchmark("simulator_vs_chaos.py --seeds 1 --minutes 0.25", tmp_path)
-    num_faults, step_seconds, *goodputs_and_merges = figures(output, "^ 1 # # # # # #$")
-    assert num_faults >= 1
-    assert step_seconds > 0.5
-    assert min(goodputs_and_merges) > 0
-
-
 def test_learner_kill_benchmark_runs(tmp_path):
     output = run_benchmark("kills.py --kills 1", tmp_path)
     assert figures(output, "with kills: #")[0] > 0
-
-
-def test_power_cut_benchmark_runs(tmp_path):
-    output = run_benchmark("power_cut.py --cuts 1 --seed 1 --max_steps 60", tmp_path, may_miss_target=True)
-    for name in ("without a cut", "launch --resume", "by hand"):
-        assert 0 < figures(output, f"{name} #")[0] < UNTRAINED_LOSS
-    assert "Resum" in output
-
-
-def test_ranks_overhead_benchmark_runs(tmp_path):
-    torchrun = "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
-    output = run_benchmark("ranks_overhead.py --steps 3", tmp_path, python_options=torchrun)
-    assert "2 ranks" in output
-    assert 0 < figures(output, "agreement: mean # ms")[0] < figures(output, "step: mean # ms")[0]
-
-
-def test_rejoin_benchmark_runs(tmp_path):
-    output = run_benchmark("rejoin.py --seeds 0 --warm-ups 20", tmp_path)
-    for name in ("never killed", "own", "warm-up 20", "none"):
-        first, final = figures(output, rf"^{name} # .* # \(\S+\)$")
-        assert 0 < final < first < UNTRAINED_LOSS
 
 
 def test_shard_scaling_benchmark_runs(tmp_path):
@@ -91,14 +62,6 @@ def test_sorted_labels_benchmark_runs(tmp_path, hub_environment):
     output = run_benchmark(command, tmp_path, environment=hub_environment)
     for case in ("shuffled", "sorted", "sorted-shard_dataset"):
         assert figures(output, f"^{case}: mean accuracy #") == [1]
-
-
-def test_chaos_goodput_benchmark_runs(tmp_path):
-    output = run_benchmark("chaos_goodput.py --seeds 1 --minutes 0.25", tmp_path)
-    num_faults, goodput, _, loss_ratio = figures(output, "^ 1 # # # s #")
-    assert num_faults >= 1
-    assert goodput > 0
-    assert loss_ratio == pytest.approx(1, abs=0.2)
 
 
 def test_two_learners_benchmark_runs(tmp_path):

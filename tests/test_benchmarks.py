@@ -13,37 +13,20 @@ def scripts_run_by(name):
     return set(re.findall(r'"(\w+\.py)[ "]', Path(__file__).with_name(name).read_text(encoding="utf-8")))
 
 
-def test_every_benchmark_has_a_test():
+def test_every_benchmark_is_indexed_and_tested():
+    index = (BENCHMARKS / "README.md").read_text(encoding="utf-8")
+    commands = {BENCHMARKS / name for name in re.findall(r"\]\((\w+/\w+\.py)\)", index)}
     tested = scripts_run_by("test_benchmarks.py") | scripts_run_by("slow_benchmarks.py")
-    others = {path.stem for path in BENCHMARKS.glob("*.py") if path.name not in tested}
-    assert {name for name in others if not name.startswith("quality")} == {
-        "baseline",
-        "emulated_path",
-        "race_runs",
-        "race_train",
-        "scripted_learners",
-        "train_fixed_step",
-    }  # parts of other benchmarks
+    assert {path.name for path in commands} - tested == set()
+    for part in set(BENCHMARKS.rglob("*.py")) - commands:
+        sources = [path.read_text(encoding="utf-8") for path in part.parent.glob("*.py") if path != part]
+        use = rf'(from|import) {part.stem}\b|"{part.name}"'
+        assert any(re.search(use, source) for source in sources), f"{part.name} is neither in the index nor used"
 
 
 @pytest.mark.parametrize("script", sorted({*scripts_run_by("slow_benchmarks.py"), "quality.py"}))
 def test_slow_benchmark_prints_help(script, tmp_path):
     assert f"usage: {script}" in run_benchmark(f"{script} --help", tmp_path)
-
-
-def test_relay_rate_benchmark_runs(tmp_path):
-    output = run_benchmark("relay_rate.py --megabytes 1 --repeats 1", tmp_path)
-    for route in ("plain socket", "relay", "relay in TLS"):
-        assert figures(output, f"{route} best # MB/s")[0] > 0
-    assert figures(output, "TLS handshake, resumed: median # ms")[0] > 0
-
-
-def test_link_rate_benchmark_runs(tmp_path):
-    output = run_benchmark("link_rate.py --megabytes 1 --num-repeats 1", tmp_path)
-    for direction in ("upload", "download"):
-        assert figures(output, f"{direction} of 1 MB: # MB/s")[0] > 0
-    for role in ("client", "server"):
-        assert sum(figures(output, f"RPC {role} killed: detected in # ms, reconnected # ms later")) > 0
 
 
 def test_merge_rate_benchmark_runs(tmp_path):

@@ -82,7 +82,7 @@ def test_documented_python_names_resolve():
 
 def test_documented_flags_exist():
     known = {flag for flags in options().values() for flag in flags}
-    for script in ROOT.glob("benchmarks/*.py"):
+    for script in ROOT.glob("benchmarks/*/*.py"):
         known.update(re.findall(r'"(--[\w-]+)"', script.read_text(encoding="utf-8")))
     assert [(page.name, flag) for page, flag in found(r"`(--[\w-]+)") if flag not in known] == []
 
@@ -95,7 +95,7 @@ def test_commands_accept_documented_flags():
 
 
 def test_benchmarks_accept_documented_flags():
-    for _, call in found(r"python (benchmarks/\w+\.py[^`\n#]*)"):
+    for _, call in found(r"python (benchmarks/\w+/\w+\.py[^`\n#]*)"):
         script, *words = call.partition(" -- ")[0].split()
         source = (ROOT / script).read_text(encoding="utf-8")
         assert [word for word in words if word.startswith("--") and f'"{word}"' not in source] == [], call

@@ -16,7 +16,7 @@ NUM_STEPS, TOKENS_PER_STEP = 32, 32
 
 @pytest.fixture
 def quality(monkeypatch):
-    monkeypatch.syspath_prepend(BENCHMARKS)
+    monkeypatch.syspath_prepend(BENCHMARKS / "quality")
     monkeypatch.setattr(torch, "compile", lambda function, **_: function)
     module = importlib.import_module("quality")
     tiny = replace(
@@ -31,7 +31,7 @@ def train(quality, **changes):
 
 
 def test_docs_match_the_recorded_results(quality):
-    tables = quality.tables(quality.Results(BENCHMARKS / "quality_results.jsonl"))
+    tables = quality.tables(quality.Results(BENCHMARKS / "quality/quality_results.jsonl"))
     shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", quality.PAGE.read_text("utf-8")))
     assert shown == {name: f"{tables[name]}\n" for name in ("tasks", "muon", "boost", "traffic")}
 

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.fast
 
 @pytest.fixture
 def race(monkeypatch):
-    monkeypatch.syspath_prepend(BENCHMARKS)
+    monkeypatch.syspath_prepend(BENCHMARKS / "network")
     return importlib.import_module("race")
 
 
@@ -37,6 +37,8 @@ def test_median_is_a_lower_bound_if_a_run_that_fell_short_could_raise_it(race, r
 
 
 def test_docs_match_the_recorded_results(race):
-    results = [one for one in race.read_results(BENCHMARKS / "race_results.jsonl") if one.entry.seed in race.SEEDS]
+    results = [
+        one for one in race.read_results(BENCHMARKS / "network/race_results.jsonl") if one.entry.seed in race.SEEDS
+    ]
     shown = re.search(r"<!-- table: race -->\n((?:\|.*\n)*)", (race.DOCS / "benchmarks.md").read_text("utf-8"))
     assert shown[1] == f"{race.table(results)}\n"

@@ -9,7 +9,7 @@ does not change the results. A kernel compiles in tens of milliseconds, so no di
 the GIL and do not check bounds, so callers must validate array sizes.
 
 Numba gives identical results, but has no vector types. With it, merges took 1.24 to 1.40 times as long, and a machine
-without its cache compiled for 18 s instead of 1 s. ``benchmarks/merge_rate.py --against 67ece8f`` runs that port.
+without its cache compiled for 18 s instead of 1 s. ``benchmarks/syncer/merge_rate.py --against 67ece8f`` runs it.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from hf_diloco._deprecated import moved_attributes
 
-MOST_STEPS = 20  # the loss spike without a warm-up lasts about ten steps (benchmarks/rejoin.py)
+MOST_STEPS = 20  # the loss spike without a warm-up lasts about ten steps
 
 _END = "_hf_diloco_end_warm_up"  # attribute of the optimizer, so that a later warm-up can end this one
 

@@ -1,6 +1,6 @@
 """Estimates a run's bandwidth, CPU, memory, disk use and goodput, and recommends settings for the hardware.
 
-The estimates use the same fragment layout, merge schedule and flow control as a real run. `benchmarks/plan.py`
+The estimates use the same fragment layout, merge schedule and flow control as a real run. `benchmarks/planning/plan.py`
 compares them with measurements.
 """
 
@@ -38,13 +38,13 @@ _NUM_SIMULATED_FAILURES = 1000
 _TAPE_COMPRESSION = 0.12  # size of a compressed part, relative to the original
 _NUM_JOURNALS = 2  # those of the last two checkpoints
 _MULTI_RANK_LAG_STEPS = 2
-# Calibrated with benchmarks/plan.py. docs/benchmarks.md says which runs were used.
+# Calibrated with benchmarks/planning/plan.py. docs/benchmarks.md says which runs were used.
 _PROCESS_BYTES = 165 * 10**6  # Python with PyTorch, without mapped files
 _CONNECTION_BYTES = 5 * 10**6  # the RPC process at one end
 _SCRATCH_BYTES = 24 * 10**6  # for encoding and merging
 _NUM_SEND_BUFFERS = 2  # published differences on their way to the learners
 _NUM_UPLOAD_BUFFERS = 4  # fp32 fragments, kept for reuse after the initial upload
-_PROTOCOL_SECONDS_PER_UPDATE = 1.5e-3  # for messages and the tape; calibrated with benchmarks/syncer_rate.py
+_PROTOCOL_SECONDS_PER_UPDATE = 1.5e-3  # for messages and the tape; calibrated with benchmarks/syncer/syncer_rate.py
 _JOURNAL_SECONDS_PER_BYTE = 0.7e-9  # of one core, to write a difference
 _TRANSFER_SECONDS_PER_BYTE = 1.5e-9  # of one core, for TLS and the copies of a payload
 _TAPE_BYTES_PER_MERGE = 350

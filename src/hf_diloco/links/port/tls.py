@@ -1,6 +1,6 @@
 """TLS 1.3 with the server certificate pinned by the auth token.
 
-Session resumption is disabled, because it saves no round trip in TLS 1.3 (see benchmarks/relay_rate.py).
+Session resumption is disabled, because it saves no round trip in TLS 1.3.
 """
 
 from __future__ import annotations

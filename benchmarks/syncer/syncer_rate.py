@@ -1,6 +1,7 @@
 """Measure how many merges per second a real syncer completes, and compare that with the estimate of `plan`.
 
-    python benchmarks/syncer_rate.py [--against 58eaa23] [--layers 12] [--learners 8] [--wire-format int4] [--network]
+    python benchmarks/syncer/syncer_rate.py [--against 58eaa23] [--layers 12] [--learners 8] [--wire-format int4]
+        [--network]
 
 The syncer runs its protocol, journal, tape and checkpoints, and uses all cores. Each layer has a Llama's shapes and
 16.8 M parameters. The learners are scripted and always have an update ready. The rate is read from the tape, after each

@@ -1,6 +1,6 @@
 """Measure how merge traffic scales with the number of syncer shards when each syncer host's bandwidth is capped.
 
-    python benchmarks/shard_scaling.py [--shards 1 4] [--bandwidth-mbps 2] [--seconds 120]
+    python benchmarks/syncer/shard_scaling.py [--shards 1 4] [--bandwidth-mbps 2] [--seconds 120]
 
 Each shard is a real process with its own directory and network namespace, limited by `tc` in both directions. Learners
 use the real protocol over TLS, but perturb their parameters instead of training, and step faster than the syncer can

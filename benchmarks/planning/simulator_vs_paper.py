@@ -1,6 +1,6 @@
 """Compare the simulator with the results in the Decoupled DiLoCo paper (arXiv 2604.21428).
 
-    python benchmarks/simulator_vs_paper.py
+    python benchmarks/planning/simulator_vs_paper.py
 
 Each cell shows the simulated value and the paper's. The paper does not publish failure durations, so `FAILURES` was
 fitted to its Table 1, and `SCAVENGED_LINE_GBITS` to its data-parallel scavenging results.

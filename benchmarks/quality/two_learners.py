@@ -1,7 +1,8 @@
 """Compare two learners in real processes with a single learner and with data-parallel training.
 
-    python benchmarks/two_learners.py [--seeds 42 43 44] [--lr 1e-3] [--max_steps 800] [-- --wire-format int4 ...]
-    python benchmarks/two_learners.py --smollm2 --seeds 42 --lr 1e-4 --max_steps 100
+    python benchmarks/quality/two_learners.py [--seeds 42 43 44] [--lr 1e-3] [--max_steps 800]
+        [-- --wire-format int4 ...]
+    python benchmarks/quality/two_learners.py --smollm2 --seeds 42 --lr 1e-4 --max_steps 100
 
 Runs `examples/pretrain_clm.py` alone, alone with twice the batch size (data-parallel), and under `hf-diloco launch`,
 which receives the arguments after `--`. By default a tiny model trains from scratch. `--smollm2` fine-tunes
@@ -25,7 +26,7 @@ from pathlib import Path
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-SCRIPT = Path(__file__).resolve().parents[1] / "examples" / "pretrain_clm.py"
+SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "pretrain_clm.py"
 
 
 def run(command: list[str], log: Path) -> None:

@@ -1,6 +1,6 @@
 """Measure the time of a merge, in units of one copy of the fp32 fragment in memory.
 
-    python benchmarks/merge_rate.py [--against 58eaa23] [--wire-format bf16 int4 int2] [--millions 21]
+    python benchmarks/syncer/merge_rate.py [--against 58eaa23] [--wire-format bf16 int4 int2] [--millions 21]
 
 The syncer decodes, checks and accumulates the updates, takes the outer step, then encodes and hashes the result. A
 learner encodes one update, then decodes and verifies the result and computes its correction, on one thread. Network and

@@ -1,6 +1,6 @@
 """Measure how long a LoRA learner takes to hash its frozen weights, relative to copying them in memory.
 
-    python benchmarks/frozen_digest.py [--millions 100]
+    python benchmarks/learner/frozen_digest.py [--millions 100]
 
 Times are the best CPU time of five runs on one thread. The exit code is 1 if hashing takes more than three times as
 long as copying.

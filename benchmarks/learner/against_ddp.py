@@ -1,6 +1,6 @@
 """Run examples/pretrain_clm.py as two DDP ranks and as two learners on this host, with the same arguments.
 
-    python benchmarks/against_ddp.py [--steps 200] [--seeds 1 2 3 4 5] [-- FLAGS OF hf-diloco launch]
+    python benchmarks/learner/against_ddp.py [--steps 200] [--seeds 1 2 3 4 5] [-- FLAGS OF hf-diloco launch]
 
 Each seed is one pair of runs, and the order within a pair alternates. Speed and CPU time cover the `train_runtime` that
 Trainer reports, and need two idle cores. CPU time is that of all processes, including the launcher and the syncer.
@@ -22,7 +22,7 @@ from typing import NamedTuple
 import numpy as np
 import psutil
 
-EXAMPLE = Path(__file__).resolve().parents[1] / "examples" / "pretrain_clm.py"
+EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "pretrain_clm.py"
 TOKENS_PER_STEP = 2 * 4 * 128  # of both ranks, with the example's batch and block sizes
 TORCHRUN = (
     "-m torch.distributed.run --nproc-per-node 2 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:0 --local-addr 127.0.0.1"

@@ -1,6 +1,6 @@
 """Compare the loss on a streamed corpus whose files are sorted by source with that on shuffled files.
 
-    python benchmarks/sorted_files.py
+    python benchmarks/data/sorted_files.py
 
 The sources are code, documentation and character tables from Python's standard library. Each sorted file holds one
 passage of one source. The shuffled files hold the same documents in random order. Four learners read them with the real

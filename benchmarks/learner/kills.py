@@ -1,6 +1,6 @@
 """Measure merged throughput and recovery time of two learners when one is killed every 30 s.
 
-    python benchmarks/kills.py [--kills 4] [--peer-python VENV/bin/python]
+    python benchmarks/learner/kills.py [--kills 4] [--peer-python VENV/bin/python]
 
 With ``--peer-python`` (a Python with torchft, torch and Transformers), the same test is also run on two torchft
 replicas. Both systems restart immediately, from a standby process that has already imported its libraries. The run uses

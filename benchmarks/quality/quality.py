@@ -1,8 +1,8 @@
 """Compare the held-out loss of hf-diloco and data-parallel training on the same tokens.
 
-    python benchmarks/quality.py --report                  # print the tables of the recorded results
-    python benchmarks/quality.py --seeds 0 1 2 --docs      # run what is missing, then update docs/quality.md
-    python benchmarks/quality.py --only "^lora" --lr 4e-3 --results new.jsonl    # measure some cells again
+    python benchmarks/quality/quality.py --report                  # print the tables of the recorded results
+    python benchmarks/quality/quality.py --seeds 0 1 2 --docs      # run what is missing, then update docs/quality.md
+    python benchmarks/quality/quality.py --only "^lora" --lr 4e-3 --results new.jsonl    # measure some cells again
 
 Transformers models are trained on one thread with a simulated clock, using the real protocol, merge and wire formats.
 Each result is appended to a file, so that an interrupted command can be resumed. Without --lr, the learning rate of
@@ -26,7 +26,7 @@ import torch
 from quality_runs import Result, Setup, train
 from quality_tasks import TASKS, Muon
 
-PAGE = Path(__file__).parents[1] / "docs" / "quality.md"
+PAGE = Path(__file__).parents[2] / "docs" / "quality.md"
 RDA = {"merge": "rda"}
 SMALL = Setup("llama-0.1m")
 PROSE = Setup("prose")

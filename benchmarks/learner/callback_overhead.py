@@ -1,6 +1,6 @@
 """Measure the overhead of `DiLoCoCallback` in the training thread, as a fraction of the step time.
 
-    python benchmarks/callback_overhead.py [--steps 60] [--wire_format bf16]
+    python benchmarks/learner/callback_overhead.py [--steps 60] [--wire_format bf16]
 
 One learner trains a Llama (27 M parameters on one CPU thread, or 0.4 B on a GPU) with a syncer in another process. The
 number of fragments equals the sync interval, so one fragment is sent and one received at every step. The script times

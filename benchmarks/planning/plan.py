@@ -1,6 +1,7 @@
 """Compare the estimates of `hf-diloco plan` with a real run on this machine.
 
-    python benchmarks/plan.py [--layers 48] [--steps 140] [--learners 2] [--syncer-shards 1] [--wire-format bf16]
+    python benchmarks/planning/plan.py [--layers 48] [--steps 140] [--learners 2] [--syncer-shards 1]
+        [--wire-format bf16]
 
 The model has one matrix of 1 M parameters per layer. Gradients are random, and steps are padded with sleep to a fixed
 duration, as on an accelerator.

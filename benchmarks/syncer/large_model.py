@@ -1,6 +1,6 @@
 """Measure the syncer's peak memory with a large model. No model is loaded or trained.
 
-    python benchmarks/large_model.py [--model 1B] [--learners 4]
+    python benchmarks/syncer/large_model.py [--model 1B] [--learners 4]
 
 The syncer is real, including checkpoints, journal, tape and export. The learners are scripted in the same process and
 answer with random updates, so the buffers of network connections are not included. They join, each fragment is merged

@@ -1,6 +1,6 @@
 """Measures in virtual time how much one faulty learner of four harms the model, and how often healthy ones are blamed.
 
-    python benchmarks/faulty_learner.py
+    python benchmarks/quality/faulty_learner.py
 
 The model is a character-level MLP, trained with AdamW on the source of Python's standard library. A faulty run is
 compared with one in which the fourth learner stops when the fault begins, so both merge the same healthy tokens. A

@@ -1,7 +1,7 @@
 """Compare the transports on an emulated long-distance path, with TLS and default TCP settings.
 
-    python benchmarks/transports.py throughput
-    python benchmarks/transports.py steps --mbps 20
+    python benchmarks/network/transports.py throughput
+    python benchmarks/network/transports.py steps --mbps 20
 
 Needs root, gcc and iproute2. The syncer's end and the learner's end run in two network namespaces, which long_path.c
 connects with an MTU of 9,000 bytes.

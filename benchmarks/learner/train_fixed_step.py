@@ -1,4 +1,4 @@
-"""Training script for benchmarks/kills.py, which trains a Llama with 25 M parameters at a fixed step time.
+"""Training script for benchmarks/learner/kills.py, which trains a Llama with 25 M parameters at a fixed step time.
 
 Each step processes 64 random tokens and sleeps for half a second (one third in the forward pass and two thirds in the
 backward pass). Sleeping simulates an accelerator, so that the two learners do not compete for the CPU.

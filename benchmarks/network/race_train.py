@@ -1,4 +1,4 @@
-"""Training script for benchmarks/race.py: the model and text of examples/pretrain_clm.py, with each system's loop.
+"""Training script for race.py: the model and text of examples/pretrain_clm.py, with each system's loop.
 
 DDP, PowerSGD, LocalSGD and hf-diloco share one Accelerate loop. torchft has no Accelerate integration.
 """

@@ -1,6 +1,6 @@
 """Measure the peak host memory that a learner adds to its model, in bytes per parameter.
 
-    python benchmarks/learner_memory.py [--millions 500] [--wire-format bf16]
+    python benchmarks/learner/learner_memory.py [--millions 500] [--wire-format bf16]
 
 The learner, its RPC processes and the connection are real. A stub syncer runs the real state machine but stores no
 model and publishes zeros, so nearly all memory is used by the learner. The first learner uploads its parameters, trains

@@ -1,6 +1,6 @@
 """Measure the overhead of data distribution: CPU time per step, and state size and resume time for large datasets.
 
-    python benchmarks/data_distribution.py
+    python benchmarks/data/data_distribution.py
 
 Two learners train a Llama with 3.5 M parameters on one CPU thread. The overhead includes requesting examples from the
 syncer, reporting which ones were used, and loading the batches. Exits with 1 if the overhead exceeds 1 % of the step

@@ -1,6 +1,6 @@
 """Count the preprocessing that a streamed corpus costs, and measure the size of its ledger.
 
-    python benchmarks/stream_work.py
+    python benchmarks/data/stream_work.py
 
 Eight learners take turns in one process, with the real readers and ledger but no model. The JSONL files are shuffled,
 tokenized and packed in batched maps. Exits with 1 if more than 1.25 documents are preprocessed for each one trained on,

@@ -1,8 +1,8 @@
 """Measure how long DDP, PowerSGD, LocalSGD, torchft's DiLoCo and hf-diloco take to reach DDP's final loss.
 
-    python benchmarks/race.py --peer-python VENV/bin/python [--seeds 1 2 3] [--docs]
-    python benchmarks/race.py --report       # print the table of the recorded results
-    python benchmarks/race.py --systems LocalSGD --scenarios slow --seeds 0 --set interval=20    # try a setting
+    python benchmarks/network/race.py --peer-python VENV/bin/python [--seeds 1 2 3] [--docs]
+    python benchmarks/network/race.py --report       # print the table of the recorded results
+    python benchmarks/network/race.py --systems LocalSGD --scenarios slow --seeds 0 --set interval=20    # try a setting
 
 Two machines train the model of examples/pretrain_clm.py on the same number of tokens, at the same learning rate. Each
 is a network namespace with one training thread. Needs root, gcc, iproute2 and two idle cores. VENV has torchft, torch
@@ -31,7 +31,7 @@ from typing import Any
 
 from race_runs import SCENARIOS, Entry, run
 
-DOCS = Path(__file__).parents[1] / "docs"
+DOCS = Path(__file__).parents[2] / "docs"
 SEEDS = [1, 2, 3]
 TITLES = {"fast": "Fast link", "slow": "100 Mbit/s, 50 ms", "faults": "The same with faults"}
 # torchft's settings come from three tries on seed 0, which the results file lists. The other peers are limited by

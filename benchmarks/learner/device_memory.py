@@ -1,6 +1,6 @@
 """Measure the pinned and total host memory that a learner on CUDA devices adds, in bytes per parameter.
 
-    python benchmarks/device_memory.py [--millions 400] [--num-ranks 2] [--num-workers 2]
+    python benchmarks/learner/device_memory.py [--millions 400] [--num-ranks 2] [--num-workers 2]
 
 Without GPUs, put `tests/cuda_emulator` before the script's name. The memory of the emulated devices is then subtracted.
 
