@@ -1,8 +1,6 @@
-"""Data structures for distributing training data to learners.
+"""The records of data distribution that travel in messages. :mod:`hf_diloco.data` explains the model.
 
-The epochs of a dataset are concatenated, each in its own seeded order, and a *position* is an index into that
-sequence. The syncer only handles ranges of positions. Learners map them to examples. In a stream that is leased by
-shard, each shard has a fixed range of positions in each epoch, and the part beyond its last example stays empty.
+Tapes store these records by the order of their fields, so new fields go last. Stored field names say "shard" for a file.
 """
 
 from __future__ import annotations
@@ -21,6 +19,7 @@ UNLIMITED = 1 << 52  # more positions or steps than any run has
 Order = Literal["random", "sequential", "by_length", "sampler", "stream"]
 
 SHARD_SIZE = 1 << 30  # positions reserved for one shard
+COMPONENT_SIZE = SHARD_SIZE << 24  # positions of one source; MAX_COMPONENTS of them fit the integers of a message
 MAX_COMPONENTS = 128
 KEY_LENGTH = 8  # 48 bits, so two of 100,000 shards collide with a probability of 2e-5
 
@@ -35,33 +34,118 @@ def split_keys(keys: str) -> list[str]:
     return [keys[start : start + KEY_LENGTH] for start in range(0, len(keys), KEY_LENGTH)]
 
 
-class ShardList(NamedTuple):
-    """Describes a stream whose shards can be read independently.
+def base_of(position: int) -> int:
+    """Return the first position of the file that ``position`` belongs to."""
+    return position - position % SHARD_SIZE
 
-    Two learners share such a stream if ``family`` is equal, they have a shard in common, and no sample differs.
+
+def rest_of_file(position: int) -> Span:
+    """Return the positions of a file from ``position`` on."""
+    return position, base_of(position) + SHARD_SIZE
+
+
+class ShardList(NamedTuple):
+    """Describes a stream whose files can be read independently.
+
+    A *source* is one of the datasets that a learner mixes, numbered in the order of its script. The syncer assigns each
+    a *component*, which is a range of positions that stays the same when the mixture changes.
     """
 
-    family: str  # fingerprint of the stream, independent of its list of shards
-    keys: tuple[str, ...]  # for each component of a mixture, the concatenated keys of its shards; empty in a plan
-    samples: tuple[tuple[str, str], ...] = ()  # key and content digest of a few shards
+    family: str  # streams of different families never share positions
+    keys: tuple[str, ...]  # for each source, the concatenated keys of its files; empty in a plan
+    samples: tuple[tuple[str, str], ...] = ()  # "SOURCE:KEY" and content digest of a few files
     num_readers: int = 1  # ranks times DataLoader workers
     digest: str = ""  # set by the syncer, which then omits keys that it already has from the event tape
-    epochs: tuple[int, ...] = ()  # set by the syncer: for each component, the epoch that new shards are added to
+    epochs: tuple[int, ...] = ()  # set by the syncer: for each source, the epoch that new files are added to
+    components: tuple[int, ...] = ()  # set by the syncer: for each source; empty if they are numbered alike
+    version: int = 0  # of the keys and the shuffling within a file; a run keeps the one that it started with
+    former_keys: tuple[str, ...] = ()  # the keys of version 0, if they differ
+    names: tuple[str, ...] = ()  # of each source, for the status
+    weights: tuple[float, ...] = ()  # of each source
+    num_prefetched: int = 0  # examples that a reader loads before they are trained on
+
+    @property
+    def component_numbers(self) -> tuple[int, ...]:
+        """The component of each source."""
+        return self.components or tuple(range(len(self.keys)))
+
+    def samples_of(self, source: int) -> dict[str, str]:
+        """Return the content digests of a few files of one source, by key."""
+        prefix = f"{source}:"
+        return {name.removeprefix(prefix): digest for name, digest in self.samples if name.startswith(prefix)}
+
+    def as_version(self, version: int) -> ShardList:
+        """Return this list with the keys that a run of the given version uses."""
+        if version or not self.former_keys:
+            return self._replace(version=version, former_keys=())
+        samples: list[tuple[str, str]] = []
+        for source, (keys, former_keys) in enumerate(zip(self.keys, self.former_keys, strict=False)):
+            digests = self.samples_of(source)
+            pairs = zip(split_keys(keys), split_keys(former_keys), strict=False)
+            samples += ((f"{source}:{former}", digests[key]) for key, former in pairs if key in digests)
+        return self._replace(version=0, keys=self.former_keys, former_keys=(), samples=tuple(samples))
+
+    def without_files(self) -> ShardList:
+        """Return the part of this description that the syncer sends to every learner."""
+        return ShardList(self.family, (), version=self.version)
 
 
 class ShardLease(NamedTuple):
-    """Assigns the unread examples of one shard in one epoch to a learner."""
+    """Assigns positions to a learner. In a stream of files, they are a *window* of one file in one epoch."""
 
-    component: int
-    key: str
-    epoch: int  # each component counts its own epochs
-    offsets: Spans  # of the examples to read, ascending; ends at SHARD_SIZE to read to the end of the shard
+    component: int  # the learner's number for the source
+    key: str  # of the file
+    epoch: int  # each source counts its own epochs
+    offsets: Spans  # of the examples to read; a window may extend beyond the end of its file
     base: int = 0  # the position of offset 0
+    reader: int | None = None  # the one among the learner's ranks and DataLoader workers that must read it
+
+    @classmethod
+    def of(cls, spans: Spans) -> ShardLease:
+        """Return a lease of positions in a dataset that has no files."""
+        return cls(0, "", 0, spans)
 
     @property
     def spans(self) -> Spans:
         """The leased positions."""
         return tuple((self.base + start, self.base + stop) for start, stop in self.offsets)
+
+    def within(self, spans: Iterable[Span]) -> ShardLease:
+        """Return a lease of other positions in the same file."""
+        return self._replace(offsets=tuple((start - self.base, stop - self.base) for start, stop in spans))
+
+
+class Spare(NamedTuple):
+    """Free positions that a learner may read if the syncer does not answer. Learners take blocks of them in turn."""
+
+    lease: ShardLease
+    turn: int = 0
+    num_turns: int = 1
+
+
+class Need(NamedTuple):
+    """Names one reader of a learner and one source that it reads."""
+
+    reader: int
+    source: int
+
+
+class FileWant(NamedTuple):
+    """Says how much of one source a reader should hold."""
+
+    reader: int
+    source: int
+    num_examples: int
+    num_open: int = 1  # files that it mixes
+    num_files: int = 2  # including those that wait for an open one to end
+    held: Spans = ()  # what it holds now
+
+
+class FileEnd(NamedTuple):
+    """The position from which a reader has found no more examples in a file."""
+
+    position: int
+    is_error: bool = False
 
 
 FaultKind = Literal["lost", "load", "non_finite", "shard", "row"]
@@ -152,6 +236,7 @@ class Allotment(NamedTuple):
     num_readers: int = 1  # learners that share the dataset
     shards: tuple[ShardLease, ...] = ()  # instead of spans, for a stream that is leased by shard
     is_watched: bool = False  # the dataloader now holds data that may have caused a failure
+    revoked: Spans = ()  # positions of earlier windows that the readers must not read
 
 
 class StepData(NamedTuple):
@@ -172,3 +257,4 @@ class DataPlan(NamedTuple):
     epoch_ends: tuple[int, ...] = ()
     script: tuple[Allotment, ...] | None = None  # in a replay: the allotments of the recorded process
     num_open_shards: int = 0  # the most shards that one reader may mix, so that enough are left for the others
+    has_windows: bool = False  # False on a tape of release 0.4.0, which leased whole files

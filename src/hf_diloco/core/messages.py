@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from hf_diloco.core.data_records import FileWant, Spare
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.data_records import DataFault, DataPlan, DataSpec, ShardLease, StepData
 from hf_diloco.core.spans import Spans
@@ -191,7 +192,9 @@ class DataRequest(DataReport):
     num_wanted: int  # positions
     global_step: int = 0
     is_waiting: bool = False  # the learner is out of data and its last lease was empty
-    num_shards_wanted: tuple[int, ...] = ()  # instead of positions, for each component of a stream leased by shard
+    file_wants: tuple[FileWant, ...] = ()  # instead of num_wanted, for a stream of files
+    file_ends: tuple[int, ...] = ()  # positions at which files have ended since the last request
+    wants_bookmark: bool = False
     attempt: DataFault | None = None  # watched positions in use, which are blamed if the process is lost
     faults: tuple[DataFault, ...] = ()  # since the last request
 
@@ -271,17 +274,22 @@ class DataLease:
     """Assigns ranges of training examples to a learner, in reply to a :class:`DataRequest`."""
 
     number: int
-    spans: Spans  # positions for this learner alone
-    is_scarce: bool  # fewer positions than requested, because the data is running out
-    spare: Spans  # free positions, in case the next lease is late
+    leases: tuple[ShardLease, ...]  # for this learner alone
+    is_scarce: bool  # the free positions or files are running out
+    spare: tuple[Spare, ...]  # in case the next lease is late
     readers: tuple[int, ...]  # the learners that share the dataset
     progress: int  # positions that they have read
     num_resolved: int  # number of this learner's records that it need not send again
     is_complete: bool  # the run has completed its epochs
-    shards: tuple[ShardLease, ...] = ()  # instead of spans, for a stream that is leased by shard
-    spare_shards: tuple[ShardLease, ...] = ()  # likewise, instead of spare
+    revoked: Spans = ()  # held positions that are no longer this learner's to read
     watched: Spans = ()  # held positions that may have caused a failure; see DataRequest.attempt
-    bookmark: str = ""  # the run's position in a stream that is leased by shard; see data_bookmark.py
+    bookmark: str = ""  # the first line of the run's bookmark, on request; see data/leases/bookmark.py
+    bookmark_files: str = ""  # its second line, if that has changed
+
+    @property
+    def spans(self) -> Spans:
+        """The leased positions."""
+        return tuple(span for lease in self.leases for span in lease.spans)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -47,6 +47,13 @@ class SpanSet:
         """The exclusive upper bound of the set, or 0 if it is empty."""
         return self.edges[-1] if self.edges else 0
 
+    def first_from(self, number: int) -> int | None:
+        """Return the smallest member that is at least ``number``, if there is one."""
+        index = bisect_right(self.edges, number)
+        if index == len(self.edges):
+            return None
+        return number if index % 2 else self.edges[index]
+
     def add(self, spans: Iterable[Span]) -> None:
         self._assign(spans, is_member=True)
 
@@ -84,9 +91,10 @@ class SpanSet:
 class SpanQueue:
     """A first-in, first-out queue of integers."""
 
-    def __init__(self) -> None:
+    def __init__(self, spans: Iterable[Span] = ()) -> None:
         self._spans: deque[Span] = deque()
         self._size = 0
+        self.extend(spans)
 
     def __iter__(self) -> Iterator[Span]:
         return iter(self._spans)

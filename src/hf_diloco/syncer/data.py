@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from hf_diloco.data.leases.matching import changes, matched
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
 from hf_diloco.core.rounds import Rounds
@@ -27,7 +28,6 @@ from hf_diloco.syncer.disk.tape import Tape
 logger = logging.getLogger(__name__)
 
 _ESTIMATE_EVERY_SECONDS = 0.5  # an estimate visits every learner
-_MIN_SHARDS_PER_READER = 2
 _QUARANTINE_FILE = "quarantine.jsonl"
 
 
@@ -68,6 +68,8 @@ class Distribution:
                     for dataset in ledger.state.datasets.values():
                         dataset.spec = dataset.spec._replace(num_epochs=event.num_epochs)
                 case events.DataJoin():
+                    if event.bookmark and event.spec.dataset not in ledger.state.datasets:
+                        self._start_from(event.bookmark, event.spec)
                     ledger.join(event.learner_id, event.incarnation, event.spec)
                 case events.Data() if not is_void and event.learner_id in ledger.state.readers:
                     ledger.record(event.learner_id, event.report)
@@ -124,19 +126,21 @@ class Distribution:
         )
         if not _is_valid(spec):
             raise MessageError(f"Invalid description of the training data: {str(spec)[:400]}")
-        bookmark = None
+        bookmark = ""
         if spec.dataset not in self._ledger.state.datasets:
             self._warn_of_new_dataset(learner_id, spec, is_shard=hello.num_shards is not None)
-            if spec.shards is not None and spec.start and (bookmark := self._bookmark(learner_id, hello, spec)):
-                spec = spec._replace(start=bookmark.start)
+            bookmark = self._usable_bookmark(learner_id, hello.bookmark, spec)
+        if bookmark:
+            self._start_from(bookmark, spec)
+            spec = self._as_stored(spec)
         if spec.shards is not None:
-            spec = self._with_shard_changes(learner_id, spec)
+            spec = self._with_file_changes(learner_id, spec, keeps_keys=bool(bookmark))
         plan = self._ledger.join(learner_id, hello.incarnation, spec, machine=hello.host.partition(",")[0])
-        if bookmark is not None:  # the run's first checkpoint stores the result
-            bookmark.apply(self._ledger.state.datasets[spec.dataset])
         if spec.shards is not None:  # a replay recognizes the learner's data by its own fingerprint
             plan = plan._replace(spec=plan.spec._replace(dataset=hello.data.dataset))
-        self._tape.record(events.DataJoin(learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan))
+        self._tape.record(
+            events.DataJoin(learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan, bookmark=bookmark)
+        )
         others = [who for who in self._ledger.state.datasets[spec.dataset].learner_ids if who != learner_id]
         if is_new and len(others) == 1 and (warning := self._epochs_given_as_steps(spec)):
             self._tape.warn(warning, sorted([*others, learner_id]))
@@ -270,43 +274,49 @@ class Distribution:
                 return spec._replace(dataset=name, shards=None)
         if spec.shards is None:
             return spec._replace(dataset=f"{spec.dataset}-whole") if spec.dataset in datasets else spec
-        shards = spec.shards._replace(digest=digest_of(spec.shards.keys))
         for name, data in datasets.items():
-            if data.catalog is not None and data.catalog.matches(shards):
-                return spec._replace(dataset=name, shards=shards)
-        num_readers = self._run_spec.config.expected_learners * shards.num_readers
-        if sum(map(len, shards.keys)) // KEY_LENGTH < _MIN_SHARDS_PER_READER * num_readers:
-            return self._as_stored(spec._replace(shards=None))
+            if data.catalog is not None and (files := matched(data.catalog, spec.shards)):
+                return spec._replace(dataset=name, shards=files)
         name = f"{spec.dataset}-{len(datasets)}" if spec.dataset in datasets else spec.dataset
-        return spec._replace(dataset=name, shards=shards)
+        return spec._replace(dataset=name, shards=spec.shards._replace(digest=digest_of(spec.shards.keys), components=()))
 
-    def _bookmark(self, learner_id: int, hello: ms.Hello, spec: DataSpec) -> Bookmark | None:
-        """Return the position in a stream of shards from a learner's checkpoint, or warn that it has none."""
-        bookmark = read_bookmark(hello.bookmark, spec)
-        if bookmark is None:
-            self._tape.warn(
-                f"The checkpoint of learner {learner_id} holds no position for these files and this seed, so the "
-                "stream is read from its start, in a new order.",
-                [learner_id],
-            )
-        return bookmark
+    def _usable_bookmark(self, learner_id: int, bookmark: str, spec: DataSpec) -> str:
+        """Return the bookmark of a learner that resumes a stream of files, or warn that it does not fit."""
+        if spec.shards is None or not spec.start:
+            return ""
+        data = read_bookmark(bookmark, spec)
+        if data is not None and data.catalog is not None and matched(data.catalog, spec.shards):
+            return bookmark
+        self._tape.warn(
+            f"The checkpoint of learner {learner_id} holds no position for these files and this seed, so the "
+            "stream is read from its start, in a new order.",
+            [learner_id],
+        )
+        return ""
 
-    def _with_shard_changes(self, learner_id: int, spec: DataSpec) -> DataSpec:
-        """Complete a learner's list of shards for the ledger and the tape, and say how it changes the stream."""
+    def _start_from(self, bookmark: str, spec: DataSpec) -> None:
+        data = read_bookmark(bookmark, spec)
+        assert data is not None
+        self._ledger.adopt(data)
+
+    def _with_file_changes(self, learner_id: int, spec: DataSpec, *, keeps_keys: bool) -> DataSpec:
+        """Complete a learner's list of files for the ledger and the tape, and say how it changes the stream."""
         assert spec.shards is not None
-        shards, data = spec.shards, self._ledger.state.datasets.get(spec.dataset)
+        files, data = spec.shards._replace(former_keys=()), self._ledger.state.datasets.get(spec.dataset)
         if data is None or data.catalog is None:
-            return spec._replace(shards=shards._replace(epochs=(0,) * len(shards.keys)))
-        if data.catalog.knows(shards.digest):
-            return spec._replace(shards=shards._replace(keys=("",) * len(shards.keys)))
-        num_added, num_removed = data.catalog.changes(shards)
+            return spec._replace(shards=files._replace(epochs=(0,) * len(files.keys)))
+        if data.catalog.knows(files.digest):
+            return spec._replace(shards=files if keeps_keys else files._replace(keys=("",) * len(files.keys)))
+        num_added, num_removed, num_moved = changes(data.catalog, files)
         if num_added or num_removed:
+            moved = f" {num_moved:,} files moved to another source, where they are read again." if num_moved else ""
             self._tape.warn(
                 f"Learner {learner_id} has {num_added:,} new files in its training stream, and {num_removed:,} were "
-                "removed. The other files keep their positions.",
+                f"removed. The other files keep their positions.{moved}",
                 [learner_id],
             )
-        return spec._replace(shards=shards._replace(epochs=self._ledger.shard_epochs(spec.dataset)))
+        epochs = dict(enumerate(self._ledger.shard_epochs(spec.dataset)))
+        return spec._replace(shards=files._replace(epochs=tuple(epochs.get(one, 0) for one in files.component_numbers)))
 
     def _epochs_given_as_steps(self, spec: DataSpec) -> str | None:
         """Return a warning if ``max_steps`` seems to be derived from an epoch count that assumes a single learner.

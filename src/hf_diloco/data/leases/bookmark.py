@@ -1,57 +1,85 @@
-"""The position of a run in a stream of shards, which learners keep in their checkpoints for a new run to start from."""
+"""The position of a run in a stream of files, which learners keep in their checkpoints for a new run to start from.
+
+A bookmark is two lines of text. The first holds the trained positions. The second says which file each position belongs
+to, so the new run may have other files and sources. It is long and rarely changes, so the syncer sends it separately.
+"""
 
 from __future__ import annotations
 
-from functools import lru_cache
+from dataclasses import replace
 from typing import Annotated
 
 import msgspec
 
-from hf_diloco.core.data_records import DataSpec
+from hf_diloco.core.data_records import COMPONENT_SIZE, DataSpec
 from hf_diloco.core.spans import SpanSet, size_of
-from hf_diloco.data.leases.catalog import digest_of
+from hf_diloco.data.leases.catalog import Catalog, Component, digest_of
 from hf_diloco.data.leases.state import DatasetState
 
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
 
 class Bookmark(msgspec.Struct, frozen=True, array_like=True):
-    """The examples that a run has trained on. Learners only see it as text."""
+    """The examples that a run has trained on."""
 
-    stream: str  # digest of everything that determines the order of the shards, except `start`
+    stream: str  # only from release 0.4.0, which wrote no second line: a digest of the files and the seed
     start: _Count  # of the `DataSpec` that the order was drawn with
     trained: list[tuple[_Count, _Count]]
     num_skipped: _Count
     num_empty: _Count
     num_empty_first: _Count
-
-    def apply(self, data: DatasetState) -> None:
-        """Mark the examples as trained in the state of a new run."""
-        data.trained, data.read = SpanSet.of(self.trained), SpanSet.of(self.trained)
-        data.num_skipped, data.num_empty, data.num_empty_first = self.num_skipped, self.num_empty, self.num_empty_first
+    num_trained: tuple[_Count, ...] = ()  # by component
 
 
-def write_bookmark(data: DatasetState) -> str:
-    """Return the bookmark of a stream, or an empty string if it is not leased by shard or shards were added to it."""
-    catalog = data.catalog
-    if catalog is None or any(len(component.eras) != 1 for component in catalog.components):
-        return ""
-    stream = _identify(catalog.family, data.spec.seed, *(component.keys for component in catalog.components))
+def write_position(data: DatasetState) -> str:
+    """Return the first line of a bookmark."""
+    assert data.catalog is not None
     counts = data.num_skipped, data.num_empty, data.num_empty_first
-    return msgspec.json.encode(Bookmark(stream, data.spec.start, list(data.trained), *counts)).decode()
+    num_trained = tuple(component.num_trained for component in data.catalog.components)
+    return msgspec.json.encode(Bookmark("", data.spec.start, list(data.trained), *counts, num_trained)).decode()
 
 
-def read_bookmark(text: str, spec: DataSpec) -> Bookmark | None:
-    """Return the bookmark in ``text``, or None if it is invalid or was written for other shards or another seed."""
+def write_files(data: DatasetState) -> str:
+    """Return the second line of a bookmark. A new run tries unreadable files again, so they are not listed."""
+    assert data.catalog is not None
+    components = [replace(component, readable={}) for component in data.catalog.components]
+    return msgspec.json.encode(replace(data.catalog, components=components)).decode()
+
+
+def read_bookmark(text: str, spec: DataSpec) -> DatasetState | None:
+    """Return the state that a bookmark describes, or None if it is invalid or was written with another seed."""
+    position, _, files = text.partition("\n")
     try:
-        bookmark = msgspec.json.decode(text, type=Bookmark)
+        bookmark = msgspec.json.decode(position, type=Bookmark)
+        catalog = msgspec.json.decode(files, type=Catalog) if files else _unchanged_catalog(bookmark, spec)
     except msgspec.DecodeError:
         return None
-    fits = spec.shards is not None and bookmark.stream == _identify(spec.shards.family, spec.seed, *spec.shards.keys)
-    is_consistent = bookmark.num_skipped + bookmark.num_empty <= size_of(SpanSet.of(bookmark.trained))
-    return bookmark if fits and is_consistent else None
+    if catalog is None or catalog.seed != spec.seed + bookmark.start or not catalog.is_valid():
+        return None
+    trained = SpanSet.of(bookmark.trained)
+    is_consistent = bookmark.num_skipped + bookmark.num_empty <= size_of(trained)
+    if not is_consistent or trained.stop >= len(catalog.components) * COMPONENT_SIZE:
+        return None
+    for component, count in zip(catalog.components, bookmark.num_trained, strict=False):
+        component.num_trained = count
+    assert spec.shards is not None
+    return DatasetState(
+        spec._replace(start=bookmark.start, shards=spec.shards.as_version(catalog.version).without_files()),
+        trained=trained,
+        read=SpanSet.of(trained),
+        num_skipped=bookmark.num_skipped,
+        num_empty=bookmark.num_empty,
+        num_empty_first=bookmark.num_empty_first,
+        catalog=catalog,
+    )
 
 
-@lru_cache(16)
-def _identify(family: str, seed: int, *keys: str) -> str:
-    return digest_of([family, str(seed), *keys])
+def _unchanged_catalog(bookmark: Bookmark, spec: DataSpec) -> Catalog | None:
+    """Rebuild the catalog for a bookmark of release 0.4.0, which is possible if the files have not changed."""
+    assert spec.shards is not None
+    files = spec.shards.as_version(0)
+    if bookmark.stream != digest_of([files.family, str(spec.seed), *files.keys]):
+        return None
+    catalog = Catalog(files.family, spec.seed + bookmark.start, [Component() for _ in files.keys])
+    catalog.register(files._replace(digest=digest_of(files.keys), epochs=(0,) * len(files.keys)), ())
+    return catalog

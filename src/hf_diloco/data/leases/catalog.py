@@ -15,10 +15,11 @@ from functools import lru_cache
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
+from hf_diloco.core.data_records import COMPONENT_SIZE, MAX_COMPONENTS, base_of, rest_of_file
+from hf_diloco.core.spans import Spans
 from hf_diloco.core.data_records import KEY_LENGTH, SHARD_SIZE, ShardLease, ShardList, split_keys
 from hf_diloco.core.spans import Span, SpanSet, positions_of
 
-COMPONENT_SIZE = SHARD_SIZE << 24  # positions; MAX_COMPONENTS of them fit the integers of a message
 _NUM_STRATA = 16
 
 
@@ -39,6 +40,9 @@ class Component:
     eras: list[Era] = field(default_factory=list)
     listed: dict[str, SpanSet] = field(default_factory=dict)  # by ShardList.digest, the indices of its shards
     readable: dict[str, int] = field(default_factory=dict)  # by key, the offset at which a quarantined shard fails
+    samples: dict[str, str] = field(default_factory=dict)  # content digests by key
+    name: str = ""
+    num_trained: int = 0
 
     @property
     def num_shards(self) -> int:
@@ -73,6 +77,12 @@ class Component:
         epoch = era.first_epoch + num_epochs
         return epoch, _order(self.keys, era.first_index, era.num_shards, f"{seed}/{epoch}")[turn]
 
+    def is_valid(self) -> bool:
+        """Return whether every slot maps to a file. A component from a bookmark may be damaged."""
+        starts = [era[:2] for era in self.eras]
+        in_range = all(0 <= era.first_index < era.first_index + era.num_shards <= self.num_shards for era in self.eras)
+        return in_range and starts[:1] == [(0, 0)] and starts == sorted(starts)
+
     def key(self, index: int) -> str:
         return self.keys[index * KEY_LENGTH : (index + 1) * KEY_LENGTH]
 
@@ -84,40 +94,34 @@ class Catalog:
     family: str
     seed: int
     components: list[Component]
-    samples: dict[str, str] = field(default_factory=dict)  # content digests by key
+    samples: dict[str, str] = field(default_factory=dict)  # from release 0.4.0, which did not keep them by source
     newest: str = ""  # digest of the list of the learner that joined last
+    version: int = 0  # see ShardList.version
 
-    def matches(self, shards: ShardList) -> bool:
-        """Return whether a learner's list of shards is a version of this stream."""
-        if shards.family != self.family or len(shards.keys) != len(self.components):
-            return False
-        if any(self.samples.get(key, digest) != digest for key, digest in shards.samples):
-            return False
-        return self.knows(shards.digest) or any(
-            not set(split_keys(keys)).isdisjoint(split_keys(component.keys))
-            for keys, component in zip(shards.keys, self.components, strict=True)
-        )
+    def is_valid(self) -> bool:
+        return 0 < len(self.components) <= MAX_COMPONENTS and all(one.is_valid() for one in self.components)
 
     def knows(self, digest: str) -> bool:
-        return digest in self.components[0].listed
+        return any(digest in component.listed for component in self.components)
 
-    def changes(self, shards: ShardList) -> tuple[int, int]:
-        """Return how many shards a list adds to and removes from the newest one."""
-        num_added = num_removed = 0
-        for keys, component in zip(shards.keys, self.components, strict=True):
-            before = set(map(component.key, positions_of(component.listed[self.newest])))
-            after = set(split_keys(keys))
-            num_added += len(after - before)
-            num_removed += len(before - after)
-        return num_added, num_removed
+    def register(self, files: ShardList, in_use: Iterable[str]) -> None:
+        """Register the files of a learner that joins.
 
-    def register(self, shards: ShardList, in_use: Iterable[str]) -> None:
-        """Register the shards of a learner that joins, and forget the lists whose digests are not ``in_use``."""
-        if not self.knows(shards.digest):
-            for component, keys, epoch in zip(self.components, shards.keys, shards.epochs, strict=True):
-                component.add(shards.digest, keys, epoch)
-        self.newest = shards.digest
-        self.samples = dict(shards.samples) | self.samples
+        Args:
+            files: Its list of files, as completed by the syncer.
+            in_use: The digests of the lists of all learners. Other lists are no longer needed.
+        """
+        is_new = not self.knows(files.digest)
+        self.components += (Component() for _ in range(len(self.components), max(files.component_numbers) + 1))
+        for source, number in enumerate(files.component_numbers):
+            component = self.components[number]
+            if is_new:
+                component.add(files.digest, files.keys[source], files.epochs[source])
+            component.samples = files.samples_of(source) | component.samples
+        for number, name in zip(files.component_numbers, files.names, strict=False):
+            self.components[number].name = name
+        self.newest = files.digest
+        self.samples = {key: digest for key, digest in files.samples if ":" not in key} | self.samples
         kept = {*in_use, self.newest}
         for component in self.components:
             component.listed = {digest: listed for digest, listed in component.listed.items() if digest in kept}
@@ -133,12 +137,42 @@ class Catalog:
 
     def shards_in(self, spans: Iterable[Span]) -> Iterator[tuple[int, ShardLease]]:
         """Split ascending ranges of positions by shard, and yield the index and a lease of each shard."""
-        for base, pieces in groupby(_split(spans), key=lambda span: span[0] - span[0] % SHARD_SIZE):
-            number, position = divmod(base, COMPONENT_SIZE)
-            component = self.components[number]
-            epoch, index = component.locate(position // SHARD_SIZE, self.seed)
-            offsets = tuple((start - base, stop - base) for start, stop in pieces)
-            yield index, ShardLease(number, component.key(index), epoch, offsets, base)
+        for base, pieces in groupby(split_by_file(spans), key=lambda span: base_of(span[0])):
+            yield self._locate(base)[2], self.lease_of(tuple(pieces))
+
+    def lease_of(self, spans: Spans) -> ShardLease:
+        """Return a lease of positions that all belong to one file. It names the component rather than the source."""
+        base = base_of(spans[0][0])
+        component, epoch, index = self._locate(base)
+        return ShardLease(base // COMPONENT_SIZE, component.key(index), epoch, (), base).within(spans)
+
+    def is_listed(self, base: int, digest: str) -> bool:
+        """Return whether a file is in the list with the given digest."""
+        component, _, index = self._locate(base)
+        return index in component.listed.get(digest, ())
+
+    def quarantined(self, base: int) -> Spans:
+        """Return the positions of a file from the offset at which it is known to fail."""
+        component, _, index = self._locate(base)
+        offset = component.readable.get(component.key(index))
+        return () if offset is None else (rest_of_file(base + offset),)
+
+    def epoch_of(self, position: int) -> int:
+        return self._locate(position)[1]
+
+    def epoch_stop(self, position: int) -> int:
+        """Return the first position after the epoch that contains ``position``."""
+        component, epoch, _ = self._locate(position)
+        return position - position % COMPONENT_SIZE + component.stop_of(epoch) * SHARD_SIZE
+
+    def first_epoch(self) -> Spans:
+        """Return the positions of the first epoch. A mixture has none, because each source counts its own."""
+        return ((0, self.epoch_stop(0)),) if len(self.components) == 1 else ()
+
+    def _locate(self, position: int) -> tuple[Component, int, int]:
+        """Return the component and the epoch of a position, and the index of its file."""
+        component = self.components[position // COMPONENT_SIZE]
+        return component, *component.locate(position % COMPONENT_SIZE // SHARD_SIZE, self.seed)
 
 
 def span_of(component: int) -> Span:
@@ -151,7 +185,8 @@ def digest_of(keys: Iterable[str]) -> str:
     return hashlib.blake2b("/".join(keys).encode(), digest_size=8).hexdigest()
 
 
-def _split(spans: Iterable[Span]) -> Iterator[Span]:
+def split_by_file(spans: Iterable[Span]) -> Iterator[Span]:
+    """Cut ranges of positions at the boundaries between files."""
     for start, stop in spans:
         for base in range(start - start % SHARD_SIZE, stop, SHARD_SIZE):
             yield max(start, base), min(stop, base + SHARD_SIZE)

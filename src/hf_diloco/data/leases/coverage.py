@@ -6,6 +6,31 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, kw_only=True)
+class SourceCoverage:
+    """Statistics on one source of a stream of files.
+
+    Attributes:
+        name: The directory that its files have in common.
+        num_files: Number of its files on the learner that joined last. It is 0 for a source that was dropped.
+        num_trained: Number of its examples that were trained on. None if release 0.4.0 started the run.
+        num_passes: Number of passes over the source that have begun.
+        num_complete_passes: Number of passes of which every example has been trained on or skipped.
+    """
+
+    name: str
+    num_files: int = 0
+    num_trained: int | None = None
+    num_passes: int = 0
+    num_complete_passes: int = 0
+
+    def __str__(self) -> str:
+        parts = [] if self.num_trained is None else [f"{self.num_trained:,} examples trained"]
+        parts.append(f"in pass {self.num_passes:,} ({self.num_complete_passes:,} complete)" if self.num_passes else "unread")
+        parts.append(f"{self.num_files:,} file{'s' * (self.num_files > 1)}" if self.num_files else "dropped")
+        return f"{self.name}: {', '.join(parts)}"
+
+
+@dataclass(frozen=True, kw_only=True)
 class Coverage:
     """Statistics on how much of one dataset has been trained on. Examples are counted once per epoch.
 
@@ -21,6 +46,7 @@ class Coverage:
         num_skipped_files: Number of shards of a stream that were quarantined from their first unreadable example.
         is_known: False if learners were found to read different examples at the same positions. The other counts then
             say how much was read, but not how much of it was distinct.
+        sources: The statistics of each source, for a stream of files.
     """
 
     dataset: str
@@ -32,6 +58,7 @@ class Coverage:
     num_skipped: int = 0
     num_skipped_files: int = 0
     is_known: bool = True
+    sources: tuple[SourceCoverage, ...] = ()
 
     def __str__(self) -> str:
         epochs = f" ({self.num_trained / self.num_examples:.2f} epochs)" if self.num_examples else ""

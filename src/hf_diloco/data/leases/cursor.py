@@ -6,6 +6,9 @@ import math
 from collections import deque
 from collections.abc import Iterator, Sequence
 
+from hf_diloco.core.data_records import FileEnd, Need, rest_of_file
+from hf_diloco.data.leases.stock import Outlook, RangeStock, Stock
+from hf_diloco.data.leases.file_stock import FileStock
 from hf_diloco.core.data_records import (
     KEY_LENGTH,
     SHARD_SIZE,
@@ -26,7 +29,6 @@ _LEAD_ROUND_TRIPS = 6
 _MIN_LEAD_STEPS = 4
 _FIRST_LEAD_STEPS = 16
 _MAX_LEAD_STEPS = 1024
-_PROGRESS_UPDATES = 200  # how many times a learner refreshes its schedule's progress during an epoch-based run
 _POLL_SECONDS = 0.1  # between requests of a learner that is out of data
 
 
@@ -43,14 +45,11 @@ class DataCursor:
         self.plan = plan
         self.lease: DataLease | None = None  # the most recent lease
         self.num_steps = 0
-        self._learner_id = learner_id
+        self.learner_id = learner_id
         self.spec = spec
         self._script = None if plan.script is None else deque(plan.script)
-        self._leased = SpanQueue()
         self._allotted = SpanSet()  # in the dataloader and not yet read
         self._allotments: list[Allotment] = []  # since the last step
-        self._spare: Iterator[Span] = iter(())
-        self._unleased = SpanSet()  # taken from the spare positions since the last request
         self._records: list[StepData] = []  # kept until they are resolved, for a syncer that restarts
         self._first_record = self._num_sent = self._num_confirmed = 0
         self._epoch_ends = plan.epoch_ends
@@ -61,7 +60,9 @@ class DataCursor:
         self._requested_at = -math.inf
         self._round_trip_seconds = 0.0
         self._num_read = self._num_read_at_request = self._num_read_elsewhere = 0
-        self._stock = ShardStock(len(spec.shards.keys)) if spec.shards and plan.spec.shards else None
+        self._stock: Stock = FileStock(spec, plan) if plan.spec.shards else RangeStock(plan.spec, spec.step_size)
+        self._bookmark = "", ""
+        self._bookmark_step = 0
         self._attempt: DataFault | None = None
         self._faults: list[DataFault] = []  # since the last request
         self.has_news = False  # the attempt or the faults have changed since the last request
@@ -81,6 +82,11 @@ class DataCursor:
         """Whether the syncer would blame announced positions if this process were lost."""
         return self._attempt is not None and bool(self._attempt.spans)
 
+    @property
+    def bookmark(self) -> str:
+        """The run's latest known position in a stream of files, or an empty string."""
+        return "\n".join(self._bookmark).strip()
+
     def link_up(self) -> None:
         """Reset the request state after connecting, since messages may have been lost or the syncer restarted."""
         if self._request is not None:  # other faults happen again if they were lost
@@ -95,10 +101,10 @@ class DataCursor:
         if request is None or request.number != lease.number:
             return
         self.lease, self._request, self._round_trip_seconds = lease, None, now - self._requested_at
-        self._leased.extend(self._unleased.missing(lease.spans))
-        self._spare = _own_share(lease, self._learner_id, self.plan.spec, SpanSet.of(self._unleased))
-        if self._stock is not None:
-            self._stock.add(lease.shards, lease.spare_shards)
+        self._stock.add(lease)
+        if lease.bookmark:
+            self._bookmark = lease.bookmark, lease.bookmark_files or self._bookmark[1]
+            self._bookmark_step = self.num_steps
         self._num_read_elsewhere = lease.progress - self._num_read_at_request
         self._num_confirmed = request.first_record + len(request.steps)
         num_resolved = max(min(lease.num_resolved, self._num_confirmed) - self._first_record, 0)
@@ -108,14 +114,8 @@ class DataCursor:
 
     def has_data(self, count: int = 1, *, is_linked: bool) -> bool:
         """Return whether data is available, using up to ``count`` unassigned examples if the syncer's reply is late."""
-        if self._stock is not None:
-            return self._stock.has_missing(uses_spare=not is_linked) or self._script is not None
-        # Near the end of a run, spare positions would be read twice, so a connected learner waits for a lease.
-        if not (is_linked and self.lease is not None and self.lease.is_scarce):
-            while len(self._leased) < count and (span := next(self._spare, None)):
-                self._leased.extend([span])
-                self._unleased.add([span])
-        return bool(self._leased) or self._script is not None
+        is_late = self._request is not None and self._num_read > self._num_read_at_request
+        return self._script is not None or self._stock.has_data(count, is_linked=is_linked, is_late=is_late)
 
     def allot(
         self, count: int, *, is_linked: bool, global_step: int = 0, warmup_steps: int = 0, decay_steps: int = 0
@@ -123,31 +123,41 @@ class DataCursor:
         """Remove up to ``count`` assigned dataset positions from the queue and return them for the dataloader."""
         if self._script is not None:  # steps after the recorded ones were never merged, so any data will do
             return self._script.popleft() if self._script else Allotment(((0, self.spec.step_size),), 0, 0)
+        assert isinstance(self._stock, RangeStock)
         self.has_data(count, is_linked=is_linked)
         schedule_step = self._schedule_step(self._run_progress, global_step, warmup_steps, decay_steps)
-        return self._allot(self._leased.take(count), (), schedule_step)
+        return self._allot(self._stock.take(count), (), schedule_step)
 
-    def allot_shards(self, counts: Sequence[int]) -> Allotment:
-        """Remove and return up to the given number of assigned shards of each component, for the readers."""
-        assert self._stock is not None
-        assert self.spec.shards is not None
+    def allot_files(self, starved: Sequence[Need], *, is_linked: bool) -> Allotment:
+        """Remove and return the new windows of all readers, given those that have run out of a source."""
+        assert isinstance(self._stock, FileStock)
+        if self._script:
+            return self._script.popleft()
         if self._script is not None:
-            keys = enumerate(self.spec.shards.keys)
-            firsts = (ShardLease(number, key[:KEY_LENGTH], 0, ((0, SHARD_SIZE),)) for number, key in keys)
-            shards = tuple(shard for shard in firsts for _ in range(counts[shard.component]))
-            return self._script.popleft() if self._script else Allotment((), 0, 0, shards=shards)
-        return self._allot((), self._stock.take(counts), 0)
+            return Allotment((), 0, 0, shards=tuple(map(self._stock.any_file, starved)))
+        self._stock.starve(starved)
+        self.has_data(is_linked=is_linked)
+        leases, revoked = self._stock.take()
+        self._release(revoked)
+        return self._allot((), leases, 0, revoked)
+
+    def end_files(self, ends: Sequence[FileEnd]) -> None:
+        """Hold the rest of files that have ended, so that it is not leased before a step or a fault reports it."""
+        assert isinstance(self._stock, FileStock)
+        for end in ends if self._script is None else ():
+            self._stock.end(end)
+            self._allotted.add([rest_of_file(end.position)])
 
     @property
     def _run_progress(self) -> int:
         return min(self._num_read_elsewhere + self._num_read, self.plan.spec.limit)
 
-    def _allot(self, spans: Spans, shards: tuple[ShardLease, ...], schedule_step: int) -> Allotment:
+    def _allot(self, spans: Spans, shards: tuple[ShardLease, ...], schedule_step: int, revoked: Spans = ()) -> Allotment:
         for allotted in (spans, *(shard.spans for shard in shards)):
             self._allotted.add(allotted)
         num_readers = max(len(self.lease.readers), 1) if self.lease else 1
         is_watched = bool(self.watched())
-        self._allotments.append(Allotment(spans, self._run_progress, schedule_step, num_readers, shards, is_watched))
+        self._allotments.append(Allotment(spans, self._run_progress, schedule_step, num_readers, shards, is_watched, revoked))
         return self._allotments[-1]
 
     def watched(self, spans: Spans | None = None) -> Spans:
@@ -184,9 +194,7 @@ class DataCursor:
     ) -> None:
         """Record the data consumed by an optimizer step. Data of a skipped step (``is_step=False``) is not reread."""
         self.num_steps += is_step
-        self._num_read += size_of(spans + dropped if self._stock is None else spans)
-        if self._stock is not None:
-            self._stock.record_ends(dropped)
+        self._num_read += self._stock.read(spans, dropped)
         self._release(spans + dropped)
         self._epoch_ends = epoch_ends
         if self._script is None:
@@ -205,47 +213,40 @@ class DataCursor:
         """Return a request for more training data, or ``None`` if no request is needed yet."""
         if self._request is not None or self._script is not None or self.is_complete:
             return None
-        lead_steps = _FIRST_LEAD_STEPS
-        if self.num_steps:
-            seconds = max(_LEAD_SECONDS, _LEAD_ROUND_TRIPS * self._round_trip_seconds)
-            lead_steps = min(max(math.ceil(seconds / progress.report().step_seconds), _MIN_LEAD_STEPS), _MAX_LEAD_STEPS)
-        step_size = self.spec.step_size
-        steps_left = progress.clock.total_steps - progress.clock.global_step
-        lead = min(lead_steps * step_size, max(steps_left, 1) * step_size - size_of(self._allotted))
-        is_empty = not self._leased and not self._allotted and self._stock is None
-        is_waiting = is_empty and self.lease is not None and self.lease.is_scarce and not self.lease.spans
-        num_shards_wanted = () if self._stock is None else self._stock.wanted(lead_steps * step_size)
-        lead = lead if self._stock is None else 0
-        if not (self._must_request or self.has_news) and self.lease is not None:
-            num_new = self._num_read - self._num_read_at_request
-            is_stale = num_new * len(self.lease.readers) * _PROGRESS_UPDATES >= self.plan.spec.limit
-            if self._stock is not None and progress.welcome is not None:  # only a lease renews the bookmark
-                is_stale = num_new >= max(lead_steps, progress.welcome.sync_every) * step_size
-            is_low = 2 * len(self._leased) < lead or any(num_shards_wanted)
-            is_denied = is_waiting or (self._stock is not None and self.lease.is_scarce)
-            is_early = is_denied and not num_new and now < self._requested_at + _POLL_SECONDS
-            if is_early or not (is_low or is_stale):
+        outlook = self._outlook(progress)
+        if not (self._must_request or self.has_news):
+            is_early = not outlook.num_new and now < self._requested_at + _POLL_SECONDS
+            if (is_early and self._stock.is_denied(outlook)) or not self._stock.is_due(outlook):
                 return None
+        wanted = self._stock.request(outlook)
+        sync_every = progress.welcome.sync_every if progress.welcome else 0
         # Compare tokens rather than steps, because steps without tokens are never merged.
         is_settled = all(own.accounted_tokens == progress.counters.tokens for own in progress.fragments)
         self._num_requests += 1
-        self._requested_at, self._num_read_at_request, self._unleased = now, self._num_read, SpanSet()
+        self._requested_at, self._num_read_at_request = now, self._num_read
         self._request = DataRequest(
             number=self._num_requests,
             first_record=self._num_confirmed,
             steps=self._records_from(self._num_confirmed),
-            held=tuple(SpanSet.of([*self._allotted, *self._leased, *(self._stock.spans if self._stock else ())])),
+            held=tuple(SpanSet.of([*self._allotted, *self._stock.spans])),
             epoch_ends=self._new_ends(),
-            num_wanted=max(lead - len(self._leased), 0),
-            is_waiting=is_waiting,
-            is_settled=is_waiting and is_settled and progress.counters.steps == self.num_steps,
+            is_settled=wanted.is_waiting and is_settled and progress.counters.steps == self.num_steps,
             global_step=progress.clock.global_step,
-            num_shards_wanted=num_shards_wanted,
+            wants_bookmark=2 * (self.num_steps - self._bookmark_step) >= sync_every,
             attempt=self._attempt if self.has_attempt else None,
             faults=tuple(self._faults),
+            **wanted._asdict(),
         )
         self._faults, self.has_news = [], False
         return self._request
+
+    def _outlook(self, progress: LearnerState) -> Outlook:
+        lead_steps = _FIRST_LEAD_STEPS
+        if self.num_steps:
+            seconds = max(_LEAD_SECONDS, _LEAD_ROUND_TRIPS * self._round_trip_seconds)
+            lead_steps = min(max(math.ceil(seconds / progress.report().step_seconds), _MIN_LEAD_STEPS), _MAX_LEAD_STEPS)
+        steps_left = max(progress.clock.total_steps - progress.clock.global_step, 1)
+        return Outlook(lead_steps, steps_left, size_of(self._allotted), self._num_read - self._num_read_at_request)
 
     def _records_from(self, first: int) -> tuple[StepData, ...]:
         self._num_sent = self._first_record + len(self._records)
@@ -277,24 +278,3 @@ class DataCursor:
                 num_stable = total - warmup_steps - decay_steps
                 step = warmup_steps + int((step - warmed_up_at) * num_stable / (decays_at - warmed_up_at))
         return max(min(step, total - 1), 0)
-
-
-def _own_share(lease: DataLease, learner_id: int, spec: DataSpec, used: SpanSet) -> Iterator[Span]:
-    """Yield the unassigned data ranges that this learner may read while it waits for the syncer to assign more.
-
-    Blocks are split round-robin so that learners do not read the same data while the syncer is down. A shared epoch is
-    read backwards to avoid the data that is still being assigned to connected learners. Streams are read forwards.
-    """
-    readers = sorted({*lease.readers, learner_id})
-    turn = readers.index(learner_id)
-    size = spec.block_size or spec.step_size
-    is_stream = spec.order == "stream"
-    for start, stop in lease.spare:
-        while start < stop:
-            epoch, (epoch_start, epoch_stop) = spec.epoch_at(start)
-            cut = min(stop, epoch_stop)
-            blocks = range(start - (start - epoch_start) % size, cut, size)
-            for block in blocks if is_stream or len(readers) == 1 else reversed(blocks):
-                if ((block - epoch_start) // size + epoch) % len(readers) == turn:
-                    yield from used.missing([(max(block, start), min(block + size, cut))])
-            start = cut

@@ -1,122 +1,148 @@
-"""Chooses the shards that the syncer leases, and keeps a learner's stock of them."""
+"""Chooses the windows of files that the syncer leases to the readers of one learner.
+
+A file can only be read forwards, so a reader is given the next window of the files that it already *follows*. When it
+needs another file, it gets one that nobody follows. Only if the epoch has none left does it share a file, which costs
+each of its readers the preprocessing of the whole file. The next epoch starts when this one has no free position.
+"""
 
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Collection, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 
-from hf_diloco.core.data_records import SHARD_SIZE, ShardLease
-from hf_diloco.core.spans import Span, Spans, SpanSet
-from hf_diloco.data.leases.catalog import span_of
-from hf_diloco.data.leases.state import DatasetState, Reader
+from hf_diloco.core.data_records import SHARD_SIZE, FileWant, ShardLease, base_of, rest_of_file
+from hf_diloco.core.spans import SpanQueue, Spans, SpanSet, size_of
+from hf_diloco.data.leases.catalog import Catalog, split_by_file
 
-_NUM_SPARE = 32  # shards per learner and component, for an outage of the syncer
-_MAX_STOCK = 64  # shards per component
+_MAX_FILES_PER_WANT = 256  # ends the search in a source whose files are all empty
+
+Followed = dict[int, int]  # by the base of each file that a reader follows, the position after its latest window
 
 
-def pick_shards(
-    data: DatasetState, taken: SpanSet, readers: dict[int, Reader], learner_id: int, counts: Sequence[int], trial: Spans
-) -> tuple[tuple[ShardLease, ...], tuple[ShardLease, ...]]:
-    """Return the next shards for a learner, and spare ones that no other learner is offered.
-
-    Shards that cannot be read, because they were removed or quarantined, are closed as their turn comes.
+class FileSupply:
+    """The free positions of one source, while one request is being served.
 
     Args:
-        data: A stream that is leased by shard.
-        taken: Its positions that are not free.
-        readers: The active learners that share it.
-        learner_id: The one that asks.
-        counts: The number of shards that it wants of each component.
-        trial: Suspect positions to lease first.
+        catalog: The files of the stream.
+        free: The positions of the source that may be leased to this learner.
+        num_followers: The number of readers that follow each file, by base. It is updated in place.
+        lengths: The number of examples of each file in an earlier epoch, by key, where it is known.
+        unreadable: Returns the positions of the file at a base that this learner cannot read.
     """
-    catalog, reader = data.catalog, readers[learner_id]
-    assert catalog is not None
-    assert data.spec.shards is not None
-    lists = {catalog.newest, *(one.shards for one in readers.values())}
-    turn = list(readers).index(learner_id)
-    # Resuming a shard means reading its start again, so a new process opens only one such shard per reader.
-    num_resumable = math.inf if reader.num_records else 0 if reader.held else data.spec.shards.num_readers
-    picked: list[ShardLease] = []
-    spare: list[ShardLease] = []
-    for number, (component, count) in enumerate(zip(catalog.components, counts, strict=False)):
-        listed = component.listed[reader.shards]
-        suspects = catalog.shards_in(SpanSet.of([span_of(number)]).common(trial) if count else ())
-        own = [shard for index, shard in suspects if index in listed]
-        offered: list[ShardLease] = []
-        free = data.quarantine.withheld.missing(reader.failed_twice.missing(taken.missing([span_of(number)])))
-        limit = len(free) + count + 2 * component.num_shards + _NUM_SPARE * len(readers)
-        for index, whole in islice(catalog.shards_in(free), limit):
-            is_listed = any(index in component.listed[digest] for digest in lists)
-            shard, rest = _cut(whole, component.readable.get(whole.key, SHARD_SIZE) if is_listed else 0)
-            if rest and len(own) < count:
-                data.close(rest, is_empty=True)
-                taken.add(rest)
-            if not shard.offsets or index not in listed:
-                continue
-            is_resumed = shard.offsets[0][0] > 0
-            if len(own) < count and (num_resumable > 0 or not is_resumed):
-                own.append(shard)
-                num_resumable -= is_resumed
-            elif not is_resumed and shard.base // SHARD_SIZE % len(readers) == turn:
-                offered.append(shard)
-            if len(offered) == _NUM_SPARE:
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        free: SpanSet,
+        num_followers: Counter[int],
+        lengths: Mapping[str, int],
+        unreadable: Callable[[int], Spans],
+    ) -> None:
+        self._catalog = catalog
+        self._free = free
+        self._num_followers = num_followers
+        self._lengths = lengths
+        self._unreadable = unreadable
+        self._searched_until = 0  # every file with free positions before this one has a follower
+
+    def serve(self, want: FileWant, followed: Followed) -> list[ShardLease]:
+        """Lease windows until a reader holds what it wants, and update the files that it follows."""
+        self._num_followers.subtract(followed.keys())
+        num_held: Counter[int] = Counter()  # expected examples, by file
+        for start, stop in split_by_file(want.held):
+            num_held[base_of(start)] += self._num_expected(((start, stop),))
+            followed.setdefault(base_of(start), stop)
+        leases: list[ShardLease] = []
+        while len(leases) < _MAX_FILES_PER_WANT:
+            self._choose_files(want, followed, num_held)
+            new = self._top_up(want, followed, num_held)
+            leases += new
+            if not new or num_held.total() >= want.num_examples:
                 break
-        picked += own
-        # Within an epoch, the shards that connected learners are about to receive come last.
-        spare += sorted(offered, key=lambda shard: (shard.epoch, -shard.base))
-    return tuple(picked), tuple(spare)
+        self._num_followers.update(followed.keys())
+        return leases
 
+    def ahead(self, base: int, position: int) -> Spans:
+        """Return the free positions of a file from ``position`` on."""
+        return tuple(self._free.common([(position, base + SHARD_SIZE)]))
 
-def _cut(shard: ShardLease, offset: int) -> tuple[ShardLease, Spans]:
-    """Split a lease into the part before an offset, and the positions from there on."""
-    if offset == SHARD_SIZE:
-        return shard, ()
-    before = SpanSet.of([(0, offset)])
-    rest = shard._replace(offsets=tuple(before.missing(shard.offsets)))
-    return shard._replace(offsets=tuple(before.common(shard.offsets))), rest.spans
+    def unopened(self, limit: int) -> Iterator[int]:
+        """Yield the bases of up to ``limit`` files that are entirely free, in reading order."""
+        spans = split_by_file(self._free)
+        return islice((start for start, stop in spans if stop - start == SHARD_SIZE), limit)
 
+    def _choose_files(self, want: FileWant, followed: Followed, num_held: Counter[int]) -> None:
+        unfinished = {base: position for base, position in followed.items() if self.ahead(base, position)}
+        followed.clear()
+        followed.update({base: at for base, at in unfinished.items() if not self._num_followers[base]})
+        is_short = num_held.total() < want.num_examples
+        epoch_stop = self._epoch_stop()
+        while True:
+            has_room = len(followed.keys() | num_held.keys()) < want.num_files
+            # A failure can free positions of an epoch that this reader has already left.
+            is_ahead = all(base >= epoch_stop for base in (*followed, *num_held))
+            if not (has_room or is_ahead or (is_short and not followed)):
+                break
+            if (base := self._unfollowed(epoch_stop, followed)) is None:
+                break
+            followed[base] = base
+        if not followed:
+            shared = unfinished or {base: base for base in self._files(0, epoch_stop if is_short else 0)}
+            if shared:
+                base = min(shared, key=self._cost_of_sharing)
+                followed[base] = shared[base]
 
-class ShardStock:
-    """The shards that a learner has leased and not yet given to its readers."""
+    def _cost_of_sharing(self, base: int) -> tuple[int, int]:
+        """Rank a file by its followers, then by the examples that a new reader has to preprocess and discard."""
+        return self._num_followers[base], self.ahead(base, base)[0][0] - base
 
-    def __init__(self, num_components: int) -> None:
-        self._leased: list[deque[ShardLease]] = [deque() for _ in range(num_components)]
-        self._spare: list[ShardLease] = []
-        self._num_missing = [1] * num_components  # that the readers wanted and did not get
-        self._num_ended = self._ended_size = 0
+    def _top_up(self, want: FileWant, followed: Followed, num_held: Counter[int]) -> list[ShardLease]:
+        """Fill the window of each followed file. The files that wait for their turn at most double the total."""
+        num_shares = max(min(len(followed), want.num_open), len(followed) / 2, 1)
+        size = math.ceil(want.num_examples / num_shares)
+        leases = []
+        for base, position in followed.items():
+            count = min(size - num_held[base], 2 * want.num_examples - num_held.total())
+            if count > 0:
+                window = self._window(base, position, count)
+                self._free.remove(window)
+                followed[base] = window[-1][1]
+                num_held[base] += self._num_expected(window)
+                leases.append(self._catalog.lease_of(window))
+        return leases
 
-    @property
-    def spans(self) -> list[Span]:
-        return [span for queue in self._leased for shard in queue for span in shard.spans]
+    def _window(self, base: int, position: int, count: int) -> Spans:
+        """Return the next ``count`` free positions of a file, or all of them if the file should end there."""
+        ahead = self.ahead(base, position)
+        return ahead if self._num_expected(ahead) <= count else SpanQueue(ahead).take(count)
 
-    def add(self, shards: Collection[ShardLease], spare: Collection[ShardLease]) -> None:
-        for shard in shards:
-            self._leased[shard.component].append(shard)
-        self._spare = list(spare)
+    def _num_expected(self, spans: Spans) -> int:
+        """Count the positions of one file that should hold an example."""
+        lease = self._catalog.lease_of(spans)
+        return size_of(SpanSet.of([(0, self._lengths.get(lease.key, SHARD_SIZE))]).common(lease.offsets))
 
-    def take(self, counts: Sequence[int]) -> tuple[ShardLease, ...]:
-        """Remove and return up to the given number of shards of each component."""
-        self._num_missing = [max(count - len(queue), 0) for count, queue in zip(counts, self._leased, strict=True)]
-        pairs = zip(counts, self._leased, strict=True)
-        return tuple(queue.popleft() for count, queue in pairs for _ in range(min(count, len(queue))))
+    def _epoch_stop(self) -> int:
+        """Return the position after the earliest epoch in which this learner can read something, or 0."""
+        if not self._free:
+            return 0
+        # The last range is endless. If a whole epoch of it is unreadable, so are all later ones.
+        limit = self._catalog.epoch_stop(self._catalog.epoch_stop(self._free.edges[-2]))
+        first = next(self._files(0, limit), None)
+        return 0 if first is None else self._catalog.epoch_stop(first)
 
-    def has_missing(self, *, uses_spare: bool) -> bool:
-        """Return whether a shard that the readers are waiting for is in stock."""
-        for number, queue in enumerate(self._leased):
-            if uses_spare and self._num_missing[number] and not queue:
-                queue.extend(islice((shard for shard in self._spare if shard.component == number), 1))
-                self._spare = [shard for shard in self._spare if shard not in queue]
-        return any(count and queue for count, queue in zip(self._num_missing, self._leased, strict=True))
+    def _unfollowed(self, stop: int, own: Followed) -> int | None:
+        for base in self._files(self._searched_until, stop):
+            self._searched_until = base
+            if not self._num_followers[base] and base not in own:
+                return base
+        return None
 
-    def record_ends(self, empty: Spans) -> None:
-        """Learn the typical length of a shard from the positions that turned out to be empty."""
-        self._num_ended += len(empty)
-        self._ended_size += sum(start % SHARD_SIZE for start, _ in empty)
-
-    def wanted(self, lead: int) -> tuple[int, ...]:
-        """Return how many shards of each component to request, to have about ``lead`` examples in stock."""
-        target = min(max(math.ceil(lead * self._num_ended / max(self._ended_size, 1)), 1), _MAX_STOCK)
-        pairs = zip(self._num_missing, self._leased, strict=True)
-        return tuple(max(target + missing - len(queue), 0) for missing, queue in pairs)
+    def _files(self, start: int, stop: int) -> Iterator[int]:
+        """Yield the base of each file in a range that has free positions which this learner can read."""
+        while (position := self._free.first_from(start)) is not None and position < stop:
+            base, start = rest_of_file(base_of(position))
+            self._free.remove(self._unreadable(base))
+            if self.ahead(base, base):
+                yield base

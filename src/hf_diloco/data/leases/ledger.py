@@ -13,6 +13,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 
+from hf_diloco.data.leases.positions import Demand, IndexedPositions, PositionMap, SequentialPositions
+from hf_diloco.data.leases.file_positions import FilePositions
 from hf_diloco.core.data_records import SHARD_SIZE, UNLIMITED, DataFault, DataPlan, DataSpec, ShardLease, StepData
 from hf_diloco.core.members import IDLE_SECONDS, IDLE_STEPS, Member
 from hf_diloco.core.messages import DataLease, DataReport, DataRequest
@@ -25,9 +27,8 @@ from hf_diloco.data.leases.file_leases import pick_shards
 from hf_diloco.data.leases.quarantine import Skipped, Suspect
 from hf_diloco.data.leases.state import DatasetState, DataState, Reader
 
-_MAX_REWIND = 50_000  # examples that a learner re-reads from the start of a stream to fill a gap in mid-epoch
-_MAX_STALL_SECONDS = 600.0  # how long the end of a run waits for a stalled learner that has its own dataset
-_MAX_OPEN_SHARDS = 8
+_MIN_STALL_SECONDS = 600.0  # an evaluation or a checkpoint takes its time however short the steps are
+_MAX_PAUSE_STEPS = 1000  # for which a connected learner keeps data that the run does not need in order to end
 _WATCHED_STEPS = 8  # how much of each open shard is watched after its reader is lost
 _MAX_TRIALS_PER_STEP = 4  # every trial is a chance for an unrelated failure to be blamed on the data
 _MAX_LAST_SUSPECTS = 2  # see DataLedger._blame
@@ -42,6 +43,8 @@ class DataLedger:
         self._config = config
         self._datasets, self._readers = self.state.datasets, self.state.readers
         self._expired: set[int] = set()  # learners whose positions may be leased to others
+        self._returned: set[int] = set()  # learners that may still hold positions which others have been given
+        self._maps = {name: _position_map(data) for name, data in self._datasets.items()}
         self._requested_at: dict[int, float] = {}
         self._rejected_until: dict[int, float] = {}  # by learner, the last inner step that may have been rejected
         self._taken: dict[str, SpanSet] = {}  # cache, by dataset, of the positions that are not free
@@ -49,10 +52,16 @@ class DataLedger:
         self._attempts: dict[int, DataFault] = {}  # by learner, what is blamed if its process is lost
         self.confirmed: list[Skipped] = []  # bad data; the caller removes each item and may pass it to `skip`
 
+    def adopt(self, data: DatasetState) -> None:
+        """Add a dataset with the given progress, or replace the one of the same name."""
+        self._datasets[data.spec.dataset] = data
+        self._maps[data.spec.dataset] = _position_map(data)
+        self._taken.clear()
+
     def join(self, learner_id: int, incarnation: str, spec: DataSpec, machine: str = "") -> DataPlan:
         """Register a learner process. Unmerged data of the learner's previous process becomes available again."""
         if spec.dataset not in self._datasets:
-            self._datasets[spec.dataset] = _new_dataset(spec)
+            self.adopt(_new_dataset(spec))
         data = self._datasets[spec.dataset]
         reader = self._readers.get(learner_id)
         data.learner_ids = sorted({*data.learner_ids, learner_id})
@@ -68,17 +77,11 @@ class DataLedger:
             if not previous.trained:  # for example, the script failed on its first batch and the data was fixed
                 previous.learner_ids.remove(learner_id)
             if not previous.learner_ids:
-                del self._datasets[reader.dataset]
-        self._expired.discard(learner_id)
-        self._taken.clear()
+                del self._datasets[reader.dataset], self._maps[reader.dataset]
+        self._on_return(learner_id)
         self._machines[learner_id] = machine
-        if data.catalog is None or spec.shards is None:
-            return DataPlan(data.spec, data.epoch_ends)
-        self._readers[learner_id].shards = spec.shards.digest
-        data.catalog.register(spec.shards, (one.shards for one in self._readers.values()))
-        num_shards = sum(size_of(one.listed[spec.shards.digest]) for one in data.catalog.components)
-        num_readers = max(self._config.expected_learners, len(data.learner_ids)) * spec.shards.num_readers
-        return DataPlan(data.spec, num_open_shards=min(max(num_shards // (2 * num_readers), 1), _MAX_OPEN_SHARDS))
+        num_learners = max(self._config.expected_learners, len(data.learner_ids))
+        return self._maps[spec.dataset].join(learner_id, spec, self._readers, num_learners)
 
     def record(self, learner_id: int, report: DataReport) -> None:
         """Record which of its assigned examples a learner has read. Duplicate records are ignored."""
@@ -87,18 +90,14 @@ class DataLedger:
         if report.first_record > reader.num_records and report.held is None:
             return  # earlier records are missing; the learner's next request repeats them
         if learner_id in self._expired:
-            self._expired.discard(learner_id)
-            self._taken.clear()
+            self._on_return(learner_id)
         taken = self._taken_of(reader.dataset)
         data.epoch_ends = max(data.epoch_ends, report.epoch_ends, key=len)
         for step in report.steps[max(reader.num_records - report.first_record, 0) :]:
             data.num_repeated += size_of(step.spans) - size_of(data.read.missing(step.spans)) + step.num_padded
             data.read.add(step.spans)
             data.compare(step.checks)
-            if data.catalog is None:
-                data.dropped.add(step.dropped)
-            elif step.dropped:
-                data.close(step.dropped, is_empty=True)
+            self._maps[reader.dataset].drop(step.dropped)
             taken.add(step.spans + step.dropped)
             reader.held.remove(step.spans + step.dropped)
             reader.unmerged.append(StepData(step.step, step.spans))
@@ -114,7 +113,7 @@ class DataLedger:
             previous = reader.held
             reader.held = SpanSet.of(report.held)
             taken.add(report.held)
-            if reader.held.missing(previous):  # a lease was lost in transit, or returned
+            if data.trained.missing(reader.held.missing(previous)):  # a lease was lost in transit, or returned
                 self._taken.clear()
         if report.is_settled and reader.unmerged:
             last = reader.unmerged[-1].step
@@ -141,39 +140,25 @@ class DataLedger:
         data = self._datasets[reader.dataset]
         self._requested_at[learner_id] = now
         self._expire(members, now, wanted=reader.dataset if request.is_waiting else None)
-        peers = self._active(reader.dataset)
+        peers = self._active(reader.dataset) | {learner_id: reader}
+        revoked = self._lost_by(learner_id, peers)
+        reader.held.remove(revoked)
         taken = self._taken_of(reader.dataset)
-        spans: Spans = ()
-        shards: tuple[ShardLease, ...] = ()
-        spare_shards: tuple[ShardLease, ...] = ()
-        if data.catalog is None:
-            spans = self._pick_spans(learner_id, request.num_wanted, len(peers))
-        else:
-            shards, spare_shards = pick_shards(
-                data,
-                taken,
-                peers | {learner_id: reader},
-                learner_id,
-                request.num_shards_wanted,
-                self._trial(learner_id),
-            )
-        for leased in (spans, *(shard.spans for shard in shards)):
-            reader.held.add(leased)
-            taken.add(leased)
-        unavailable = SpanSet.of([*taken, *data.quarantine.withheld]) if data.quarantine.suspects else taken
+        demand = Demand(learner_id, request, peers, taken, lambda is_last: self._trial(learner_id, is_last=is_last))
+        offer = self._maps[reader.dataset].offer(demand)
+        for lease in offer.leases:
+            reader.held.add(lease.spans)
+            taken.add(lease.spans)
+        pending = SpanSet.of(sorted(span for who in peers for span in self._pending(who)))
         return DataLease(
             number=request.number,
-            spans=spans,
-            is_scarce=size_of(spans) < request.num_wanted or len(shards) < sum(request.num_shards_wanted),
-            spare=() if data.catalog else _spare(data, unavailable),
             readers=tuple(peers),
-            progress=max(size_of(taken) - data.num_empty - sum(map(self._num_pending, peers)), 0),
+            progress=max(size_of(taken) - data.num_empty - size_of(data.trained.missing(pending)), 0),
             num_resolved=reader.num_records - len(reader.unmerged),
             is_complete=all(self._is_done(one, members, now) for one in self._datasets.values()),
-            shards=shards,
-            spare_shards=spare_shards,
+            revoked=revoked,
             watched=data.quarantine.announced(reader.held),
-            bookmark=write_bookmark(data),
+            **offer._asdict(),
         )
 
     def skip(self, item: Skipped) -> None:
@@ -188,11 +173,13 @@ class DataLedger:
         self._taken.clear()
 
     def skip_until(self, later: DataState) -> None:
-        """Skip the examples that a later state of this run, which was rolled back, had trained on."""
+        """Skip the examples of the steps that a rollback undid. ``later`` is the state from before the rollback."""
         for name, data in later.datasets.items():
-            num_kept = self._datasets[name].num_trained if name in self._datasets else 0
-            self._datasets[name] = replace(data, num_skipped=data.num_skipped + max(data.num_trained - num_kept, 0))
-        self._taken.clear()
+            kept = self._datasets.get(name, DatasetState(data.spec))
+            self.adopt(replace(data, num_skipped=data.num_skipped + max(data.num_trained - kept.num_trained, 0)))
+            counts = (component.num_trained for component in kept.components)
+            for component in data.components:
+                component.num_trained = next(counts, 0)
 
     def shard_epochs(self, dataset: str) -> tuple[int, ...]:
         """Return the latest epoch that any learner has been assigned, for each component of a stream of shards."""
@@ -202,7 +189,7 @@ class DataLedger:
         return data.catalog.current_epochs(SpanSet.of(chain(data.read, *held)))
 
     def coverage(self) -> tuple[Coverage, ...]:
-        return tuple(data.coverage() for data in self._datasets.values())
+        return tuple(positions.coverage() for positions in self._maps.values())
 
     def steps_left(self, members: Mapping[int, Member]) -> int:
         """Estimate the number of steps that the fastest learner needs until all requested epochs are read."""
@@ -216,10 +203,26 @@ class DataLedger:
                 estimates.append(math.ceil((data.unread((0, data.spec.limit)) - num_unmerged) / per_step))
         return max(estimates)
 
-    def _num_pending(self, learner_id: int) -> int:
-        """Count the examples assigned to a learner that are still unread or were used in rejected steps."""
+    def _pending(self, learner_id: int) -> list[Span]:
+        """Return the positions assigned to a learner that are still unread or were used in rejected steps."""
         reader, until = self._readers[learner_id], self._rejected_until.get(learner_id, -1)
-        return size_of(reader.held) + sum(size_of(step.spans) for step in reader.unmerged if step.step <= until)
+        return [*reader.held, *(span for step in reader.unmerged if step.step <= until for span in step.spans)]
+
+    def _on_return(self, learner_id: int) -> None:
+        self._expired.discard(learner_id)
+        self._returned.add(learner_id)
+        self._taken.clear()
+
+    def _lost_by(self, learner_id: int, peers: Mapping[int, Reader]) -> Spans:
+        """Return the held positions that are finished, or that other learners took while this one was away."""
+        reader = self._readers[learner_id]
+        lost = SpanSet.of(self._datasets[reader.dataset].trained.common(reader.held))
+        if learner_id in self._returned:
+            self._returned.remove(learner_id)
+            for other in peers.values():
+                if other is not reader:
+                    lost.add(reader.held.common(chain(other.held, *(step.spans for step in other.unmerged))))
+        return tuple(lost)
 
     def _advance(self, reader: Reader, fragment_index: int, at_step: int, num_steps: int) -> None:
         # With on_arrival="overwrite" every step is overwritten in some fragment by design, so that is no failure.
@@ -236,7 +239,7 @@ class DataLedger:
         data = self._datasets[reader.dataset]
         for step in resolved:
             if reader.discarded_steps.missing([(step.step, step.step + 1)]):
-                data.trained.add(step.spans)
+                self._maps[reader.dataset].mark_trained(step.spans)
                 data.quarantine.clear(step.spans)
                 self._taken_of(reader.dataset).add(step.spans)
                 if step.spans and step.step > reader.fault_step:
@@ -317,35 +320,26 @@ class DataLedger:
 
         return all(dependence(learner_id) <= dependence(who) for who in self._active(self._readers[learner_id].dataset))
 
-    def _pick_spans(self, learner_id: int, count: int, num_peers: int) -> Spans:
-        reader = self._readers[learner_id]
-        data = self._datasets[reader.dataset]
-        free = self._free(reader)
-        trial = self._trial(learner_id, is_last=not free and not reader.held) if count > 0 else ()
-        if num_peers > 1:  # leases shrink towards the end, so that all learners finish together
-            share = max(size_of(free) // (2 * num_peers), 2 * reader.step_size)
-            count = min(count, share - size_of(reader.held))
-        trial = () if free and self._out_of_reach(reader).common(trial) else trial
-        return trial + _first(count - size_of(trial), free, data, data.spec.block_size or reader.step_size)
-
     def _expire(self, members: Mapping[int, Member], now: float, *, wanted: str | None) -> None:
         """Release the data of disconnected or stalled learners, using a shorter timeout for the ``wanted`` dataset."""
         for learner_id in self._readers.keys() - self._expired:
             member = members.get(learner_id)
-            if member is None or member.left or member.finished:
-                has_expired = True
-            elif not member.linked:
-                has_expired = now >= member.absent_since + self._config.link_timeout_seconds
-            else:
-                timeout = IDLE_SECONDS if self._readers[learner_id].dataset == wanted else _MAX_STALL_SECONDS
-                timeout = max(timeout, self._config.finish_wait_seconds, IDLE_STEPS * member.step_seconds)
-                active_at = max(member.linked_at, member.progressed_at or 0.0, self._requested_at.get(learner_id, 0.0))
-                has_expired = now >= active_at + timeout
-            if has_expired:
+            if member is None or member.left or member.finished or now >= self._expires_at(learner_id, member, wanted):
                 if member is not None and not (member.left or member.finished):
                     self._on_lost(learner_id)
                 self._expired.add(learner_id)
                 self._taken.clear()
+
+    def _expires_at(self, learner_id: int, member: Member, wanted: str | None) -> float:
+        """Return when a silent learner loses its data. If it returns after that, its unmerged steps are repeats."""
+        config, dataset = self._config, self._readers[learner_id].dataset
+        if not member.linked:
+            num_steps = 1 if dataset == wanted else IDLE_STEPS
+            return member.absent_since + max(config.link_timeout_seconds, num_steps * member.step_seconds)
+        num_steps = _MAX_PAUSE_STEPS if self._datasets[dataset].spec.num_epochs is None else IDLE_STEPS
+        seconds = IDLE_SECONDS if dataset == wanted else _MIN_STALL_SECONDS
+        active_at = max(member.linked_at, member.progressed_at or 0.0, self._requested_at.get(learner_id, 0.0))
+        return active_at + max(seconds, config.finish_wait_seconds, num_steps * member.step_seconds)
 
     def _active(self, dataset: str) -> dict[int, Reader]:
         learner_ids = (who for who in self._datasets[dataset].learner_ids if who not in self._expired)
@@ -362,18 +356,7 @@ class DataLedger:
 
     def _free(self, reader: Reader) -> list[Span]:
         """Return the ranges of examples that may be assigned to a learner, in ascending order."""
-        data = self._datasets[reader.dataset]
-        free = self._taken_of(reader.dataset).missing([(0, data.spec.limit) if not data.catalog else span_of(0)])
-        free = data.quarantine.withheld.missing(reader.failed_twice.missing(free))
-        return self._out_of_reach(reader).missing(free) or free
-
-    def _out_of_reach(self, reader: Reader) -> SpanSet:
-        """Return the positions of a stream that wait for a new process or the epoch's end, since it cannot seek."""
-        data = self._datasets[reader.dataset]
-        if data.spec.order != "stream":
-            return SpanSet()
-        cursor = max(reader.read_until, reader.held.stop)
-        return SpanSet.of([(data.epoch_span(cursor)[0] + _MAX_REWIND, cursor)])
+        return self._maps[reader.dataset].free(reader, self._taken_of(reader.dataset))
 
     def _is_done(self, data: DatasetState, members: Mapping[int, Member], now: float) -> bool:
         """Return whether the requested epochs are complete, or no remaining learner can train on the rest."""
@@ -395,28 +378,11 @@ class DataLedger:
 def _new_dataset(spec: DataSpec) -> DatasetState:
     if spec.shards is None:
         return DatasetState(spec, trained=SpanSet.of([(0, min(spec.start, spec.limit))]))
-    catalog = Catalog(spec.shards.family, spec.seed + spec.start, [Component() for _ in spec.shards.keys])
-    return DatasetState(spec._replace(shards=spec.shards._replace(keys=(), samples=())), catalog=catalog)
+    catalog = Catalog(spec.shards.family, spec.seed + spec.start, [], version=spec.shards.version)
+    return DatasetState(spec._replace(shards=spec.shards.without_files()), catalog=catalog)
 
 
-def _first(count: int, free: Sequence[Span], data: DatasetState, step_size: int) -> Spans:
-    """Return index ranges that cover the first ``count`` examples in ``free``.
-
-    The last range is extended to a multiple of ``step_size`` examples, but not past the end of its epoch or free range.
-    """
-    spans = SpanSet()
-    for start, stop in free:
-        while count > 0 and start < stop:
-            epoch_stop = UNLIMITED if data.spec.order == "stream" else data.epoch_span(start)[1]
-            cut = min(stop, epoch_stop, start + math.ceil(count / step_size) * step_size)
-            spans.add([(start, cut)])
-            count = count - (cut - start)
-            start = cut
-    return tuple(spans)
-
-
-def _spare(data: DatasetState, taken: SpanSet) -> Spans:
-    """Return the data that learners may read without an assignment: the largest gap in ``taken`` and all later data."""
-    gaps = [] if data.spec.order == "stream" else taken.missing([(0, taken.stop)])
-    largest = sorted(gaps, key=lambda gap: gap[0] - gap[1])[:1]
-    return (*largest, (taken.stop, max(taken.stop, data.spec.limit)))
+def _position_map(data: DatasetState) -> PositionMap:
+    if data.catalog is not None:
+        return FilePositions(data)
+    return SequentialPositions(data) if data.spec.order == "stream" else IndexedPositions(data)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from hf_diloco.data.leases.catalog import Component
 from hf_diloco.core.data_records import SHARD_SIZE, DataSpec, StepData
 from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
 from hf_diloco.data.leases.catalog import Catalog
@@ -32,6 +33,7 @@ class Reader:
     has_trained: bool = False  # one of its steps has been merged in every fragment
     num_faults: int = 0  # since the last such step
     fault_step: int = 0  # the step of its latest fault
+    components: tuple[int, ...] = ()  # of each of its sources
 
     @property
     def is_healthy(self) -> bool:
@@ -62,12 +64,16 @@ class DatasetState:
     def num_trained(self) -> int:
         return size_of(self.trained) - self.num_skipped - self.num_empty
 
+    @property
+    def components(self) -> list[Component]:
+        return self.catalog.components if self.catalog else []
+
     def close(self, spans: Spans, *, is_empty: bool) -> None:
         """Exclude positions from training, either because they hold no example or to skip them."""
         new = self.trained.missing(spans)
         if is_empty:
             self.num_empty += size_of(new)
-            self.num_empty_first += size_of(SpanSet.of(self._first_shards()).common(new))
+            self.num_empty_first += size_of(SpanSet.of(self.catalog.first_epoch() if self.catalog else ()).common(new))
         else:
             self.num_skipped += size_of(new)
         self.trained.add(new)
@@ -81,32 +87,14 @@ class DatasetState:
             if len(self.checks) > _MAX_CHECKS:
                 del self.checks[next(iter(self.checks))]
 
-    def _first_shards(self) -> Spans:
-        """Return the positions of the first epoch of a stream of shards. A mixture has no epochs."""
-        if self.catalog is None or len(self.catalog.components) > 1 or not self.catalog.components[0].eras:
-            return ()
-        return ((0, self.catalog.components[0].stop_of(0) * SHARD_SIZE),)
-
     def epoch_span(self, position: int) -> Span:
         return self.spec.epoch_at(position, self.epoch_ends)[1]
 
     def unread(self, span: Span) -> int:
         return size_of(self.dropped.missing(self.trained.missing([span])))
 
-    def coverage(self) -> Coverage:
-        size = self.epoch_ends[0] if self.epoch_ends else self.spec.epoch_size
-        num_unread = None
-        if self.catalog is not None:
-            size = None
-            if (first := self._first_shards()) and not self.trained.missing(first):
-                size, num_unread = size_of(first) - self.num_empty_first, 0
-        elif self.spec.num_epochs is not None:
-            num_unread = self.unread((0, self.spec.limit))
-        elif size is not None:
-            # The most complete epoch contains the start of a trained range, or follows one that does.
-            epochs = {self.epoch_span(start) for start, _ in self.trained}
-            epochs |= {self.epoch_span(stop) for _, stop in epochs}
-            num_unread = min(map(self.unread, {(0, size), *epochs}))
+    def coverage(self, size: int | None, num_unread: int | None) -> Coverage:
+        """Return the counts of this dataset, given the positions in an epoch and the unread ones."""
         copies = self.spec.num_copies
         kinds = [item.fault.kind for item in self.quarantine.skipped]
         return Coverage(

@@ -9,6 +9,7 @@ from itertools import islice, takewhile
 
 import torch
 
+from hf_diloco.data.readers.files.names import KEY_VERSION, source_name
 from hf_diloco.core.data_records import ShardList
 from hf_diloco.data.readers.files.split_stream import NotSplittableError, SplitStream
 from hf_diloco.data.readers.read_errors import is_environment_error, wait_to_retry
@@ -63,10 +64,22 @@ def _may_repeat(source: Source) -> bool:
 def _with_shards(source: Source) -> Source:
     split = SplitStream(source.dataset)
     num_readers = source.num_ranks * max(source.loader.num_workers, 1)
-    if sum(len(component.shards) for component in split.components) == 1:  # otherwise, the syncer decides
+    if sum(len(component.shards) for component in split.components) == 1:
         raise NotSplittableError("it has a single shard")
     keys = tuple("".join(component.shards) for component in split.components)
-    shards = ShardList(f"{_FAMILY}-{len(keys)}", keys, split.samples(), num_readers)
+    former_keys = tuple("".join(one.former_key for one in part.shards.values()) for part in split.components)
+    num_batches = 2 + (source.loader.prefetch_factor or 0)  # one is trained on, and one is read ahead
+    shards = ShardList(
+        f"{_FAMILY}-{len(keys)}",
+        keys,
+        split.samples(),
+        num_readers,
+        version=KEY_VERSION,
+        former_keys=() if former_keys == keys else former_keys,
+        names=tuple(source_name([one.label for one in part.shards.values()]) for part in split.components),
+        weights=tuple(part.weight for part in split.components),
+        num_prefetched=num_batches * source.batch_size // source.num_ranks,
+    )
     return replace(source, split=split, spec=source.spec._replace(shards=shards))
 
 

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from hf_diloco.core.data_records import FileEnd, Need
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import Allotment, DataFault
 from hf_diloco.core.progress import LearnerState
@@ -52,12 +53,17 @@ class DataClient:
             self._request()
         return allotment
 
-    def allot_shards(self, counts: Sequence[int]) -> Allotment:
-        """Reserve up to the given number of assigned shards of each component, and request more."""
+    def allot_files(self, starved: Sequence[Need]) -> Allotment:
+        """Take the new windows of all readers, and request more if they run low."""
         with self._lock:
-            allotment = self.cursor.allot_shards(counts)
+            allotment = self.cursor.allot_files(starved, is_linked=self._progress.link.is_up)
             self._request()
         return allotment
+
+    def end_files(self, ends: Sequence[FileEnd]) -> None:
+        """Record where files have ended; see :meth:`DataCursor.end_files`."""
+        with self._lock:
+            self.cursor.end_files(ends)
 
     def watched(self, spans: Spans | None = None) -> Spans:
         """Return the positions that must be announced; see :meth:`DataCursor.watched`."""
@@ -94,8 +100,6 @@ class DataClient:
             self.cursor.read(spans, **details)
             if has_attempt:  # so that a later failure is not blamed on this step
                 self.report()
-            if self.cursor.plan.spec.shards is not None:  # its readers do not ask for data at every step
-                self._request()
 
     def report(self, *, is_last: bool = False) -> None:
         """Notify the syncer of the examples that were read since the last report."""

@@ -85,8 +85,8 @@ class DataFeed(ABC):
     @property
     def bookmark(self) -> str:
         """The run's latest known position in a stream of shards. Only rank 0 receives new ones."""
-        lease = self._learner.data.cursor.lease if isinstance(self._learner, Leader) else None
-        return lease.bookmark if lease else self.source.bookmark
+        received = self._learner.data.cursor.bookmark if isinstance(self._learner, Leader) else ""
+        return received or self.source.bookmark
 
     @property
     def has_read(self) -> bool:

@@ -135,6 +135,7 @@ class DataJoin(Event, kw_only=True, tag="data_join"):
     incarnation: str
     spec: DataSpec
     plan: DataPlan
+    bookmark: str = ""  # that the dataset starts from
 
 
 class Data(Event, kw_only=True, tag="data"):

@@ -1,4 +1,4 @@
-"""Identifies the shards of a stream independently of their order, so that files can be added and removed."""
+"""Identifies the files of a stream independently of each other, so that files can be added and removed."""
 
 from __future__ import annotations
 
@@ -6,55 +6,102 @@ import os
 import re
 from collections import Counter
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
 import datasets
 import xxhash
 
+from hf_diloco.data.readers.read_errors import wait_to_retry
 from hf_diloco.core.data_records import shard_key
 from hf_diloco.data.sources.fingerprint import content_of
 
-_VOLATILE = re.compile(r"@[0-9a-f]{40}(?=/)|\?.*")  # the commit of a Hub repository, and the signature of a URL
+KEY_VERSION = 1  # see ShardList.version
+
+_COMMIT = re.compile(r"@[0-9a-f]{40}(?=/)")  # of a Hub repository
+_CREDENTIAL = re.compile(r"sig|token|expir|credential|auth|secret|api_?key|hmac|jwt", re.IGNORECASE)
+_NUM_HASHED_BYTES = 4096  # at each end of a local file
+_NUM_THREADS = 16  # a network file system takes milliseconds to open a file
 
 
 class ShardName(NamedTuple):
-    """How a shard is shown to the user, and how it is recognized on other machines."""
+    """How a file is shown to the user, and how it is recognized on other machines."""
 
     label: str
     identity: str
+    former_identity: str  # in runs of release 0.4.0
+    local_path: str = ""
 
 
 def name_of(arguments: Sequence[Any]) -> ShardName:
-    """Name a shard after the arguments of its reader: a file and perhaps its row groups, or any other values.
+    """Name a file after the arguments of its reader: a path and perhaps its row groups, or any other values.
 
-    A local file is recognized by its base name and size, because machines mount a corpus in different places.
+    The directory of a local file is left out, because machines mount a corpus in different places.
     """
     values = [value for value in map(_unwrapped, arguments) if value is not None]
     paths = [str(value) for value in values if isinstance(value, str | PurePath)]
     others = [value for value in values if not isinstance(value, str | PurePath)]
     digest = xxhash.xxh64_hexdigest(content_of(others)) if others else ""
     if not paths:
-        return ShardName(f"shard {others[0] if others and isinstance(others[0], int) else digest}", digest)
-    path = paths[0].rpartition("::")[2]  # without the protocol of a compressed file
+        return ShardName(f"shard {others[0] if others and isinstance(others[0], int) else digest}", digest, digest)
+    member, _, path = paths[0].rpartition("::")  # as in zip://member::archive
+    member = member.partition("?")[0]
     if os.path.isfile(path):
-        return ShardName(path, f"{os.path.basename(path)} {os.path.getsize(path)} {digest}")
-    path = _VOLATILE.sub("", path) if "://" in path else path
-    return ShardName(path[:300], f"{path} {digest}")
+        identity = f"{os.path.basename(path)} {os.path.getsize(path)} {digest}"
+        return ShardName(path, identity + member, identity, path)
+    path, _, query = _COMMIT.sub("", path).partition("?") if "://" in path else (path, "", "")
+    # The query of a signed URL changes with every signature, while any other query may select the file.
+    is_signed = any(_CREDENTIAL.search(parameter.partition("=")[0]) for parameter in query.split("&"))
+    identity = f"{path} {digest}"
+    return ShardName(path[:300], identity + member + ("" if is_signed else query), identity)
 
 
 def keys_of(names: Sequence[ShardName]) -> list[str]:
-    """Return a distinct key for each shard. Shards with the same identity are numbered in the order of their paths."""
+    """Return a distinct key for each file. Local files of equal name and size are told apart by their content."""
+    paths = list({name.local_path for name in names if name.local_path})
+    with ThreadPoolExecutor(_NUM_THREADS) as pool:
+        contents = dict(zip(paths, pool.map(_content_digest, paths), strict=True))
+    return _numbered([(name.label, name.identity + contents.get(name.local_path, "")) for name in names])
+
+
+def former_keys_of(names: Sequence[ShardName]) -> list[str]:
+    """Return the keys that release 0.4.0 gave the files."""
+    return _numbered([(name.label, name.former_identity) for name in names])
+
+
+def source_name(labels: Sequence[str]) -> str:
+    """Return the last two parts of the directory that the files of a source have in common, if there is one."""
+    directory = os.path.commonprefix(labels).rpartition("/")[0]  # noqa: RUF071
+    return "/".join(part.rpartition("@")[2] for part in directory.split("/")[-2:] if part)
+
+
+def _numbered(names: Sequence[tuple[str, str]]) -> list[str]:
+    """Return a key for each label and identity. Equal identities are numbered in the order of their labels."""
     keys = [""] * len(names)
     used: set[str] = set()
     attempts: Counter[str] = Counter()
     for index in sorted(range(len(names)), key=names.__getitem__):
-        identity = names[index].identity
+        _, identity = names[index]
         while (key := shard_key(f"{identity!a} {attempts[identity]}")) in used:
             attempts[identity] += 1
         keys[index] = key
         used.add(key)
     return keys
+
+
+def _content_digest(path: str) -> str:
+    """Hash both ends of a file. An error is never ignored, because the file would count as new and be read again."""
+    num_retries = 0
+    while True:
+        try:
+            with open(path, "rb") as file:
+                start = file.read(_NUM_HASHED_BYTES)
+                file.seek(-len(start), os.SEEK_END)
+                return xxhash.xxh64_hexdigest(start + file.read())
+        except OSError as error:
+            wait_to_retry(error, path, num_retries)
+            num_retries += 1
 
 
 def _unwrapped(value: Any) -> Any:

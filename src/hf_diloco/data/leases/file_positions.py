@@ -1,0 +1,176 @@
+"""The position map of a stream whose files can be read independently."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+
+from hf_diloco.core.data_records import (
+    COMPONENT_SIZE,
+    SHARD_SIZE,
+    DataPlan,
+    DataSpec,
+    FileWant,
+    ShardLease,
+    Spare,
+    base_of,
+    rest_of_file,
+)
+from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
+from hf_diloco.data.leases.bookmark import write_files, write_position
+from hf_diloco.data.leases.catalog import span_of, split_by_file
+from hf_diloco.data.leases.coverage import Coverage, SourceCoverage
+from hf_diloco.data.leases.file_leases import FileSupply, Followed
+from hf_diloco.data.leases.positions import Demand, Offer, PositionMap
+from hf_diloco.data.leases.state import DatasetState, Reader
+
+_MAX_OPEN_FILES = 8  # per reader
+_NUM_SPARE_FILES = 32  # per learner and source, for an outage of the syncer
+
+
+class FilePositions(PositionMap):
+    """Leases windows of files.
+
+    Which reader follows which file is not stored. After a restart, the windows that the learners hold reveal it.
+    """
+
+    def __init__(self, data: DatasetState) -> None:
+        super().__init__(data)
+        assert data.catalog is not None
+        self._catalog = data.catalog
+        self._followed: dict[int, dict[tuple[int, int], Followed]] = {}  # by learner, then by reader and source
+        self._lengths: defaultdict[int, dict[str, int]] = defaultdict(dict)  # by component, then by key
+        self._has_files: set[int] = set()  # the learners that have the current list of files for their bookmark
+
+    def join(self, learner_id: int, spec: DataSpec, readers: Mapping[int, Reader], num_learners: int) -> DataPlan:
+        files = spec.shards
+        assert files is not None
+        if not self._catalog.knows(files.digest):
+            self._has_files.clear()
+        self._has_files.discard(learner_id)
+        self._followed.pop(learner_id, None)
+        readers[learner_id].shards, readers[learner_id].components = files.digest, files.component_numbers
+        self._catalog.register(files, (one.shards for one in readers.values()))
+        num_files = sum(size_of(one.listed.get(files.digest, ())) for one in self._catalog.components)
+        num_open = min(max(num_files // (2 * num_learners * files.num_readers), 1), _MAX_OPEN_FILES)
+        return DataPlan(self.data.spec, num_open_shards=num_open, has_windows=True)
+
+    def offer(self, demand: Demand) -> Offer:
+        learner_id, request = demand.learner_id, demand.request
+        reader = demand.readers[learner_id]
+        for position in request.file_ends:
+            file = self._catalog.lease_of((rest_of_file(position),))
+            self._lengths[file.component][file.key] = position - file.base
+        followed = self._followed.setdefault(learner_id, {})
+        bases = {who: self._followed_bases(who, one) for who, one in demand.readers.items()}
+        num_followers = Counter(base for own in bases.values() for base in own)
+        others = {who: set(own) for who, own in bases.items() if who != learner_id}
+        trial = SpanSet.of(demand.trial(False))
+        leases: list[ShardLease] = []
+        spare: list[Spare] = []
+        is_scarce = False
+        for source, number in enumerate(reader.components):
+            free = SpanSet.of(self._free_within(span_of(number), reader, demand.taken))
+            unreadable = partial(self._close_unreadable, demand)
+            supply = FileSupply(self._catalog, free, num_followers, self._lengths[number], unreadable)
+            wants = [want for want in request.file_wants if want.source == source]
+            if wants:
+                leases += self._trial_leases(trial.common([span_of(number)]), wants[0], reader)
+            for want in wants:
+                own = followed.setdefault((want.reader, source), {})
+                leases += (_addressed(lease, want) for lease in supply.serve(want, own))
+                is_scarce |= len(own) < 2
+            for want in wants:
+                for base, position in followed[want.reader, source].items():
+                    if rest := supply.ahead(base, position):
+                        turns = sorted([learner_id, *(who for who, own in others.items() if base in own)])
+                        lease = _addressed(self._catalog.lease_of(rest), want)
+                        spare.append(Spare(lease, turns.index(learner_id), len(turns)))
+            spare += (Spare(lease._replace(component=source)) for lease in self._spare_files(supply, demand))
+        files = "" if learner_id in self._has_files else write_files(self.data)
+        self._has_files.add(learner_id)
+        position_text = write_position(self.data) if files or request.wants_bookmark else ""
+        return Offer(tuple(leases), tuple(spare), is_scarce, position_text, files)
+
+    def free(self, reader: Reader, taken: SpanSet) -> list[Span]:
+        return self._free_within((0, len(self._catalog.components) * COMPONENT_SIZE), reader, taken)
+
+    def drop(self, spans: Spans) -> None:
+        for span in spans:  # the readers of a shared file each report its end
+            self.data.close((span,), is_empty=True)
+
+    def mark_trained(self, spans: Spans) -> None:
+        for start, stop in self.data.trained.missing(spans):
+            self._catalog.components[start // COMPONENT_SIZE].num_trained += stop - start
+        super().mark_trained(spans)
+
+    def coverage(self) -> Coverage:
+        data, first = self.data, self._catalog.first_epoch()
+        if first and not data.trained.missing(first):
+            coverage = data.coverage(size_of(first) - data.num_empty_first, 0)
+        else:
+            coverage = data.coverage(None, None)
+        return replace(coverage, sources=tuple(self._source_coverage()))
+
+    def _source_coverage(self) -> Iterator[SourceCoverage]:
+        catalog, trained = self._catalog, self.data.trained
+        # Release 0.4.0 did not count by source.
+        is_counted = sum(one.num_trained for one in catalog.components) == self.data.num_trained
+        epochs = catalog.current_epochs(trained)
+        for number, component in enumerate(catalog.components):
+            first_untrained, _ = trained.missing([span_of(number)])[0]
+            yield SourceCoverage(
+                name=component.name or f"source {number}",
+                num_files=size_of(component.listed.get(catalog.newest, ())),
+                num_trained=component.num_trained if is_counted else None,
+                num_passes=epochs[number] + 1 if trained.common([span_of(number)]) else 0,
+                num_complete_passes=catalog.epoch_of(first_untrained),
+            )
+
+    def _followed_bases(self, learner_id: int, reader: Reader) -> list[int]:
+        """Return the base of a file once for each reader of a learner that follows it."""
+        if learner_id not in self._followed:
+            return list({base_of(start) for start, _ in split_by_file(reader.held)})
+        return [base for own in self._followed[learner_id].values() for base in own]
+
+    def _close_unreadable(self, demand: Demand, base: int) -> Spans:
+        """Return the positions of a file that a learner cannot read, and close those that no learner can."""
+        catalog = self._catalog
+        rest: Spans = ()
+        if catalog.is_listed(base, demand.readers[demand.learner_id].shards):
+            rest = catalog.quarantined(base)
+        else:
+            rest = (rest_of_file(base),)
+            lists = {catalog.newest, *(one.shards for one in demand.readers.values())}
+            if any(catalog.is_listed(base, digest) for digest in lists):
+                return rest
+        if closed := tuple(demand.taken.missing(rest)):
+            self.data.close(closed, is_empty=True)
+            demand.taken.add(closed)
+        return rest
+
+    def _trial_leases(self, trial: list[Span], want: FileWant, reader: Reader) -> Iterator[ShardLease]:
+        """Lease suspect positions. One window is enough to show whether the rest of a file can be read."""
+        for _, lease in self._catalog.shards_in(trial):
+            if self._catalog.is_listed(lease.base, reader.shards):
+                yield _addressed(lease._replace(offsets=SpanQueue(lease.offsets).take(want.num_examples)), want)
+
+    def _spare_files(self, supply: FileSupply, demand: Demand) -> list[ShardLease]:
+        """Return unopened files that no other learner is offered."""
+        num_turns, turn = len(demand.readers), sorted(demand.readers).index(demand.learner_id)
+        digest = demand.readers[demand.learner_id].shards
+        leases = [
+            self._catalog.lease_of((rest_of_file(base),))
+            for base in supply.unopened(_NUM_SPARE_FILES * num_turns)
+            if base // SHARD_SIZE % num_turns == turn
+            and self._catalog.is_listed(base, digest)
+            and not self._catalog.quarantined(base)
+        ]
+        # Within an epoch, the files that connected learners are about to receive come last.
+        return sorted(leases, key=lambda lease: (lease.epoch, -lease.base))
+
+
+def _addressed(lease: ShardLease, want: FileWant) -> ShardLease:
+    return lease._replace(component=want.source, reader=want.reader)

@@ -1,0 +1,76 @@
+"""Recognizes the sources of a learner's stream among those that a run already knows, by the files they share."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from typing import NamedTuple
+
+from hf_diloco.core.data_records import MAX_COMPONENTS, ShardList, split_keys
+from hf_diloco.core.spans import positions_of
+from hf_diloco.data.leases.catalog import Catalog, digest_of
+
+_NUM_SOURCES = re.compile(r"(?<=^shards)-\d+")  # part of the stored name of a family
+
+
+class Changes(NamedTuple):
+    """How a learner's files differ from those of the learner that joined before it."""
+
+    num_added: int
+    num_removed: int
+    num_moved: int  # added to one source and removed from another
+
+
+def matched(catalog: Catalog, files: ShardList) -> ShardList | None:
+    """Assign each of a learner's sources a known or new component. Return None if none of them is known."""
+    if _NUM_SOURCES.sub("", files.family) != _NUM_SOURCES.sub("", catalog.family):
+        return None
+    files = files.as_version(catalog.version)
+    if _differs_from_shared_samples(catalog, files):
+        return None
+    numbers: dict[int, int] = {}
+    for *_, source, number in sorted(_candidates(catalog, files)):
+        if source not in numbers and number not in numbers.values():
+            numbers[source] = number
+    new = [source for source in range(len(files.keys)) if source not in numbers]
+    if not numbers or len(catalog.components) + len(new) > MAX_COMPONENTS:
+        return None
+    numbers |= {source: number for number, source in enumerate(new, len(catalog.components))}
+    # Equal lists of keys can belong to different sources, so the digest covers the place of each.
+    keys = {number: files.keys[source] for source, number in numbers.items()}
+    digest = digest_of(keys.get(number, "") for number in range(max(keys) + 1))
+    return files._replace(digest=digest, components=tuple(numbers[source] for source in sorted(numbers)))
+
+
+def changes(catalog: Catalog, files: ShardList) -> Changes:
+    """Compare a matched list of files with the newest one of the catalog."""
+    before = {
+        (number, component.key(index))
+        for number, component in enumerate(catalog.components)
+        for index in positions_of(component.listed.get(catalog.newest, ()))
+    }
+    sources = zip(files.component_numbers, files.keys, strict=True)
+    after = {(number, key) for number, keys in sources for key in split_keys(keys)}
+    moved = {key for _, key in after - before} & {key for _, key in before - after}
+    return Changes(len(after - before), len(before - after), len(moved))
+
+
+def _candidates(catalog: Catalog, files: ShardList) -> list[tuple[int, bool, int, int]]:
+    """Return the pairs of a source and a component that may be the same, each after two numbers to rank it by."""
+    known = [set(split_keys(component.keys)) for component in catalog.components]
+    candidates = []
+    for source, keys in enumerate(files.keys):
+        own, samples = set(split_keys(keys)), files.samples_of(source)
+        for number, component in enumerate(catalog.components):
+            num_common = len(own & known[number])
+            if num_common and all(component.samples.get(key, digest) == digest for key, digest in samples.items()):
+                candidates.append((-num_common, source != number, source, number))
+    return candidates
+
+
+def _differs_from_shared_samples(catalog: Catalog, files: ShardList) -> bool:
+    """Compare with the samples that name no source. Such a sample must fit one of the files that have its key."""
+    digests = defaultdict(set)
+    for name, digest in files.samples:
+        digests[name.rpartition(":")[2]].add(digest)
+    return any(key in digests and digest not in digests[key] for key, digest in catalog.samples.items())
