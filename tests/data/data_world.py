@@ -15,6 +15,7 @@ from functools import partial
 import msgspec
 from torch.utils.data import DataLoader, IterableDataset
 
+from hf_diloco.core.data_records import Need
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import SHARD_SIZE, DataFault, DataSpec, ShardList, shard_key, split_keys
 from hf_diloco.core.ending import SaveFinal

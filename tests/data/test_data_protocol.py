@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import DataSpec
 from hf_diloco.core.spans import SpanSet
-from hf_diloco.data.leases import ledger as data_ledger
+from hf_diloco.data.leases import positions
 from hf_diloco.data.readers.orders import permute
 
 pytestmark = pytest.mark.fast
@@ -184,7 +184,7 @@ def test_data_lost_by_a_shard_is_retrained(order):
 
 
 def test_examples_beyond_rewind_limit_are_read_at_epoch_end(monkeypatch):
-    monkeypatch.setattr(data_ledger, "_MAX_REWIND", 10)
+    monkeypatch.setattr(positions, "_MAX_REWIND", 10)
     world = make_world("stream", speeds=(0.25, 0.25))
     world.after(3, world.kill, 1)
     finish(world)

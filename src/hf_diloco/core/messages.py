@@ -9,9 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from hf_diloco.core.data_records import FileWant, Spare
 from hf_diloco._deprecated import moved_attributes
-from hf_diloco.core.data_records import DataFault, DataPlan, DataSpec, ShardLease, StepData
+from hf_diloco.core.data_records import DataFault, DataPlan, DataSpec, FileWant, ShardLease, Spare, StepData
 from hf_diloco.core.spans import Spans
 
 DIGEST_PREFIX = "xxh3:"  # of Hello.constants_digest; earlier releases sent a bare BLAKE2b digest

@@ -10,14 +10,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from hf_diloco.data.leases.matching import changes, matched
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
 from hf_diloco.core.rounds import Rounds
-from hf_diloco.data.leases.bookmark import Bookmark, read_bookmark
+from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import digest_of
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.ledger import DataLedger
+from hf_diloco.data.leases.matching import changes, matched
 from hf_diloco.data.leases.state import DataState
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
@@ -139,7 +139,9 @@ class Distribution:
         if spec.shards is not None:  # a replay recognizes the learner's data by its own fingerprint
             plan = plan._replace(spec=plan.spec._replace(dataset=hello.data.dataset))
         self._tape.record(
-            events.DataJoin(learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan, bookmark=bookmark)
+            events.DataJoin(
+                learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan, bookmark=bookmark
+            )
         )
         others = [who for who in self._ledger.state.datasets[spec.dataset].learner_ids if who != learner_id]
         if is_new and len(others) == 1 and (warning := self._epochs_given_as_steps(spec)):
@@ -278,7 +280,9 @@ class Distribution:
             if data.catalog is not None and (files := matched(data.catalog, spec.shards)):
                 return spec._replace(dataset=name, shards=files)
         name = f"{spec.dataset}-{len(datasets)}" if spec.dataset in datasets else spec.dataset
-        return spec._replace(dataset=name, shards=spec.shards._replace(digest=digest_of(spec.shards.keys), components=()))
+        return spec._replace(
+            dataset=name, shards=spec.shards._replace(digest=digest_of(spec.shards.keys), components=())
+        )
 
     def _usable_bookmark(self, learner_id: int, bookmark: str, spec: DataSpec) -> str:
         """Return the bookmark of a learner that resumes a stream of files, or warn that it does not fit."""

@@ -15,10 +15,18 @@ from functools import lru_cache
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from hf_diloco.core.data_records import COMPONENT_SIZE, MAX_COMPONENTS, base_of, rest_of_file
-from hf_diloco.core.spans import Spans
-from hf_diloco.core.data_records import KEY_LENGTH, SHARD_SIZE, ShardLease, ShardList, split_keys
-from hf_diloco.core.spans import Span, SpanSet, positions_of
+from hf_diloco.core.data_records import (
+    COMPONENT_SIZE,
+    KEY_LENGTH,
+    MAX_COMPONENTS,
+    SHARD_SIZE,
+    ShardLease,
+    ShardList,
+    base_of,
+    rest_of_file,
+    split_keys,
+)
+from hf_diloco.core.spans import Span, Spans, SpanSet
 
 _NUM_STRATA = 16
 

@@ -25,7 +25,9 @@ class SourceCoverage:
 
     def __str__(self) -> str:
         parts = [] if self.num_trained is None else [f"{self.num_trained:,} examples trained"]
-        parts.append(f"in pass {self.num_passes:,} ({self.num_complete_passes:,} complete)" if self.num_passes else "unread")
+        parts.append(
+            f"in pass {self.num_passes:,} ({self.num_complete_passes:,} complete)" if self.num_passes else "unread"
+        )
         parts.append(f"{self.num_files:,} file{'s' * (self.num_files > 1)}" if self.num_files else "dropped")
         return f"{self.name}: {', '.join(parts)}"
 

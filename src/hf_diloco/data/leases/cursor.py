@@ -4,25 +4,24 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
-from hf_diloco.core.data_records import FileEnd, Need, rest_of_file
-from hf_diloco.data.leases.stock import Outlook, RangeStock, Stock
-from hf_diloco.data.leases.file_stock import FileStock
 from hf_diloco.core.data_records import (
-    KEY_LENGTH,
-    SHARD_SIZE,
     Allotment,
     DataFault,
     DataPlan,
     DataSpec,
+    FileEnd,
+    Need,
     ShardLease,
     StepData,
+    rest_of_file,
 )
 from hf_diloco.core.messages import DataLease, DataReport, DataRequest
 from hf_diloco.core.progress import LearnerState
-from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
-from hf_diloco.data.leases.file_leases import ShardStock
+from hf_diloco.core.spans import Spans, SpanSet, size_of
+from hf_diloco.data.leases.file_stock import FileStock
+from hf_diloco.data.leases.stock import Outlook, RangeStock, Stock
 
 _LEAD_SECONDS = 2.0  # seconds of training data that a learner keeps leased; it requests more when half is left
 _LEAD_ROUND_TRIPS = 6
@@ -152,12 +151,16 @@ class DataCursor:
     def _run_progress(self) -> int:
         return min(self._num_read_elsewhere + self._num_read, self.plan.spec.limit)
 
-    def _allot(self, spans: Spans, shards: tuple[ShardLease, ...], schedule_step: int, revoked: Spans = ()) -> Allotment:
+    def _allot(
+        self, spans: Spans, shards: tuple[ShardLease, ...], schedule_step: int, revoked: Spans = ()
+    ) -> Allotment:
         for allotted in (spans, *(shard.spans for shard in shards)):
             self._allotted.add(allotted)
         num_readers = max(len(self.lease.readers), 1) if self.lease else 1
         is_watched = bool(self.watched())
-        self._allotments.append(Allotment(spans, self._run_progress, schedule_step, num_readers, shards, is_watched, revoked))
+        self._allotments.append(
+            Allotment(spans, self._run_progress, schedule_step, num_readers, shards, is_watched, revoked)
+        )
         return self._allotments[-1]
 
     def watched(self, spans: Spans | None = None) -> Spans:

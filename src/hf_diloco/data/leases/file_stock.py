@@ -172,7 +172,11 @@ class FileStock(Stock):
         for spare in own:
             self._take_blocks(spare, math.ceil(self._holdings[need].num_wanted / len(own)))
         for index, spare in enumerate(self._spare):
-            if may_open and need in self._starved and (spare.lease.reader, spare.lease.component) == (None, need.source):
+            if (
+                may_open
+                and need in self._starved
+                and (spare.lease.reader, spare.lease.component) == (None, need.source)
+            ):
                 self._spare[index] = Spare(spare.lease._replace(reader=need.reader))
                 self._take_blocks(self._spare[index], self._holdings[need].num_wanted)
 

@@ -9,21 +9,19 @@ depends on the number of learners, failures and shards, not on the number of exa
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import chain
 
-from hf_diloco.data.leases.positions import Demand, IndexedPositions, PositionMap, SequentialPositions
-from hf_diloco.data.leases.file_positions import FilePositions
-from hf_diloco.core.data_records import SHARD_SIZE, UNLIMITED, DataFault, DataPlan, DataSpec, ShardLease, StepData
+from hf_diloco.core.data_records import SHARD_SIZE, DataFault, DataPlan, DataSpec, StepData
 from hf_diloco.core.members import IDLE_SECONDS, IDLE_STEPS, Member
 from hf_diloco.core.messages import DataLease, DataReport, DataRequest
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
-from hf_diloco.data.leases.bookmark import write_bookmark
-from hf_diloco.data.leases.catalog import Catalog, Component, span_of
+from hf_diloco.data.leases.catalog import Catalog
 from hf_diloco.data.leases.coverage import Coverage
-from hf_diloco.data.leases.file_leases import pick_shards
+from hf_diloco.data.leases.file_positions import FilePositions
+from hf_diloco.data.leases.positions import Demand, IndexedPositions, PositionMap, SequentialPositions
 from hf_diloco.data.leases.quarantine import Skipped, Suspect
 from hf_diloco.data.leases.state import DatasetState, DataState, Reader
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from hf_diloco.data.leases.catalog import Component
-from hf_diloco.core.data_records import SHARD_SIZE, DataSpec, StepData
+from hf_diloco.core.data_records import DataSpec, StepData
 from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
-from hf_diloco.data.leases.catalog import Catalog
+from hf_diloco.data.leases.catalog import Catalog, Component
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.quarantine import Quarantine
 

@@ -9,8 +9,8 @@ from itertools import islice, takewhile
 
 import torch
 
-from hf_diloco.data.readers.files.names import KEY_VERSION, source_name
 from hf_diloco.core.data_records import ShardList
+from hf_diloco.data.readers.files.names import KEY_VERSION, source_name
 from hf_diloco.data.readers.files.split_stream import NotSplittableError, SplitStream
 from hf_diloco.data.readers.read_errors import is_environment_error, wait_to_retry
 from hf_diloco.data.sources.fingerprint import Fingerprints, content_of, seeded, stream_fingerprints

@@ -7,9 +7,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from hf_diloco.core.data_records import FileEnd, Need
 from hf_diloco.core import messages as ms
-from hf_diloco.core.data_records import Allotment, DataFault
+from hf_diloco.core.data_records import Allotment, DataFault, FileEnd, Need
 from hf_diloco.core.progress import LearnerState
 from hf_diloco.core.spans import Spans
 from hf_diloco.data.leases.cursor import DataCursor

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import zip_longest
 from typing import NamedTuple
 
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_diloco.core.data_records import SHARD_SIZE, DataFault, ShardLease
+from hf_diloco.core.data_records import SHARD_SIZE, DataFault, FileEnd, Need, ShardLease
 from hf_diloco.core.spans import Spans, SpanSet, positions_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.readers.files.reader import ShardBatch, ShardReader
+from hf_diloco.data.readers.files.whole_files import addressed
 from hf_diloco.data.sources.source import Source
 from hf_diloco.learner.data.feed import DataFeed, RankError, describe
 from hf_diloco.learner.follower import Follower
@@ -26,7 +26,8 @@ class _RankState(NamedTuple):
 
     spans: Spans | None  # of its batch; None if it needs more shards first
     epoch: int
-    wanted: tuple[int, ...]  # shards of each component
+    needs: tuple[Need, ...]
+    ends: tuple[FileEnd, ...]
     empty: Spans  # positions beyond the end of a shard
     faults: tuple[DataFault, ...]
     checks: tuple[tuple[int, int], ...]
@@ -40,6 +41,7 @@ class ShardFeed(DataFeed):
     ) -> None:
         super().__init__(source, learner, group, parameters)
         self._reader = ShardReader(source, self._plan)
+        self._is_due = False  # a step has ended since the readers were last given their new windows
         self._epoch = 0  # of the last batch that the loop received
         self._leases: dict[int, ShardLease] = {}  # by base position, those of all ranks, to name their examples
 
@@ -72,6 +74,10 @@ class ShardFeed(DataFeed):
         self._announce(tuple(self._read))
         return batch
 
+    def commit(self, *, is_step: bool) -> None:
+        super().commit(is_step=is_step)
+        self._is_due = self._plan.has_windows
+
     def close(self) -> None:
         super().close()
         self._reader.close()
@@ -90,6 +96,8 @@ class ShardFeed(DataFeed):
                 error = raised
             states = self._gather(self._state(own, error))
             for state in states:
+                if state.ends and isinstance(self._learner, Leader):
+                    self._learner.data.end_files(state.ends)
                 self._dropped.extend(state.empty)
                 self._checks += state.checks
                 for fault in state.faults:
@@ -97,7 +105,7 @@ class ShardFeed(DataFeed):
                         self._report(fault)
                     elif not self._sets_aside(fault, may_continue=self._is_watched(fault.spans)):
                         raise error or RankError(fault)
-            has_dealt = any(any(state.wanted) for state in states) and self._deal([one.wanted for one in states])
+            has_dealt = self._deal([state.needs for state in states])
             if own is not None and all(state.spans is not None for state in states):
                 spans = SpanSet.of(span for state in states for span in state.spans or ())
                 return Batch(own.inputs, max(self._epoch, min(state.epoch for state in states)), tuple(spans), 0)
@@ -125,28 +133,27 @@ class ShardFeed(DataFeed):
         state = _RankState(
             spans=batch and tuple((lease.base + start, lease.base + stop) for lease, start, stop in batch.reads),
             epoch=batch.epoch if batch else 0,
-            wanted=reader.wanted,
+            needs=reader.needs,
+            ends=tuple(reader.ends),
             empty=tuple((lease.base + length, lease.base + SHARD_SIZE) for lease, length in reader.ended),
             faults=tuple(faults),
             checks=tuple(reader.checks),
         )
-        for findings in (reader.ended, reader.failed, reader.skipped, reader.checks):
+        for findings in (reader.ends, reader.ended, reader.failed, reader.skipped, reader.checks):
             findings.clear()
         return state
 
-    def _deal(self, wanted: Sequence[tuple[int, ...]]) -> bool:
-        """Give leases to the ranks in turn, up to the number that each one wants. Return whether there were any."""
-        totals = tuple(map(sum, zip(*wanted, strict=True)))
-        allotment = self._share(lambda data: data.allot_shards(totals))
-        for number in range(len(totals)):
-            # Ranks that hold parts of one model have the same data rank, and receive the same leases.
-            turns = zip_longest(*([rank] * counts[number] for rank, counts in enumerate(wanted)))
-            ranks = (rank for turn in turns for rank in turn if rank is not None)
-            for rank, lease in zip(ranks, (one for one in allotment.shards if one.component == number), strict=False):
-                self._leases.pop(lease.base, None)
-                self._leases[lease.base] = lease
-                if rank == self.source.rank:
-                    self._reader.add(lease)
+    def _deal(self, needs: Sequence[tuple[Need, ...]]) -> bool:
+        """Pass new leases to the readers, once per step or if one has run out. Return whether there were any."""
+        if not (self._is_due or any(needs)):
+            return False
+        self._is_due = False
+        allotment = self._share(lambda data: data.allot_files([need for own in needs for need in own]))
+        self._reader.revoke(allotment.revoked)
+        for lease in allotment.shards if self._plan.has_windows else addressed(allotment.shards, needs):
+            self._leases.pop(lease.base, None)
+            self._leases[lease.base] = lease
+            self._reader.add(lease)
         while len(self._leases) > _MAX_NAMED_LEASES:
             del self._leases[next(iter(self._leases))]
         return bool(allotment.shards)
@@ -157,11 +164,10 @@ class ShardFeed(DataFeed):
         return [by_rank[rank] for rank in sorted(by_rank)]
 
     def _names(self, spans: Spans) -> tuple[str, ...]:
-        assert self.source.split is not None
         names = []
         for position in positions_of(spans):
             offset = position % SHARD_SIZE
             lease = self._leases.get(position - offset)
-            file = self.source.split.components[lease.component].shards[lease.key].label if lease else "?"
+            file = self._reader.split.components[lease.component].shards[lease.key].label if lease else "?"
             names.append(f"{file}:{offset}")
         return tuple(names)

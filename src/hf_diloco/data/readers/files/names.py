@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import datasets
 import xxhash
 
-from hf_diloco.data.readers.read_errors import wait_to_retry
 from hf_diloco.core.data_records import shard_key
+from hf_diloco.data.readers.read_errors import wait_to_retry
 from hf_diloco.data.sources.fingerprint import content_of
 
 KEY_VERSION = 1  # see ShardList.version

@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from hf_diloco.core.data_records import ShardLease
+from hf_diloco.core.data_records import COMPONENT_SIZE, ShardLease
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.readers.files.stream_stages import Tally
 from hf_diloco.data.readers.read_errors import describe_error, is_environment_error, wait_to_retry
@@ -60,7 +60,7 @@ class OpenShard:
         self.error: Exception | None = None
         self._stream = stream
         self._shard = stream.components[lease.component].shards[lease.key]
-        self._seed = digest_of(seed, lease.component, lease.key, lease.epoch)
+        self._seed = digest_of(seed, lease.base // COMPONENT_SIZE, lease.key, lease.epoch)
         self._findings = findings
         self._ready: deque[Example] = deque()
         self._unread = deque(lease.offsets)

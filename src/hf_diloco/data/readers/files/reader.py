@@ -10,10 +10,11 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
-from hf_diloco.core.data_records import DataPlan, ShardLease
-from hf_diloco.core.spans import Spans
-from hf_diloco.data.readers.files.mixer import Mixed, Reads, ShardMixer
+from hf_diloco.core.data_records import DataPlan, FileEnd, Need, ShardLease
+from hf_diloco.core.spans import Spans, SpanSet
+from hf_diloco.data.readers.files.mixer import Delivery, Mixed, Reads, ShardMixer
 from hf_diloco.data.readers.files.open_file import ReadError
+from hf_diloco.data.readers.files.whole_files import NUM_FIRST_LEASES
 from hf_diloco.data.sources.source import Source
 
 logger = logging.getLogger(__name__)
@@ -33,7 +34,7 @@ class _Worker:
 
     num_missing: list[int]  # leases, for each component
     num_wanted: list[int]
-    unsent: list[ShardLease] = field(default_factory=list)
+    unsent: Delivery = field(default_factory=Delivery)
     epoch: int | None = None
 
 
@@ -41,9 +42,11 @@ class ShardReader:
     """Deals leases to the DataLoader workers of one rank, and returns their batches in turn.
 
     The batches depend only on the sequence of calls, never on timing, so that a run can be replayed. The caller clears
-    the four lists after each :meth:`next_batch`.
+    the lists after each :meth:`next_batch`.
 
     Attributes:
+        split: The stream, with the keys that the run uses for its files.
+        ends: Where files have ended or failed. Unlike the next two, they are known before the first example is read.
         ended: Leases whose shard has ended, with its length.
         failed: Leases that cannot be read from some offset on.
         skipped: Rows on which a ``map`` or ``filter`` function raised. They are left out, and have no position.
@@ -53,6 +56,9 @@ class ShardReader:
 
     def __init__(self, source: Source, plan: DataPlan) -> None:
         assert source.split is not None
+        assert plan.spec.shards is not None
+        self.split = source.split.as_version(plan.spec.shards.version)
+        self.ends: list[FileEnd] = []
         self.ended: list[tuple[ShardLease, int]] = []
         self.failed: list[ReadError] = []
         self.skipped: list[ReadError] = []
@@ -60,16 +66,17 @@ class ShardReader:
         self.loading: Spans = ()
         loader, num_components = source.loader, len(source.split.components)
         self._collate = loader.collate_fn
-        # Each mixer starts with one open shard and one spare.
-        self._workers = [_Worker([2] * num_components, [2] * num_components) for _ in range(loader.num_workers or 1)]
+        num_first = [1 if plan.has_windows else NUM_FIRST_LEASES] * num_components
+        self._workers = [_Worker(list(num_first), num_first) for _ in range(loader.num_workers or 1)]
+        # Ranks that hold parts of one model have the same data rank, and so read the same leases.
+        self._by_reader = dict(enumerate(self._workers, source.rank * len(self._workers)))
         self._epoch = 0
         self._turns = cycle(self._workers)
         mixer = ShardMixer(
-            source.split,
-            seed=plan.spec.seed,
+            self.split,
+            plan=plan,
             batch_size=source.batch_size // source.num_ranks,
             collate=loader.collate_fn,
-            max_open=plan.num_open_shards,
             batches_per_opening=source.spec.step_size // source.batch_size + 1 + (loader.prefetch_factor or 0),
         )
         self._loader: DataLoader[Any] | None = DataLoader(
@@ -85,16 +92,28 @@ class ShardReader:
         self._answers: Iterator[Mixed] | None = None
 
     @property
-    def wanted(self) -> tuple[int, ...]:
-        """The number of leases that this rank wants now, for each component."""
-        missing = zip(*(worker.num_missing for worker in self._workers), strict=True)
-        return tuple(sum(max(count, 0) for count in counts) for counts in missing)
+    def needs(self) -> tuple[Need, ...]:
+        """An entry for each lease that a worker of this rank is waiting for."""
+        return tuple(
+            Need(reader, source)
+            for reader, worker in self._by_reader.items()
+            for source, count in enumerate(worker.num_missing)
+            for _ in range(count)
+        )
 
     def add(self, lease: ShardLease) -> None:
-        """Give a lease to the worker that needs it most."""
-        worker = max(self._workers, key=lambda one: one.num_missing[lease.component])
-        worker.num_missing[lease.component] -= 1
-        worker.unsent.append(lease)
+        """Pass a lease to its reader, if that belongs to this rank."""
+        if lease.reader in self._by_reader:
+            worker = self._by_reader[lease.reader]
+            worker.num_missing[lease.component] -= 1
+            worker.unsent.leases.append(lease)
+
+    def revoke(self, spans: Spans) -> None:
+        """Keep the workers from reading positions, unless they have already loaded them."""
+        revoked = SpanSet.of(spans)
+        for worker in self._workers if spans else ():
+            worker.unsent.revoked += spans
+            worker.unsent.leases = [lease.within(revoked.missing(lease.spans)) for lease in worker.unsent.leases]
 
     def next_batch(self) -> ShardBatch | None:
         """Return the next batch, or None if more leases are needed first."""
@@ -124,6 +143,7 @@ class ShardReader:
         for component, count in enumerate(mixed.num_wanted):
             worker.num_missing[component] += count - worker.num_wanted[component]
         worker.num_wanted = mixed.num_wanted
+        self.ends += mixed.ends
         findings = mixed.findings
         self.ended += findings.ended
         self.failed += findings.failed
@@ -135,11 +155,11 @@ class ShardReader:
             logger.warning("Skipped a row of %s: %s", failure.file, failure.error)
 
 
-def _requests(workers: list[_Worker]) -> Iterator[list[ShardLease]]:
+def _requests(workers: list[_Worker]) -> Iterator[Delivery]:
     """Yield the new leases of each worker in turn, which is also the order in which a DataLoader serves its workers."""
     for worker in cycle(workers):
-        leases, worker.unsent = worker.unsent, []
-        yield leases
+        delivery, worker.unsent = worker.unsent, Delivery()
+        yield delivery
 
 
 def _unchanged(mixed: Any) -> Any:

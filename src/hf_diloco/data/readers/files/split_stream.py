@@ -19,7 +19,7 @@ import numpy as np
 import xxhash
 
 from hf_diloco.core.data_records import MAX_COMPONENTS
-from hf_diloco.data.readers.files.names import keys_of, name_of
+from hf_diloco.data.readers.files.names import KEY_VERSION, former_keys_of, keys_of, name_of
 from hf_diloco.data.readers.files.stream_stages import CountedRows, GuardedMap, Tally
 from hf_diloco.data.readers.read_errors import is_environment_error
 from hf_diloco.data.sources.fingerprint import content_of, seeded
@@ -48,6 +48,8 @@ class Shard(NamedTuple):
     number: int  # in that list
     stages: tuple[Any, ...] = ()
     label: str = ""
+    former_key: str = ""  # in runs of version 0
+    version: int = KEY_VERSION  # see ShardList.version
 
 
 class WeightedShards(NamedTuple):
@@ -80,6 +82,17 @@ class SplitStream:
         self._template = dataset.skip(0)  # a copy with the same features, format and credentials
         vars(self._template).update(_ex_iterable=_pipeline(self._any_shard(), 0, Tally()), _shuffling=None)
 
+    def as_version(self, version: int) -> SplitStream:
+        """Return this stream with the keys and the shuffling that a run of the given version uses."""
+        if version == KEY_VERSION:
+            return self
+        stream = copy(self)
+        stream.components = [
+            WeightedShards(weight, {shard.former_key: shard._replace(version=version) for shard in shards.values()})
+            for weight, shards in self.components
+        ]
+        return stream
+
     @property
     def has_batched_map(self) -> bool:
         """Whether a function receives several rows at once, and so may pack or repeat them."""
@@ -94,13 +107,13 @@ class SplitStream:
             yield {name: column[0] for name, column in batch.items()} if isinstance(batch, dict) else batch
 
     def samples(self) -> tuple[tuple[str, str], ...]:
-        """Return ``(key, digest)`` for the first raw rows of a few shards, to tell apart files with the same name.
+        """Return a digest of the first raw rows of a few shards, to tell apart files with the same name.
 
         Raises:
             NotSplittableError: The shards are very short, or yield different rows each time.
         """
         samples, has_long_shard = [], False
-        for component in self.components:
+        for source, component in enumerate(self.components):
             for key in sorted(component.shards)[:_NUM_SAMPLES]:
                 shard = component.shards[key]
                 count = _MIN_PACKED_ROWS if _is_batched(shard) else _MIN_ROWS
@@ -110,7 +123,7 @@ class SplitStream:
                 if _first_rows(shard, _MIN_ROWS) not in (None, rows[:_MIN_ROWS]):
                     raise NotSplittableError("its shards do not yield the same rows each time they are read")
                 has_long_shard |= len(rows) == count or sum(map(len, rows)) >= _MIN_PACKED_BYTES
-                samples.append((key, xxhash.xxh64_hexdigest(b"".join(rows[:_MIN_ROWS]))))
+                samples.append((f"{source}:{key}", xxhash.xxh64_hexdigest(b"".join(rows[:_MIN_ROWS]))))
         if not has_long_shard:
             raise NotSplittableError(f"its shards hold fewer than {count} rows each")
         return tuple(samples)
@@ -184,8 +197,9 @@ def _after_skip(shards: list[Shard], skip: Any) -> list[Shard]:
 
 def _component(weight: float, shards: Sequence[Shard]) -> WeightedShards:
     names = [name_of([values[0] for values in _own_lists(shard).values() if values]) for shard in shards]
-    labeled = (shard._replace(label=name.label) for shard, name in zip(shards, names, strict=True))
-    by_path = sorted(zip(keys_of(names), labeled, strict=True), key=lambda item: (item[1].label, item[0]))
+    named = zip(shards, names, former_keys_of(names), strict=True)
+    labeled = (shard._replace(label=name.label, former_key=key) for shard, name, key in named)
+    by_path = sorted(zip(keys_of(names), labeled, strict=True), key=lambda item: (item[1].label, item[1].former_key))
     return WeightedShards(weight, dict(by_path))
 
 
@@ -208,7 +222,9 @@ def _pipeline(shard: Shard, seed: int, tally: Tally) -> Any:
         stage.ex_iterable, stage._state_dict = pipeline, None
         if kind == _SHUFFLE:
             stage.buffer_size = max(stage.buffer_size // MAX_OPEN_SHARDS, 1)
-            stage.generator = np.random.default_rng([seed, depth])
+            # Mixing a source with others adds stages, which must not change the order within a half-read file.
+            num_shuffles = sum(type(one).__name__ == _SHUFFLE for one in shard.stages[:depth])
+            stage.generator = np.random.default_rng([seed, num_shuffles if shard.version else depth])
         is_guarded = kind in _MAPS and not stage.iter_arrow and not inspect.iscoroutinefunction(stage.function)
         pipeline = GuardedMap(stage, tally) if is_guarded else stage
     return pipeline
