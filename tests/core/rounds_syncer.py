@@ -70,7 +70,6 @@ class Syncer:
             )  # fmt: skip
         self.rounds = Rounds(config, incarnation=self.incarnation, recovered=recovered, now=now)
         before = disk.fragments or [StoredFragment(Version(0, 0), {}, {})] * config.num_fragments
-        self.previous: list[Value] = [kept.value for kept in before]
         self.fragments = [
             StoredFragment(Version(self.incarnation, kept.version.outer_step), kept.value, kept.merged)
             for kept in before
@@ -89,10 +88,12 @@ class Syncer:
         )  # fmt: skip
 
     def payload(self, publication: Publication) -> Value:
-        """Return the data to send to learners: either the full fragment or the delta from its previous version."""
+        """Return the data to send to learners: either the full fragment or the delta from the version they hold."""
         index, kept = publication.fragment_index, self.fragments[publication.fragment_index]
         assert kept.version == publication.version
-        return kept.value if publication.base is None else plus(kept.value, self.previous[index], -1)
+        if publication.base is None:
+            return kept.value
+        return plus(kept.value, self.disk.published[index, publication.base], -1)
 
     def merge(self, action: MergeRound, now: float) -> None:
         """Merge the updates of a round, checking that no inner steps are skipped or merged twice."""
@@ -108,7 +109,7 @@ class Syncer:
             assert update.update_id not in self.disk.merged_in, "merged twice"
             self.disk.merged_in[update.update_id] = index, action.version
         assert action.version > before.version
-        self.previous[index], self.fragments[index] = before.value, StoredFragment(action.version, value, merged)
+        self.fragments[index] = StoredFragment(action.version, value, merged)
         self._publishable(index)
         self.save()
         self.disk.started = True

@@ -303,7 +303,7 @@ def test_next_fragment_version_is_sent_only_after_ack():
         syncer.step(0, g)
         finish_round(syncer, 0, [0])
     ((_, publication),) = [sent for sent in syncer.acknowledge(1, 0).got(ms.Publication) if 1 in sent.learner_ids]
-    assert (publication.version, publication.base) == (Version(1, 12), None)
+    assert (publication.version, publication.base) == (Version(1, 12), Version(1, 4))
 
 
 def test_full_fragment_is_sent_on_request():

@@ -71,3 +71,15 @@ def test_wait_is_logged_once_per_interval(clock, caplog):
     for clock.monotonic.return_value in range(500, 630):
         log.waiting_for("merges")
     assert caplog.messages == [f"[learner 2] waiting for merges ({seconds} s so far)" for seconds in (60, 120)]
+
+
+def test_download_shows_the_time_left_without_counting_the_wait_before_it(clock, exchange, caplog):
+    exchange.progress.welcome = Mock()
+    exchange.progress.fragments = [SimpleNamespace(version=None) for _ in range(24)]
+    join_timeout = joining.JoinTimeout(0, exchange, "localhost:1", 60, 600)
+    join_timeout.check()
+    for index, clock.monotonic.return_value in enumerate((500, 530, 560, 590)):
+        exchange.progress.fragments[index].version = ms.Version(1, 0)
+        join_timeout.check()
+    assert "received 1 of 24 fragments (" in caplog.messages[0]
+    assert "received 4 of 24 fragments, about 0:10:00 left" in caplog.messages[-1]

@@ -27,7 +27,7 @@ class HeldFragment:
 
     version: Version | None = None  # the last version applied; set through Member.hold
     in_flight: Version | None = None  # sent but not yet acknowledged
-    is_full_in_flight: bool = False  # that transfer is the full fragment, not a difference
+    is_full_in_flight: bool = False  # that transfer is the full fragment or several differences
     reachable: bool = True  # the learner is connected to the syncer shard that owns the fragment
     was_offered: bool = False  # the initial value was offered by digest
     full_needed: bool = False  # the next publication must be the full value

@@ -311,7 +311,9 @@ class RoundClosed:
 
 @dataclass(frozen=True, kw_only=True)
 class Publication:
-    """Publishes a new version of a fragment. The payload is the encoded difference from ``base``, or the fp32 value.
+    """Publishes a new version of a fragment.
+
+    The payload is the fp32 value, or the encoded differences of all merges since ``base``, concatenated in order.
 
     If ``is_offer`` is set, only the checksum is sent, because the learner may already have the same parameters. If its
     own checksum differs, the learner replies with :class:`NeedFull`.

@@ -475,11 +475,12 @@ class Rounds:
             for index in selected:
                 held = member.fragments[index]
                 previous = self._previous[index]
-                base = previous if held.accepts_difference(previous) else None
+                # The shard sends the full fragment instead if it no longer has all differences since `base`.
+                base = None if previous is None or held.full_needed else held.version
                 is_offer = previous is None and not held.was_offered
                 recipients.setdefault((index, base, is_offer), []).append(member.learner_id)
                 held.in_flight = self.current[index]
-                held.is_full_in_flight = base is None
+                held.is_full_in_flight = not held.accepts_difference(previous)
                 held.was_offered = True
                 held.full_needed = False
         for (index, base, is_offer), learner_ids in sorted(recipients.items(), key=lambda item: item[0][0]):

@@ -19,8 +19,8 @@ from torch import Tensor
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
-from hf_diloco.core.arithmetic import write_correction
-from hf_diloco.core.codec import Encoded, decoded_slabs, digest
+from hf_diloco.core.arithmetic import exact_denormals, write_correction
+from hf_diloco.core.codec import Encoded, decoded_slabs, digest, encoded_size, slabs
 from hf_diloco.core.data_cursor import DataCursor
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
@@ -68,7 +68,7 @@ def decoded(
     correction = to_apply if carries else None
     merged = arrival.merged
     own = Encoded(merged.payload, merged.update.wire_format, num_values) if merged else None
-    if message.base is not None and payload.numel():
+    if message.base is not None and payload.numel() == encoded_size(num_values, message.wire_format):
         difference = Encoded(payload, message.wire_format, num_values)
         found = arithmetic_for("learner", num_values).advance(anchor, difference, own, value, correction)
     else:
@@ -76,13 +76,23 @@ def decoded(
             for _ in decoded_slabs(payload, message.wire_format, num_values, out=value):
                 pass
         else:
-            value.copy_(anchor)  # the same value under a new version
+            _add_differences(value.copy_(anchor), payload, message.wire_format)
         found = digest(value)
         if correction is not None:
             write_correction(value, anchor, own, correction)
     if found != message.digest:
         return None, None
     return value, to_apply if carries or to_apply is None else to_apply.copy_(value)
+
+
+@exact_denormals()
+def _add_differences(value: Tensor, payload: Tensor, wire_format: str) -> None:
+    """Add any number of encoded differences to ``value``, one at a time so that it is rounded as at the syncer."""
+    num_bytes = encoded_size(len(value), wire_format)
+    for start in range(0, payload.numel(), num_bytes):
+        difference = payload[start : start + num_bytes].clone()  # decoding needs aligned memory
+        for part, step in zip(slabs(value), decoded_slabs(difference, wire_format, len(value)), strict=True):
+            part.add_(step)
 
 
 @renamed(last_words="final_messages")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -64,6 +65,32 @@ class WaitLog:
             )
 
 
+class TransferProgress:
+    """Describes how many of the model's equally sized fragments have been transferred, and estimates the time left."""
+
+    def __init__(self, num_fragments: int) -> None:
+        self._num_fragments = num_fragments
+        self._num_done = 0
+        self._first: tuple[float, int] | None = None  # the rate is measured from here, because a wait may precede it
+        self._seconds_per_fragment = 0.0
+
+    def update(self, num_done: int) -> None:
+        """Record the number of fragments that have been transferred so far."""
+        if num_done <= self._num_done:
+            return
+        self._num_done = num_done
+        if self._first is None:
+            self._first = time.monotonic(), num_done
+        else:
+            first_at, num_first = self._first
+            self._seconds_per_fragment = (time.monotonic() - first_at) / (num_done - num_first)
+
+    def __str__(self) -> str:
+        done = f"{self._num_done} of {self._num_fragments} fragments"
+        seconds = round((self._num_fragments - self._num_done) * self._seconds_per_fragment)
+        return f"{done}, about {timedelta(seconds=seconds)} left" if seconds else done
+
+
 class JoinTimeout:
     """Enforces the connection timeout while a learner joins a run, and periodically logs its status.
 
@@ -89,6 +116,7 @@ class JoinTimeout:
         self._lost_timeout_seconds = max(lost_timeout_seconds, timeout_seconds)
         self._opened_at = time.monotonic()
         self._log = WaitLog(learner_id, _SAY_EVERY_SECONDS)
+        self._download: TransferProgress | None = None
 
     def check(self) -> None:
         """Raise ``SyncerUnreachableError`` if the connection timeout has expired, and otherwise log the status."""
@@ -132,7 +160,9 @@ class JoinTimeout:
             return f"the syncer at {self._address} to respond; it may be loading or saving the model"
         num_held = sum(own.version is not None for own in progress.fragments)
         if num_held < len(progress.fragments):
-            return f"the global parameters: received {num_held} of {len(progress.fragments)} fragments"
+            self._download = self._download or TransferProgress(len(progress.fragments))
+            self._download.update(num_held)
+            return f"the global parameters: received {self._download}"
         return (
             f"the start: training begins when {progress.welcome.expected_learners} learners are ready, or "
             f"{progress.welcome.start_timeout_seconds:.0f} s after the first one"
@@ -151,6 +181,7 @@ class Upload:
         self._interrupted = interrupted
         self._connection = exchange.progress.link.num_connections
         self._log = WaitLog(learner_id, _SAY_EVERY_SECONDS)
+        self._sent = TransferProgress(len(exchange.progress.fragments))
 
     def send(self, message: ms.Message, payload: Tensor) -> None:
         """Queue a message, blocking while the send queue is full."""
@@ -159,10 +190,12 @@ class Upload:
         while progress.link.is_up and progress.link.num_connections == self._connection:
             if exchange.queued_bytes() <= MAX_QUEUED_BYTES:
                 exchange.send(message, payload)
+                if isinstance(message, ms.SupplyFragment):
+                    self._sent.update(message.fragment_index)  # this fragment is only queued so far
                 return
             if self._interrupted() or exchange.fatal is not None:
                 break
-            self._log.waiting_for("the upload of the initial parameters")
+            self._log.waiting_for(f"the upload of the initial parameters: sent {self._sent}")
             time.sleep(_POLL_SECONDS)
         self._connection = -1
 

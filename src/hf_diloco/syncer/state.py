@@ -20,6 +20,7 @@ from hf_diloco.core.outer import OuterOptimizer
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
 from hf_diloco.core.shard_messages import FragmentInfo
 from hf_diloco.kernels import arithmetic_for
+from hf_diloco.syncer.differences import RecentDifferences
 from hf_diloco.syncer.gate import FragmentGate
 from hf_diloco.syncer.published import PublishedTensors
 
@@ -81,8 +82,7 @@ class GlobalState:
         self.merged: list[dict[int, str]] = [{} for _ in sizes]  # each learner's last merged update
         self.gate = FragmentGate()
         self._previous: list[Tensor | None] = [None] * len(sizes)  # previous published value, for `overwrite`
-        # The encoded step from the previous published value to the current one, or a function that reads it from disk.
-        self._differences: list[Tensor | Callable[[], Tensor | None] | None] = [None] * len(sizes)
+        self.differences = [RecentDifferences(size) for size in sizes]
         self._outer = [
             OuterOptimizer.for_fragment(value, fragment, layout, config)
             for value, fragment in zip(self.values, layout.fragments, strict=True)
@@ -170,30 +170,28 @@ class GlobalState:
             self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
         fragment = self.layout.fragments[fragment_index]
         wire_format = self._configs[fragment_index].wire_format
-        self._differences[fragment_index], new_digest = self.arithmetic.step_and_publish(
+        difference, new_digest = self.arithmetic.step_and_publish(
             fragment, self._outer[fragment_index], merged, len(updates), published, wire_format
         )
+        self.differences[fragment_index].add(self.versions[fragment_index], difference)
         self.note_merge(fragment_index, FragmentInfo(version, new_digest, dict(updates)))
 
     def offload_difference(self, fragment_index: int, read: Callable[[], Tensor | None]) -> None:
         """Evict a fragment's last parameter difference from memory. ``read`` is called to reload it when needed."""
-        self._differences[fragment_index] = read
-
-    def _difference(self, fragment_index: int) -> Tensor | None:
-        difference = self._differences[fragment_index]
-        return difference if difference is None or isinstance(difference, Tensor) else difference()
+        self.differences[fragment_index].stored(read)
+        self.differences[fragment_index].evict()
 
     def payload(self, fragment_index: int, *, full: bool) -> tuple[Tensor, str]:
         """Return a fragment's last parameter difference (or its fp32 parameters if ``full``) and the wire format."""
-        if full or (difference := self._difference(fragment_index)) is None:
+        if full or (difference := self.differences[fragment_index].newest()) is None:
             return self.published[fragment_index].view(torch.uint8), "fp32"
         return difference, self._config.wire_format
 
     def fill(self, message: Publication) -> tuple[Publication, Tensor]:
-        """Fill in a ``Publication`` message and return it with its payload: a difference or the full parameters."""
+        """Fill in a ``Publication`` message and return it with its payload: differences or the full parameters."""
         index = message.fragment_index
-        if message.base is not None and (difference := self._difference(index)) is not None:
-            return replace(message, wire_format=self._config.wire_format, digest=self.digests[index]), difference
+        if (differences := self.differences[index].since(message.base)) is not None:
+            return replace(message, wire_format=self._config.wire_format, digest=self.digests[index]), differences
         payload, wire_format = self.payload(index, full=True)
         message = replace(message, base=None, wire_format=wire_format, digest=self.digests[index])
         return message, _NO_CHANGE if message.is_offer else payload
@@ -217,8 +215,9 @@ class GlobalState:
     def size_bytes(self) -> int:
         """The total size in bytes of all parameters, cached differences and momentum buffers."""
         momentum = [buffer for outer in self._outer for buffer in outer.state_dict().values()]
-        held = [*self.values, *self.published, *self._previous, *self._differences, *momentum]
-        return sum(tensor.nbytes for tensor in held if isinstance(tensor, Tensor))
+        held = [*self.values, *self.published, *self._previous, *momentum]
+        cached = sum(differences.memory_bytes for differences in self.differences)
+        return cached + sum(tensor.nbytes for tensor in held if isinstance(tensor, Tensor))
 
     def live_tensors(self, fragment_index: int) -> dict[str, Tensor]:
         """Return a fragment's tensors without copying them. Other threads must first lock it with :attr:`gate`."""
@@ -235,7 +234,8 @@ class GlobalState:
 
     def load_fragment(self, fragment_index: int, saved: SavedFragment) -> None:
         """Load a saved fragment, replacing the current state of that fragment."""
-        self._previous[fragment_index] = self._differences[fragment_index] = None
+        self._previous[fragment_index] = None
+        self.differences[fragment_index].clear()
         self.values[fragment_index].copy_(saved.tensors["value"])
         self.published[fragment_index].copy_(saved.tensors["published"])
         momentum = saved.tensors.get("momentum")
@@ -256,6 +256,10 @@ class GlobalState:
                 value = decode(difference, wire_format, published.shape).add_(published)
                 if digest(value) == expected:
                     self.set_initial(fragment_index, value)
+                    if wire_format == self._config.wire_format:
+                        self.differences[fragment_index].add(self.versions[fragment_index], difference)
+                    else:
+                        self.differences[fragment_index].clear()
                     self.versions[fragment_index] = version
                     self.merged[fragment_index].update(updates)
                     return True
@@ -263,7 +267,7 @@ class GlobalState:
 
     def stamp(self, fragment_index: int, incarnation: int) -> None:
         """Update a fragment's version after a syncer restart. Up-to-date learners need not download it again."""
+        self.differences[fragment_index].add(self.versions[fragment_index], _NO_CHANGE)
         self.versions[fragment_index] = Version(incarnation, self.versions[fragment_index].outer_step)
-        self._differences[fragment_index] = _NO_CHANGE
         if self._config.on_arrival == "overwrite":
             self._previous[fragment_index] = self.published[fragment_index].clone()

@@ -93,7 +93,8 @@ def test_no_merges_are_lost_if_latest_checkpoint_is_corrupt(make_run: MakeRun) -
         run.merge(4)
         run.save()
     run.merge(4)
-    assert sorted(path.name for path in run.directory.journal.iterdir()) == ["step-00000012", "step-00000016"]
+    kept = sorted(path.name for path in run.directory.journal.iterdir())
+    assert kept == ["step-00000008", "step-00000012", "step-00000016"]  # the first is for learners that are behind
     (run.directory.checkpoints / "step-00000016" / "fragment-0001.safetensors").write_bytes(b"junk")
     with pytest.warns(DiLoCoWarning, match=r"fragment-0001\.safetensors is broken"):
         state, merged, lost = run.successor()

@@ -4,7 +4,8 @@ Journal files contain only the encoded differences. Their offsets, lengths and r
 tape, so partial writes can be detected. Replaying the journal on the latest checkpoint restores the exact parameters.
 
 A new journal file is started at each checkpoint and named after it. The files of the last two checkpoints are kept, so
-that the run can still be recovered if the latest checkpoint is damaged.
+that the run can still be recovered if the latest checkpoint is damaged. Learners that are several versions behind also
+catch up from the journal, so older files are kept for as long as that is cheaper than downloading the parameters.
 """
 
 from __future__ import annotations
@@ -14,12 +15,14 @@ import threading
 import time
 from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 
+from hf_diloco.core.codec import encoded_size
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.shard_messages import FragmentInfo, JournalEntry
 from hf_diloco.syncer.disk import events
@@ -157,9 +160,12 @@ def replay_journal(directory: Path, state: GlobalState, entries: Iterable[Journa
         if index in state.remote:
             state.note_merge(index, result)
             continue
-        difference = _read(directory, entry.place, entry.num_bytes)
+        read = partial(_read, directory, entry.place, entry.num_bytes)
+        difference = read()
         if difference is None or not state.replay(index, difference, result.version, result.digest, result.merged):
             torn.add(index)
+        else:
+            state.offload_difference(index, read)
 
 
 def read_difference(directory: Path, line: events.Round) -> Tensor | None:
@@ -180,9 +186,12 @@ def _read(directory: Path, place: Place | None, num_bytes: int) -> Tensor | None
         return None
 
 
-def prune_journal(directory: Path, checkpoints: Path) -> None:
-    """Delete journal files older than the last two checkpoints."""
+def prune_journal(directory: Path, checkpoints: Path, num_parameters: int = 0) -> None:
+    """Delete the journal files that neither the last two checkpoints nor learners that are behind need."""
     oldest = [*checkpoints_by_step(checkpoints)][-2:][0]
-    for step, path in checkpoints_by_step(directory).items():
-        if step < oldest:
+    num_newer_bytes = 0
+    for step, path in reversed(checkpoints_by_step(directory).items()):
+        num_bytes = path.stat().st_size
+        if step < oldest and (num_bytes == 0 or num_newer_bytes >= encoded_size(num_parameters, "fp32")):
             path.unlink(missing_ok=True)
+        num_newer_bytes += num_bytes

@@ -156,7 +156,7 @@ class Saver:
                 keep_as_hourly(self._directory, path)
             release_fallback(self._directory, path)
             prune_checkpoints(directory, self._run_spec.config.keep_checkpoints)
-            prune_journal(self._directory.journal, directory)
+            prune_journal(self._directory.journal, directory, self._state.num_owned_parameters)
         except DiLoCoError:
             raise
         except Exception as error:  # a failed checkpoint must not end the run

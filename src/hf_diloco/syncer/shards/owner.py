@@ -18,7 +18,7 @@ from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.memory import MERGE_CACHE_BYTES
 from hf_diloco.errors import MessageError
-from hf_diloco.syncer.disk.journal import Journal, Place, Written
+from hf_diloco.syncer.disk.journal import Journal, Written
 from hf_diloco.syncer.merging import CheckedUpdate, MergeExecutor
 from hf_diloco.syncer.state import GlobalState
 
@@ -58,7 +58,7 @@ class FragmentOwner:
         self._rounds: dict[ms.RoundId, _Round] = {}
         self._waiting: list[sm.Merge] = []  # for a checkpoint to finish writing their fragment
         self._syncing: deque[_Syncing] = deque()
-        self._cached: dict[int, tuple[Place, int]] = {}  # journal location of differences in memory, oldest first
+        self._cached: dict[int, int] = {}  # by fragment, the sizes of journaled differences in memory, oldest first
         # The interpreter joins this thread at exit. Its errors are ignored, because the first merge raises them again.
         compiler = ThreadPoolExecutor(1, "hf-diloco compiler")
         self._compiled = compiler.submit(state.compile_kernels)
@@ -119,7 +119,8 @@ class FragmentOwner:
             error = written.exception()
             place, seconds = Written(self.journal.retry(difference, error)) if error else written.result()
             if place is not None:
-                self._cached[index] = place, difference.numel()
+                self.state.differences[index].stored(partial(self.journal.read, place, difference.numel()))
+                self._cached[index] = difference.numel()
             waited = time.monotonic() - merged_at
             reports.append(
                 replace(report, place=place, journal_seconds=waited, disk_seconds=report.disk_seconds + seconds)
@@ -175,6 +176,7 @@ class FragmentOwner:
         self._syncing.append(_Syncing(report, merged_at, index, difference, written))
 
     def _evict_differences(self) -> None:
-        while sum(num_bytes for _, num_bytes in self._cached.values()) > MERGE_CACHE_BYTES:
+        while sum(self._cached.values()) > MERGE_CACHE_BYTES:
             oldest = next(iter(self._cached))
-            self.state.offload_difference(oldest, partial(self.journal.read, *self._cached.pop(oldest)))
+            del self._cached[oldest]
+            self.state.differences[oldest].evict()

@@ -271,9 +271,9 @@ class ShardService:
 
     def _serve(self, loaded: _Loaded, command: sm.Serve) -> None:
         for index, version in command.versions.items():
-            loaded.owner.state.versions[index] = version
             if command.is_new_incarnation:
                 loaded.owner.state.stamp(index, version.incarnation)
+            loaded.owner.state.versions[index] = version
         self._storage.set_aside_after(loaded.checkpoint.outer_step)
         loaded.owner.journal.begin(loaded.checkpoint.outer_step)
         loaded.is_serving = True

@@ -105,7 +105,7 @@ class ShardStorage:
         if command.is_hourly:
             keep_as_hourly(self.directory, checkpoint.path)
         prune_checkpoints(self.directory.checkpoints, config.keep_checkpoints)
-        prune_journal(self.directory.journal, self.directory.checkpoints)
+        prune_journal(self.directory.journal, self.directory.checkpoints, state.num_owned_parameters)
         return checkpoint
 
     def _write(
