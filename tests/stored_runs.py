@@ -4,11 +4,12 @@ import tarfile
 from pathlib import Path
 
 FIXTURES = Path(__file__).with_name("releases")
-RELEASES = ("b697e99", "2546aff", "58eaa23", "e0bdd8e")
+RELEASES = ("b697e99", "2546aff", "58eaa23", "e0bdd8e", "aed0e0f")
 RUNS = [
     (release, path.name.removesuffix(".tar.gz"))
     for release in RELEASES
     for path in sorted((FIXTURES / release).glob("*.tar.gz"))
+    if path.name != "mirror.tar.gz"
 ]
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from hf_diloco._deprecated import MovedModuleFinder
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 if TYPE_CHECKING:
     from hf_diloco.config import DiLoCoPlugin

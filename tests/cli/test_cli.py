@@ -52,7 +52,7 @@ def test_help_lists_the_commands(hf_diloco):
 
 
 def test_version_flag_prints_the_version(hf_diloco):
-    assert hf_diloco("--version") == (0, "hf-diloco 0.4.0\n", "")
+    assert hf_diloco("--version") == (0, "hf-diloco 0.5.0\n", "")
 
 
 @pytest.mark.parametrize("command", ["launch", "syncer", "chaos"])

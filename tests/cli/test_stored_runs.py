@@ -21,11 +21,28 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.run_format import RUN_FORMAT, check_format, upgrade_metadata
 from hf_diloco.syncer.disk.saved_run import latest_run
 from hf_diloco.syncer.disk.tape import Tape, read_events
+from hf_diloco.syncer.mirror.restore import restore_if_empty
 
-NUM_STEPS = {"b697e99": 120, "2546aff": 120, "58eaa23": 130, "e0bdd8e": 129}
+NUM_STEPS = {"b697e99": 120, "2546aff": 120}
+BY_EPOCHS = ("58eaa23", "e0bdd8e", "aed0e0f")  # their number of steps depends on the learners' speeds
 NUM_STREAM_STEPS = 256
-FORMATS = {"b697e99": 1, "2546aff": 1, "58eaa23": 2, "e0bdd8e": 2}
-MERGE_RULES = {"b697e99": "rda-per-tensor", "2546aff": "rda", "58eaa23": "auto", "e0bdd8e": "auto"}
+FORMATS = {"b697e99": 1, "2546aff": 1, "58eaa23": 2, "e0bdd8e": 2, "aed0e0f": 3}
+MERGE_RULES = {"b697e99": "rda-per-tensor", "2546aff": "rda", "58eaa23": "auto", "e0bdd8e": "auto", "aed0e0f": "auto"}
+
+
+def backed_up_files(run):
+    """Return the files that an upgrade must back up. It leaves those that a rollback discarded where they are."""
+    return {path: content for path, content in contents(run.path).items() if path.parts[0] != run.gone_back.name}
+
+
+@pytest.mark.fast
+def test_old_mirror_is_restored(tmp_path):
+    original = latest_run(RunDirectory(unpack("aed0e0f", "interrupted", tmp_path / "original")))
+    run = RunDirectory(unpack("aed0e0f", "mirror", tmp_path))
+    assert restore_if_empty(run, str(tmp_path / "mirror")) == 41
+    restored = latest_run(run)
+    torch.testing.assert_close(restored.tensors(), original.tensors(), rtol=0, atol=0)
+    assert restored.facts.coverage == original.facts.coverage
 
 
 @pytest.mark.fast
@@ -36,8 +53,7 @@ def test_old_runs_support_status_report_and_export(hf_diloco, tmp_path, release,
 
     code, out, _ = hf_diloco("status", run)
     assert code == 0
-    num_steps = NUM_STREAM_STEPS if kind == "stream-interrupted" else NUM_STEPS[release]
-    assert f"step {status['outer_step']} of {num_steps} · {status['merges']} merges" in out
+    assert f"step {status['outer_step']} of {status['total_steps']} · {status['merges']} merges" in out
     assert f"learner 1: {'finished' if kind == 'finished' else 'disconnected'}," in out
 
     assert hf_diloco("report", run, "--out", tmp_path / "report.html")[0] == 0
@@ -62,7 +78,7 @@ def test_old_runs_support_status_report_and_export(hf_diloco, tmp_path, release,
 @pytest.mark.parametrize(("release", "kind"), [run for run in RUNS if run[1] != "finished"])
 def test_interrupted_run_resumes(tmp_path, release, kind):
     run = RunDirectory(unpack(release, kind, tmp_path), create=False)
-    original = contents(run.path)
+    original = backed_up_files(run)
     before = run.load_status()
     saved = latest_run(run)
     digests = [digest(saved.fragment(index).tensors["published"]) for index in range(4)]
@@ -73,7 +89,9 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     process = Process(command, tmp_path / "log", directory=tmp_path, forks=True)
     assert process.wait(800) == 0, process.tail()
 
-    (recovered,) = (event for event in read_events(run.tape) if isinstance(event, events.Recovered))
+    (recovered,) = (
+        event for event in read_events(run.tape, saved.facts.tape_bytes) if isinstance(event, events.Recovered)
+    )
     assert (recovered.outer_step, recovered.merges_lost) == (before.outer_step, 0)
     assert [fragment.digest for fragment in recovered.fragments] == digests
     after = run.load_status()
@@ -83,7 +101,7 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     if kind == "stream-interrupted":
         assert after.total_steps == NUM_STREAM_STEPS
         assert [(one.dataset, one.num_repeated) for one in after.coverage] == [(before.coverage[0].dataset, 0)]
-    elif release in ("58eaa23", "e0bdd8e"):  # the length is in epochs, so the steps depend on the learners' speeds
+    elif release in BY_EPOCHS:
         assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]
     else:
         assert after.total_steps == NUM_STEPS[release]
@@ -97,7 +115,7 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
 @pytest.mark.parametrize(("release", "kind"), RUNS)
 def test_upgrade_keeps_the_whole_run_without_copying_its_weights(tmp_path, release, kind):
     run = RunDirectory(unpack(release, kind, tmp_path))
-    original = contents(run.path)
+    original = backed_up_files(run)
     backup = run.upgrade()
     assert (backup.name, contents(backup)) == (f"backup-format-{FORMATS[release]}", original)
     assert (check_format(backup), check_format(run.path)) == (FORMATS[release], RUN_FORMAT)
