@@ -1,0 +1,182 @@
+"""Data distribution for dataloaders with a custom sampler and for arbitrary iterables of batches."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import math
+from collections.abc import Iterator, Sized
+from dataclasses import replace
+from operator import itemgetter
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from hf_diloco.core.data_records import DataSpec
+from hf_diloco.data.sources.fingerprint import is_one_shot, seeded, stream_fingerprint, table_fingerprint
+from hf_diloco.data.sources.sampler_order import NUM_COMPARED, SamplerOrder, first_items, read_batches, uniform_size
+from hf_diloco.data.sources.samplers import NotDistributableError, copy_for_epoch, seed_of, wraps_iterator
+from hf_diloco.data.sources.source import Source, with_batches
+from hf_diloco.errors import ConfigError
+
+
+def sampler_source(
+    loader: DataLoader[Any],
+    sampler: Any,
+    batches_per_step: int,
+    *,
+    rank: int,
+    num_ranks: int,
+    is_per_rank: bool,
+    is_split: bool = False,
+) -> Source:
+    """Build a ``Source`` that reads a map-style dataset in the order given by a custom batch sampler.
+
+    Args:
+        loader: A dataloader that has not been wrapped by Accelerate.
+        sampler: The loader's batch sampler, or its sampler if automatic batching is disabled.
+        batches_per_step: The number of gradient accumulation steps.
+        rank: The data-parallel rank of this process.
+        num_ranks: The number of data-parallel ranks.
+        is_per_rank: Whether each rank has its own sampler. If False, batches are assigned to ranks round-robin.
+        is_split: Whether each batch is split across the ranks, as with Accelerate's ``split_batches``.
+
+    Raises:
+        NotDistributableError: The sampling order is not reproducible or cannot be split.
+        ConfigError: The sampler is empty.
+    """
+    name = type(getattr(sampler, "sampler", sampler)).__name__
+    try:
+        order = SamplerOrder(sampler=sampler, num_batches=len(sampler), is_per_rank=is_per_rank)
+    except TypeError:
+        # Reseeding could not give such a sampler different batches in each learner.
+        if not wraps_iterator(sampler) and not _depends_on_seed(sampler):
+            return batch_stream_source(loader, batches_per_step)
+        raise NotDistributableError(f"the sampler {name} has no length") from None
+    seed = seed_of(sampler)
+    if not (batches := order.batches(seed, 0)):
+        raise ConfigError(f"The sampler {name} yields no batch. Use more data or turn drop_last off.")
+    start = order.batches(0, 0, NUM_COMPARED)
+    order = replace(order, counts_passes=_counts_passes(order, start))
+    if order.batches(0, 0, NUM_COMPARED) != start:
+        raise NotDistributableError(f"the order of the sampler {name} does not follow from a seed and the epoch")
+    size = None if loader.batch_sampler is None else uniform_size(batches)
+    if is_split and size is None:
+        raise NotDistributableError(f"split_batches cannot divide the batches of the sampler {name}")
+    batch_size = (size or 1) * (1 if is_split else num_ranks)
+    epoch_size = (sum(map(len, batches)) if size else len(batches)) * (num_ranks if is_per_rank else 1)
+    if getattr(sampler, "drop_last", False) and size and epoch_size > batch_size:
+        epoch_size -= epoch_size % batch_size
+    source = Source(
+        dataset=loader.dataset,
+        loader=loader,
+        spec=DataSpec(table_fingerprint(loader.dataset), "sampler", epoch_size, batch_size * batches_per_step, seed),
+        batch_size=batch_size,
+        rank=rank,
+        num_ranks=num_ranks,
+        order=replace(order, batch_size=size),
+        first_items=first_items(start),
+    )
+    stride = 1 if is_per_rank or is_split else num_ranks
+    num_repeats = _num_repeats(batches[::stride])
+    distinct = [batch for index, batch in enumerate(batches) if index // stride % num_repeats == 0]
+    return source.with_repetition(num_repeats, num_copies=num_repeats * (_group_size(distinct) if size else 1))
+
+
+def follows_its_sampler(loader: DataLoader[Any], sampler: Any) -> bool:
+    """Return whether a DataLoader subclass yields one batch for each batch of its sampler."""
+    if type(loader).__iter__ is DataLoader.__iter__:
+        return True
+    with seeded(0):
+        batches = read_batches(copy_for_epoch(sampler, 0, 0), 1)
+        pending = _Probe(batches)
+        probe = with_batches(loader, pending)
+        vars(probe).update(num_workers=0, persistent_workers=False, timeout=0, pin_memory=False)
+        return len(list(itertools.islice(probe, 2))) == len(batches) and pending.was_read
+
+
+def batch_stream_source(loader: Any, batches_per_step: int) -> Source:
+    """Build a ``Source`` from an arbitrary iterable of batches. Each rank reads from its own iterable.
+
+    Raises:
+        NotDistributableError: The iterable does not yield the same batches each time it is iterated over.
+        ConfigError: The iterable is empty.
+    """
+    holders = (loader, getattr(loader, "dataset", None))
+    dataset = (_SizedBatches if _has_length(loader) else _Batches)(loader)
+    if any(map(is_one_shot, holders)) or not (fingerprint := stream_fingerprint(dataset)):
+        raise NotDistributableError(f"the {type(loader).__name__} does not yield the same batches each time it is read")
+    return Source(
+        dataset=dataset,
+        loader=DataLoader(dataset, collate_fn=itemgetter(0)),
+        spec=DataSpec("batches", "stream", len(dataset) if isinstance(dataset, Sized) else None, batches_per_step),
+        batch_size=1,
+        first_items=(fingerprint,),
+    )
+
+
+def _counts_passes(order: SamplerOrder, start: list[Any]) -> bool:
+    """Return whether a sampler that ignores the epoch changes its order by itself after each pass."""
+    is_fixed = order.batches(0, 1, NUM_COMPARED) == start
+    return is_fixed and replace(order, counts_passes=True).batches(0, 1, NUM_COMPARED) != start
+
+
+def _depends_on_seed(sampler: Any) -> bool:
+    """Return whether the sampler's first batches change with its seed."""
+    order = SamplerOrder(sampler=sampler, num_batches=NUM_COMPARED)
+    return order.batches(seed=0, epoch=0) != order.batches(seed=1, epoch=0)
+
+
+def _num_repeats(batches: list[Any]) -> int:
+    """Return how many times each batch is repeated consecutively (GRPO does this to reuse its generations)."""
+    count = len(list(next(itertools.groupby(batches))[1]))
+    is_regular = all(batch == batches[index - index % count] for index, batch in enumerate(batches))
+    return count if is_regular else 1
+
+
+def _group_size(batches: list[Any]) -> int:
+    """Return how many times each example is repeated consecutively (GRPO generates once for each copy of a prompt)."""
+    group_size = 0
+    for _, copies in itertools.groupby(itertools.chain.from_iterable(batches)):
+        if (group_size := math.gcd(group_size, len(list(copies)))) == 1:
+            break
+    return group_size
+
+
+def _has_length(loader: Any) -> bool:
+    try:
+        return len(loader) >= 0
+    except TypeError:
+        return False
+
+
+class _Probe(list[Any]):
+    """A batch sampler that records whether it was iterated over."""
+
+    was_read = False
+
+    def __iter__(self) -> Iterator[Any]:
+        self.was_read = True
+        return super().__iter__()
+
+
+class _Batches(IterableDataset[Any]):
+    """Wraps a dataloader as an iterable dataset that yields whole batches."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+
+    def __copy__(self) -> _Batches:
+        return type(self)(copy.copy(self.loader))
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.loader)
+
+    def set_epoch(self, epoch: int) -> None:
+        if hasattr(self.loader, "set_epoch"):
+            self.loader.set_epoch(epoch)
+
+
+class _SizedBatches(_Batches):
+    def __len__(self) -> int:
+        return len(self.loader)
