@@ -36,6 +36,22 @@ def test_user_file_can_be_appended_to_before_training(tmp_path, scripted, name):
     assert not Path(trainer.args.output_dir, "run").exists()
 
 
+@pytest.mark.parametrize("name", [".history", "all_results.json", "run/notes.txt"])
+def test_replaced_file_that_was_not_linked_is_backed_up_once(tmp_path, scripted, name):
+    shared = tmp_path / "out"
+    write_old(shared / name, "old")
+    write_old(shared / "run" / "token", "secret")
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
+    trainer.train()
+    own = Path(trainer.args.output_dir, name)
+    own.parent.mkdir(exist_ok=True)
+    for text in ("first", "second"):
+        own.write_text(text)
+        trainer.save_model()
+    assert (shared / name).read_text() == "second"
+    assert [path.read_text() for path in shared.rglob("*.bak")] == ["old"]
+
+
 def test_save_does_not_write_through_a_link_to_an_earlier_model(tmp_path, scripted):
     earlier = [tmp_path / "out" / name for name in ("model.safetensors", "config.json", "final/model.safetensors")]
     for path in [*earlier, tmp_path / "out" / "final" / "config.json"]:

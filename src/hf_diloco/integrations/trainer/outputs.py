@@ -17,7 +17,7 @@ from hf_diloco.integrations.shared.results import WEIGHT_KEYS, WEIGHTS, Result, 
 from hf_diloco.integrations.shared.saves import SaveGuard
 from hf_diloco.integrations.trainer.directories import is_assigned
 from hf_diloco.integrations.trainer.hub import HubUpload
-from hf_diloco.integrations.trainer.user_files import link_user_files, process_started_ns, result_files
+from hf_diloco.integrations.trainer.user_files import back_up, link_user_files, process_started_ns, result_files
 
 
 class Outputs:
@@ -91,6 +91,7 @@ class Outputs:
         models = {name.parent for name in changed if WEIGHTS.fullmatch(name.name) or name.name in WEIGHT_KEYS}
         changed |= {name for name in files if name.parent in models and WEIGHTS.fullmatch(name.name)}
         try:
+            back_up(self._own, changed)
             publish(self._own, self._own.parent, sorted(changed), self._result)
         except OSError as error:
             raise DiLoCoError(

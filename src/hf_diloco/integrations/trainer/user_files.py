@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import filecmp
+import logging
 import os
 import re
 import shutil
+import uuid
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,18 +17,23 @@ import psutil
 
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.integrations.shared.position import GONE_BACK
-from hf_diloco.integrations.shared.results import RECORD, priority
+from hf_diloco.integrations.shared.results import RECORD, locked, priority
 from hf_diloco.integrations.trainer.directories import is_assigned
 from hf_diloco.links.port.token import is_secret_file
 
 if TYPE_CHECKING:
     from transformers import TrainingArguments
 
+logger = logging.getLogger(__name__)
+
 PER_LEARNER = re.compile(rf"checkpoint-\d+|runs|wandb|{GONE_BACK}")
-_NOT_LINKED = re.compile(
-    rf"\..*|learner-\d+.*|{PER_LEARNER.pattern}|.*\.(safetensors|index\.json)|tokenizer.*|chat_template.*"
+_SAVED_WITH_MODEL = re.compile(
+    r".*\.(safetensors|index\.json)|tokenizer.*|chat_template.*|trainer_state\.json"
     r"|(pytorch_model.*|adapter_model|training_args)\.bin|((adapter|generation|\w*processor)_)?config\.json"
-    r"|((all|train|eval)_results|trainer_state)\.json"
+)
+_NOT_LINKED = re.compile(
+    rf"\..*|learner-\d+.*|{PER_LEARNER.pattern}|{_SAVED_WITH_MODEL.pattern}|(all|train|eval)_results\.json"
+    r"|.*\.[0-9a-f]{8}\.bak"
 )
 _IN_RUN_DIRECTORY = ("tape.jsonl", "token", "certificate.pem")
 _IN_RESULT_DIRECTORY = (RECORD, "config.json", "adapter_config.json")
@@ -61,6 +70,21 @@ def link_user_files(args: TrainingArguments, *, recursive: bool = True) -> None:
                     _link(path, link)
                 elif not path.is_symlink():
                     pending.extend(path.iterdir())
+
+
+def back_up(own: Path, names: Iterable[Path]) -> None:
+    """Keep the user's files in ``output_dir`` that the given files of a learner will replace, as ``NAME.*.bak``.
+
+    The script may have meant to append to such a file, and could not because it was not linked.
+    """
+    for name in names:
+        path = own.parent / name
+        if _SAVED_WITH_MODEL.fullmatch(path.name):
+            continue
+        with locked(path.parent):
+            if path.is_file() and priority(path) == (0, 0) and not filecmp.cmp(path, own / name, shallow=False):
+                backup = path.rename(path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}.bak"))
+                logger.warning("The script's output replaces %s. The earlier file is kept as %s.", path, backup.name)
 
 
 def result_files(own: Path) -> dict[Path, int]:
