@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import logging
 import warnings
 from pathlib import Path
 
@@ -162,11 +163,12 @@ def test_all_trained_tokens_are_merged(run):
     assert row["tokens_merged"] == pytest.approx(row["tokens_trained"], abs=1)
 
 
-def test_valid_script_emits_no_warnings(run):
+def test_valid_script_emits_no_warnings(run, caplog):
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         run = run()
         run.train(run.trainer(0, warmup_steps=2))
+    assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
 def test_batch_size_retry_updates_the_run_length(run):

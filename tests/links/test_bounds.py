@@ -234,9 +234,18 @@ def test_unsealed_shared_memory_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    "content", [b"[" * 100_000, b"{", b"[]", b"null", b'{"fds": 1}', b'{"fds": "x"}'], ids=lambda value: value[:12]
+    ("content", "expected"),
+    [
+        (b"[" * 100_000, "RecursionError"),
+        (b"{", "JSONDecodeError"),
+        (b"[]", "TypeError"),
+        (b"null", "AttributeError"),
+        (b'{"fds": 1}', "IndexError"),
+        (b'{"fds": "x"}', "TypeError"),
+    ],
+    ids=lambda value: value[:12],
 )
-def test_invalid_frame_closes_the_channel(content: bytes) -> None:
+def test_invalid_frame_closes_the_channel(content: bytes, expected: str) -> None:
     ours, theirs = socket.socketpair()
     loop, reasons = Loop(), []
     Channel(ours, loop, lambda *_: None, reasons.append)
@@ -245,6 +254,8 @@ def test_invalid_frame_closes_the_channel(content: bytes) -> None:
     wait_until(lambda: reasons, "the end")
     theirs.close()
     loop.stop()
+    (reason,) = reasons
+    assert expected in reason
 
 
 def test_oversized_frame_is_rejected() -> None:
