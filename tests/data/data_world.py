@@ -8,16 +8,23 @@ from __future__ import annotations
 import heapq
 import itertools
 import json
-from collections import Counter, deque
+from collections import Counter
 from dataclasses import replace
 from functools import partial
 
 import msgspec
 from torch.utils.data import DataLoader, IterableDataset
 
-from hf_diloco.core.data_records import Need
 from hf_diloco.core import messages as ms
-from hf_diloco.core.data_records import SHARD_SIZE, DataFault, DataSpec, ShardList, shard_key, split_keys
+from hf_diloco.core.data_records import (
+    SHARD_SIZE,
+    DataFault,
+    DataSpec,
+    Need,
+    ShardList,
+    rest_of_file,
+    shard_key,
+)
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.open_rounds import MergeRound
@@ -29,6 +36,8 @@ from hf_diloco.core.spans import SpanSet
 from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.data.leases.state import DataState
 from hf_diloco.data.readers.batch import Batch
+from hf_diloco.data.readers.files.open_file import Example, Findings, ReadError
+from hf_diloco.data.readers.files.windows import Windows
 from hf_diloco.data.readers.indexed import TableReader
 from hf_diloco.data.readers.sequential import StreamReader
 from hf_diloco.data.sources.source import Source
@@ -49,10 +58,10 @@ class Stream(IterableDataset):
         return iter(range(self.size))
 
 
-def sharded(files, step_size=4):
-    """Describe a stream of the named files."""
-    keys = ("".join(map(shard_key, files)),)
-    return DataSpec("data", "stream", None, step_size, shards=ShardList("family", keys))
+def sharded(*sources, step_size=4, **fields):
+    """Describe a stream that mixes sources of the named files."""
+    keys = tuple("".join(map(shard_key, files)) for files in sources)
+    return DataSpec("data", "stream", None, step_size, shards=ShardList("family", keys, **fields))
 
 
 class World:
@@ -61,6 +70,8 @@ class World:
     def __init__(self, spec: DataSpec, **settings):
         self.spec = spec
         self.now = 0.0
+        self.deadline = 1000
+        self.tick_seconds = 0.25
         self.queue = []
         self.order = itertools.count()
         config = SyncerConfig(num_fragments=NUM_FRAGMENTS, sync_every=SYNC_EVERY, link_timeout_seconds=3, **settings)
@@ -72,6 +83,7 @@ class World:
         self.processes = {}
         self.updates = {}
         self.files = {}  # the length of each file of a stream of shards
+        self.num_preprocessed = 0  # examples of those files
         self.corrupt = {}  # by file, the offset from which it cannot be read
         self.failure = lambda learner, epoch, example: None  # "crash" or "nan" if training on the example fails
         self.bookmark = ""  # of the checkpoints that learners start from
@@ -88,7 +100,7 @@ class World:
     def run(self, until=float("inf")):
         while not (self.is_up and self.rounds.phase == "finished") and self.now < until:
             self.now, _, action = heapq.heappop(self.queue)
-            assert self.now < 1000, "the run does not end"
+            assert self.now < self.deadline, "the run does not end"
             action()
         if self.now < until:
             self.data.warn_if_unread()
@@ -96,7 +108,7 @@ class World:
     def tick(self):
         if self.is_up:
             self.perform(self.rounds.tick(self.now))
-        self.after(0.25, self.tick)
+        self.after(self.tick_seconds, self.tick)
 
     def start(self, learner_id, step_seconds, **changes):
         self.kill(learner_id)
@@ -259,6 +271,9 @@ class Learner:
         self.batches = []
         self.schedule = []
         self.stepped_at = []
+        self.granted = []  # leases, each after the time of its arrival
+        self.pauses = {}  # extra seconds, by step
+        self.num_waits = 0  # for data, after the first step
         self.boundary()
 
     def connect(self):
@@ -287,6 +302,7 @@ class Learner:
     def receive(self, message):
         if isinstance(message, ms.DataLease):
             self.cursor.receive(message, self.world.now)
+            self.granted += [(self.world.now, lease) for lease in message.leases]
             if self.cursor.has_news:
                 self.request()
         elif isinstance(message, ms.Refused):
@@ -346,7 +362,8 @@ class Learner:
             self.cursor.announce(DataFault("lost", watched, batch_size=self.spec.step_size))
             self.request()
         progress.begin(now)
-        self.world.after(self.step_seconds if batch else 0.11, self.boundary, batch)
+        seconds = self.step_seconds + self.pauses.get(len(self.batches), 0)
+        self.world.after(seconds if batch else 0.11, self.boundary, batch)
 
     def examples(self, batch):
         return [(batch.epoch, example) for example in batch.inputs]
@@ -389,53 +406,84 @@ class Learner:
 
 
 class ShardLearner(Learner):
-    """A simulated learner process that mixes two shards. Its examples are pairs of a file and an offset."""
+    """A simulated learner process whose readers take turns. Its examples are pairs of a file and an offset."""
 
     def open(self, plan):
+        files = self.spec.shards
         self.cursor = DataCursor(self.learner_id, self.spec, plan)
         self.names = {shard_key(file): file for file in self.world.files}
-        self.open_shards = deque()
+        self.weights = files.weights or [1] * len(files.keys)
+        self.num_open = max(plan.num_open_shards // len(files.keys), 1)
+        self.findings, self.ends = Findings(), []
+        needs = itertools.product(range(files.num_readers), range(len(files.keys)))
+        self.windows = {need: Windows(partial(SimulatedFile, self), self.findings, self.ends) for need in needs}
+        self.num_taken = Counter()
         self.leases = []
         self.partial = []
-        self.empty = []
 
     def examples(self, batch):
         return batch.inputs
 
     def commit(self, batch):
-        self.cursor.read(batch.spans, dropped=tuple(self.empty))
-        self.empty.clear()
+        empty = tuple(rest_of_file(lease.base + length) for lease, length in self.findings.take().ended)
+        self.cursor.read(batch.spans, dropped=empty)
 
     def next_batch(self):
         if self.has_ended():
             return None
         while len(self.partial) < self.spec.step_size:
-            if len(self.open_shards) < 2:
-                self.cursor.has_data(is_linked=self.progress.link.is_up or bool(self.open_shards))
-                leases = self.cursor.allot_shards([2 - len(self.open_shards)]).shards
-                self.leases += leases
-                self.open_shards += map(self.read, leases)
-            if not self.open_shards:
-                break
-            if found := next(shard := self.open_shards.popleft(), None):
-                self.partial.append(found)
-                self.open_shards.append(shard)
-        self.request()
-        if len(self.partial) < self.spec.step_size:
-            return None
+            reader = self.num_taken.total() % self.spec.shards.num_readers
+            source = min(range(len(self.weights)), key=lambda one: self.num_taken[reader, one] / self.weights[one])
+            taken = self.windows[reader, source].take(min(self.num_open, 1 + len(self.batches) // 2))
+            if taken is None and not self.allot([Need(reader, source)]):
+                self.num_waits += bool(self.batches)
+                return None
+            if taken and taken.example:
+                self.num_taken[reader, source] += 1
+                self.partial.append((taken.file.lease.base + taken.example.offset, taken.example.value))
+        self.allot([])
         positions, examples = zip(*self.partial, strict=True)
         self.partial.clear()
         return Batch(list(examples), 0, tuple(SpanSet.of((at, at + 1) for at in positions)), 0)
 
-    def read(self, lease):
-        assert lease.key in split_keys(self.spec.shards.keys[0])
-        file = self.names[lease.key]
-        for offset in (offset for span in lease.offsets for offset in range(*span)):
-            rest = (lease.base + offset, lease.base + SHARD_SIZE)
-            if offset >= self.world.corrupt.get(file, SHARD_SIZE):
-                self.cursor.announce(DataFault("shard", (rest,), (file,), "Truncated", is_fatal=False))
-                return
-            if offset >= self.world.files[file]:
-                self.empty.append(rest)
-                return
-            yield lease.base + offset, (lease.epoch, (file, offset))
+    def allot(self, starved):
+        self.cursor.end_files(self.ends)
+        self.ends.clear()
+        while self.findings.failed:
+            lease, offset, file, error = self.findings.failed.pop()
+            self.cursor.announce(
+                DataFault("shard", (rest_of_file(lease.base + offset),), (file,), error, is_fatal=False)
+            )
+        allotment = self.cursor.allot_files(starved, is_linked=self.progress.link.is_up)
+        for windows in self.windows.values():
+            windows.revoke(allotment.revoked)
+        for lease in allotment.shards:
+            assert lease.key in self.spec.shards.keys[lease.component]
+            self.windows[lease.reader, lease.component].add(lease)
+        self.leases += allotment.shards
+        self.request()
+        return allotment.shards
+
+
+class SimulatedFile:
+    """Takes the place of an open file, and counts the examples that a real one would preprocess."""
+
+    def __init__(self, learner, lease):
+        self.world, self.findings = learner.world, learner.findings
+        self.lease, self.name, self.error = lease, learner.names[lease.key], None
+        self.offset = min(
+            lease.offsets[0][0], self.world.files[self.name], self.world.corrupt.get(self.name, SHARD_SIZE)
+        )
+        self.world.num_preprocessed += self.offset
+
+    def next_example(self):
+        if self.offset == self.world.corrupt.get(self.name):
+            self.error = ValueError("Truncated")
+            self.findings.failed.append(ReadError(self.lease, self.offset, self.name, "Truncated"))
+            return None
+        if self.offset == self.world.files[self.name]:
+            self.findings.ended.append((self.lease, self.offset))
+            return None
+        self.offset += 1
+        self.world.num_preprocessed += 1
+        return Example(self.offset - 1, (self.lease.epoch, (self.name, self.offset - 1)), 1.0)

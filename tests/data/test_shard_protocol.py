@@ -7,7 +7,7 @@ import pytest
 from data_world import SYNC_EVERY, World, hello, sharded
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.data_records import SHARD_SIZE, StepData, shard_key
+from hf_diloco.core.data_records import SHARD_SIZE, FileWant, StepData, shard_key
 from hf_diloco.core.spans import size_of
 from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import Component
@@ -176,8 +176,6 @@ def test_stream_that_a_run_has_read_in_order_stays_so():
     world = make_world(speeds=())
     for spec in (world.spec._replace(shards=None), world.spec):
         assert world.data.join(0, hello("new", spec), has_started=True).spec.shards is None
-    few = sharded(["only"])._replace(dataset="few")
-    assert world.data.join(1, hello("new", few), has_started=True).spec.shards is None
 
 
 @pytest.mark.long
@@ -186,10 +184,12 @@ def test_state_of_100_000_shards_is_small_and_does_not_grow():
     sizes = []
     for number in range(3):
         world.data.join(0, hello(f"process-{number}", world.spec), has_started=True)
-        request = ms.DataRequest(number=1, first_record=0, held=(), num_wanted=0, num_shards_wanted=(1000,))
+        request = ms.DataRequest(
+            number=1, first_record=0, held=(), num_wanted=0, file_wants=(FileWant(0, 0, 1000, 1000, 1000),)
+        )
         world.send = lambda _, lease: setattr(world, "lease", lease)
         world.data.take(0, request, world.rounds, 0.0)
-        bases = [shard.base for shard in world.lease.shards]
+        bases = [shard.base for shard in world.lease.leases]
         read, empty = tuple((at, at + 1) for at in bases), tuple((at + 1, at + SHARD_SIZE) for at in bases)
         report = ms.DataReport(first_record=0, steps=(StepData(0, read, dropped=empty),), is_settled=True)
         world.data.take(0, report, world.rounds, 0.0)
@@ -222,7 +222,7 @@ def test_new_runs_continue_from_the_bookmark_of_a_checkpoint():
     (world := make_world()).run(until=5)
     trained = set()
     for _ in range(2):
-        bookmark = world.learners[0].cursor.lease.bookmark
+        bookmark = world.learners[0].cursor.bookmark
         num_before = len(trained)
         trained |= world.in_global_model().keys()
         assert len(trained) > num_before + 5 * BATCH
@@ -237,9 +237,9 @@ def test_new_runs_continue_from_the_bookmark_of_a_checkpoint():
 @pytest.mark.parametrize("change", ["files", "seed", "text", "no bookmark"])
 def test_new_run_starts_over_if_the_bookmark_does_not_fit(change):
     (world := make_world()).run(until=5)
-    bookmark = world.learners[0].cursor.lease.bookmark
+    bookmark = world.learners[0].cursor.bookmark
     bookmark = {"text": bookmark.replace("[[", "[[-1"), "no bookmark": ""}.get(change, bookmark)
-    files = FILES | {"new": 10} if change == "files" else FILES
+    files = {f"other-{file}": length for file, length in FILES.items()} if change == "files" else FILES
     world = new_run(bookmark, files, seed=int(change == "seed"))
     assert finish(world)[1] == examples_of(files)
     assert ["read from its start" in text for text in world.warnings] == [True]
@@ -248,6 +248,6 @@ def test_new_run_starts_over_if_the_bookmark_does_not_fit(change):
 def test_bookmark_stays_current_while_long_shards_are_read():
     files = {f"file-{number}": 1000 for number in range(24)}
     (world := make_world(files, total_steps=200)).run(until=30)
-    known = read_bookmark(world.learners[0].cursor.lease.bookmark, world.spec)
+    known = read_bookmark(world.learners[0].cursor.bookmark, world.spec)
     num_behind = len(world.in_global_model()) - size_of(known.trained)
     assert 0 <= num_behind <= 3 * SYNC_EVERY * BATCH * len(SPEEDS) < size_of(known.trained)

@@ -15,7 +15,7 @@ from accelerate import PartialState
 from accelerate.data_loader import DataLoaderDispatcher
 
 from hf_diloco import shard_dataset
-from hf_diloco.core.data_records import SHARD_SIZE, DataPlan, ShardLease, split_keys
+from hf_diloco.core.data_records import COMPONENT_SIZE, SHARD_SIZE, DataPlan, ShardLease, split_keys
 from hf_diloco.data.readers import read_errors
 from hf_diloco.data.readers.files.reader import ShardReader
 from hf_diloco.data.readers.sequential import StreamReader
@@ -65,20 +65,21 @@ def keys(source, component=0):
 
 
 def whole_shards(source, component):
-    return (
-        ShardLease(component, key, epoch, ((0, SHARD_SIZE),)) for epoch in count() for key in keys(source, component)
-    )
+    bases = count(component * COMPONENT_SIZE, SHARD_SIZE)
+    for epoch in count():
+        for key in keys(source, component):
+            yield ShardLease(component, key, epoch, ((0, SHARD_SIZE),), next(bases), reader=0)
 
 
 def open_reader(source):
-    return ShardReader(source, DataPlan(source.spec, num_open_shards=4))
+    return ShardReader(source, DataPlan(source.spec, num_open_shards=4, has_windows=True))
 
 
 def batches(reader, *leases):
     while True:
-        for supply, num_wanted in zip(leases, reader.wanted, strict=True):
-            for lease in islice(supply, num_wanted):
-                reader.add(lease)
+        for need in reader.needs:
+            for lease in islice(leases[need.source], 4):
+                reader.add(lease._replace(reader=need.reader))
         if batch := reader.next_batch():
             yield batch
 
@@ -135,7 +136,7 @@ def test_another_learner_continues_a_shard_exactly():
     random.seed(1)
     source = describe(generated(randomly_ordered).shuffle(buffer_size=200), batch_size=15)
     reader, key = open_reader(source), keys(source)[2]
-    reader.add(ShardLease(0, key, 0, ((20, 25), (90, SHARD_SIZE))))
+    reader.add(ShardLease(0, key, 0, ((20, 25), (90, SHARD_SIZE)), reader=0))
     state = random.getstate()
     assert reader.next_batch().inputs == [found[key, offset] for offset in (*range(20, 25), *range(90, 100))]
     assert reader.next_batch() is None
@@ -221,10 +222,10 @@ def test_read_error_is_retried_and_never_blamed_on_the_data(tmp_path, monkeypatc
 def test_failing_collation_names_its_positions():
     source = describe(generated(), collate=lambda examples: 1 / 0)
     reader = open_reader(source)
-    reader.add(ShardLease(0, keys(source)[0], 0, ((5, SHARD_SIZE),), base=1000))
+    reader.add(ShardLease(0, keys(source)[0], 0, ((5, SHARD_SIZE),), base=SHARD_SIZE, reader=0))
     with pytest.raises(ZeroDivisionError):
         reader.next_batch()
-    assert reader.loading == ((1005, 1015),)
+    assert reader.loading == ((SHARD_SIZE + 5, SHARD_SIZE + 15),)
 
 
 def like_grpo(batch):

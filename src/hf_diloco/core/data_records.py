@@ -1,6 +1,6 @@
 """The records of data distribution that travel in messages. :mod:`hf_diloco.data` explains the model.
 
-Tapes store these records by the order of their fields, so new fields go last. Stored field names say "shard" for a file.
+Tapes store these records by the order of their fields, so new fields go last. Stored names say "shard" for a file.
 """
 
 from __future__ import annotations
