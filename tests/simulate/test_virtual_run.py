@@ -1,5 +1,7 @@
 """Tests that runs in virtual time merge every trained step exactly once."""
 
+import random
+
 import pytest
 import torch
 
@@ -115,3 +117,54 @@ def test_early_merges_include_a_distant_learner(link_seconds, max_alone):
     run.run()
     assert run.participants[2] >= 10
     assert run.participants[1] <= max_alone  # until the first answer shows the round trip
+
+
+def test_bandwidth_limits_the_number_of_merges():
+    _, unlimited = run([Speed()] * 2)
+    _, limited = run([Speed(bytes_per_second=4)] * 2)  # a fragment takes 4 s, and one is due every 2 s
+    for virtual in (unlimited, limited):
+        virtual.run()
+    assert unlimited.participants.total() >= 30
+    assert 10 <= limited.participants.total() <= 60 / 4 + 8
+
+
+def test_jitter_depends_only_on_the_seed():
+    def duration(seed):
+        virtual = VirtualRun(SyncerConfig(total_steps=10), [Counting()], [Speed(jitter=0.3)], seed=seed)
+        virtual.run()
+        return virtual.now
+
+    assert duration(0) == duration(0) != duration(1)
+
+
+def participation_and_lost_tokens(seed, num_learners, scale):
+    """Return the share of learners per merge and of tokens lost, in a random run whose times are all scaled."""
+    draw = random.Random(seed)
+    speeds = [
+        Speed(
+            step_seconds=scale * draw.uniform(1, 1.4),
+            link_seconds=scale * draw.uniform(0.01, 0.3),
+            bytes_per_second=draw.uniform(50, 500) / scale,
+            jitter=0.1,
+        )
+        for _ in range(num_learners)
+    ]
+    config = SyncerConfig(total_steps=60, num_fragments=2, sync_every=8, expected_learners=num_learners)
+    models, lines = [Counting() for _ in speeds], []
+    virtual = VirtualRun(config, models, speeds, lambda kind, **fields: lines.append(fields), seed)
+    virtual.at(scale * draw.uniform(20, 40), lambda: virtual.crash(1, away_seconds=5 * scale))
+    virtual.run()
+    updates = [update for line in lines for update in line.get("participants", ())]
+    merged_share = sum(update["tokens"] for update in updates) / 2 / sum(10 * model.num_steps for model in models)
+    return len(updates) / virtual.participants.total() / num_learners, 1 - merged_share
+
+
+@pytest.mark.parametrize(("seed", "num_learners"), [(0, 4), (1, 4), (2, 16)])
+def test_participation_and_lost_tokens_do_not_depend_on_the_unit_of_time(seed, num_learners):
+    participation, lost = participation_and_lost_tokens(seed, num_learners, 1)
+    assert participation > 0.85
+    assert 0 < lost < 0.04
+    for scale in (0.1, 30, 120):
+        assert participation_and_lost_tokens(seed, num_learners, scale) == pytest.approx(
+            (participation, lost), rel=0.01
+        )

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hf_diloco.core.members import Member, Members
+from hf_diloco.core.members import IDLE_STEPS, Member, Members
 from hf_diloco.core.messages import Released, Send, Stop, Version
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.settings import DefaultNumber, SyncerConfig
 
 _LONG_PAUSE_SECONDS = 600.0  # long enough for an evaluation, but finite in case a learner hangs
 
@@ -29,7 +29,7 @@ class Ending:
     def stop_stragglers(self, now: float) -> list[Send]:
         """Stop any learners that are still training ``finish_wait_seconds`` after the first learner finished."""
         if self._finish_at is None and any(member.finished for member in self._members.present):
-            self._finish_at = now + self._config.finish_wait_seconds
+            self._finish_at = now + self._finish_wait_seconds()
         actions: list[Send] = []
         if self.phase != "training" or (self._finish_at is not None and now >= self._finish_at):
             for member in self._members.values():
@@ -37,6 +37,10 @@ class Ending:
                     member.stop_sent = True
                     actions.append(Send((member.learner_id,), Stop(reason="another learner has finished")))
         return actions
+
+    def _finish_wait_seconds(self) -> float:
+        seconds = self._config.finish_wait_seconds
+        return max(seconds, IDLE_STEPS * self._members.pace_seconds) if isinstance(seconds, DefaultNumber) else seconds
 
     def begins_to_drain(self, now: float) -> bool:
         if self.phase != "training" or not self._all_finished(now):
@@ -98,7 +102,7 @@ class Ending:
     def _waits_until(self, member: Member) -> float:
         """Return the time at which to stop waiting for a learner that is connected but unresponsive."""
         active_at = max(self._saved_at, member.linked_at, member.applied_at)
-        return active_at + max(self._config.finish_wait_seconds, _LONG_PAUSE_SECONDS)
+        return active_at + max(self._config.finish_wait_seconds, _LONG_PAUSE_SECONDS, IDLE_STEPS * member.step_seconds)
 
     def deadlines(self) -> list[float]:
         """Return the times at which to stop stragglers, or to give up on unresponsive learners."""

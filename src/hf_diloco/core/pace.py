@@ -13,6 +13,7 @@ MOST_OPEN_ROUNDS = int(SyncerConfig.max_open_rounds)  # the default
 _WEIGHT_OF_NEWEST = 0.2
 _MAX_STEP_FACTOR = 4  # multiple of the average step time; limits the effect of evaluation pauses
 _REPORT_EVERY_SECONDS = 0.05
+_MIN_PATIENCE_SECONDS = 1.0  # a busy host delays a process for this long, however short its steps are
 
 
 def grace_seconds(
@@ -96,15 +97,18 @@ class Pace:
         ``slowest_seconds`` is the step time plus network latency of the slowest pending learner. Without this bound,
         the window would be zero once the latency reaches tau steps, and every merge would include only one learner.
         """
+        limit = self._config.max_grace_seconds
+        if limit is None:
+            limit = max(2 * self._config.sync_every * step_seconds + self.quorum_seconds.get(), _MIN_PATIENCE_SECONDS)
         by_eq_3 = grace_seconds(
             step_seconds=step_seconds,
             quorum_seconds=self.quorum_seconds.get(),
             sync_seconds=self.sync_seconds.get(),
             overlap_steps=self._config.overlap_steps,
             grace_fraction=self._config.grace_fraction,
-            max_grace_seconds=self._config.max_grace_seconds,
+            max_grace_seconds=limit,
         )
-        return min(max(by_eq_3, slowest_seconds), self._config.max_grace_seconds)
+        return min(max(by_eq_3, slowest_seconds), limit)
 
     def most_open_rounds(self, step_seconds: float, interval: float, limit: int = MOST_OPEN_ROUNDS) -> int:
         """Return the number of concurrent rounds needed to keep up with training, clamped to ``[tau, limit]``.

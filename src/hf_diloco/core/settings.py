@@ -95,10 +95,10 @@ class SyncerConfig:
     )
     overlap_steps: int = _setting(2, "Number of training steps (tau) that a merge may overlap with.")
     grace_fraction: float = _setting(0.8, "Fraction (gamma) of the slack time that the grace window may use.")
-    max_grace_seconds: float = _setting(
-        10.0,
+    max_grace_seconds: float | None = _setting(
+        None,
         "Maximum length of the grace window, in which a merge waits for slower learners. A learner whose step takes "
-        "longer often misses merges.",
+        "longer often misses merges. Default: the limit follows the measured step and transfer times.",
     )
     merge: str = _setting(
         _DefaultText("auto"),
@@ -142,7 +142,9 @@ class SyncerConfig:
         "Evaluate the global model every this many steps, on one learner's evaluation dataset. Default: never.",
     )
     finish_wait_seconds: float = _setting(
-        60.0, "How long other learners may keep training after the first learner has finished."
+        DefaultNumber(60),
+        "How long other learners may keep training after the first learner has finished. The default grows to the "
+        "duration of 10 steps if that is longer.",
     )
     link_timeout_seconds: float = _setting(
         10.0, "Heartbeat timeout: a learner that is silent for this long is disconnected."
@@ -191,7 +193,7 @@ class SyncerConfig:
         require(self, "max_quarantined", self.max_quarantined >= 0, "at least 0")
         require(self, "start_timeout_seconds", 0 <= self.start_timeout_seconds < math.inf, "at least 0, and finite")
         for name in ("max_grace_seconds", "finish_wait_seconds", "linger_seconds", "rollback_window_seconds"):
-            require(self, name, getattr(self, name) >= 0, "at least 0")
+            require(self, name, (getattr(self, name) or 0) >= 0, "at least 0")
         for name in ("link_timeout_seconds", "checkpoint_every_seconds", "mirror_every_seconds"):
             require(self, name, getattr(self, name) > 0, "above 0")
         require(self, "grace_fraction", 0 <= self.grace_fraction <= 1, "between 0 and 1")
@@ -293,6 +295,12 @@ def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
     if unknown := values.keys() - known:
         raise ConfigError(f"unknown setting {sorted(unknown)[0]!r}; known are {', '.join(sorted(known))}.")
     return SyncerConfig(**{name: value for name, value in values.items() if value is not None})
+
+
+def without_fixed_waits(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Unset the waits that releases up to 0.4 stored as their defaults, so that they follow the step time."""
+    former_defaults = {"max_grace_seconds": 10.0, "finish_wait_seconds": 60.0}
+    return {name: None if value == former_defaults.get(name) else value for name, value in stored.items()}
 
 
 def minimal_settings(config: SyncerConfig) -> dict[str, Any]:

@@ -8,10 +8,11 @@ from __future__ import annotations
 import heapq
 import itertools
 import math
+import random
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from torch import Tensor
 
@@ -29,7 +30,7 @@ from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, LearnerState, Operation, OperationKind
 from hf_diloco.core.rounds import Rounds
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.settings import SyncerConfig, require
 from hf_diloco.errors import MessageError
 from hf_diloco.learner.exchange import decoded
 from hf_diloco.syncer.admission import RunSpec
@@ -68,10 +69,41 @@ class Model(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class Speed:
-    """The step time and network latency of a simulated learner."""
+    """The step time and network connection of a simulated learner."""
 
     step_seconds: float = 1.0
     link_seconds: float = 0.1  # one-way latency, independent of message size
+    bytes_per_second: float = math.inf  # of payloads, in each direction
+    jitter: float = 0.0  # each step and transfer takes up to this fraction more or less time
+
+    def __post_init__(self) -> None:
+        require(self, "bytes_per_second", self.bytes_per_second > 0, "above 0")
+        require(self, "jitter", 0 <= self.jitter < 1, "at least 0 and below 1")
+
+    def vary(self, seconds: float, generator: random.Random) -> float:
+        """Return a duration with jitter applied."""
+        return seconds * (1 + generator.uniform(-self.jitter, self.jitter))
+
+
+class _Channel:
+    """One direction of a connection. Payloads queue for its bandwidth, and other messages may overtake them."""
+
+    def __init__(self, generator: random.Random) -> None:
+        self._generator = generator
+        self._busy_until = 0.0
+
+    def arrival_time(self, now: float, payload: Tensor | None, speed: Speed) -> float:
+        """Queue a message that is sent at ``now``, and return when it arrives."""
+        if payload is None:
+            return now + speed.link_seconds
+        transfer_seconds = speed.vary(payload.nbytes / speed.bytes_per_second, self._generator)
+        self._busy_until = max(self._busy_until, now) + transfer_seconds
+        return self._busy_until + speed.link_seconds
+
+
+class _Connection(NamedTuple):
+    upload: _Channel
+    download: _Channel
 
 
 @renamed(hear="receive")
@@ -79,6 +111,7 @@ class VirtualRun:
     """Simulates a syncer and one learner per model. ``config`` must set ``total_steps``.
 
     The first model provides the initial parameters. ``record`` is called for each tape event, like ``Tape.write``.
+    ``seed`` determines the jitter.
     """
 
     def __init__(
@@ -87,8 +120,10 @@ class VirtualRun:
         models: Sequence[Model],
         speeds: Sequence[Speed],
         record: Callable[..., object] = lambda kind, **fields: None,
+        seed: int = 0,
     ) -> None:
         self.now = 0.0
+        self.seed = seed
         self._write_line = record
         self.participants: Counter[int] = Counter()  # merges by number of learners
         self.verdicts: list[tuple[int, Verdict]] = []  # of all rejected updates, with their learner
@@ -306,9 +341,11 @@ class VirtualLearner:
         self.model = model
         self.speed = speed
         self.is_alive = True
-        self.link: object | None = None  # identifies the connection; messages in flight are lost with it
+        self.link: _Connection | None = None  # messages in flight are lost with it
         self.paused_seconds = 0.0  # added to the current step
         self._run = run
+        self._step_jitter = random.Random(f"steps {run.seed} {hello.incarnation}")
+        self._link_jitter = random.Random(f"link {run.seed} {hello.incarnation}")
         self._fragments = run.run_spec.layout.fragments
         self._progress = LearnerState(learner_id, hello, Clock())
         self._is_training = self._has_finished = False
@@ -320,7 +357,7 @@ class VirtualLearner:
 
     def connect(self) -> None:
         """Connect to the syncer."""
-        self.link = object()
+        self.link = _Connection(_Channel(self._link_jitter), _Channel(self._link_jitter))
         self._send_to_syncer(self._progress.link_up())
 
     def disconnect(self) -> None:
@@ -329,16 +366,18 @@ class VirtualLearner:
         self._progress.link_down(self._run.now)
 
     def send(self, message: ms.Message, payload: Tensor | None) -> None:
-        """Deliver a message from the syncer to this learner after the simulated network latency."""
-        self._deliver(lambda: self._receive(message, payload))
+        """Deliver a message from the syncer to this learner after the simulated transfer."""
+        if self.link is not None:
+            self._deliver(self.link.download, payload, lambda: self._receive(message, payload))
 
     def _send_to_syncer(self, message: ms.Message, payload: Tensor | None = None) -> None:
-        self._deliver(lambda: self._run.receive(self, message, payload))
+        if self.link is not None:
+            self._deliver(self.link.upload, payload, lambda: self._run.receive(self, message, payload))
 
-    def _deliver(self, arrive: Callable[[], None]) -> None:
+    def _deliver(self, channel: _Channel, payload: Tensor | None, arrive: Callable[[], None]) -> None:
         link = self.link
-        if link is not None:
-            self._run.after(self.speed.link_seconds, lambda: arrive() if self.link is link else None)
+        arrives_at = channel.arrival_time(self._run.now, payload, self.speed)
+        self._run.at(arrives_at, lambda: arrive() if self.link is link else None)
 
     def _receive(self, message: ms.Message, payload: Tensor | None) -> None:
         action = self._progress.handle(message, self._run.now)
@@ -395,7 +434,8 @@ class VirtualLearner:
 
     def _begin_step(self) -> None:
         self.model.begin_step(self._progress.clock.global_step)
-        self._run.after(self.speed.step_seconds, lambda: self._end_step() if self.is_alive else None)
+        seconds = self.speed.vary(self.speed.step_seconds, self._step_jitter)
+        self._run.after(seconds, lambda: self._end_step() if self.is_alive else None)
 
     def _end_step(self) -> None:
         if self.paused_seconds:

@@ -22,7 +22,14 @@ import msgspec
 
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import read_secret_file
-from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_from_dict, config_to_dict, with_implied_settings
+from hf_diloco.core.settings import (
+    MAY_CHANGE,
+    SyncerConfig,
+    config_from_dict,
+    config_to_dict,
+    with_implied_settings,
+    without_fixed_waits,
+)
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.links.port.syncer_secret import given_syncer_secret
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
@@ -229,6 +236,8 @@ class RunDirectory:
         """
         try:
             stored = msgspec.convert(json.loads(self.config.read_text(encoding="utf-8-sig")), dict[str, Any])
+            if run_format.check_format(self.path) < 4:
+                stored = without_fixed_waits(stored)
             settings = config_to_dict(config_from_dict(stored))
         except (OSError, ValueError, msgspec.ValidationError) as error:
             raise ConfigError(
