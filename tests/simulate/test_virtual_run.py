@@ -119,9 +119,10 @@ def test_early_merges_include_a_distant_learner(link_seconds, max_alone):
     assert run.participants[1] <= max_alone  # until the first answer shows the round trip
 
 
-def test_bandwidth_limits_the_number_of_merges():
+@pytest.mark.parametrize("rate", ["bytes_per_second", "upload_bytes_per_second"])
+def test_bandwidth_limits_the_number_of_merges(rate):
     _, unlimited = run([Speed()] * 2)
-    _, limited = run([Speed(bytes_per_second=4)] * 2)  # a fragment takes 4 s, and one is due every 2 s
+    _, limited = run([Speed(**{rate: 4})] * 2)  # a fragment takes 4 s, and one is due every 2 s
     for virtual in (unlimited, limited):
         virtual.run()
     assert unlimited.participants.total() >= 30

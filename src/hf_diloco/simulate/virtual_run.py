@@ -73,11 +73,14 @@ class Speed:
 
     step_seconds: float = 1.0
     link_seconds: float = 0.1  # one-way latency, independent of message size
-    bytes_per_second: float = math.inf  # of payloads, in each direction
+    bytes_per_second: float = math.inf  # of payloads; divide it by n to simulate a model that is n times larger
+    upload_bytes_per_second: float | None = None  # if it differs from the download rate
     jitter: float = 0.0  # each step and transfer takes up to this fraction more or less time
 
     def __post_init__(self) -> None:
         require(self, "bytes_per_second", self.bytes_per_second > 0, "above 0")
+        upload = self.upload_bytes_per_second
+        require(self, "upload_bytes_per_second", upload is None or upload > 0, "above 0")
         require(self, "jitter", 0 <= self.jitter < 1, "at least 0 and below 1")
 
     def vary(self, seconds: float, generator: random.Random) -> float:
@@ -88,7 +91,8 @@ class Speed:
 class _Channel:
     """One direction of a connection. Payloads queue for its bandwidth, and other messages may overtake them."""
 
-    def __init__(self, generator: random.Random) -> None:
+    def __init__(self, bytes_per_second: float, generator: random.Random) -> None:
+        self._bytes_per_second = bytes_per_second
         self._generator = generator
         self._busy_until = 0.0
 
@@ -96,7 +100,7 @@ class _Channel:
         """Queue a message that is sent at ``now``, and return when it arrives."""
         if payload is None:
             return now + speed.link_seconds
-        transfer_seconds = speed.vary(payload.nbytes / speed.bytes_per_second, self._generator)
+        transfer_seconds = speed.vary(payload.nbytes / self._bytes_per_second, self._generator)
         self._busy_until = max(self._busy_until, now) + transfer_seconds
         return self._busy_until + speed.link_seconds
 
@@ -276,6 +280,7 @@ class VirtualRun:
             elif isinstance(action, MergeRound):
                 self._detector.close(action.round)
                 self._executor.merge(action.round, action.fragment_index, action.version, dict(action.participants))
+                self._keep_difference(action.fragment_index)
                 self._record_merge(action)
                 self.participants[len(action.participants)] += 1
                 actions.extend(self._rounds.merged(action.round, self.now))
@@ -287,6 +292,12 @@ class VirtualRun:
                 self.state.settle()
                 actions.extend(self._rounds.saved(self.now))
         self._schedule_tick()
+
+    def _keep_difference(self, fragment_index: int) -> None:
+        """Stand in for the journal, from which a learner that has missed some versions catches up."""
+        differences = self.state.differences[fragment_index]
+        newest = differences.newest()
+        differences.stored(lambda: newest)
 
     def _accept(self, *, stale_anchor: bool) -> None:
         assert self._arrived is not None
@@ -357,7 +368,9 @@ class VirtualLearner:
 
     def connect(self) -> None:
         """Connect to the syncer."""
-        self.link = _Connection(_Channel(self._link_jitter), _Channel(self._link_jitter))
+        download = self.speed.bytes_per_second
+        upload = self.speed.upload_bytes_per_second or download
+        self.link = _Connection(_Channel(upload, self._link_jitter), _Channel(download, self._link_jitter))
         self._send_to_syncer(self._progress.link_up())
 
     def disconnect(self) -> None:
