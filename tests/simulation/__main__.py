@@ -1,0 +1,79 @@
+"""Simulate whole runs with random faults. `python tests/simulation 7` repeats seed 7, and `0:200` runs 200 seeds."""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import os
+import resource
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+_ENVIRONMENT = {
+    "PYTHONHASHSEED": "0",  # the order of a set of strings must not differ between runs
+    "OMP_NUM_THREADS": "1",
+    "HF_DILOCO_REPLAY_KEEPS_SEED": "1",  # the learners share one generator, and would reseed it at every step
+    "HF_DILOCO_TOKEN": "ab" * 32,
+    "HF_DILOCO_TRANSPORT": "direct",
+}
+_SEEDS_PER_PROCESS = 100  # killed processes leave their memory and open files behind
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python tests/simulation", description=__doc__)
+    parser.add_argument("seeds", nargs="+", metavar="SEED|FIRST:STOP", help="a seed, or a range without its end")
+    parser.add_argument("-v", "--logs", action="store_true", help="print each schedule with the logs of all processes")
+    parser.add_argument("-q", "--quiet", action="store_true", help="print only one line for each problem")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the files of each seed in DIR/SEED")
+    return parser.parse_args()
+
+
+def run_seed(seed: int, args: argparse.Namespace) -> bool:
+    from simulation.simulate import simulate
+
+    began_at = time.process_time()
+    with tempfile.TemporaryDirectory(prefix="simulation-", dir="/dev/shm") as temporary:
+        directory = args.keep / str(seed) if args.keep else Path(temporary)
+        directory.mkdir(parents=True, exist_ok=not args.keep)
+        outcome = simulate(seed, directory)
+    faults = ", ".join(outcome.faults) or "no fault"
+    if args.logs or (outcome.problems and not args.quiet):
+        print(outcome.schedule(with_logs=args.logs))
+    for problem in outcome.problems:
+        print(f"seed {seed} FAILED ({faults}) {problem.splitlines()[0] if args.quiet else problem}")
+    if outcome.problems and not args.quiet:
+        print(f"To repeat it: python tests/simulation {seed} --logs\n")
+    elif not args.quiet:
+        print(f"seed {seed} passed: schedule {outcome.digest}, {time.process_time() - began_at:.2f} s ({faults})")
+    sys.stdout.flush()
+    return not outcome.problems
+
+
+def main() -> int:
+    args = parse_arguments()
+    args.keep = args.keep and args.keep.absolute()
+    seeds: list[int] = []
+    for text in args.seeds:
+        seeds += range(*map(int, text.split(":"))) if ":" in text else [int(text)]
+    gc.disable()  # a finalizer must not run in another simulated process, or at a time that earlier seeds decide
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    from simulation.simulate import seams
+
+    seams.install()
+    num_failed = 0
+    for first in range(0, len(seeds), _SEEDS_PER_PROCESS):
+        if not os.fork():
+            os._exit(sum(not run_seed(seed, args) for seed in seeds[first : first + _SEEDS_PER_PROCESS]))
+        num_failed += abs(os.waitstatus_to_exitcode(os.wait()[1]))
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    print(f"{num_failed} of {len(seeds)} seeds failed, in {usage.ru_utime + usage.ru_stime:.1f} CPU s", flush=True)
+    return int(num_failed > 0)
+
+
+if __name__ == "__main__":
+    if not _ENVIRONMENT.items() <= os.environ.items():
+        os.execve(sys.executable, [sys.executable, *sys.argv], os.environ | _ENVIRONMENT)
+    sys.path[0] = str(Path(__file__).absolute().parent.parent)
+    os._exit(main())

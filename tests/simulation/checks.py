@@ -1,0 +1,153 @@
+"""Compares what a finished run reports with the marks in its model. Each message begins with the kind of problem."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import reduce
+from operator import and_
+from pathlib import Path
+
+import torch
+from safetensors.torch import load
+
+from hf_diloco.core.codec import decode
+from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.monitoring.formatting import count
+from hf_diloco.report.timeline import Timeline
+from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.tape import read_events
+from simulation.disk import ROOT
+from simulation.scenario import NUM_MARKS
+from simulation.scheduler import scheduler
+from simulation.world import Run, World
+
+
+def expect(holds: object, problem: str) -> None:
+    if not holds:
+        scheduler.fail(problem)
+
+
+def read_model(directory: Path) -> dict[str, torch.Tensor]:
+    return load((directory / "model.safetensors").read_bytes())
+
+
+def _marks(is_marked: torch.Tensor) -> set[int]:
+    return set(is_marked.nonzero().flatten().tolist())
+
+
+class FinishedRun:
+    """The files and output of a run whose syncer has exited with code 0."""
+
+    def __init__(self, world: World, run: Run) -> None:
+        self._world, self._run = world, run
+        self._status = run.status()
+        self._summary = "\n".join(run.syncer.process.output)
+        self._tape = list(read_events(run.directory.tape))
+        self._model = read_model(run.directory.model)
+        layout = FragmentLayout.build(dict.fromkeys(self._model, (NUM_MARKS,)), len(self._model))
+        found = [_marks(self._model[fragment.names[0]] != 0) for fragment in layout.fragments]
+        self._marks = [{mark for mark in marks if mark >= run.first_mark} for marks in found]  # by fragment
+        self._continues_lost_run = found != self._marks
+
+    def check(self) -> None:
+        self._check_end()
+        self._check_models()
+        self._check_merges()
+        self._check_tokens()
+        if self._world.scenario.data != "own" and not self._continues_lost_run:
+            self._check_coverage()
+        if not self._continues_lost_run:
+            kept = {path.read_bytes() for path in (ROOT / "learners").rglob("marks")}
+            expect(kept.issuperset(self._world.only_copies), "only copy: the last checkpoint of a lost run is deleted")
+
+    def _check_end(self) -> None:
+        status, job = self._status, self._run.job
+        expect(status.state == "finished", f"status: the syncer exits with 0, but the state is {status.state!r}")
+        if job.num_epochs is None:
+            expect(status.outer_step == job.num_steps, f"early end: at step {status.outer_step} of {job.num_steps}")
+
+    def _check_models(self) -> None:
+        expect(all(tensor.isfinite().all() for tensor in self._model.values()), "model: it is not finite")
+        for service, script in self._run.learners.items():
+            if script.final_model is not None and service.is_done:
+                held = script.final_model.state_dict()
+                is_equal = all(torch.equal(held[name], tensor) for name, tensor in self._model.items())
+                expect(is_equal, f"model: {service.name} ends with other parameters than the syncer")
+
+    def _surviving_merges(self) -> list[events.Round]:
+        """Return the merges that no recovery has undone, and check that each version has only one value."""
+        merges: list[events.Round] = []
+        digests: dict[tuple[int, tuple[int, int]], str] = {}
+        applied: dict[tuple[int, int], tuple[int, int]] = {}
+
+        def see(index: int, version: tuple[int, int], digest: str) -> None:
+            is_same = digests.setdefault((index, version), digest) == digest
+            expect(is_same, f"versions: fragment {index} has two values at {version}")
+
+        for event in self._tape:
+            if isinstance(event, events.Round):
+                earlier = [merge.version for merge in merges if merge.fragment_index == event.fragment_index]
+                expect(all(version < event.version for version in earlier), f"versions: {event} goes back")
+                see(event.fragment_index, event.version, event.digest)
+                merges.append(event)
+            elif isinstance(event, events.Applied):
+                see(event.fragment_index, event.version, event.digest)
+                key = event.learner_id, event.fragment_index
+                expect(applied.get(key, (0, 0)) <= event.version, f"versions: {event} goes back")
+                applied[key] = event.version
+            elif isinstance(event, events.Recovered):
+                merges = [merge for merge in merges if merge.version <= event.fragments[merge.fragment_index].adopted]
+                for index, fragment in enumerate(event.fragments):
+                    see(index, fragment.adopted, fragment.digest)
+                    see(index, (event.incarnation, fragment.adopted.outer_step), fragment.digest)
+        return merges
+
+    def _check_merges(self) -> None:
+        """Check that the model has exactly the steps in the updates that were merged, and each of them once."""
+        merged: list[Counter[int]] = [Counter() for _ in self._marks]
+        for merge in self._surviving_merges():
+            for participant in merge.participants:
+                update, payload = self._world.updates[participant.update_id, merge.fragment_index]
+                marks = _marks(decode(payload, update.wire_format, (NUM_MARKS,)).abs() > 0.5)
+                expect(len(marks) == update.steps, f"merges: {update} contains the steps {sorted(marks)}")
+                merged[merge.fragment_index].update(marks)
+        for index, (counts, marks) in enumerate(zip(merged, self._marks, strict=True)):
+            twice = sorted(mark for mark, times in counts.items() if times > 1)
+            expect(not twice, f"merges: fragment {index} has merged the steps {twice} twice")
+            different = sorted(marks ^ counts.keys())
+            expect(not different, f"merges: fragment {index} and the tape disagree on the steps {different}")
+
+    def _check_tokens(self) -> None:
+        status, steps = self._status, self._world.steps
+        in_model = sum(len(steps[mark].examples) for marks in self._marks for mark in marks) / len(self._marks)
+        rounding = 0.5 * len(status.learners) + 0.01
+        merged = status.departed_tokens_merged + sum(row.tokens_merged for row in status.learners)
+        expect(abs(merged - in_model) <= rounding, f"status: {merged} tokens merged, but the model has {in_model:g}")
+        reported = Timeline().read(self._tape).tokens.merged
+        expect(abs(reported - in_model) <= rounding, f"report: {reported:g} tokens, but the model has {in_model:g}")
+        if "Trained on" in self._summary:
+            expect(f"Trained on {count(merged)} tokens" in self._summary, f"summary: {self._summary}")
+
+    def _check_coverage(self) -> None:
+        steps, num_epochs = self._world.steps, self._run.job.num_epochs
+        (coverage,) = self._status.coverage
+        if self._run.options["on_arrival"] == "overwrite":
+            return  # this rule discards the steps that a learner takes during a merge
+        in_model = reduce(and_, (Counter(one for mark in marks for one in steps[mark].examples) for marks in self._marks))
+        most_times = num_epochs or 2 + max(step.epoch for step in steps)
+        at_most = sum(min(times, most_times) for times in in_model.values())
+        expect(coverage.num_trained <= at_most, f"coverage: the model has only {at_most} examples: {coverage}")
+        whole = [example for mark in set.intersection(*self._marks) for example in steps[mark].examples]
+        expect(
+            len(set(whole)) <= coverage.num_trained + coverage.num_skipped,
+            f"coverage: the model has {len(set(whole))} distinct examples: {coverage}",
+        )
+        expect(
+            len(whole) <= coverage.num_trained + coverage.num_skipped + coverage.num_repeated,
+            f"coverage: the model has {len(whole)} examples with repeats: {coverage}",
+        )
+        if num_epochs is not None:
+            num_missing = num_epochs * self._world.scenario.num_examples - at_most
+            expect(num_missing <= coverage.num_skipped, f"early end: {num_missing} examples are missing: {coverage}")
+        if self._world.scenario.bad_example is None and "roll_back" not in self._run.faults:
+            expect(not coverage.num_skipped, f"coverage: good data was skipped: {coverage}")

@@ -1,0 +1,235 @@
+"""The faults and operator commands that a seed chooses from.
+
+Each function returns as soon as its fault has begun, so the next one often strikes during the recovery.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from functools import partial
+
+from hf_diloco.errors import LearnerEvictedError, LearnerRefusedError
+from hf_diloco.syncer.disk.rollback import all_checkpoints
+from simulation import mirror_checks
+from simulation.disk import ROOT, disk
+from simulation.network import network
+from simulation.scenario import log_uniform
+from simulation.scheduler import scheduler
+from simulation.services import Service, hf_diloco
+from simulation.world import Run, World
+
+Fault = Callable[[World, Run], None]
+
+
+def _duration(world: World) -> float:
+    return log_uniform(world.rng, world.scenario.step_seconds, 30 * max(world.scenario.step_seconds, 0.7))
+
+
+def _choose(world: World, services: list[Service]) -> Service:
+    service = world.rng.choice(services)
+    scheduler.note(f"  it hits {service.name}")
+    return service
+
+
+def _stop(world: World, services: list[Service]) -> None:
+    grace_seconds = world.rng.choice([0, 30 * max(world.scenario.step_seconds, 1)])
+    scheduler.note(f"  {'stopping' if grace_seconds else 'killing'} {', '.join(one.name for one in services)}")
+    for service in services:
+        service.stop(grace_seconds)
+
+
+def _restart(world: World, run: Run) -> None:
+    """Start what an operator has stopped. The first attempt of the syncer often dies."""
+    if world.rng.random() < 0.5:
+        run.syncer.kill_at_write(world.rng.randint(1, 120))
+    run.start()
+
+
+def _expect(services: list[Service], kind: type[Exception]) -> None:
+    for service in services:
+        service.excuses.append(lambda error: isinstance(error, kind))
+
+
+# Processes, disks and links
+
+
+def kill(world: World, run: Run) -> None:
+    _choose(world, run.services).kill()
+
+
+def kill_everything(world: World, run: Run) -> None:
+    for service in run.services:
+        service.kill()
+
+
+def kill_at_write(world: World, run: Run) -> None:
+    _choose(world, run.servers).kill_at_write(world.rng.randint(1, 100))
+
+
+def cut_power(world: World, run: Run) -> None:
+    server = _choose(world, run.servers)
+    server.kill_at_write(world.rng.randint(1, 100), partial(disk.cut_power, ROOT / server.name))
+
+
+def fill_disk(world: World, run: Run) -> None:
+    server = _choose(world, run.servers)
+    disk.full_until[server.name] = scheduler.now + min(_duration(world), 200)
+    server.excuses.append(lambda error: "No space left" in str(error))
+
+
+def preempt(world: World, run: Run) -> None:
+    _choose(world, run.services).terminate()
+
+
+def partition(world: World, run: Run) -> None:
+    network.partition(_choose(world, run.services).name, _duration(world))
+
+
+def freeze(world: World, run: Run) -> None:
+    """Suspend all threads of a process. Its connections stay up, as they do when a helper process serves them."""
+    if (service := _choose(world, run.services)).is_running:
+        service.process.frozen_until = scheduler.now + _duration(world)
+
+
+# Learners
+
+
+def hang(world: World, run: Run) -> None:
+    run.learners[_choose(world, list(run.learners))].pause_seconds = 3 * _duration(world)
+
+
+def write_nan(world: World, run: Run) -> None:
+    run.learners[_choose(world, list(run.learners))].num_faulty_steps = 1
+
+
+def join(world: World, run: Run) -> None:
+    run.add_learner().start()
+
+
+def leave(world: World, run: Run) -> None:
+    if others := list(run.learners)[run.options["min_quorum"] :]:
+        run.learners[_choose(world, others)].leaves = True
+
+
+def evict(world: World, run: Run) -> None:
+    if run.status().merges and (others := list(run.learners)[1:]):
+        service = _choose(world, others)
+        _expect([service], LearnerEvictedError)
+        hf_diloco("evict", run.path, run.learners[service].learner_id)
+        scheduler.sleep(_duration(world))
+        hf_diloco("evict", run.path, run.learners[service].learner_id, undo=True)
+
+
+# Ways to continue a run
+
+
+def change_settings(world: World, run: Run) -> None:
+    _stop(world, [run.syncer])
+    run.options |= {"sync_every": world.rng.randint(3, 8), "wire_format": world.rng.choice(["fp32", "bf16", "int8"])}
+    _restart(world, run)
+
+
+def roll_back(world: World, run: Run) -> None:
+    _stop(world, [*run.learners, *run.servers])
+    if run.path.exists() and (steps := sorted(all_checkpoints(run.directory))):
+        run.options["rollback_to"] = world.rng.choice(steps)
+        if world.scenario.data != "own" and world.rng.random() < 0.3:
+            run.options["skip_data"] = True
+        scheduler.note(f"  to step {run.options['rollback_to']}{', skipping data' * ('skip_data' in run.options)}")
+    _restart(world, run)
+
+
+def extend(world: World, run: Run) -> None:
+    """Lengthen the run, before or after it has finished."""
+    if run.job.num_epochs is not None or world.rng.random() < 0.5:
+        if not world.wait_until(lambda: run.syncer.is_done, 200):
+            return
+    _stop(world, [*run.learners, *run.servers])
+    run.options["extend"] = True
+    if run.job.num_epochs is None:
+        run.options["total_steps"] = run.job.num_steps = run.job.num_steps + 12
+    else:
+        run.job.num_epochs += 1
+    _restart(world, run)
+
+
+def _erase_disks(run: Run) -> None:
+    for server in run.servers:
+        server.stop()
+    shutil.rmtree(run.disks, ignore_errors=True)
+    for name in ("rollback_to", "skip_data"):  # their checkpoint is gone
+        run.options.pop(name, None)
+
+
+def lose_run(world: World, run: Run) -> None:
+    """Lose the disks of a run that has no mirror. All learners restart, and so does a node without a checkpoint."""
+    _stop(world, list(run.learners))
+    _erase_disks(run)
+    run.first_mark = len(world.steps)
+    newest = [path for script in run.learners.values() for path in script.checkpoints()[-1:]]
+    world.only_copies = [(path / "marks").read_bytes() for path in newest]
+    _expect(list(run.learners), LearnerRefusedError)
+    run.add_learner()
+    run.start()
+
+
+def copy_directory(world: World, run: Run) -> None:
+    """Continue a copy of the run's directories beside the run. The copy is not given the mirror."""
+    _stop(world, run.servers)
+    if len(world.runs) == 1 and run.path.exists() and all_checkpoints(run.directory):
+        options = {name: value for name, value in run.options.items() if name != "mirror"}
+        copy = Run(world, "copy", options, world.scenario.num_learners)
+        copy.job.num_steps, copy.job.num_epochs = run.job.num_steps, run.job.num_epochs
+        copy.first_mark, copy.faults = run.first_mark, list(run.faults)
+        shutil.copytree(run.disks, copy.disks)
+        copy.start()
+    run.start()
+
+
+# The mirror
+
+
+def restore(world: World, run: Run) -> None:
+    """Lose the disks of a run whose status says that it is mirrored."""
+    if world.wait_until(partial(mirror_checks.reports_success, world), 20):
+        scheduler.note("  the disks are lost")
+        _erase_disks(run)
+        _restart(world, run)
+
+
+def fail_requests(world: World, run: Run) -> None:
+    world.bucket.failure_chance = world.rng.choice([0.03, 0.3, 1.0])
+    world.bucket.fails_until = scheduler.now + _duration(world)
+    run.syncer.excuses.append(lambda error: "503" in str(error))
+
+
+def deny_deletes(world: World, run: Run) -> None:
+    world.bucket.denies_deletes_until = scheduler.now + 3 * _duration(world)
+
+
+def expire_objects(world: World, run: Run) -> None:
+    """Delete the oldest objects of the mirror, as a bucket's lifecycle rule does."""
+    if world.wait_until(partial(mirror_checks.reports_success, world), 20):
+        keys = [key for key in world.bucket.objects if key not in world.user_files]
+        for key in keys[: world.rng.randint(1, len(keys))]:
+            del world.bucket.objects[key]
+        world.expired_at = scheduler.now
+
+
+def add_user_files(world: World, run: Run) -> None:
+    if world.bucket.objects:
+        world.user_files = dict.fromkeys(["notes.txt", "model/earlier/weights.safetensors"], b"not from this run")
+        world.bucket.objects |= world.user_files
+
+
+_OF_PROCESSES = [kill, kill_everything, kill_at_write, cut_power, fill_disk, preempt, partition, freeze]
+_OF_LEARNERS = [hang, write_nan, join, leave, evict]
+_COMMANDS = [change_settings, roll_back, roll_back, roll_back, extend]
+_OF_MIRROR = [restore, restore, fail_requests, deny_deletes, expire_objects, add_user_files, copy_directory]
+
+
+def draw_faults(world: World) -> list[Fault]:
+    kinds = 2 * _OF_PROCESSES + _OF_LEARNERS + _COMMANDS
+    kinds += 3 * _OF_MIRROR if world.scenario.has_mirror else 2 * [lose_run]
+    return world.rng.choices(kinds, k=world.rng.choice([0, 1, 2, 2, 3, 3, 4, 4, 5, 6]))

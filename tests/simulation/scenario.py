@@ -1,0 +1,91 @@
+"""Draws the settings, speeds and data of a run from a seed."""
+
+from __future__ import annotations
+
+import math
+import random
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from simulation.network import Quality
+
+BATCH_SIZE = 2
+NUM_MARKS = 2048  # parameters in a fragment, and thus the most steps that a simulation can take
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scenario:
+    """A run before any fault."""
+
+    step_seconds: float  # of the fastest learners
+    num_learners: int
+    num_steps: int  # roughly, if the length is set in epochs
+    num_epochs: int | None
+    data: Literal["table", "stream", "files", "own"]  # the syncer distributes all but the last kind
+    file_sizes: tuple[int, ...]
+    bad_example: int | None  # raises an error when it is collated
+    save_steps: int  # between the checkpoints of a learner
+    has_mirror: bool
+    tape_part_bytes: int
+    links: Quality
+    settings: dict[str, Any]  # of the syncer
+
+    @property
+    def num_examples(self) -> int:
+        return sum(self.file_sizes)
+
+
+def log_uniform(rng: random.Random, low: float, high: float) -> float:
+    return float(f"{math.exp(rng.uniform(math.log(low), math.log(high))):.3g}")
+
+
+def draw_scenario(seed: int) -> Scenario:
+    rng = random.Random(f"{seed} scenario")
+    step_seconds = log_uniform(rng, 0.05, 120.0)
+    num_learners = rng.choice([1, 2, 2, 2, 3])
+    num_steps = rng.randint(24, 44)
+    data = rng.choice(["table", "table", "stream", "files", "files", "own"])
+    num_epochs = rng.choice([None, 1, 1, 2]) if data == "table" else None
+    num_examples = num_steps * num_learners * BATCH_SIZE / (num_epochs or rng.choice([0.3, 0.3, 1.5]))
+    shares = [rng.choice([1, 1, 5]) for _ in range(rng.choice([2, 4, 12]) if data == "files" else 1)]
+    return Scenario(
+        step_seconds=step_seconds,
+        num_learners=num_learners,
+        num_steps=num_steps,
+        num_epochs=num_epochs,
+        data=data,
+        file_sizes=tuple(max(round(num_examples * share / sum(shares)), 9) for share in shares),
+        bad_example=rng.randrange(16) if data != "own" and rng.random() < 0.15 else None,
+        save_steps=rng.randint(4, 12),
+        has_mirror=rng.random() < 0.5,
+        tape_part_bytes=rng.choice([20_000, 1 << 30, 1 << 30]),
+        links=Quality(
+            latency_seconds=log_uniform(rng, 0.001, min(step_seconds, 0.3)),
+            bytes_per_second=round(4 * NUM_MARKS / step_seconds * log_uniform(rng, 0.3, 100.0)),
+            break_chance=rng.choice([0.0, 0.0, 0.002, 0.01]),
+            redial_seconds=max(step_seconds / 4, 0.2),
+        ),
+        settings=_draw_settings(rng, step_seconds, num_learners),
+    )
+
+
+def _draw_settings(rng: random.Random, step_seconds: float, num_learners: int) -> dict[str, Any]:
+    num_fragments = rng.choice([1, 2, 2, 3])
+    interval_seconds = max(step_seconds, 0.5)
+    settings = {
+        "expected_learners": num_learners,
+        "num_fragments": num_fragments,
+        "syncer_shards": rng.choice([1, 1, rng.randint(1, num_fragments), num_fragments]),
+        "sync_every": rng.randint(3, 8),
+        "min_quorum": rng.choice([1, 1, 1, num_learners]),
+        "wire_format": rng.choice(["fp32", "bf16", "int8", "int4"]),
+        "on_arrival": rng.choice(["carry"] * 7 + ["overwrite"]),
+        "merge": rng.choice([None, "average"]),
+        "max_grace_seconds": rng.choice([None, None, 0.0]),
+        "eval_every": rng.choice([None, None, 12]),
+        "save_every": rng.choice([None, None, 15]),
+        "checkpoint_every_seconds": round(interval_seconds * rng.choice([10, 25, 1000])),
+        "mirror_every_seconds": round(interval_seconds * rng.choice([12, 30])),
+        "rollback_window_seconds": round(interval_seconds * rng.choice([0, 20])),
+    }
+    return {name: value for name, value in settings.items() if value is not None}

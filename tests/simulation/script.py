@@ -1,0 +1,208 @@
+"""The training script of a simulated learner. Each step raises a parameter of its own in every fragment by one.
+
+All other steps leave that parameter at zero, and so does any weighting of updates. A model therefore contains a step
+exactly if the step's parameter, its mark, is not zero.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import shutil
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import datasets
+import torch
+from accelerate import Accelerator
+from accelerate.data_loader import prepare_data_loader
+from datasets.iterable_dataset import ExamplesIterable
+from torch.utils.data import DataLoader, IterableDataset
+from transformers import TrainerState
+
+from hf_diloco import DiLoCoPlugin
+from hf_diloco.data.sources.inspection import source_of
+from hf_diloco.data.sources.source import Source
+from hf_diloco.integrations.shared import membership
+from hf_diloco.integrations.shared.position import resumed, run_position
+from hf_diloco.integrations.shared.rescue import saving_on_failure
+from hf_diloco.integrations.trainer.checkpoints import saved_position, set_aside_rolled_back
+from hf_diloco.learner import joining
+from simulation.scenario import BATCH_SIZE, NUM_MARKS, Scenario
+from simulation.scheduler import current_process, scheduler
+
+_SAVE_TOTAL_LIMIT = 2
+_accelerator = cache(partial(Accelerator, cpu=True))
+
+
+class BadExampleError(ValueError):
+    """The scenario's bad example was collated."""
+
+
+class Step(NamedTuple):
+    """An optimizer step that some learner has taken. Its index in the list of all steps is its mark."""
+
+    pid: int
+    examples: list[int]
+    epoch: int
+
+
+@dataclass
+class Job:
+    """The arguments that all learners of a run are started with."""
+
+    address: str
+    num_steps: int
+    num_epochs: int | None
+
+
+class Marks(torch.nn.Module):
+    """A model with one vector for each fragment."""
+
+    def __init__(self, num_fragments: int) -> None:
+        super().__init__()
+        self.marks = torch.nn.ParameterList(torch.zeros(NUM_MARKS) for _ in range(num_fragments))
+        self.arrays = [tensor.detach().numpy() for tensor in self.marks]
+
+    def forward(self, input_ids: torch.Tensor, mark: int, value: float) -> None:
+        for array in self.arrays:
+            array[mark] += value
+
+
+@dataclass
+class Script:
+    """One learner across all of its processes. It resumes from checkpoints and rotates them as Trainer does."""
+
+    scenario: Scenario
+    job: Job
+    learner_id: int
+    output_dir: Path
+    step_seconds: float
+    steps: list[Step]  # shared by all learners
+    pause_seconds: float = 0.0  # added to the next step
+    num_faulty_steps: int = 0  # the next steps write NaN
+    leaves: bool = False
+    final_model: Marks | None = None
+
+    def checkpoints(self) -> list[Path]:
+        return sorted(self.output_dir.glob("checkpoint-*"), key=lambda path: int(path.name.rpartition("-")[2]))
+
+    def main(self) -> None:
+        membership._memberships.clear()  # a real process would have these to itself
+        joining._ended_at.clear()
+        self.final_model = None
+        model, state = self._load()
+        saved = saved_position(state)
+        member = membership.Membership(
+            model,
+            DiLoCoPlugin(syncer=self.job.address, learner_id=self.learner_id, token="ab" * 32),
+            total_steps=self.job.num_steps,
+            steps_from_epochs=self.job.num_epochs is not None,
+            resumed_at=saved["global_step"],
+            is_training=lambda _: True,
+            source=None if self.scenario.data == "own" else partial(self._source, saved),
+        )
+        member.join()
+        args = SimpleNamespace(output_dir=self.output_dir, should_save=True)
+        set_aside_rolled_back(SimpleNamespace(state=state, args=args), member)
+        try:
+            with saving_on_failure(member, partial(self._save, member, model, state)):
+                self._train(member, model, state)
+        except Exception as error:
+            if member.feed is not None:
+                member.feed.fail(error)
+            raise
+        finally:
+            member.end()
+        self.final_model = model if member.holds_global else None
+
+    def _train(self, member: membership.Membership, model: Marks, state: TrainerState) -> None:
+        while not member.has_ended:
+            if member.stop_requested:
+                member.drain()
+                self._save(member, model, state)
+            elif self.leaves:
+                member.leave("its user has stopped it")
+            elif batch := member.next_batch() if member.feed else SimpleNamespace(inputs=[0] * BATCH_SIZE, epoch=0):
+                self._step(model, batch.inputs, batch.epoch)
+                state.global_step += 1
+                member.step(loss=1.0)
+                member.evaluate(self._evaluate)
+                if state.global_step % self.scenario.save_steps == 0:
+                    self._save(member, model, state)
+
+    def _step(self, model: Marks, examples: list[int], epoch: int) -> None:
+        pause_seconds, self.pause_seconds = self.pause_seconds, 0.0
+        scheduler.sleep(pause_seconds + self.step_seconds * scheduler.rng.uniform(0.9, 1.1))
+        assert len(self.steps) < NUM_MARKS, "the run does not end, although its learners keep training"
+        with torch.enable_grad():  # all simulated threads share this flag
+            model(torch.tensor(examples), len(self.steps), math.nan if self.num_faulty_steps else 1.0)
+        self.num_faulty_steps = max(self.num_faulty_steps - 1, 0)
+        self.steps.append(Step(current_process().pid, examples, epoch))
+
+    def _evaluate(self) -> tuple[float, float]:
+        scheduler.sleep(self.step_seconds * scheduler.rng.choice([0.5, 2, 15]))
+        return 1.0, 1.0
+
+    def _load(self) -> tuple[Marks, TrainerState]:
+        model = Marks(self.scenario.settings["num_fragments"])
+        if not (checkpoints := self.checkpoints()):
+            return model, TrainerState()
+        values = torch.frombuffer(bytearray((checkpoints[-1] / "marks").read_bytes()), dtype=torch.float32)
+        for tensor, stored in zip(model.marks, values.split(NUM_MARKS), strict=True):
+            tensor.data.copy_(stored)
+        return model, TrainerState.load_from_json(checkpoints[-1] / "trainer_state.json")
+
+    def _save(self, member: membership.Membership, model: Marks, state: TrainerState) -> str:
+        saved_position(state).update(run_position(member))
+        path = self.output_dir / f"checkpoint-{state.global_step}"
+        path.mkdir(parents=True, exist_ok=True)
+        (path / "marks").write_bytes(b"".join(array.tobytes() for array in model.arrays))
+        (path / "trainer_state.json").write_text(json.dumps(vars(state)))
+        for old in self.checkpoints()[:-_SAVE_TOTAL_LIMIT]:
+            shutil.rmtree(old)
+        return str(path)
+
+    def _source(self, saved: dict[str, Any]) -> Source:
+        loader = DataLoader(
+            _dataset(self.scenario),
+            BATCH_SIZE,
+            shuffle=self.scenario.data == "table",
+            collate_fn=self._collate,
+            generator=torch.Generator().manual_seed(0),
+        )
+        accelerator = _accelerator()
+        return resumed(source_of(prepare_data_loader(loader), accelerator, 1), saved, self.job.num_epochs, (0, 0))
+
+    def _collate(self, rows: list[dict[str, int]]) -> list[int]:
+        examples = [row["id"] for row in rows]
+        if self.scenario.bad_example in examples:
+            raise BadExampleError(f"example {self.scenario.bad_example} is bad")
+        return examples
+
+
+def _dataset(scenario: Scenario) -> Any:
+    if scenario.data == "files":
+        sizes = scenario.file_sizes
+        files = [f"{sum(sizes[:index])}-{sum(sizes[: index + 1])}" for index in range(len(sizes))]
+        return datasets.IterableDataset(ExamplesIterable(_read_files, {"files": files}))
+    rows = [{"id": example} for example in range(scenario.num_examples)]
+    return rows if scenario.data == "table" else _Stream(rows)
+
+
+def _read_files(files: list[str]) -> Iterator[tuple[int, dict[str, int]]]:
+    for name in files:
+        for example in range(*map(int, name.split("-"))):
+            yield example, {"id": example}
+
+
+class _Stream(IterableDataset):
+    def __init__(self, rows: list[dict[str, int]]) -> None:
+        self._rows = rows
+
+    def __iter__(self) -> Iterator[dict[str, int]]:
+        return iter(self._rows)

@@ -1,0 +1,88 @@
+"""Runs the simulation of one seed, and describes its outcome."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import io
+import os
+import random
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+from simulation import seams
+from simulation.checks import FinishedRun
+from simulation.faults import draw_faults
+from simulation.mirror_checks import check_mirror
+from simulation.scenario import Scenario, draw_scenario
+from simulation.scheduler import current_process, scheduler
+from simulation.threads import Thread
+from simulation.world import World
+
+_PATIENCE_STEPS, _PATIENCE_SECONDS = 600, 1000.0  # for the end of a run after its last fault
+
+
+class Outcome(NamedTuple):
+    scenario: Scenario
+    faults: list[str]
+    problems: list[str]
+    log: list[tuple[float, bool, str]]
+
+    @property
+    def digest(self) -> str:
+        """A checksum of the times of all events, which is the same whenever the seed is repeated."""
+        return hashlib.sha256(repr([seconds for seconds, _, _ in self.log]).encode()).hexdigest()[:8]
+
+    def schedule(self, *, with_logs: bool) -> str:
+        lines = [f"{name}: {value}" for name, value in dataclasses.asdict(self.scenario).items()]
+        lines += [f"{seconds:10.2f} s  {text}" for seconds, is_detail, text in self.log if with_logs or not is_detail]
+        return "\n".join(lines)
+
+
+def simulate(seed: int, directory: Path) -> Outcome:
+    """Simulate a seed in an empty directory. Call `seams.install` first."""
+    os.chdir(directory)
+    torch.default_generator.manual_seed(0)
+    scheduler.reset(seed)
+    scenario = draw_scenario(seed)
+    seams.stretch_polling(scenario.step_seconds)
+    seams.replace("syncer.disk.tape_parts:PART_BYTES", scenario.tape_part_bytes)
+    world = World(scenario, random.Random(f"{seed} faults"))
+    operator = scheduler.new_process("operator")
+    Thread(partial(_operate, world), process=operator).start()
+    with contextlib.redirect_stdout(io.StringIO()):
+        scheduler.run(operator)
+    return Outcome(scenario, world.main.faults, scheduler.problems, scheduler.log)
+
+
+def _operate(world: World) -> None:
+    world.main.start()
+    _inject_faults(world)
+    patience = _PATIENCE_STEPS + _PATIENCE_SECONDS / world.scenario.step_seconds
+    if world.wait_until(lambda: all(run.syncer.is_done for run in world.runs), patience):
+        for run in world.runs:
+            FinishedRun(world, run).check()
+        if world.scenario.has_mirror:
+            check_mirror(world)
+    else:
+        status = next(run for run in world.runs if not run.syncer.is_done).status()
+        scheduler.fail(f"end: the run is still {status.state!r} at step {status.outer_step}\n{status}")
+    current_process().kill()
+
+
+def _inject_faults(world: World) -> None:
+    run, scenario = world.main, world.scenario
+    faults = draw_faults(world)
+    for fault in faults:
+        scheduler.sleep(scenario.step_seconds * world.rng.uniform(0, 3))
+        if world.rng.random() < (0.6 if run.faults else 0.95):  # otherwise it overlaps with the last one
+            share = world.rng.uniform(0, 2 / (1 + len(faults)))
+            goal = len(world.steps) + share * scenario.num_steps * scenario.num_learners
+            world.wait_until(lambda goal=goal: len(world.steps) > goal or run.syncer.is_done, _PATIENCE_STEPS)
+        scheduler.note(f"FAULT: {fault.__name__.replace('_', ' ')}")
+        run.faults.append(fault.__name__)
+        fault(world, run)

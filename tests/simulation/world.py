@@ -1,0 +1,123 @@
+"""The processes of a simulation, and its own record of what they have trained and sent."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from hf_diloco.core import messages as ms
+from hf_diloco.core.shards import STOPPED_WAITING
+from hf_diloco.errors import SyncerUnreachableError
+from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.status_file import Status
+from simulation.disk import ROOT, disk
+from simulation.network import network
+from simulation.scenario import Scenario, log_uniform
+from simulation.scheduler import current_process, scheduler
+from simulation.script import BadExampleError, Job, Script, Step
+from simulation.services import Service, hf_diloco
+from simulation.store import Bucket, buckets
+
+
+class World:
+    """The main run, its mirror, and any runs that were copied from it."""
+
+    def __init__(self, scenario: Scenario, rng: random.Random) -> None:
+        self.scenario = scenario
+        self.rng = rng
+        self.steps: list[Step] = []
+        self.updates: dict[tuple[str, int], tuple[ms.Update, Tensor]] = {}  # by id and fragment
+        self.bucket = buckets["mirror"] = Bucket(request_seconds=scenario.step_seconds * log_uniform(rng, 0.001, 0.1))
+        self.expired_at = -1.0  # when the mirror last lost an object
+        self.user_files: dict[str, bytes] = {}  # in the mirror
+        self.only_copies: list[bytes] = []  # the learners' last checkpoints of a run that was lost
+        self.runs: list[Run] = []
+        disk.reset(flush_seconds=scenario.step_seconds * log_uniform(rng, 0.0005, 0.02))
+        network.reset(scenario.links, self._observe)
+        mirror = {"mirror": "simulated://mirror"} if scenario.has_mirror else {}
+        self.main = Run(self, "main", scenario.settings | mirror, scenario.num_learners)
+
+    def _observe(self, message: ms.Message, payload: Tensor | None) -> None:
+        if isinstance(message, ms.Update):
+            self.updates[message.update_id, message.fragment_index] = message, payload.clone()
+
+    def wait_until(self, condition: Callable[[], object], num_steps: float) -> bool:
+        """Wait for at most the time of ``num_steps`` steps, and return whether the condition holds."""
+        deadline = scheduler.now + num_steps * self.scenario.step_seconds
+        while not (holds := condition()) and scheduler.now < deadline:
+            scheduler.sleep(self.scenario.step_seconds * self.rng.uniform(0.5, 1.5))
+        return bool(holds)
+
+
+class Run:
+    """A syncer, its shards and its learners."""
+
+    def __init__(self, world: World, name: str, options: dict[str, Any], num_learners: int) -> None:
+        world.runs.append(self)
+        self.world = world
+        self.name = name
+        self.options = options  # of `hf-diloco syncer`
+        self.disks = ROOT / name  # has a directory for the syncer, and one for each shard
+        self.path = self.disks / "syncer"
+        self.first_mark = 0  # earlier steps belong to a run that was lost
+        self.faults: list[str] = []
+        self._port = 1000 * len(world.runs)
+        self.job = Job(f"127.0.0.1:{self._port}", world.scenario.num_steps, world.scenario.num_epochs)
+        self.syncer = self._service("syncer", self._run_syncer)
+        self.syncer.excuses.append(lambda error: STOPPED_WAITING in str(error))
+        self._shards = [
+            self._service(f"shard-{index}", partial(self._run_shard, index))
+            for index in range(1, world.scenario.settings["num_fragments"])
+        ]
+        self.learners: dict[Service, Script] = {}
+        for _ in range(num_learners):
+            self.add_learner()
+
+    @property
+    def servers(self) -> list[Service]:
+        return [self.syncer, *self._shards[: self.options["syncer_shards"] - 1]]
+
+    @property
+    def services(self) -> list[Service]:
+        return [*self.servers, *self.learners]
+
+    @property
+    def directory(self) -> RunDirectory:
+        return RunDirectory(self.path, create=False)
+
+    def status(self) -> Status:
+        return self.directory.load_status() if self.path.exists() else Status()
+
+    def start(self) -> None:
+        for service in self.services:
+            if service not in self.learners or not self.learners[service].leaves:
+                service.start()
+
+    def add_learner(self) -> Service:
+        world, learner_id = self.world, len(self.learners)
+        step_seconds = world.scenario.step_seconds * world.rng.choice([1, 1, 1, 1.3, 4] if learner_id else [1])
+        output_dir = ROOT / "learners" / f"{self.name}-{learner_id}"
+        script = Script(world.scenario, self.job, learner_id, output_dir, step_seconds, world.steps)
+        service = self._service(f"learner-{learner_id}", partial(self._run_learner, script))
+        service.excuses.append(lambda error: isinstance(error, SyncerUnreachableError | BadExampleError))
+        self.learners[service] = script
+        return service
+
+    def _service(self, name: str, main: Callable[[], bool]) -> Service:
+        return Service(f"{self.name}/{name}", main, self.world.scenario.step_seconds)
+
+    def _run_syncer(self) -> bool:
+        return hf_diloco("syncer", listen=self.job.address, run_dir=self.path, no_tls=True, **self.options) == 0
+
+    def _run_shard(self, index: int) -> bool:
+        listen = f"127.0.0.1:{self._port + index}"
+        hf_diloco("shard", self.job.address, index=index, shard_dir=ROOT / current_process().name, listen=listen)
+        return self.syncer.is_done
+
+    def _run_learner(self, script: Script) -> bool:
+        script.main()
+        return script.final_model is not None or script.leaves
