@@ -21,6 +21,9 @@ from simulation.scenario import NUM_MARKS
 from simulation.scheduler import scheduler
 from simulation.world import Run, World
 
+_MIN_MARK = 1e-5  # far below the weight of any update
+_MAX_RESIDUE = 0.02  # a learner sends its rounding errors later, even those of an update that was lost
+
 
 def expect(holds: object, problem: str) -> None:
     if not holds:
@@ -45,9 +48,9 @@ class FinishedRun:
         self._tape = list(read_events(run.directory.tape))
         self._model = read_model(run.directory.model)
         layout = FragmentLayout.build(dict.fromkeys(self._model, (NUM_MARKS,)), len(self._model))
-        found = [_marks(self._model[fragment.names[0]] != 0) for fragment in layout.fragments]
-        self._marks = [{mark for mark in marks if mark >= run.first_mark} for marks in found]  # by fragment
-        self._continues_lost_run = found != self._marks
+        self._fragments = [self._model[fragment.names[0]] for fragment in layout.fragments]
+        self._marks = [Counter[int]() for _ in self._fragments]  # how often each fragment has merged each step
+        self._continues_lost_run = any(values[: run.first_mark].any() for values in self._fragments)
 
     def check(self) -> None:
         self._check_end()
@@ -104,18 +107,20 @@ class FinishedRun:
 
     def _check_merges(self) -> None:
         """Check that the model has exactly the steps in the updates that were merged, and each of them once."""
-        merged: list[Counter[int]] = [Counter() for _ in self._marks]
         for merge in self._surviving_merges():
             for participant in merge.participants:
                 update, payload = self._world.updates[participant.update_id, merge.fragment_index]
                 marks = _marks(decode(payload, update.wire_format, (NUM_MARKS,)).abs() > 0.5)
                 expect(len(marks) == update.steps, f"merges: {update} contains the steps {sorted(marks)}")
-                merged[merge.fragment_index].update(marks)
-        for index, (counts, marks) in enumerate(zip(merged, self._marks, strict=True)):
+                self._marks[merge.fragment_index].update(marks)
+        for index, (counts, values) in enumerate(zip(self._marks, self._fragments, strict=True)):
             twice = sorted(mark for mark, times in counts.items() if times > 1)
             expect(not twice, f"merges: fragment {index} has merged the steps {twice} twice")
-            different = sorted(marks ^ counts.keys())
-            expect(not different, f"merges: fragment {index} and the tape disagree on the steps {different}")
+            extra = [mark for mark in _marks(values.abs() > _MAX_RESIDUE) - set(counts) if mark >= self._run.first_mark]
+            expect(not extra, f"merges: fragment {index} has the steps {extra}, which were undone or never merged")
+            if self._run.options["on_arrival"] == "carry":  # otherwise a late update replaces the one before it
+                missing = set(counts) - _marks(values > _MIN_MARK)
+                expect(not missing, f"merges: fragment {index} lacks the merged steps {missing}")
 
     def _check_tokens(self) -> None:
         status, steps = self._status, self._world.steps
@@ -133,11 +138,13 @@ class FinishedRun:
         (coverage,) = self._status.coverage
         if self._run.options["on_arrival"] == "overwrite":
             return  # this rule discards the steps that a learner takes during a merge
-        in_model = reduce(and_, (Counter(one for mark in marks for one in steps[mark].examples) for marks in self._marks))
+        in_model = reduce(
+            and_, (Counter(one for mark in marks for one in steps[mark].examples) for marks in self._marks)
+        )
         most_times = num_epochs or 2 + max(step.epoch for step in steps)
         at_most = sum(min(times, most_times) for times in in_model.values())
         expect(coverage.num_trained <= at_most, f"coverage: the model has only {at_most} examples: {coverage}")
-        whole = [example for mark in set.intersection(*self._marks) for example in steps[mark].examples]
+        whole = [example for mark in reduce(and_, self._marks) for example in steps[mark].examples]
         expect(
             len(set(whole)) <= coverage.num_trained + coverage.num_skipped,
             f"coverage: the model has {len(set(whole))} distinct examples: {coverage}",

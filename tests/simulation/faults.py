@@ -142,13 +142,13 @@ def roll_back(world: World, run: Run) -> None:
 
 def extend(world: World, run: Run) -> None:
     """Lengthen the run, before or after it has finished."""
-    if run.job.num_epochs is not None or world.rng.random() < 0.5:
-        if not world.wait_until(lambda: run.syncer.is_done, 200):
-            return
+    waits_for_end = run.job.num_epochs is not None or world.rng.random() < 0.5
+    if waits_for_end and not world.wait_until(lambda: run.syncer.is_done, 200):
+        return
     _stop(world, [*run.learners, *run.servers])
     run.options["extend"] = True
     if run.job.num_epochs is None:
-        run.options["total_steps"] = run.job.num_steps = run.job.num_steps + 12
+        run.options["total_steps"] = run.job.num_steps = run.job.num_steps + 8
     else:
         run.job.num_epochs += 1
     _restart(world, run)

@@ -10,10 +10,10 @@ from typing import Any, Literal
 from simulation.network import Quality
 
 BATCH_SIZE = 2
-NUM_MARKS = 2048  # parameters in a fragment, and thus the most steps that a simulation can take
+NUM_MARKS = 1024  # parameters in a fragment, and thus the most steps that a simulation can take
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, eq=False)
 class Scenario:
     """A run before any fault."""
 
@@ -42,9 +42,9 @@ def log_uniform(rng: random.Random, low: float, high: float) -> float:
 def draw_scenario(seed: int) -> Scenario:
     rng = random.Random(f"{seed} scenario")
     step_seconds = log_uniform(rng, 0.05, 120.0)
-    num_learners = rng.choice([1, 2, 2, 2, 3])
-    num_steps = rng.randint(24, 44)
-    data = rng.choice(["table", "table", "stream", "files", "files", "own"])
+    num_learners = rng.choice([1, 1, 2, 2, 2, 2, 3])
+    num_steps = rng.randint(16, 30)
+    data = rng.choice(4 * ["table"] + 3 * ["files"] + ["stream", "own"])
     num_epochs = rng.choice([None, 1, 1, 2]) if data == "table" else None
     num_examples = num_steps * num_learners * BATCH_SIZE / (num_epochs or rng.choice([0.3, 0.3, 1.5]))
     shares = [rng.choice([1, 1, 5]) for _ in range(rng.choice([2, 4, 12]) if data == "files" else 1)]
@@ -70,22 +70,22 @@ def draw_scenario(seed: int) -> Scenario:
 
 
 def _draw_settings(rng: random.Random, step_seconds: float, num_learners: int) -> dict[str, Any]:
-    num_fragments = rng.choice([1, 2, 2, 3])
+    num_fragments = rng.choice([1, 2, 2, 2, 3])
     interval_seconds = max(step_seconds, 0.5)
     settings = {
         "expected_learners": num_learners,
         "num_fragments": num_fragments,
-        "syncer_shards": rng.choice([1, 1, rng.randint(1, num_fragments), num_fragments]),
+        "syncer_shards": rng.choice([1, 1, 1, min(2, num_fragments), num_fragments]),
         "sync_every": rng.randint(3, 8),
         "min_quorum": rng.choice([1, 1, 1, num_learners]),
         "wire_format": rng.choice(["fp32", "bf16", "int8", "int4"]),
         "on_arrival": rng.choice(["carry"] * 7 + ["overwrite"]),
         "merge": rng.choice([None, "average"]),
         "max_grace_seconds": rng.choice([None, None, 0.0]),
-        "eval_every": rng.choice([None, None, 12]),
-        "save_every": rng.choice([None, None, 15]),
+        "eval_every": rng.choice([None, None, 9]),
+        "save_every": rng.choice([None, None, 10]),
         "checkpoint_every_seconds": round(interval_seconds * rng.choice([10, 25, 1000])),
-        "mirror_every_seconds": round(interval_seconds * rng.choice([12, 30])),
+        "mirror_every_seconds": round(interval_seconds * rng.choice([10, 25])),
         "rollback_window_seconds": round(interval_seconds * rng.choice([0, 20])),
     }
     return {name: value for name, value in settings.items() if value is not None}

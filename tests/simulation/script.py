@@ -11,7 +11,7 @@ import math
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -168,21 +168,19 @@ class Script:
         return str(path)
 
     def _source(self, saved: dict[str, Any]) -> Source:
-        loader = DataLoader(
-            _dataset(self.scenario),
-            BATCH_SIZE,
-            shuffle=self.scenario.data == "table",
-            collate_fn=self._collate,
-            generator=torch.Generator().manual_seed(0),
-        )
-        accelerator = _accelerator()
-        return resumed(source_of(prepare_data_loader(loader), accelerator, 1), saved, self.job.num_epochs, (0, 0))
+        return resumed(_describe_data(self.scenario), saved, self.job.num_epochs, (0, 0))
 
-    def _collate(self, rows: list[dict[str, int]]) -> list[int]:
+
+@lru_cache(1)  # fingerprinting the same data in every process would take a tenth of the time
+def _describe_data(scenario: Scenario) -> Source:
+    def collate(rows: list[dict[str, int]]) -> list[int]:
         examples = [row["id"] for row in rows]
-        if self.scenario.bad_example in examples:
-            raise BadExampleError(f"example {self.scenario.bad_example} is bad")
+        if scenario.bad_example in examples:
+            raise BadExampleError(f"example {scenario.bad_example} is bad")
         return examples
+
+    loader = DataLoader(_dataset(scenario), BATCH_SIZE, shuffle=scenario.data == "table", collate_fn=collate)
+    return source_of(prepare_data_loader(loader), _accelerator(), 1)
 
 
 def _dataset(scenario: Scenario) -> Any:

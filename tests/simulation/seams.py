@@ -5,6 +5,7 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import fcntl
+import functools
 import logging
 import os
 import pkgutil
@@ -14,6 +15,7 @@ import signal
 import sys
 import threading
 import time
+import typing
 import uuid
 import warnings
 from types import ModuleType, SimpleNamespace
@@ -111,6 +113,7 @@ def _substitutes() -> dict[object, object]:
         secrets: SimpleNamespace(token_hex=lambda size: scheduler.rng.randbytes(size).hex()),
         uuid: _like(uuid, uuid4=lambda: uuid.UUID(bytes=scheduler.rng.randbytes(16))),
         os: _like(os, fsync=disk.fsync, fdatasync=disk.fsync, getpid=lambda: current_process().pid, kill=send_signal),
+        typing: _like(typing, get_type_hints=functools.cache(typing.get_type_hints)),  # only saves time
         fcntl: _like(fcntl, flock=disk.flock),
         signal: _like(
             signal,
