@@ -59,6 +59,7 @@ def test_old_runs_support_status_report_and_export(hf_diloco, tmp_path, release,
     assert hf_diloco("report", run, "--out", tmp_path / "report.html")[0] == 0
     report = (tmp_path / "report.html").read_text()
     assert "2 learners" in report
+    assert f"<b>{short(sum(row['tokens_merged'] for row in status['learners']))}</b><p>tokens merged" in report
     assert f"<b>{short(status['bytes_received'] + status['bytes_sent'])}B</b><p>syncer network traffic" in report
 
     assert hf_diloco("export", run, tmp_path / "exported")[0] == 0

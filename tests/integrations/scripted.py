@@ -4,6 +4,8 @@ import contextlib
 
 import torch
 
+from hf_diloco.core.ancestry import Ancestry
+
 
 class ScriptedLearner:
     """A fake learner that skips global steps and ends the run at the steps chosen by the test."""
@@ -18,6 +20,7 @@ class ScriptedLearner:
     has_peers = False
     has_failed = False
     run_key = ""
+    ancestry = Ancestry()
     versions = ()  # no merge ever arrives
     published = contextlib.nullcontext
     data_plan = None  # a run without data distribution
@@ -32,6 +35,7 @@ class ScriptedLearner:
         steps_from_epochs,
         num_shards,
         resumed_at,
+        resumed_from,
         files,
         optimizer,
         link,

@@ -11,7 +11,8 @@ import torch
 from accelerate.utils import ProjectConfiguration
 from test_attached_loop import PER_EPOCH, SIZE, Script, accelerator, assert_rejected, epochs  # noqa: F401
 
-from hf_diloco.errors import LearnerRefusedError
+from hf_diloco.core.ancestry import Ancestry, Fork
+from hf_diloco.errors import ConfigError, LearnerRefusedError
 from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.state_directories import STATE_FILE
 from hf_diloco.integrations.shared.position import GONE_BACK
@@ -160,6 +161,18 @@ def test_rejected_loop_saves_although_its_script_does_not(run, start, scripted, 
     assert saved["global_step"] == 7
 
 
+def test_branch_does_not_save_among_the_states_of_its_parent(run, start, scripted, tmp_path):
+    run, scripted.run_key = run(), "a/0/3"
+    train(script := start(run), 2)
+    script.accelerator.save_state(tmp_path / "out" / "step_2")
+    detach(script)
+    scripted.run_key, scripted.ancestry = "b/0/3", Ancestry("b", (Fork("branch", "a", 2, 2),))
+    train(script := start(run), 2)
+    with pytest.raises(ConfigError, match="their own output directory"):
+        script.accelerator.save_state(tmp_path / "out" / "step_4")
+    assert os.listdir(tmp_path / "out") == ["step_2"]
+
+
 def test_rollback_sets_newer_states_aside(run, start, scripted, tmp_path):
     run, out = run(), tmp_path / "out"
     scripted.run_key = "a/0/3"
@@ -170,6 +183,7 @@ def test_rollback_sets_newer_states_aside(run, start, scripted, tmp_path):
             script.accelerator.save_state(out / f"step_{step}")
         detach(script)
     scripted.run_key, scripted.starts_at = "a/1/3", 2
+    scripted.ancestry = Ancestry("a", (Fork("rollback", "a", 2, 1),))
     script = start(run)
     script.accelerator.load_state(out / "step_5")
     next(iter(script.loader))

@@ -11,8 +11,9 @@ from transformers import TrainerCallback
 from transformers.integrations import TensorBoardCallback
 
 from hf_diloco import DiLoCoCallback
+from hf_diloco.core.ancestry import Ancestry, Fork
 from hf_diloco.core.data_records import DataSpec
-from hf_diloco.errors import LearnerRefusedError
+from hf_diloco.errors import ConfigError, LearnerRefusedError
 from hf_diloco.integrations.shared.position import GONE_BACK, start_position
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing`:FutureWarning")]
@@ -79,15 +80,35 @@ def test_rejected_learner_saves_before_it_fails(tmp_path, scripted):
     assert saved["global_step"] == 42
 
 
-@pytest.mark.parametrize(("run_key", "is_rollback"), [("a/1/100", True), ("a/0/200", False), ("b/1/100", False)])
-def test_rollback_sets_newer_checkpoints_aside(tmp_path, scripted, run_key, is_rollback):
+@pytest.mark.parametrize("resume", [None, "checkpoint-6"])
+def test_checkpoints_of_another_run_outlast_saving_and_rotation(tmp_path, scripted, resume):
+    scripted.run_key, scripted.ends_at = "a/0/100", 6
+    own = Path(train(tmp_path).args.output_dir)
+    before = sorted(path.read_bytes() for path in own.glob("checkpoint-*/*"))
+    scripted.run_key, scripted.ancestry, scripted.starts_at = "b/0/100", Ancestry("b"), 0
+    train(tmp_path, resume=resume, save_total_limit=1)
+    assert len(list(own.glob("checkpoint-*"))) == 1
+    assert sorted(path.read_bytes() for path in own.glob(f"{GONE_BACK}/*/*")) == before
+
+
+def test_branch_needs_its_own_output_directory(tmp_path, scripted):
+    scripted.run_key, scripted.ends_at = "a/0/100", 2
+    train(tmp_path)
+    scripted.ancestry = Ancestry("b", (Fork("branch", "a", 2, 2),))
+    with pytest.raises(ConfigError, match=r"checkpoint-2 belongs to the run .* their own output directory"):
+        train(tmp_path)
+
+
+@pytest.mark.parametrize(("kind", "starts_at"), [("rollback", 2), ("rollback", 7), ("restore", 2)])
+def test_rollback_sets_newer_checkpoints_aside(tmp_path, scripted, kind, starts_at):
     class SeesOptimizer(TrainerCallback):
         def on_train_begin(self, args, state, control, optimizer=None, **kwargs):
             self.has_state = bool(optimizer.state)
 
     scripted.run_key, scripted.ends_at = "a/0/100", 6
     train(tmp_path)
-    scripted.run_key, scripted.starts_at, scripted.ends_at = run_key, 2, 3
+    is_rollback, scripted.ancestry = kind == "rollback", Ancestry("a", (Fork(kind, "a", 2, 1),))
+    scripted.starts_at, scripted.ends_at = starts_at, starts_at + 1
     own = Path(train(tmp_path, seen := SeesOptimizer(), resume="checkpoint-6", save_strategy="no").args.output_dir)
     assert sorted(path.name[-1] for path in own.glob("checkpoint-*")) == (["2"] if is_rollback else ["2", "4", "6"])
     assert len(list(own.glob(f"{GONE_BACK}/*/optimizer.pt"))) == 2 * is_rollback

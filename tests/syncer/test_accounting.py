@@ -5,8 +5,12 @@ import json
 import pytest
 from tapes import merge_of, update
 
-from hf_diloco.core.messages import Hello, Progress
+from hf_diloco import SyncerConfig
+from hf_diloco.core.messages import Hello, Progress, Version
+from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
 from hf_diloco.syncer.accounting import Account, Ledger, Rate
+from hf_diloco.syncer.admission import RunSpec
+from hf_diloco.syncer.disk.events import Participant
 from hf_diloco.syncer.disk.saved_run import Facts, History
 
 pytestmark = pytest.mark.fast
@@ -19,8 +23,15 @@ def begin(account, incarnation):
     )  # fmt: skip
 
 
-def report(account, tokens, *, overwritten=0):
-    progress = Progress(global_step=1, steps=1, tokens=tokens, step_seconds=1.0, tokens_overwritten=overwritten)
+def report(account, tokens, *, overwritten=0, accounted=0):
+    progress = Progress(
+        global_step=1,
+        steps=1,
+        tokens=tokens,
+        step_seconds=1.0,
+        tokens_overwritten=overwritten,
+        tokens_accounted=accounted,
+    )
     account.report(progress)
 
 
@@ -134,3 +145,53 @@ def test_process_that_returns_after_it_was_summed_up_is_counted_once():
         status = ledger.status({}, 0.0)
         assert (status.departed_learners, status.departed_tokens_trained, status.departed_tokens_merged) == (0, 0, 0)
         assert tokens(ledger.account(1)) == (num_tokens, 70, 0)
+
+
+def test_merges_that_only_the_learner_remembers_are_lost_at_once():
+    ledger = Ledger(2)
+    begin(ledger.account(1), "a")
+    merge(ledger, "a", 200)
+    report(ledger.account(1), 500, overwritten=10, accounted=460)
+    assert ledger.status({}, 0.0).tokens == (100, 40, 360, 0)
+    merge(ledger, "a", 60)
+    report(ledger.account(1), 500, overwritten=10, accounted=460)  # it has not received that merge yet
+    assert ledger.status({}, 0.0).tokens == (130, 10, 360, 0)
+
+
+@pytest.mark.parametrize("is_retired", [False, True])
+def test_rollback_counts_no_token_as_both_lost_and_undone(is_retired):
+    kept, later = Ledger(2), Ledger(2)
+    for ledger in (kept, later):
+        begin(ledger.account(1), "a")
+        merge(ledger, "a", 200, trained=150)
+    merge(later, "a", 400, trained=320)
+    if is_retired:
+        later.retire(1)
+    kept.keep_losses_of(later)
+    assert kept.status({}, 0.0).tokens == (100, 0, 20, 0)
+
+
+@pytest.mark.parametrize(("steps", "trained", "is_short"), [(60, 1000, True), (100, 1400, False), (60, 600, False)])
+def test_summary_says_when_losses_left_the_run_short(steps, trained, is_short):
+    hello = Hello(incarnation="a", host="", shapes=(("w", (4,)),), constants_digest="", total_steps=150,
+                  num_shards=None, library_version="", global_step=0, held=())  # fmt: skip
+    ledger = Ledger(1)
+    ledger.add_merge(
+        [
+            Participant(
+                learner_id=1,
+                update_id="a/1",
+                steps=steps,
+                tokens=10 * steps,
+                tokens_trained=trained,
+                anchor=Version(1, 50),
+            )
+        ]
+    )
+    ledger.end()
+    status = ledger.status({}, 0.0)
+    status.tokens_planned = ledger.tokens_planned(RunSpec.from_first(SyncerConfig(), 1, hello))
+    assert status.tokens_planned == 1000, "the run began at step 50"
+    result = RunResult(finished=True, failed_learners={}, model_dir=None, resumable=False)
+    assert any("fewer tokens than planned" in line for line in caveats(result, status, [])) == is_short
+    assert ("tokens: 600 merged, 400 lost; about 1,000 planned" in progress_lines(result, status, 0)) == is_short

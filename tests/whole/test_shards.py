@@ -170,7 +170,7 @@ def test_lost_shard_directory_rolls_back_to_complete_checkpoint(tmp_path, monkey
     world.join()
     torch.testing.assert_close(world.syncer.model()[0], expected, rtol=0, atol=0)
     assert world.syncer.status()["merges"] == stopped.facts.num_merges
-    assert not world.directory.pending_rollback.exists()
+    assert [fork.outer_step for fork in latest_run(world.directory).facts.ancestry.forks] == [step]
     assert not world.directory.fallback.exists()
 
 

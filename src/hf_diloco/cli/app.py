@@ -64,6 +64,7 @@ COMMANDS: dict[str, dict[str, Any]] = {
     "shard": {"no_args_is_help": True},
     "status": {"no_args_is_help": True},
     "evict": {"no_args_is_help": True},
+    "branch": {"no_args_is_help": True},
     "report": {"no_args_is_help": True},
     "doctor": {},
     "replay": {"no_args_is_help": True},

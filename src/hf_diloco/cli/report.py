@@ -41,8 +41,8 @@ def report(
         raise DiLoCoError(f"The event tape cannot be read: {error}") from error
     if not timeline.merges:
         raise DiLoCoError(f"The run in {run_dir} has no merges yet. Try again after training has started.")
-    if status := directory.load_status():  # it also counts late updates, full transfers and deleted parts of the tape
-        timeline.bytes_received, timeline.bytes_sent = status.bytes_received, status.bytes_sent
+    if (status := directory.load_status()).merges:
+        timeline.use_totals_of(status)
     target = out or directory.path / "report.html"
     try:
         target.write_text(page(timeline, run_dir.resolve().name), encoding="utf-8")

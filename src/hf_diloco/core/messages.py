@@ -6,10 +6,11 @@ tensor). Messages with a payload, even an empty one, arrive in order. Messages w
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from hf_diloco._deprecated import moved_attributes
+from hf_diloco.core.ancestry import Ancestry
 from hf_diloco.core.data_records import DataFault, DataPlan, DataSpec, ShardLease, StepData
 from hf_diloco.core.spans import Spans
 
@@ -51,6 +52,8 @@ class Hello:
     apply_lag_steps: int = 0  # extra inner steps that its ranks need to share a global update before applying it
     data: DataSpec | None = None  # the training set, if the syncer should distribute it
     bookmark: str = ""  # from the `DataLease` that its checkpoint holds
+    resumed_at: int = 0  # the global step of its checkpoint
+    run_key: str = ""  # of the last `Welcome`, or before that of its checkpoint
 
     @property
     def arrivals(self) -> list[list[int]]:
@@ -112,6 +115,7 @@ class Progress:
     finished: bool = False  # training has ended and the learner waits for the final parameters
     tokens_overwritten: int = 0  # tokens of discarded local progress, averaged over fragments
     paused_seconds: float = 0.0  # total time that the training thread has spent on synchronization
+    tokens_accounted: int = 0  # tokens that the learner has seen merged or has discarded, averaged over fragments
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -235,6 +239,7 @@ class Welcome:
     shares_constants: bool = False  # the syncer answers NeedConstants
     legacy_digest: str = ""  # of a run that an earlier release started; the learner checks its frozen tensors itself
     run_key: str = ""  # identifies the run and its length, so it changes after an extension or a rollback
+    ancestry: Ancestry = field(default_factory=Ancestry)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -187,7 +187,9 @@ class LearnerState:
 
     def report(self) -> ms.Progress:
         """Return a progress message for the syncer."""
-        return self.counters.report(self.clock.global_step, finished=self._finished or self.released)
+        report = self.counters.report(self.clock.global_step, finished=self._finished or self.released)
+        accounted = sum(fragment.accounted_tokens for fragment in self.fragments) // max(len(self.fragments), 1)
+        return replace(report, tokens_accounted=accounted)
 
     # Connection and messages
 
@@ -200,7 +202,8 @@ class LearnerState:
             fragment.ask = fragment.arrival = fragment.asked_at = None
         held = tuple(fragment.applied.version for fragment in self.fragments)
         applied_at = tuple(fragment.applied.at_step for fragment in self.fragments)
-        return replace(self._hello, global_step=self.clock.global_step, held=held, applied_at=applied_at)
+        hello = replace(self._hello, run_key=self.welcome.run_key) if self.welcome else self._hello
+        return replace(hello, global_step=self.clock.global_step, held=held, applied_at=applied_at)
 
     def link_down(self, now: float) -> None:
         """Record a lost connection. Unmerged steps and received global updates are kept."""

@@ -8,8 +8,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hf_diloco.monitoring.formatting import count, loss, num_skipped, number, shorter, steps
+from hf_diloco.monitoring.formatting import count, loss, num_skipped, number, shorter, steps, tokens_line
 from hf_diloco.syncer.disk.status_file import Status
+
+_TOLERATED_LOSS = 0.01  # of the planned tokens
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,15 +50,15 @@ def progress_lines(result: RunResult, status: Status, seconds: float) -> list[st
     lines = [f"The run {ending} after {elapsed}: global {steps(status)}"]
     if not status.merges:
         return lines
-    num_tokens = status.departed_tokens_merged + sum(row.tokens_merged for row in status.learners)
-    trained = f"Trained on {count(num_tokens)} tokens"
+    trained = f"Trained on {count(status.tokens.merged)} tokens"
     if status.coverage:
         trained += f" in {count(sum(dataset.num_trained for dataset in status.coverage))} examples"
     if losses := [value for row in status.learners if (value := number(row.loss)) is not None]:
         trained += f"; last training loss {loss(statistics.fmean(losses))}"
     if status.eval_loss is not None:
         trained += f"; last evaluation loss {loss(status.eval_loss)}"
-    return [*lines, trained, f"{count(status.merges)} merges, mean participants {status.mean_participants or 0:.2f}"]
+    lines += filter(None, [trained, tokens_line(status)])
+    return [*lines, f"{count(status.merges)} merges, mean participants {status.mean_participants or 0:.2f}"]
 
 
 def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> list[str]:
@@ -83,7 +85,18 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
             f"{_learners(interrupted)} missed steps, so the run trained on fewer tokens than planned. To make up "
             "for them, extend it."
         )
+    elif _has_lost_planned_tokens(status):
+        lines.append(
+            "Progress was lost, so the run trained on fewer tokens than planned. To make up for it, extend it."
+        )
     return lines
+
+
+def _has_lost_planned_tokens(status: Status) -> bool:
+    """Return whether losses left a run short. Lost steps may have been repeated, and slow learners lose nothing."""
+    planned, tokens = status.tokens_planned, status.tokens
+    overwritten = sum(row.tokens_overwritten for row in status.learners if not row.resets)  # as the settings ask
+    return planned is not None and min(planned - tokens.merged, tokens.lost - overwritten) > _TOLERATED_LOSS * planned
 
 
 def interrupted_learners(status: Status) -> list[int]:

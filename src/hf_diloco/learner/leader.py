@@ -64,6 +64,7 @@ class Leader(Rank):
         ranks: The object used to communicate with the other ranks of a multi-process learner.
         data: A description of the training set, if the syncer distributes the data.
         bookmark: The position in a stream of shards that the checkpoint holds. A new run starts there.
+        resumed_from: The run key that the checkpoint holds.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class Leader(Rank):
         ranks: Ranks | None = None,
         data: DataSpec | None = None,
         bookmark: str = "",
+        resumed_from: str = "",
     ) -> None:
         super().__init__(parameters, plugin, ranks or OneRank(), optimizer)
         assert self._ranks.rank == 0
@@ -104,6 +106,8 @@ class Leader(Rank):
             apply_lag_steps=self._ranks.lag_steps,
             data=data,
             bookmark=bookmark,
+            resumed_at=resumed_at,
+            run_key=resumed_from,
         )
         link = link or rpc_link(plugin, self._incarnation)
         self._exchange = Exchange(self.learner_id, link, hello, self.clock, pins=parameters.is_on_accelerator)

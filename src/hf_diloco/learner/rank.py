@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from hf_diloco._deprecated import renamed
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core import messages as ms
+from hf_diloco.core.ancestry import Ancestry
 from hf_diloco.core.data_records import DataPlan
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.pace import Clock
@@ -84,6 +85,11 @@ class Rank(ABC):
     def run_key(self) -> str:
         """An identifier of the run and its length, or an empty string if it is unknown."""
         return self._welcome.run_key if self._welcome else ""
+
+    @property
+    def ancestry(self) -> Ancestry:
+        """The id and the forks of the run. Available after joining."""
+        return self._welcome.ancestry if self._welcome else Ancestry()
 
     @property
     def interrupted(self) -> bool:

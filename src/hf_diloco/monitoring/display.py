@@ -26,6 +26,7 @@ from hf_diloco.monitoring.formatting import (
     shorter,
     start_gate,
     steps_line,
+    tokens_line,
     word,
 )
 from hf_diloco.monitoring.periodic import PeriodicStatus
@@ -137,4 +138,6 @@ def _render_learners(status: Status) -> list[ConsoleRenderable]:
         notes.append(Text(f"and {num_hidden} more (see status --json)"))
     if departed := departed_line(status):
         notes.append(Text(departed, "dim"))
+    if tokens := tokens_line(status):
+        notes.append(Text(tokens, "dim"))
     return [table, *notes]

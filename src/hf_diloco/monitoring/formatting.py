@@ -32,7 +32,9 @@ def plain_lines(status: StatusLike) -> list[str]:
     status = as_status(status)
     details = [network_line(status), evaluation_line(status), mirror_line(status)]
     learners = [_learner_line(learner, status) for learner in status.learners]
-    return _below_headline(status, [*details, *learners, departed_line(status), *coverage_lines(status)])
+    return _below_headline(
+        status, [*details, *learners, departed_line(status), tokens_line(status), *coverage_lines(status)]
+    )
 
 
 def brief_lines(status: Status) -> list[str]:
@@ -107,6 +109,17 @@ def coverage_lines(status: Status) -> list[str]:
 def num_skipped(status: Status) -> int:
     """Return the number of examples and files that the run has skipped."""
     return sum(dataset.num_skipped + dataset.num_skipped_files for dataset in status.coverage)
+
+
+def tokens_line(status: Status) -> str:
+    """Account for the run's tokens if any were lost or undone. Otherwise return an empty string."""
+    tokens = status.tokens
+    if not tokens.lost and not tokens.undone:
+        return ""
+    planned = f"; about {count(status.tokens_planned)} planned" if status.tokens_planned else ""
+    return (
+        f"tokens: {', '.join(f'{count(value)} {name}' for name, value in tokens._asdict().items() if value)}{planned}"
+    )
 
 
 def departed_line(status: Status) -> str:

@@ -209,7 +209,10 @@ def details(timeline: Timeline) -> list[Figure]:
     time = _TimeAxis(timeline)
     at = _merges(timeline, "at")
     tokens = _small_figure("Tokens", time)
-    for name, color in (("merged", _TEAL), ("pending", _STATES["recovering"][1]), ("lost", _STATES["dead"][1])):
+    colors = {"merged": _TEAL, "pending": _STATES["recovering"][1], "lost": _STATES["dead"][1]}
+    if timeline.tokens.undone:
+        colors["undone"] = _STATES["away"][1]
+    for name, color in colors.items():
         values = [getattr(merge.tokens, name) for merge in timeline.merges]
         _line(
             tokens,

@@ -30,6 +30,8 @@ def page(timeline: Timeline, title: str) -> str:
         "tokens merged": short(tokens.merged),
         "of trained tokens merged": f"{100 * tokens.merged / trained:.1f} %" if trained else "–",
         "tokens lost": short(tokens.lost),
+        **({"tokens undone by rollbacks": short(tokens.undone)} if tokens.undone else {}),
+        **({"tokens planned (estimate)": short(timeline.tokens_planned)} if timeline.tokens_planned else {}),
         "syncer network traffic": short(timeline.bytes_received + timeline.bytes_sent) + "B",
     }
     state = "finished" if timeline.has_finished else "not finished"

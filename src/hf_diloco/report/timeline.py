@@ -13,8 +13,10 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 from hf_diloco._deprecated import renamed
+from hf_diloco.core.ancestry import Fork
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.status_file import Status, Tokens
 
 MAX_SAMPLES = 4096  # merges that a timeline keeps, which is several for each point of a chart
 
@@ -31,6 +33,7 @@ class IncidentKind(str, Enum):
     INVALID_UPDATE = "sent an invalid update"
     INJECTED = "injected fault"
     WARNED = "warned"
+    CONTINUED = "continued from a checkpoint"
 
     __str__ = str.__str__
 
@@ -51,7 +54,7 @@ class Incident:
     @property
     def is_fault(self) -> bool:
         """Whether this is a failure or rejection, as opposed to a warning or a planned stop."""
-        return self.what not in (IncidentKind.WARNED, IncidentKind.STOPPED)
+        return self.what not in (IncidentKind.WARNED, IncidentKind.STOPPED, IncidentKind.CONTINUED)
 
 
 class StateSpan(NamedTuple):
@@ -79,14 +82,6 @@ class Merge(NamedTuple):
     def num_participants(self) -> int:
         """The number of learners in the merge."""
         return len(self.learner_ids)
-
-
-class Tokens(NamedTuple):
-    """The number of merged, pending and lost tokens, averaged over all fragments."""
-
-    merged: float
-    pending: float
-    lost: float
 
 
 @dataclass
@@ -139,11 +134,17 @@ class Timeline:
     _merged_at_step: dict[int, int] = field(default_factory=dict)  # by fragment
     _processes: dict[str, _Process] = field(default_factory=lambda: defaultdict(_Process))
     _outage: Incident | None = None  # not followed by a merge yet
+    tokens_planned: int | None = None
+    _totals: Tokens | None = None  # from the status
+    _corrections: Tokens = field(default=Tokens(0.0, 0.0, 0.0))  # what recoveries have changed in the processes' sums
+    _recovered_by: int = 0  # the last syncer incarnation that is known to have had the run's parameters
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> Timeline:
         """Populate the timeline from tape events, given in chronological order."""
         handlers: dict[type[events.Event], Callable[[Any, float], None]] = {
             events.Start: self._on_start,
+            events.Recovered: self._on_recovered,
+            events.Extended: self._on_extended,
             events.Join: self._on_join,
             events.Leave: self._on_leave,
             events.Checkpoint: self._on_checkpoint,
@@ -169,15 +170,51 @@ class Timeline:
         self.incidents.sort(key=lambda one: one.at)
         return self
 
+    def use_totals_of(self, status: Status) -> None:
+        """Show the syncer's own totals, which also cover what the tape lacks, such as its deleted parts."""
+        self.bytes_received, self.bytes_sent = status.bytes_received, status.bytes_sent
+        self.num_merges = status.merges
+        self.total_steps = status.total_steps
+        self.tokens_planned = status.tokens_planned
+        self._totals = status.tokens
+
     @property
     def tokens(self) -> Tokens:
-        """The number of merged, pending and lost tokens so far."""
+        """The number of merged, pending, lost and undone tokens so far."""
+        if self._totals is not None:
+            return self._totals
         merged = 0.0
         left = {True: 0.0, False: 0.0}
         for process in self._processes.values():
             merged += process.merged
             left[process.has_ended] += process.trained - process.merged
-        return Tokens(merged, pending=left[False], lost=left[True])
+        corrections = self._corrections
+        return Tokens(merged + corrections.merged, left[False], left[True] + corrections.lost, corrections.undone)
+
+    def _on_recovered(self, event: events.Recovered, now: float) -> None:
+        for fork in event.ancestry.forks if event.ancestry else ():
+            if fork.incarnation > self._recovered_by:
+                self._on_fork(fork, now)
+        self._recovered_by = event.incarnation
+        self._remove_merged(event.tokens_lost, lost=event.tokens_lost)
+        self.outer_step = event.outer_step
+        self._merged_at_step = {index: one.adopted.outer_step for index, one in enumerate(event.fragments)}
+
+    def _on_fork(self, fork: Fork, now: float) -> None:
+        if fork.kind == "branch" and not self.num_merges:  # its tape opens with the start of the parent's syncer
+            self.incidents, self.outages, self._outage = [], [], None
+        self.incidents.append(Incident(now, None, IncidentKind.CONTINUED, f"{fork.kind} at step {fork.outer_step:,}"))
+        if fork.tokens_merged is not None:
+            removed = self.tokens.merged - fork.tokens_merged
+            lost = max(removed, 0.0) if fork.kind == "restore" else 0.0
+            self._remove_merged(removed, lost=lost, undone=fork.tokens_undone)
+
+    def _remove_merged(self, num_tokens: float, *, lost: float, undone: float = 0.0) -> None:
+        before = self._corrections
+        self._corrections = Tokens(before.merged - num_tokens, 0.0, before.lost + lost, before.undone + undone)
+
+    def _on_extended(self, event: events.Extended, now: float) -> None:
+        self.total_steps = event.total_steps
 
     def _on_start(self, event: events.Start, now: float) -> None:
         if self.began_at is None:
@@ -277,6 +314,7 @@ class Timeline:
         if self._outage:
             self._outage.merged_seconds = now - self._outage.at
             self._outage = None
+        self._recovered_by = event.version.incarnation
         index = event.fragment_index
         step = event.version.outer_step
         interval = step - self._merged_at_step.get(index, math.nan)

@@ -13,9 +13,10 @@ from typing import Any
 from hf_diloco.core.fault_detection import Verdict
 from hf_diloco.core.members import RETIRED
 from hf_diloco.core.messages import Hello, Progress
+from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.bottleneck import RecentMerges
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.saved_run import Evaluation, Facts, History
+from hf_diloco.syncer.disk.saved_run import Evaluation, Facts, History, Workload
 from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
 
 _RATE_SECONDS = 120.0  # long enough to span several steps of a large model
@@ -65,6 +66,7 @@ class Account:
     trained: dict[str, int] = field(default_factory=dict)
     merged: dict[str, float] = field(default_factory=dict)  # mean over the fragments
     overwritten: dict[str, int] = field(default_factory=dict)  # discarded by the learner itself
+    dropped: dict[str, int] = field(default_factory=dict)  # neither held by the learner nor part of the model
     paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
     refused: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # likewise
@@ -92,6 +94,10 @@ class Account:
     def report(self, progress: Progress) -> None:
         self.trained[self.incarnation] = max(self.trained.get(self.incarnation, 0), progress.tokens)
         self.overwritten[self.incarnation] = progress.tokens_overwritten
+        # The learner counts a merge after the syncer does, so it can only be ahead if a recovery has lost merges.
+        dropped = math.floor(progress.tokens_accounted - self.merged.get(self.incarnation, 0.0))
+        if dropped > self._tokens_dropped:
+            self.dropped[self.incarnation] = dropped
         self.steps = progress.steps
         self.global_step = progress.global_step
         self.paused_seconds = progress.paused_seconds
@@ -118,13 +124,21 @@ class Account:
         return round(sum(self.merged.values()))
 
     @property
+    def _tokens_dropped(self) -> int:
+        return max(self.overwritten.get(self.incarnation, 0), self.dropped.get(self.incarnation, 0))
+
+    @property
+    def tokens_pending(self) -> float:
+        """Number of tokens that the latest process still holds, and that can be merged later."""
+        if self.has_ended:
+            return 0.0
+        last = self.incarnation
+        return max(self.trained.get(last, 0) - self.merged.get(last, 0.0) - self._tokens_dropped, 0.0)
+
+    @property
     def tokens_lost(self) -> int:
-        """Number of tokens that will never be merged, because the learner exited or its progress was overwritten."""
-        pending = 0.0
-        if not self.has_ended:
-            last = self.incarnation
-            pending = self.trained.get(last, 0) - self.merged.get(last, 0.0) - self.overwritten.get(last, 0)
-        return max(round(self.tokens_trained - sum(self.merged.values()) - pending), 0)
+        """Number of tokens that are missing because the learner exited or discarded them, or their merge was lost."""
+        return max(round(self.tokens_trained - sum(self.merged.values()) - self.tokens_pending), 0)
 
     def reject(self, reason: str, now: float) -> None:
         """Record that an update arrived too late to be merged. The learner's next update includes its changes."""
@@ -172,13 +186,15 @@ class Ledger:
         self.bytes_received = self.bytes_sent = 0  # payloads
         self.evaluations: list[Evaluation] = []
         self.recent = RecentMerges()
+        self.workload: Workload | None = None
         self._num_fragments = num_fragments
         self._restorable: dict[int, Account] = {}  # included in the account RETIRED, oldest first
         self._rates: defaultdict[str, Rate] = defaultdict(Rate)
 
     def restore(self, facts: Facts, history: History, merges: Iterable[events.Round]) -> None:
         """Restore the counts from a checkpoint, then add the later ``merges`` that were recovered after a restart."""
-        self.accounts = {values["learner_id"]: Account(**values) for values in facts.accounts}
+        self.accounts = {values["learner_id"]: Account(**values) for values in copy.deepcopy(facts.accounts)}
+        self.workload = facts.workload
         self.num_merges = facts.num_merges
         self.num_participants = facts.num_participants
         self.bytes_received = facts.bytes_received
@@ -192,8 +208,61 @@ class Ledger:
                 account = self.account(participant.learner_id)
                 account.global_step = merge.version.outer_step
                 account.loss = participant.loss
+        for participant in (one for merge in history.merges for one in merge.participants):  # including lost merges
+            trained = self.account(participant.learner_id).trained
+            trained[participant.incarnation] = max(trained.get(participant.incarnation, 0), participant.tokens_trained)
         for learner_id, incarnation in history.processes.items():
             self.account(learner_id).incarnation = incarnation
+
+    def stored_in(self, facts: Facts) -> Facts:
+        """Return checkpoint metadata from which :meth:`restore` reads the current counts."""
+        return dataclasses.replace(
+            facts,
+            accounts=[account.save() for account in self.accounts.values()],
+            num_merges=self.num_merges,
+            num_participants=self.num_participants,
+            evaluations=list(self.evaluations),
+            bytes_received=self.bytes_received,
+            bytes_sent=self.bytes_sent,
+            workload=self.workload,
+        )
+
+    def keep_losses_of(self, later: Ledger) -> None:
+        """End all processes for a rollback from ``later`` to these counts.
+
+        Tokens that ``later`` had not merged are lost. Those that only it had merged are undone: they leave the
+        accounts, and the fork records their number.
+        """
+        for account in self.accounts.values():
+            account.trained = {process: round(merged) for process, merged in account.merged.items()}
+        for learner_id, reached in later.accounts.items():
+            account = self.accounts.setdefault(learner_id, Account(learner_id, num_learners=int(learner_id != RETIRED)))
+            account.incarnation, account.num_resumes = reached.incarnation, reached.num_resumes
+            for process, trained in reached.trained.items():
+                undone = reached.merged.get(process, 0.0) - account.merged.get(process, 0.0)
+                account.trained[process] = round(trained - undone)
+        self.end()
+
+    def drop_pending(self) -> None:
+        """End all processes, and remove their pending tokens from the accounts instead of counting them as lost."""
+        for account in self.accounts.values():
+            if pending := round(account.tokens_pending):
+                account.trained[account.incarnation] -= pending
+        self.end()
+
+    @property
+    def tokens_merged(self) -> int:
+        """Number of tokens in the global model."""
+        return sum(account.tokens_merged for account in self.accounts.values())
+
+    def tokens_planned(self, run_spec: RunSpec) -> int | None:
+        """Estimate the tokens of a run by steps in which every learner takes every step. Return ``None`` if unknown."""
+        workload, config = self.workload, run_spec.config
+        if workload is None or not workload.num_steps or config.total_steps is None or run_spec.num_epochs is not None:
+            return None
+        num_learners = max(config.expected_learners, workload.max_participants)
+        tokens_per_step = workload.num_tokens / workload.num_steps
+        return round((config.total_steps - workload.first_step) * num_learners * tokens_per_step)
 
     def recount(self, merges: Iterable[events.Round]) -> None:
         """Recompute the merge count and the merged token counts from the given merges."""
@@ -231,6 +300,14 @@ class Ledger:
     def add_merge(self, participants: Sequence[events.Participant]) -> None:
         for participant in participants:
             self.account(participant.learner_id).merge(participant, self._num_fragments)
+        if not self.num_merges:
+            self.workload = Workload(first_step=min((one.anchor.outer_step for one in participants), default=0))
+        if self.workload is not None:
+            self.workload = self.workload._replace(
+                num_steps=self.workload.num_steps + sum(one.steps for one in participants),
+                num_tokens=self.workload.num_tokens + sum(one.tokens for one in participants),
+                max_participants=max(self.workload.max_participants, len(participants)),
+            )
         self.num_merges += 1
         self.num_participants += len(participants)
         self.last_participants = sorted(participant.learner_id for participant in participants)

@@ -1,15 +1,12 @@
-"""Changes the length of a run. A finished run is extended by rewriting its final checkpoint as an intermediate one."""
+"""Computes the description of a run with another length."""
 
 from __future__ import annotations
 
 import math
 from dataclasses import replace
 
-import msgspec
-
 from hf_diloco.core.messages import Hello
 from hf_diloco.syncer.admission import RunSpec
-from hf_diloco.syncer.disk.checkpoint import replace_meta
 from hf_diloco.syncer.disk.saved_run import SavedRun
 
 _MIN_GROWTH = 1.05  # the same epochs take slightly different numbers of steps on different shards
@@ -54,23 +51,3 @@ def with_epochs(run_spec: RunSpec, num_epochs: float) -> RunSpec:
     steps = math.ceil(length * num_epochs / run_spec.num_epochs)  # an estimate
     first = replace(first, data=first.data._replace(num_epochs=num_epochs))
     return replace(run_spec, config=replace(run_spec.config, total_steps=steps), hello=first)
-
-
-def extend(saved: SavedRun, run_spec: RunSpec, *, incarnation: int, tape_bytes: int) -> SavedRun:
-    """Atomically update the final checkpoint with the settings of a longer run, and return the updated checkpoint.
-
-    Args:
-        saved: The final checkpoint.
-        run_spec: The result of :func:`longer_spec`.
-        incarnation: The sequence number of this syncer process, which increases with every restart.
-        tape_bytes: The current size of the event tape on disk. Events before this offset are skipped when resuming.
-    """
-    facts = replace(
-        saved.with_spec(run_spec).facts,
-        final=False,
-        incarnation=incarnation,
-        tape_bytes=tape_bytes,
-        known_learners=sorted(account["learner_id"] for account in saved.facts.accounts),
-    )
-    meta = {**saved.checkpoint.meta, "terms": run_spec.to_dict(), "facts": msgspec.to_builtins(facts)}
-    return SavedRun(replace_meta(saved.checkpoint, meta), run_spec, facts)

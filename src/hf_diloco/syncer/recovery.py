@@ -6,7 +6,6 @@ import logging
 from pathlib import Path
 from typing import NamedTuple
 
-from hf_diloco.core.data_records import UNLIMITED
 from hf_diloco.core.rounds import Recovered
 from hf_diloco.core.shards import STOPPED_WAITING
 from hf_diloco.errors import DiLoCoError
@@ -68,9 +67,16 @@ def recover(
     ]
     assert saved.run_spec.config.total_steps is not None
     step = min(max(version.outer_step for version in state.versions), saved.run_spec.config.total_steps)
+    tokens = sum(update.tokens for merge in lost for update in merge.participants) / state.layout.num_fragments
     tape.record(
         events.Recovered(
-            incarnation=incarnation, outer_step=step, fragments=fragments, merges=len(merges), merges_lost=len(lost)
+            incarnation=incarnation,
+            outer_step=step,
+            fragments=fragments,
+            merges=len(merges),
+            merges_lost=len(lost),
+            tokens_lost=tokens,
+            ancestry=history.ancestry,
         ),
         durable=True,  # the new versions must be on the tape before any learner holds them
     )
@@ -79,11 +85,10 @@ def recover(
     shards.serve_resumed()
     logger.info("[syncer · step %d] Resumed from %s and %d later merges.", step, saved.checkpoint.path, len(merges))
     if lost:
-        tokens = sum(update.tokens for merge in lost for update in merge.participants) / state.layout.num_fragments
         tape.warn(
             f"Lost {len(lost)} merges ({tokens:,.0f} tokens) because their journal entries are missing or damaged. "
             "This happens after a power failure, or if the directory was copied during the run. The run resumes from "
             f"step {step} without them."
         )
     lost_until = max((merge.version.outer_step for merge in lost), default=0)
-    return Recovery(protocol, merges, UNLIMITED if history.is_restored else lost_until)
+    return Recovery(protocol, merges, lost_until)

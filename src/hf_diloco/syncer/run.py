@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -18,8 +18,8 @@ from torch import Tensor
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
+from hf_diloco.core.ancestry import Ancestry
 from hf_diloco.core.ending import SaveFinal
-from hf_diloco.core.messages import Version
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.core.rounds import Action, Recovered, RetireLearner, Rounds
 from hf_diloco.core.shards import COORDINATOR, fragments_of
@@ -34,7 +34,6 @@ from hf_diloco.syncer.data import Distribution
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.fragment_files import write_initial
 from hf_diloco.syncer.disk.journal import Journal
-from hf_diloco.syncer.disk.rollback import last_rollback
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, History, SavedRun, read_history
 from hf_diloco.syncer.disk.saver import Saver
@@ -42,6 +41,7 @@ from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.disk.tape import Tape, read_events
 from hf_diloco.syncer.evaluation import EvaluationSchedule
 from hf_diloco.syncer.evictions import Evictions, eviction_notice
+from hf_diloco.syncer.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
 from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.mirror.background import Mirror
 from hf_diloco.syncer.pump import EventPump
@@ -86,6 +86,7 @@ class RunCoordinator:
         self._constants = ConstantsService(self.initial_model, links)
         self.saved = False
         self.num_restarts = 0  # of the syncer, after it died
+        self.ancestry = Ancestry()
         self.ledger = Ledger(run_spec.layout.num_fragments)
         self.data = Distribution(run_spec, links, tape, run_directory.path)
         self._evictions = Evictions(run_directory.path)
@@ -93,10 +94,6 @@ class RunCoordinator:
         self._tape = tape
         self._lost_until = 0  # step of the last merge that could not be restored
         self._unsharded: set[int] = set()  # learners that may all be reading the same data
-        self._run_key_prefix = ""
-        with contextlib.suppress(OSError):  # a full disk must not prevent a resume
-            rollback = last_rollback(run_directory)  # results from before it are obsolete
-            self._run_key_prefix = f"{run_directory.read_or_make_run_id()}/{rollback.number}"
         journal = Journal(run_directory.journal, tape, overlap=True)
         sync_every = run_spec.config.sync_every
         self._updates = Updates(
@@ -121,8 +118,7 @@ class RunCoordinator:
 
     def _resume(self, saved: SavedRun, history: History, directory: RunDirectory, incarnation: int) -> Recovered:
         recovery = recover(saved, history, directory.journal, self.state, self._pump, self._tape, incarnation)
-        since = () if history.is_forgotten else read_events(directory.tape, saved.facts.tape_bytes)
-        self.data.restore(saved.facts.data, since, recovery.merges)
+        self.data.restore(saved.facts.data, saved.later_events(directory.tape), recovery.merges)
         self.initial_model.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
         self.ledger.restore(saved.facts, history, recovery.merges)
         if saved.counts_lost_merges(directory.tape):
@@ -139,10 +135,11 @@ class RunCoordinator:
         assert self.run_spec.config.total_steps is not None
         return min(self.rounds.outer_step, self.run_spec.config.total_steps)
 
-    def has_reached(self, held: Sequence[Version]) -> bool:
-        """Return ``False`` if a learner's fragment versions are ahead of the run, for example after a rollback."""
-        newest = max(version.outer_step for version in self.state.versions)
-        return all(version.outer_step <= max(newest, self._lost_until) for version in held)
+    def refusal_by_history(self, hello: ms.Hello) -> ms.Refused | None:
+        """Return the refusal for a learner whose parameters or checkpoint do not fit the run's history, if any."""
+        newest = max(self._lost_until, *(version.outer_step for version in self.state.versions))
+        refusal = refusal_of_running(hello, self.ancestry, newest)
+        return refusal or refusal_of_checkpoint(hello, self.ancestry, self.run_spec, self.outer_step)
 
     def join(self, learner_id: int, hello: ms.Hello) -> None:
         """Add a learner to the run after it has passed the compatibility checks."""
@@ -170,8 +167,11 @@ class RunCoordinator:
             to_welcome += [who for who, member in self.rounds.members.items() if member.linked and who != learner_id]
         self._constants.forget(learner_id)
         welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)
-        run_key = self._run_key_prefix and f"{self._run_key_prefix}/{self.run_spec.num_epochs or welcome.total_steps}"
-        self._links.send(to_welcome, replace(welcome, shares_constants=not welcome.legacy_digest, run_key=run_key))
+        run_key = self.ancestry.run_key(self.run_spec.num_epochs or welcome.total_steps)
+        welcome = replace(welcome, shares_constants=not welcome.legacy_digest, run_key=run_key, ancestry=self.ancestry)
+        self._links.send(to_welcome, welcome)
+        if warning := checkpoint_warning(learner_id, hello, self.ancestry, self.run_spec, self.outer_step):
+            self._tape.warn(warning, [learner_id])
         if plan is None and hello.num_shards is None and learner_id not in self._unsharded:
             self._unsharded.add(learner_id)
             if len(self._unsharded) == 2:
@@ -421,6 +421,9 @@ class RunCoordinator:
             data=self.data.snapshot(),
             coverage=self.data.coverage(),
             num_restarts=self.num_restarts,
+            gone_learners=sorted(who for who, member in self.rounds.members.items() if member.left),
+            ancestry=self.ancestry,
+            workload=self.ledger.workload,
         )
 
     def save(self) -> None:
@@ -476,6 +479,8 @@ class RunCoordinator:
             status,
             state=self._state_name(),
             syncer_restarts=self.num_restarts,
+            tokens_planned=self.ledger.tokens_planned(self.run_spec),
+            tokens_undone=self.ancestry.tokens_undone,
             outer_step=self.outer_step,
             total_steps=self.run_spec.config.total_steps,
             ends_in_seconds=steps_left / steps_per_second if steps_per_second else None,

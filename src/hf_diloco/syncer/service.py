@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import logging
 import math
 import threading
@@ -33,7 +32,7 @@ from hf_diloco.syncer.disk.saved_run import (
 from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
-from hf_diloco.syncer.extension import extend, longer_spec
+from hf_diloco.syncer.extension import longer_spec
 from hf_diloco.syncer.mirror.background import Mirror
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import RunCoordinator
@@ -299,17 +298,12 @@ class Syncer:
             except ConfigError as error:
                 self._reject(learner_id, str(error))
                 return
-        if rejection_reason := self._run.run_spec.rejection_reason(hello) or self._run.data.rejection_reason(
+        if refusal := self._run.refusal_by_history(hello):
+            self._reject(learner_id, refusal.reason, is_run_lost=refusal.is_run_lost)
+        elif rejection_reason := self._run.run_spec.rejection_reason(hello) or self._run.data.rejection_reason(
             learner_id, hello
         ):
             self._reject(learner_id, rejection_reason)
-        elif not self._run.has_reached(hello.held):
-            self._reject(
-                learner_id,
-                f"This learner has parameters from step {max(version.outer_step for version in hello.held)}, but the "
-                f"syncer's run is only at step {self._run.outer_step}. Restart the learner to continue from there, or "
-                "start the syncer with the --run-dir that has the newer parameters.",
-            )
         else:
             self._run.join(learner_id, hello)
 
@@ -333,6 +327,7 @@ class Syncer:
             run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation, saved, self.mirror
         )
         run.num_restarts = self._resumption.num_restarts
+        run.ancestry = self._resumption.history.ancestry
         return run
 
     def _reopen(self, hello: ms.Hello) -> RunCoordinator:
@@ -340,13 +335,7 @@ class Syncer:
         saved = self._resumption.saved
         assert saved is not None
         if run_spec := longer_spec(saved, hello, self.config.total_steps):
-            self._tape.record(
-                events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs), durable=True
-            )
-            saved = self._resumption.saved = extend(
-                saved, run_spec, incarnation=self._incarnation, tape_bytes=self._tape.size_bytes
-            )
-            self._resumption.history = saved.history(self._directory.tape)
+            self._resumption.extend(run_spec, self._tape)
             logger.info("[syncer] Extended the run to %s.", _length(run_spec))
         else:
             self._tape.warn(
@@ -357,9 +346,8 @@ class Syncer:
         return self._resume()
 
     def _resume(self) -> RunCoordinator:
-        stored = self._resumption.begin(self._links, self._tape), self._resumption.history
+        stored = self._resumption.begin(self._tape), self._resumption.history
         run = self._new_run(stored[0].run_spec, stored)
-        self._resumption.commit()
         run.tick()
         return run
 
@@ -424,8 +412,10 @@ def _length(run_spec: RunSpec) -> str:
 def _stored_status(saved: SavedRun, history: History, now: float) -> Status:
     """Build a status from the checkpoint and event tape, for use until the run is restored."""
     ledger = Ledger(saved.run_spec.layout.num_fragments)
-    ledger.restore(copy.deepcopy(saved.facts), history, history.merges)  # accounts share the facts' dicts
+    ledger.restore(saved.facts, history, history.merges)
     status = ledger.status({}, now)
+    status.tokens_planned = ledger.tokens_planned(saved.run_spec)
+    status.tokens_undone = history.ancestry.tokens_undone
     status.total_steps = saved.run_spec.config.total_steps
     step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
     status.outer_step = min(step, status.total_steps or step)

@@ -46,8 +46,14 @@ def test_run_ends_when_all_learners_have_left() -> None:
     assert not history(gone).ended
     assert history(gone, known=(0,)).ended
     assert not history(gone, {"kind": "join", "learner_id": 0, "incarnation": "a"}, known=(0,)).ended
-    went_back = history(gone, known=(0,))
-    went_back.forget()
+    rollback = {
+        "kind": "recovered",
+        "incarnation": 2,
+        "outer_step": 0,
+        "fragments": [],
+        "ancestry": ["a", [["rollback", "a", 0, 2]]],
+    }
+    went_back = history(gone, {"kind": "start", "incarnation": 2}, rollback, known=(0,))
     assert not went_back.ended
 
 

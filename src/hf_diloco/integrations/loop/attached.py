@@ -245,7 +245,7 @@ class AttachedLoop:
             self.training = start()  # releases before 0.4.0 started runs without the frozen parameters
         finally:
             self._is_joining = False
-        self._checkpoints.set_aside_rolled_back(self.training.member)
+        self._checkpoints.protect(self._accelerator, self.training.member)
         atexit.register(self._at_exit)
         return True
 

@@ -14,11 +14,12 @@ from accelerate import Accelerator
 from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import gather_object
 
+from hf_diloco.core.ancestry import Ancestry, Relation
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.loop import state_directories as states
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.integrations.shared.position import is_rolled_back, set_aside
+from hf_diloco.integrations.shared.position import relation_of, set_aside, shared_with_parent_error
 from hf_diloco.integrations.shared.refusals import reject, say
 from hf_diloco.integrations.shared.results import locked, replacing
 from hf_diloco.integrations.shared.saves import shares_directory, unguarded
@@ -43,6 +44,7 @@ class LoopCheckpoints:
         self._latest: tuple[Path, int] | None = None  # the script's last checkpoint, and its number of updates
         self._unchecked: tuple[Path, int] | None = None  # a state that was just saved, and its inode
         self._hooks = hooks
+        self._ancestry = Ancestry()  # of the run, after joining
         self._is_shared = False
         if shares_directory():
             self._share()
@@ -52,6 +54,7 @@ class LoopCheckpoints:
     ) -> Path:
         """Save a checkpoint with ``save_state`` and return its path. Can be called on all ranks or only on rank 0."""
         automatic = _automatic_directory(accelerator)
+        self._check_not_parents(automatic or Path(output_dir).parent)
         checkpoint = self._next_automatic(accelerator, automatic) if automatic else Path(output_dir)
         own = states.create_state(checkpoint, self.learner_id)
         if any(other.name != own.name for other in checkpoint.parent.glob("*/learner-*-state")):
@@ -111,15 +114,29 @@ class LoopCheckpoints:
         self._latest = checkpoint.absolute(), state["num_updates"]
         return state
 
-    def set_aside_rolled_back(self, member: Membership) -> None:
-        """Move this learner's states that a rollback has discarded, so that the script does not find them again."""
-        if self._latest is None:
-            return
-        for checkpoint in list(self._latest[0].parent.glob("*")):
+    def protect(self, accelerator: Accelerator, member: Membership) -> None:
+        """Move this learner's states that a rollback has discarded, and later ones of another run, after joining."""
+        self._ancestry = member.learner.ancestry
+        loaded = self._latest[0] if self._latest else None
+        directory = loaded.parent if loaded else _automatic_directory(accelerator)
+        for checkpoint in list(directory.glob("*")) if directory else ():
             own = states.own_state(checkpoint, self.learner_id)
-            if is_rolled_back(_read(own / states.STATE_FILE), member):
+            saved = _read(own / states.STATE_FILE)
+            relation = relation_of(saved, member)
+            is_in_the_way = checkpoint != loaded and saved.get("global_step", 0) > member.learner.global_step
+            if relation is Relation.UNDONE or (relation is Relation.FOREIGN and is_in_the_way):
                 with locked(checkpoint.parent):
-                    set_aside(checkpoint, own if len(states.states_in(checkpoint)) > 1 else checkpoint)
+                    if own.exists():  # another rank may have moved it
+                        set_aside(checkpoint, own if len(states.states_in(checkpoint)) > 1 else checkpoint, relation)
+
+    def _check_not_parents(self, directory: Path) -> None:
+        """Raise ``ConfigError`` if a branch is about to save among the checkpoints of the original run."""
+        if self._ancestry.last("branch") is None:
+            return
+        for checkpoint in directory.glob("*"):
+            saved = _read(states.own_state(checkpoint, self.learner_id) / states.STATE_FILE)
+            if self._ancestry.relation(saved.get("run_key", ""), 0) is Relation.PARENT:
+                raise shared_with_parent_error(checkpoint)
 
     def path_for(self, accelerator: Accelerator, num_updates: int, *, is_needed: bool = False) -> Path | None:
         """Return the path that the script would use for a checkpoint at step ``num_updates``.

@@ -71,6 +71,7 @@ class Membership:
         total_steps: The number of training steps set by the script, or None to use the syncer's setting.
         steps_from_epochs: Whether ``total_steps`` was computed from a number of epochs over this learner's data.
         resumed_at: The step of the checkpoint that the model was loaded from, or 0.
+        resumed_from: The run key that this checkpoint holds, if any.
         processing_class: The tokenizer or processor to export.
         optimizer: The inner optimizer.
         scheduler: The learning rate scheduler, which is kept synchronized with the global step.
@@ -90,6 +91,7 @@ class Membership:
         total_steps: int | None,
         steps_from_epochs: bool = False,
         resumed_at: int = 0,
+        resumed_from: str = "",
         processing_class: Any = None,
         optimizer: Any = None,
         scheduler: Any = None,
@@ -136,6 +138,7 @@ class Membership:
                 steps_from_epochs=steps_from_epochs,
                 num_shards=num_shards_of(plugin),
                 resumed_at=resumed_at,
+                resumed_from=resumed_from,
                 files=files,
                 optimizer=self._optimizer,
                 link=link,

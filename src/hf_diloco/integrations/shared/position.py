@@ -15,9 +15,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from hf_diloco.core.ancestry import Relation
 from hf_diloco.data.sources.source import Source
+from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
 from hf_diloco.learner.warm_up import warm_up
+from hf_diloco.syncer.disk.files import link_tree
 
 logger = logging.getLogger(__name__)
 
@@ -55,26 +58,43 @@ def start_position(source: Source, saved: Mapping[str, Any]) -> int:
     return int(epochs * spec.epoch_size + min(offset, spec.epoch_size))
 
 
-def is_rolled_back(saved: Mapping[str, Any], member: Membership) -> bool:
-    """Return whether a checkpoint holds steps that a rollback has discarded from the run that was just joined."""
-    # A key consists of the run's id, a number that each rollback raises, and the run's length.
-    then, now = saved.get("run_key", "").split("/"), member.learner.run_key.split("/")
-    is_ahead: bool = saved.get("global_step", 0) > member.learner.global_step
-    return then[0] == now[0] and then[1:2] != now[1:2] and is_ahead
+def relation_of(saved: Mapping[str, Any], member: Membership) -> Relation:
+    """Return how the checkpoint with this position relates to the run that was just joined."""
+    return member.learner.ancestry.relation(saved.get("run_key", ""), saved.get("global_step", 0))
 
 
 def forget_rolled_back(saved: Mapping[str, Any], member: Membership, optimizer: Any) -> None:
     """Reset the optimizer if it was loaded from a checkpoint that a rollback has discarded. Call this after joining."""
     inner = inner_optimizer(optimizer)
     # ZeRO and other wrappers expect their state to exist.
-    if is_rolled_back(saved, member) and type(inner).__module__.startswith("torch.optim."):
+    if relation_of(saved, member) is Relation.UNDONE and type(inner).__module__.startswith("torch.optim."):
         inner.state.clear()
         warm_up(inner)
 
 
-def set_aside(checkpoint: Path, part: Path) -> None:
-    """Move a rolled-back checkpoint, or a part of it, to a directory next to the checkpoint."""
+def set_aside(checkpoint: Path, part: Path, relation: Relation) -> None:
+    """Move a checkpoint of another history, or a part of it, to where it is neither resumed nor overwritten."""
     target = checkpoint.parent / GONE_BACK / f"{checkpoint.name}.{uuid.uuid4().hex[:8]}"
     target.parent.mkdir(exist_ok=True)
     part.rename(target)
-    logger.warning("%s is newer than the step that the run was rolled back to. It was moved to %s.", part, target)
+    is_undone = relation is Relation.UNDONE
+    reason = "is newer than the step that the run was rolled back to" if is_undone else "belongs to another run"
+    logger.warning("%s %s. It was moved to %s.", part, reason, target)
+
+
+def keep_copy(checkpoint: Path, saved: Mapping[str, Any]) -> None:
+    """Keep a checkpoint of another run with hard links, so that it outlasts the deletion of old checkpoints."""
+    suffix = uuid.uuid5(uuid.NAMESPACE_OID, saved["run_key"]).hex[:8]  # the same after a restart
+    target = checkpoint.parent / GONE_BACK / f"{checkpoint.name}.{suffix}"
+    if not target.exists():
+        link_tree(checkpoint, target)
+        logger.info("%s belongs to another run. A copy is kept in %s.", checkpoint, target)
+
+
+def shared_with_parent_error(checkpoint: Path) -> ConfigError:
+    """Return the error for a learner of a branch that would save among the checkpoints of the original run."""
+    return ConfigError(
+        f"{checkpoint} belongs to the run that this one was branched from, and saving beside it could overwrite or "
+        "delete that run's checkpoints. Give the learners of the branch their own output directory. They can still "
+        "resume from this checkpoint by its path."
+    )

@@ -23,7 +23,7 @@ from hf_diloco.integrations.shared.overrides import Hooks, Override
 from hf_diloco.integrations.shared.position import forget_rolled_back, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
-from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_all, saved_position, set_aside_rolled_back
+from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_all, protect_checkpoints, saved_position
 from hf_diloco.integrations.trainer.data import TrainerData, UnboundedEpochs, trainer_source
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.integrations.trainer.epochs import RunEpochs
@@ -101,6 +101,7 @@ class TrainerAdapter:
             total_steps=state.max_steps,
             steps_from_epochs=args.max_steps <= 0,
             resumed_at=saved["global_step"],
+            resumed_from=saved.get("run_key", ""),
             processing_class=objects.get("processing_class"),
             optimizer=optimizer,
             scheduler=scheduler,
@@ -111,7 +112,7 @@ class TrainerAdapter:
         member.join()
         self.member = member
         self._hooks.callback(member.end)
-        set_aside_rolled_back(trainer, member)
+        protect_checkpoints(trainer, member)
         forget_rolled_back(saved, member, optimizer)
         depends_on_length = args.max_steps <= 0 and args.lr_scheduler_type != SchedulerType.CONSTANT
         if depends_on_length and not member.is_by_epochs and state.is_world_process_zero:

@@ -17,9 +17,10 @@ from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel, Trainer, TrainerState, trainer_utils
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
+from hf_diloco.core.ancestry import Relation
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.position import is_rolled_back, set_aside
+from hf_diloco.integrations.shared.position import keep_copy, relation_of, set_aside, shared_with_parent_error
 from hf_diloco.integrations.trainer.directories import (
     TRAINER_STATE,
     current_learner_directory,
@@ -75,16 +76,40 @@ def saved_position(state: TrainerState) -> dict[str, Any]:
     return saved
 
 
-def set_aside_rolled_back(trainer: Trainer, member: Membership) -> None:
-    """Move this learner's checkpoints that a rollback has discarded, so that no restart resumes from them."""
+def protect_checkpoints(trainer: Trainer, member: Membership) -> None:
+    """Keep this learner's checkpoints of other histories from being overwritten, deleted or, if undone, resumed.
+
+    Raises:
+        ConfigError: The output directory holds checkpoints of the run that this one was branched from.
+    """
     state = trainer.state
-    for path in list(Path(trainer.args.output_dir or ".").glob(f"checkpoint-*/{TRAINER_STATE}")):
+    for checkpoint, (step, saved) in _stored_positions(Path(trainer.args.output_dir or ".")).items():
+        relation = relation_of(saved, member)
+        if relation is Relation.PARENT:
+            raise shared_with_parent_error(checkpoint)
+        if relation is Relation.OWN or not trainer.args.should_save:
+            continue
+        try:
+            # Trainer overwrites only later steps, and a restarted script may ask for this path again.
+            if relation is Relation.FOREIGN and step <= state.global_step:
+                keep_copy(checkpoint, saved)
+            else:
+                set_aside(checkpoint, checkpoint, relation)
+        except OSError as error:
+            if checkpoint.exists():  # else another node has moved it
+                logger.warning("%s is not part of this run, and could not be set aside: %s", checkpoint, error)
+    if relation_of(saved_position(state), member) in (Relation.UNDONE, Relation.PARENT):
+        state.best_metric = state.best_global_step = state.best_model_checkpoint = None  # not a model of this history
+
+
+def _stored_positions(directory: Path) -> dict[Path, tuple[int, dict[str, Any]]]:
+    """Return Trainer's step and the position in the run of each checkpoint in a directory."""
+    found = {}
+    for path in directory.glob(f"checkpoint-*/{TRAINER_STATE}"):
         with contextlib.suppress(OSError, ValueError):  # an incomplete checkpoint, or another node has moved it
-            saved = json.loads(path.read_bytes()).get("stateful_callbacks", {}).get(_POSITION, {})
-            if trainer.args.should_save and is_rolled_back(saved, member):
-                set_aside(path.parent, path.parent)
-    if is_rolled_back(saved_position(state), member):  # its best model may have been discarded too
-        state.best_metric = state.best_global_step = state.best_model_checkpoint = None
+            state = json.loads(path.read_bytes())
+            found[path.parent] = state.get("global_step", 0), state.get("stateful_callbacks", {}).get(_POSITION, {})
+    return found
 
 
 def keep_best(trainer: Trainer) -> None:

@@ -28,6 +28,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from hf_diloco.core.ancestry import Ancestry
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
 from hf_diloco.syncer.disk.files import flush, link_or_copy
 
@@ -184,7 +185,7 @@ def latest_checkpoint(directory: Path, *others: Path) -> Checkpoint | None:
     Damaged checkpoints are skipped with a :class:`DiLoCoWarning`. If all are damaged, ``DiLoCoError`` is raised.
     """
     last_error: DiLoCoError | None = None
-    paths = sorted((path for kind in (*others, directory) for path in checkpoint_paths(kind)), key=_step_of)
+    paths = sorted((path for kind in (*others, directory) for path in checkpoint_paths(kind)), key=_recency)
     for path in reversed(paths):
         try:
             return load_checkpoint(path)
@@ -201,8 +202,13 @@ def latest_checkpoint(directory: Path, *others: Path) -> Checkpoint | None:
     return None
 
 
-def _step_of(path: Path) -> int:
-    return int(path.name.removeprefix("step-"))
+def _recency(path: Path) -> tuple[int, int]:
+    """Order checkpoints by their last fork and then by step, so that a rollback supersedes the steps that it undoes."""
+    step = int(path.name.removeprefix("step-"))
+    try:
+        return msgspec.convert(read_meta(path)["facts"]["ancestry"], Ancestry).first_incarnation, step
+    except (DiLoCoError, KeyError, TypeError, msgspec.ValidationError):
+        return 0, step  # an earlier format, or damage that loading it reports
 
 
 def step_name(outer_step: int) -> str:

@@ -12,6 +12,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
 from hf_diloco.core import messages as ms
+from hf_diloco.core.ancestry import Ancestry
 from hf_diloco.core.data_records import DataPlan, DataSpec
 from hf_diloco.core.messages import DataReport, RoundId, Version
 from hf_diloco.data.leases.coverage import Coverage
@@ -237,6 +238,8 @@ class Recovered(Event, kw_only=True, tag="recovered"):
     fragments: list[RecoveredFragment]
     merges: int = 0  # replayed on top of the checkpoint
     merges_lost: int = 0
+    tokens_lost: float = 0.0  # in those merges
+    ancestry: Ancestry | None = None  # None before release 0.5.0
 
 
 class ShardRestored(Event, kw_only=True, tag="shard"):

@@ -6,34 +6,26 @@ import contextlib
 import dataclasses
 import json
 import math
-from dataclasses import replace
 
-import msgspec
-
+from hf_diloco.core.ancestry import Ancestry
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig
-from hf_diloco.data.leases.state import DataState
 from hf_diloco.errors import ConfigError
-from hf_diloco.links.base import SyncerLinks
+from hf_diloco.syncer import continuation
 from hf_diloco.syncer.admission import RunSpec
-from hf_diloco.syncer.data import Distribution
 from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.checkpoint import checkpoint_paths, replace_meta
-from hf_diloco.syncer.disk.files import flush, write_whole
-from hf_diloco.syncer.disk.rollback import Rollback, last_rollback, pending_rollback
+from hf_diloco.syncer.disk.rollback import Rollback, last_rollback
 from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.disk.run_format import PENDING_ROLLBACK, RESTORED, read_marker
 from hf_diloco.syncer.disk.saved_run import History, SavedRun, archive_newer_checkpoints, latest_run, run_at_step
 from hf_diloco.syncer.disk.tape import Tape, read_events
 from hf_diloco.syncer.extension import with_epochs, with_steps
 
-# The lost host may have restarted its syncer after its last upload. A restore skips far enough to stay above it.
-_INCARNATIONS_PER_GENERATION = 1_000_000
-
 
 class Resumption:
-    """The stored run that a syncer starts from. Nothing is written before :meth:`begin`.
+    """The stored run that a syncer starts from. The run is not changed before :meth:`begin`.
 
     Attributes:
-        saved: The checkpoint, or ``None`` for a new run.
+        saved: The checkpoint, or ``None`` for a new run. For a rollback, it is the base that :meth:`begin` commits.
         history: The events since that checkpoint.
         incarnation: The sequence number of this syncer process.
         num_restarts: How many syncer processes of the run have died, as opposed to being stopped.
@@ -51,17 +43,17 @@ class Resumption:
         self._config = config
         self._directory = directory
         self._rollback = self._choose_rollback(go_back_to, skip_data=skip_data)
-        self.saved = run_at_step(directory, self._rollback.outer_step) if self._rollback else latest_run(directory)
-        if skip_data and self.saved is not None and self.saved.run_spec.hello.data is None:
-            raise ConfigError("--skip-data needs a run whose data the syncer distributes. Roll back without it.")
+        latest = latest_run(directory)
+        self._base = self._choose_base(latest)
+        self.saved = self._base or latest
         self.history = self._read_tape_alone() if self.saved is None else self._read_history(self.saved)
-        self.incarnation = max(self.history.incarnation, self._restored_incarnation) + 1
+        self.incarnation = self.history.next_incarnation
         self.num_restarts = self.history.num_restarts + self.history.is_running
         self._resized = None if self.saved is None or self.history.final else self._resize(self.saved)
 
     def _choose_rollback(self, go_back_to: int | None, *, skip_data: bool) -> Rollback | None:
         last = last_rollback(self._directory)
-        pending = pending_rollback(self._directory)
+        pending = read_marker(self._directory.path / PENDING_ROLLBACK)
         if go_back_to is None:
             if skip_data:
                 raise ConfigError("--skip-data requires --rollback-to.")
@@ -74,11 +66,16 @@ class Resumption:
             return None
         return Rollback(go_back_to, skip_data)
 
-    @property
-    def _restored_incarnation(self) -> int:
-        """The incarnation before the first one after a restore from the mirror, or 0."""
-        path = self._directory.restored
-        return int(path.read_bytes()) * _INCARNATIONS_PER_GENERATION if path.exists() else 0
+    def _choose_base(self, latest: SavedRun | None) -> SavedRun | None:
+        directory = self._directory
+        base = None
+        generation = read_marker(directory.path / RESTORED)
+        if latest and generation and generation > continuation.generation_of(latest.history(directory.tape)):
+            latest = base = continuation.restored(directory, latest, generation)  # release 0.4.0 only downloaded it
+        if self._rollback is not None:
+            target = run_at_step(directory, self._rollback.outer_step)
+            base = continuation.rolled_back(directory, latest or target, target, skips_data=self._rollback.skips_data)
+        return base
 
     def _read_tape_alone(self) -> History:
         history = History(set(), set(), incarnation=0)
@@ -86,6 +83,10 @@ class Resumption:
         for event in read_events(self._directory.tape) if self._directory.has_tape else ():
             num_merges += isinstance(event, events.Round)
             history.incarnation = event.incarnation if isinstance(event, events.Start) else history.incarnation
+        with contextlib.suppress(OSError):  # the first checkpoint reports a full disk
+            run_id = self._directory.read_or_make_run_id()
+            # The checkpoints that learners have saved so far belong to the run that was lost.
+            history.ancestry = Ancestry(f"{run_id}-{history.next_incarnation}" if num_merges else run_id)
         if num_merges:
             self.warnings.append(
                 f"{self._directory.checkpoints} is empty, but the event tape has {num_merges:,} merges, so the run "
@@ -100,16 +101,13 @@ class Resumption:
                 f"{directory.tape} is missing. The merges after the checkpoint of step {saved.facts.outer_step:,} are "
                 "lost, and those steps will be trained again."
             )
-        history = saved.history(directory.tape, is_forgotten=self._rollback is not None)
-        if self._rollback is None and (restored := self._restored_incarnation):
-            # The mirror has no journal. Unlike lost merges, these are known to be gone before any shard is asked.
-            versions = saved.versions
-            history.merges = [
-                merge
-                for merge in history.merges
-                if merge.version.incarnation > restored or merge.version <= versions[merge.fragment_index]
-            ]
-            history.is_restored = True
+        history = saved.history_in(directory)
+        restore = history.ancestry.last("restore")
+        if restore is not None and restore.incarnation > history.incarnation and not history.final:
+            self.warnings.append(
+                f"The run was restored from its mirror at step {restore.outer_step:,}. Later merges are lost. Learners "
+                "that are still running keep their step, so a run by steps does not make up for them."
+            )
         return history
 
     def _resize(self, saved: SavedRun) -> RunSpec | None:
@@ -137,15 +135,27 @@ class Resumption:
             self.warnings.append(f"The run is beyond --epochs {epochs:g}, so it keeps its {run_spec.num_epochs:g}.")
         return None
 
-    def begin(self, links: SyncerLinks, tape: Tape) -> SavedRun:
-        """Make :attr:`saved` the newest checkpoint, and return it with the new settings. Call :meth:`commit` next."""
-        directory, saved = self._directory, self.saved
+    def extend(self, run_spec: RunSpec, tape: Tape) -> None:
+        """Reopen the finished run with the length of ``run_spec``. Call :meth:`begin` next."""
+        assert self.saved is not None
+        tape.record(
+            events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs), durable=True
+        )
+        self.saved = self._base = continuation.extended(self._directory, self.saved, run_spec)
+        self.history = self.saved.history_in(self._directory)
+
+    def begin(self, tape: Tape) -> SavedRun:
+        """Commit the base checkpoint if there is one, and return the checkpoint to resume with the new settings."""
+        directory = self._directory
+        saved = self._base.commit() if self._base else self.saved
         assert saved is not None
+        # Undone or damaged checkpoints of later steps would be kept in place of the next good ones.
+        is_rollback = self._rollback is not None
+        archive_newer_checkpoints(
+            directory, saved.checkpoint.outer_step, saved.checkpoint.path, with_journal=is_rollback
+        )
         if self._rollback is not None:
-            saved = self._roll_back(self._rollback, saved, links, tape)
-        elif checkpoint_paths(directory.checkpoints)[-1:] != [saved.checkpoint.path]:
-            # Damaged checkpoints of later steps would be kept in place of the next good ones.
-            archive_newer_checkpoints(directory, saved.checkpoint.outer_step, saved.checkpoint.path, with_journal=False)
+            self._record_rollback(self._rollback, tape)
         run_spec = self._resized or saved.run_spec
         if self._resized is not None:
             tape.record(events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs))
@@ -154,37 +164,13 @@ class Resumption:
         run_spec.config = dataclasses.replace(run_spec.config, **changed)
         return saved
 
-    def _roll_back(self, rollback: Rollback, saved: SavedRun, links: SyncerLinks, tape: Tape) -> SavedRun:
+    def _record_rollback(self, rollback: Rollback, tape: Tape) -> None:
+        """Note that the command was carried out. Repeating it before this point is harmless, as nothing has trained."""
         directory = self._directory
-        # If the syncer exits while waiting for a shard, its successor must not accept the shard's newer merges.
-        write_whole(directory.pending_rollback, f"{rollback.outer_step}\n")
+        (directory.path / PENDING_ROLLBACK).unlink(missing_ok=True)
         rollback._replace(number=self.incarnation).save(directory)
-        if rollback.skips_data:
-            data = Distribution(saved.run_spec, links, tape)
-            later = self._latest_data(data)
-            data.restore(saved.facts.data, (), ())
-            data.skip(later)
-            meta = {**saved.checkpoint.meta, "facts": msgspec.to_builtins(replace(saved.facts, data=data.snapshot()))}
-            saved = SavedRun.from_checkpoint(replace_meta(saved.checkpoint, meta))
-        archive_newer_checkpoints(directory, rollback.outer_step, saved.checkpoint.path)
-        directory.restored.unlink(missing_ok=True)
         skipped = " The data of the undone steps is skipped." if rollback.skips_data else ""
         tape.warn(
             f"Rolling back to step {rollback.outer_step:,}. Newer checkpoints are moved to {directory.gone_back}."
             + skipped
         )
-        return saved
-
-    def _latest_data(self, data: Distribution) -> DataState:
-        """Return the state of the data as a plain resume would restore it."""
-        latest = latest_run(self._directory)
-        assert latest is not None
-        tape = self._directory.tape
-        data.restore(latest.facts.data, read_events(tape, latest.facts.tape_bytes), latest.history(tape).merges)
-        return data.snapshot()
-
-    def commit(self) -> None:
-        """Complete a rollback, once the recovered state is on the tape."""
-        if self._rollback is not None:
-            self._directory.pending_rollback.unlink()
-            flush(self._directory.path)

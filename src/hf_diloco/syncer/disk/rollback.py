@@ -100,12 +100,3 @@ def fallback_step(directory: RunDirectory) -> int | None:
 def all_checkpoints(directory: RunDirectory) -> dict[int, Path]:
     """Return a mapping from step to path for all checkpoints, including those kept for rollback."""
     return {step: path for kind in directory.checkpoint_kinds for step, path in checkpoints_by_step(kind).items()}
-
-
-def pending_rollback(directory: RunDirectory) -> int | None:
-    """Return the target step of an interrupted rollback, or ``None`` if no rollback is pending."""
-    path = directory.pending_rollback
-    try:
-        return int(path.read_bytes()) if path.exists() else None
-    except (OSError, ValueError) as error:
-        raise DiLoCoError(f"{path} cannot be read: {error}. Repeat the command with --rollback-to.") from error

@@ -59,10 +59,8 @@ class RunDirectory:
         self.fallback = self.path / "fallback"  # a sharded run's last checkpoint with all fragments
         self.hourly = self.path / "hourly"  # checkpoints kept because of rollback_window_seconds
         self.gone_back = self.path / "gone-back"  # checkpoints and journals that a rollback discarded
-        self.pending_rollback = self.path / "pending-rollback"  # target step of a rollback in progress
-        self.last_rollback = self.path / "rollback.json"
+        self.last_rollback = self.path / "rollback.json"  # while it exists, that rollback is not repeated
         self.mirror_position = self.path / "mirror.json"  # the last upload to the mirror
-        self.restored = self.path / "restored"  # the mirror's generation, if the run was restored from it
         self.epochs = self.path / "epochs"  # the value of --epochs
         self.format = self.path / run_format.NAME
         self.journal = self.path / "journal"

@@ -24,10 +24,13 @@ from hf_diloco.syncer.disk.files import building, link_or_copy
 
 RUN_FORMAT = 4  # raise it when the previous release could no longer resume or export a run
 NAME = "format.json"
+# Format 3 marked two operations with a file that holds a number. Their base checkpoints have replaced both.
+PENDING_ROLLBACK = "pending-rollback"  # the target step of an interrupted rollback
+RESTORED = "restored"  # the generation of the mirror that the run was restored from
 _BACKED_UP = (
     "checkpoints", "joint", "hourly", "fallback", "journal", "model", "tape", "tape.jsonl", "config.json", NAME,
-    "status.json", "faults.jsonl", "pending-rollback", "rollback.json", "run-id", "epochs", "learner_ids.json",
-    "shard.json", "evicted", "restored", "mirror.json", "quarantine.jsonl",
+    "status.json", "faults.jsonl", PENDING_ROLLBACK, "rollback.json", "run-id", "epochs", "learner_ids.json",
+    "shard.json", "evicted", RESTORED, "mirror.json", "quarantine.jsonl",
 )  # fmt: skip
 
 
@@ -80,6 +83,14 @@ def back_up(run_dir: Path, backup: Path) -> None:
                     shutil.copytree(path, target, copy_function=copy)
                 else:
                     copy(path, target)
+
+
+def read_marker(path: Path) -> int | None:
+    """Return the number in a marker file of format 3, or ``None`` if there is no such file."""
+    try:
+        return int(path.read_bytes()) if path.exists() else None
+    except (OSError, ValueError) as error:
+        raise DiLoCoError(f"{path} cannot be read: {error}. Delete it, and repeat the last command.") from error
 
 
 def upgrade_metadata(meta: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import shutil
 import time
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -16,6 +17,7 @@ from torch import Tensor
 
 import hf_diloco
 from hf_diloco._deprecated import moved_attributes, renamed
+from hf_diloco.core.ancestry import Ancestry, Fork
 from hf_diloco.core.codec import digest
 from hf_diloco.core.messages import Version
 from hf_diloco.core.settings import SyncerConfig
@@ -33,6 +35,7 @@ from hf_diloco.syncer.disk.checkpoint import (
     load_checkpoint,
     load_tensors,
     prune_checkpoints,
+    replace_meta,
     save_checkpoint,
     step_name,
 )
@@ -46,7 +49,7 @@ from hf_diloco.syncer.disk.fragment_files import (
     stored_fragments,
 )
 from hf_diloco.syncer.disk.journal import journal_entry, replay_journal
-from hf_diloco.syncer.disk.rollback import all_checkpoints, fallback_step, is_complete
+from hf_diloco.syncer.disk.rollback import all_checkpoints, fallback_step, is_complete, last_rollback
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.run_format import upgrade_metadata
 from hf_diloco.syncer.disk.tape import read_events
@@ -64,6 +67,15 @@ class Evaluation(NamedTuple):
     outer_step: int
     loss: float
     score: float  # selects the best evaluation; lower is better
+
+
+class Workload(NamedTuple):
+    """Totals over all merged updates, from which the number of tokens that a run plans to train is estimated."""
+
+    first_step: int  # at which the run began
+    num_steps: int = 0
+    num_tokens: int = 0
+    max_participants: int = 0  # in one merge
 
 
 @dataclass(frozen=True)
@@ -87,6 +99,10 @@ class Facts:
     data: DataState = field(default_factory=DataState)
     coverage: tuple[Coverage, ...] = ()
     num_restarts: int = 0  # of the syncer, after it died
+    is_running: bool = True  # a syncer was running at ``tape_bytes``
+    gone_learners: list[int] | None = None  # left permanently; None before format 4
+    ancestry: Ancestry = field(default_factory=Ancestry)  # empty before format 4
+    workload: Workload | None = None  # None before the first merge, and in a run that began before format 4
 
 
 def save_run(
@@ -170,9 +186,10 @@ class SavedRun:
 
     def fragment(self, fragment_index: int) -> SavedFragment:
         """Memory-map a fragment from this checkpoint, or from the matching checkpoint of the shard that owns it."""
-        return read_fragment(self._path(fragment_index), self.info(fragment_index))
+        return read_fragment(self.fragment_file(fragment_index), self.info(fragment_index))
 
-    def _path(self, fragment_index: int) -> Path:
+    def fragment_file(self, fragment_index: int) -> Path:
+        """Return the file of a fragment. Raise ``DiLoCoError`` if only a shard on another host has it."""
         path = fragment_path(self.checkpoint.path, fragment_index)
         if (shard := owner_of(fragment_index, self.run_spec.config.syncer_shards)) and not path.exists():
             path = fragment_path(self._shard_checkpoint(shard), fragment_index)
@@ -183,7 +200,11 @@ class SavedRun:
         path = own.parent.parent / "shards" / str(shard_index) / own.parent.name / own.name
         if not path.exists():
             step = fallback_step(RunDirectory(own.parent.parent, create=False))
-            fallback = "" if step is None else f" If the shard's directory is lost, use --checkpoint {step}."
+            fallback = (
+                ""
+                if step is None
+                else f" If the shard's directory is lost, use --checkpoint {step} (to branch, --at {step})."
+            )
             raise DiLoCoError(
                 f"The checkpoint {own.name} of syncer shard {shard_index} is not in {path.parent}. Copy it there from "
                 "the shard's host, choose another checkpoint, or stop the coordinator with Ctrl-C while all shards "
@@ -205,7 +226,9 @@ class SavedRun:
 
     def lazy_tensors(self) -> PublishedTensors:
         """Like :meth:`tensors`, but read each tensor when it is looked up."""
-        return PublishedTensors(self.run_spec.layout, lambda index: load_tensors(self._path(index))["published"])
+        return PublishedTensors(
+            self.run_spec.layout, lambda index: load_tensors(self.fragment_file(index))["published"]
+        )
 
     def with_spec(self, run_spec: RunSpec) -> SavedRun:
         """Return this checkpoint as part of a run of another length. Its files are not changed."""
@@ -214,22 +237,57 @@ class SavedRun:
             dataset.spec = dataset.spec._replace(num_epochs=run_spec.num_epochs)
         return SavedRun(self.checkpoint, run_spec, replace(self.facts, data=data))
 
-    def history(self, tape: Path, *, is_forgotten: bool = False) -> History:
-        """Read the events after this checkpoint from the tape. For a rollback, ``is_forgotten`` discards them."""
+    @property
+    def meta(self) -> dict[str, Any]:
+        """The metadata that stores :attr:`run_spec` and :attr:`facts`."""
+        return {**self.checkpoint.meta, "terms": self.run_spec.to_dict(), "facts": msgspec.to_builtins(self.facts)}
+
+    def commit(self) -> SavedRun:
+        """Atomically replace the checkpoint's metadata on disk with :attr:`meta`."""
+        return replace(self, checkpoint=replace_meta(self.checkpoint, self.meta))
+
+    def includes(self, merge: events.Round) -> bool:
+        """Return whether a merge that the tape records after the start of this checkpoint is part of its weights."""
+        return merge.version <= Version(*self.checkpoint.meta["fragments"][merge.fragment_index]["version"])
+
+    def later_events(self, tape: Path) -> Iterator[events.Event]:
+        """Yield the events that were recorded after this checkpoint was started."""
+        return read_events(tape, self.facts.tape_bytes) if tape_exists(tape) else iter(())
+
+    def history(self, tape: Path) -> History:
+        """Read the events after this checkpoint from the tape."""
         facts = self.facts
+        gone_learners = set(facts.gone_learners or ())
+        # In format 3, an unfinished run without known learners had been rolled back, so its learners had not left.
+        if facts.gone_learners is None and (facts.known_learners or facts.final):
+            gone_learners = {account["learner_id"] for account in facts.accounts} - set(facts.known_learners)
         history = History(
             known_learners=set(facts.known_learners),
-            gone_learners={account["learner_id"] for account in facts.accounts} - set(facts.known_learners),
+            gone_learners=gone_learners,
             incarnation=facts.incarnation,
             started=facts.started,
             final=facts.final,
             num_restarts=facts.num_restarts,
-            is_running=True,
+            is_running=facts.is_running,
+            ancestry=facts.ancestry,
         )
-        since = read_events(tape, facts.tape_bytes) if tape_exists(tape) else iter(())
-        if is_forgotten:
-            history.read(event for event in since if isinstance(event, events.Start | events.Finish)).forget()
-        return history.read(since)
+        return history.read(self.later_events(tape))
+
+    def history_in(self, directory: RunDirectory) -> History:
+        """Like :meth:`history`, but also find the ancestry of a run from before format 4."""
+        history = self.history(directory.tape)
+        return history if history.ancestry.run_id else replace(history, ancestry=self.ancestry_in(directory))
+
+    def ancestry_in(self, directory: RunDirectory) -> Ancestry:
+        """Return this checkpoint's ancestry. Before format 4, only the directory knew the id and the last rollback."""
+        ancestry = self.facts.ancestry
+        if ancestry.run_id:
+            return ancestry
+        with contextlib.suppress(OSError):  # a full disk must not prevent a resume
+            ancestry = ancestry._replace(run_id=directory.read_or_make_run_id())
+        if not ancestry.forks and (last := last_rollback(directory)).number:
+            ancestry = ancestry._replace(forks=(Fork("rollback", ancestry.run_id, last.outer_step, last.number),))
+        return ancestry
 
     def counts_lost_merges(self, tape: Path) -> bool:
         """Return whether the statistics in this checkpoint include merges that were lost in a later recovery.
@@ -322,8 +380,7 @@ class History:
     evaluations: list[Evaluation] = field(default_factory=list)
     num_restarts: int = 0  # of the syncer, after it died
     is_running: bool = False  # the last syncer did not shut down
-    is_forgotten: bool = False  # by a rollback
-    is_restored: bool = False  # from the mirror, so learners may hold merges that the tape lacks
+    ancestry: Ancestry = field(default_factory=Ancestry)
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> History:
         for event in events.as_events(lines):
@@ -349,20 +406,27 @@ class History:
                 case events.Recovered():  # drop merges newer than the recovered versions
                     adopted = [fragment.adopted for fragment in event.fragments]
                     self.merges = [one for one in self.merges if one.version <= adopted[one.fragment_index]]
+                    if event.ancestry is not None:
+                        self._adopt(event.ancestry)
                 case events.Finish():
                     self.finished = not event.stopped
                     self.is_running = False
         return self
 
-    def forget(self) -> None:
-        """Discard the merges, evaluations and learners recorded in this history, for a rollback to the checkpoint."""
-        self.merges = []
-        self.evaluations = []
-        self.processes = {}
-        self.known_learners = set()
-        self.gone_learners = set()
-        self.final = self.finished = False
-        self.is_forgotten = True
+    def _adopt(self, ancestry: Ancestry) -> None:
+        """Take over forks that the checkpoint lacks, which happens if the base checkpoint after it is damaged."""
+        for fork in ancestry.forks[len(self.ancestry.forks) :]:
+            if fork.kind == "rollback" and fork.incarnation == self.incarnation:
+                self.known_learners, self.gone_learners = set(), set()
+                self.evaluations = [one for one in self.evaluations if one.outer_step <= fork.outer_step]
+                self.final = self.finished = False
+        if ancestry.first_incarnation >= self.ancestry.first_incarnation:
+            self.ancestry = ancestry
+
+    @property
+    def next_incarnation(self) -> int:
+        """The sequence number of the next syncer process."""
+        return max(self.incarnation + 1, self.ancestry.first_incarnation)
 
     @property
     def ended(self) -> bool:

@@ -9,7 +9,7 @@ import os
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 from msgspec import Meta, Struct, field
@@ -27,6 +27,15 @@ _OMITTED_IF_NONE = ("learners_needed", "learners_here", "host", "pid", "time", "
 
 def _help(text: str) -> Meta:
     return Meta(description=text)
+
+
+class Tokens(NamedTuple):
+    """What became of the tokens that a run has trained on, averaged over all fragments. Each is counted once."""
+
+    merged: float  # part of the global model
+    pending: float  # held by a learner until its next merges
+    lost: float  # by a failure
+    undone: float = 0.0  # merged, and then discarded by a rollback
 
 
 class LearnerStatus(Struct, kw_only=True):
@@ -103,6 +112,8 @@ class Status(Struct, kw_only=True):
     departed_learners: Annotated[int, _help("Learners that left long ago and are no longer listed.")] = 0
     departed_tokens_trained: Annotated[int, _help("Tokens that those learners trained on.")] = 0
     departed_tokens_merged: Annotated[int, _help("Tokens of those learners that were merged.")] = 0
+    tokens_planned: Annotated[int | None, _help("Estimated tokens if every learner takes every step.")] = None
+    tokens_undone: Annotated[int, _help("Merged tokens that rollbacks have discarded.")] = 0
     host: str | None = None
     pid: int | None = None
     time: Annotated[float | None, _help("Unix time of this status.")] = None
@@ -112,6 +123,15 @@ class Status(Struct, kw_only=True):
     def is_behind(self) -> bool:
         """Whether the merge interval exceeds ``sync_every``, with a 10% tolerance for measurement error."""
         return bool(self.sync_every and (self.effective_sync_every or 0) > 1.1 * self.sync_every)
+
+    @property
+    def tokens(self) -> Tokens:
+        """The token counts of the whole run, which the status, the summary and the report show."""
+        merged = self.departed_tokens_merged + sum(row.tokens_merged for row in self.learners)
+        trained = self.departed_tokens_trained + sum(row.tokens_trained for row in self.learners)
+        lost = max(self.departed_tokens_trained - self.departed_tokens_merged, 0)
+        lost += sum(row.tokens_lost for row in self.learners)
+        return Tokens(merged, max(trained - merged - lost, 0), lost, self.tokens_undone)
 
     def __bool__(self) -> bool:
         return self != Status()

@@ -148,6 +148,15 @@ class Tape:
         self._compressor.shutdown()
 
 
+def begin_after(source: Path, first_byte: int, path: Path) -> int:
+    """Create a tape that continues ``source`` at ``first_byte`` without its earlier events, and return its end."""
+    parts_end = max((part.end for part in tape_parts.list_parts(source)), default=0)
+    header = tape_parts.Header(first_byte, tuple(_read_opening(source, parts_end).values())).encode()
+    path.write_bytes(header)
+    flush(path)
+    return first_byte + len(header)
+
+
 def read_events(path: Path, first_byte: int = 0) -> Iterator[Event]:
     """Yield the validated events of a tape from the offset ``first_byte``. An incomplete last line is skipped.
 

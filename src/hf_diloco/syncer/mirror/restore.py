@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from hf_diloco.errors import ConfigError, DiLoCoError, UnsupportedError
-from hf_diloco.syncer.disk.files import flush, write_whole
+from hf_diloco.syncer.disk.files import flush
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.run_format import RUN_FORMAT
 from hf_diloco.syncer.mirror.store import Manifest, Position, Store
@@ -50,7 +50,9 @@ def restore_if_empty(directory: RunDirectory, url: str | None) -> int | None:
     try:
         for position, manifest in store.manifests():
             if _download(store, position, manifest, staging):
-                write_whole(directory.restored, f"{store.claim(directory).generation_number}\n")
+                from hf_diloco.syncer.continuation import commit_restore  # loads torch, which takes seconds
+
+                commit_restore(staging, store.claim(directory).generation_number)
                 _move_into_place(staging, directory)
                 return manifest.outer_step
     except OSError as error:
