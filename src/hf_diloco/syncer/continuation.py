@@ -18,11 +18,11 @@ from hf_diloco.core.ancestry import Ancestry, Fork
 from hf_diloco.errors import ConfigError
 from hf_diloco.syncer.accounting import Ledger
 from hf_diloco.syncer.admission import RunSpec
+from hf_diloco.syncer.data import Distribution
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import History, SavedRun, latest_run
 from hf_diloco.syncer.disk.tape_parts import whole_bytes
-from hf_diloco.syncer.distribution import Distribution
 
 # Learners ignore versions below those that they hold, and the lost host may have restarted its syncer any number of
 # times after its last upload. Each generation of the mirror therefore numbers its syncers in a range of its own.

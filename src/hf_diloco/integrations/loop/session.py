@@ -70,7 +70,7 @@ class LoopSession:
             total_steps=setup.length.total_steps,
             steps_from_epochs=setup.length.num_epochs is not None or setup.length.is_inferred,
             resumed_at=state.get("global_step", 0),
-            resumed_from=state.get("run_key", ""),
+            resumed_from=str(state.get("run_key", "")),
             processing_class=setup.processing_class,
             optimizer=setup.optimizer,
             scheduler=setup.scheduler,

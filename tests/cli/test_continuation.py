@@ -60,6 +60,7 @@ def test_restart_after_a_rollback_does_not_end_the_run(tmp_path, kind, step):
 
 
 def test_status_and_timeline_count_undone_tokens(run):
+    run.last_rollback.unlink()  # it was rolled back to step 41 before
     for step, merged in ((41, MERGED_AT_41), (0, 0)):
         status = start_and_stop(run, go_back_to=step)
         timeline = Timeline().read(read_events(run.tape))
