@@ -104,6 +104,9 @@ def test_restarted_syncer_keeps_its_outlier_bounds(tmp_path: Path, checkpoint_ev
                 for parameter in world.models[1].parameters():
                     parameter.mul_(1e6)
 
+    def rejected_updates() -> list[dict]:
+        return [line for line in world.tape("refusal") if "update_id" in line]
+
     def largest_norm() -> float:
         return max(update["norm"] for line in world.tape("round") for update in line["participants"])
 
@@ -113,10 +116,10 @@ def test_restarted_syncer_keeps_its_outlier_bounds(tmp_path: Path, checkpoint_ev
     world.kill_syncer()
     world.restart_syncer()
     restarted.set()
-    wait_until(lambda: world.tape("refusal") or largest_norm() >= 1e3, "the poison")
+    wait_until(lambda: rejected_updates() or largest_norm() >= 1e3, "the poison")
     world.syncer.stop()
     world.join()
-    assert "times the usual" in world.tape("refusal")[0]["reason"]
+    assert "times the usual" in rejected_updates()[0]["reason"]
     assert largest_norm() < 1e3
 
 
