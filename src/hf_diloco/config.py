@@ -80,6 +80,11 @@ class DiLoCoPlugin:
     drain_seconds: float = _setting(
         10.0, "How long a learner that leaves early (SIGTERM, early stopping) waits for its updates to be merged."
     )
+    hang_timeout_seconds: float = _setting(
+        600.0,
+        "How long a learner may show no progress before launch, join or guard logs its stacks and kills it; 0 for no "
+        "limit. Evaluating, compiling and saving count as progress.",
+    )
     transport: str = _setting("auto", "How messages travel: rpc, direct, or auto, which uses RPC if both ends have it.")
     epochs: float | None = _setting(None, "Length of the run in epochs. Overrides the length that the script sets.")
     num_epochs: float | None = _setting(None, "Number of epochs that an Accelerate loop trains.")
@@ -94,7 +99,7 @@ class DiLoCoPlugin:
                 setattr(self, name, _parse(variable, text, annotation) if text else value.default)
         self.token_file = os.fspath(self.token_file) if isinstance(self.token_file, os.PathLike) else self.token_file
         require_types(self)
-        for name in ("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds"):
+        for name in ("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds", "hang_timeout_seconds"):
             require(self, name, getattr(self, name) >= 0, "at least 0")
         for name in ("epochs", "num_epochs", "total_steps"):
             value = getattr(self, name)

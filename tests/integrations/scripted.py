@@ -99,6 +99,9 @@ class ScriptedLearner:
     def evaluates(self):
         return False
 
+    def report_alive(self):
+        pass
+
     def metrics(self):
         return {}
 

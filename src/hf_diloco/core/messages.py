@@ -115,6 +115,13 @@ class Progress:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Alive:
+    """Reports that the training thread is working or waiting for the run, although it may take no steps."""
+
+    begins_evaluation: bool = False  # the one that :class:`Evaluate` asked for
+
+
+@dataclass(frozen=True, kw_only=True)
 class Update:
     """A learner's pseudogradient for one fragment, in reply to :class:`Ask`. The payload is empty if ``steps`` is 0."""
 
@@ -406,7 +413,7 @@ class ShardControl:
 
 Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | WasReset | NeedFull
-    | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease
+    | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
     | Welcome | SendValues | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice
     | ShardRoutes | Attach | Attached | ShardControl

@@ -27,7 +27,7 @@ SECTION = "diloco_config"
 
 _RUN_SETTINGS = {one.name: typing.get_type_hints(SyncerConfig)[one.name] for one in dataclasses.fields(SyncerConfig)}
 _LEARNER_SETTINGS = {
-    **dict.fromkeys(("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds"), float),
+    **dict.fromkeys(("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds", "hang_timeout_seconds"), float),
     "distribute_data": bool,
 }
 _OPTIONS = {

@@ -201,6 +201,9 @@ class Worker:
             hint = ", after a rank was killed or crashed"
         failed = f"{self.name} failed ({meaning(code)}{hint})."
         details = f"See {tail.log}" if code in (KILLED, NODE_LOST) else self._describe(tail, is_final=delay is None)
+        if failure.has_hung:
+            failed = f"{self.name} hung and was killed."
+            details = f"Its stacks are in {tail.log}"
         if delay == 0:
             return f"{failed} {details}\n{self._restart()}"
         if delay is not None:

@@ -52,6 +52,9 @@ class Follower(Rank):
         """Return an empty dict, because only rank 0 logs metrics."""
         return {}
 
+    def report_alive(self) -> None:
+        """Do nothing, because only rank 0 is connected to the syncer."""
+
     def is_best(self, score: float) -> bool:
         """Return whether the evaluation score on rank 0 is the best of the run so far."""
         return self._ranks.any(False)

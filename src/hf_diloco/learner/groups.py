@@ -58,6 +58,19 @@ def group_timeout() -> timedelta:
     return max(timeouts)
 
 
+def hang_timeout_of_rank(timeout_seconds: float) -> float:
+    """Return the hang timeout that this rank asks its guard for.
+
+    A guard sees only its own node, whose ranks may be waiting for another node that is working. In a learner of several
+    nodes, only the first node is therefore watched, and it waits at least as long as a collective would.
+    """
+    if not timeout_seconds or not dist.is_initialized():
+        return timeout_seconds
+    if os.environ.get("LOCAL_WORLD_SIZE", "1") == str(dist.get_world_size()):
+        return timeout_seconds
+    return 0.0 if dist.get_rank() else max(timeout_seconds, group_timeout().total_seconds())
+
+
 def choose_interface(environment: Mapping[str, str], interfaces: Mapping[str, list[str]]) -> str | None:
     """Select the network interface that gloo should use in a multi-node learner.
 

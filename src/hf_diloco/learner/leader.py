@@ -277,6 +277,14 @@ class Leader(Rank):
         self._changed_files.update(files)
         send_files(self._exchange, files)
 
+    def report_alive(self) -> None:
+        self._exchange.send(ms.Alive())
+
+    def evaluates(self) -> bool:
+        if evaluates := super().evaluates():
+            self._exchange.send(ms.Alive(begins_evaluation=True))
+        return evaluates
+
     def is_best(self, score: float) -> bool:
         best = self._exchange.progress.best_score
         return self._ranks.any(best is None or score < best)

@@ -252,6 +252,10 @@ class Rank(ABC):
     # ------------------------------------------------------------------------------------------ rank-specific methods
 
     @abstractmethod
+    def report_alive(self) -> None:
+        """Tell the syncer that the training thread does not hang. Unlike the other methods, any thread may call it."""
+
+    @abstractmethod
     def is_best(self, score: float) -> bool:
         """Return whether ``score`` is the best (lowest) evaluation score of the run so far."""
 

@@ -3,11 +3,13 @@
 This is needed because shells and launchers do not forward SIGTERM and may themselves be killed. The guard adopts
 orphaned processes (PR_SET_CHILD_SUBREAPER). When its standard input closes or it receives a signal, it sends SIGTERM to
 the training processes, and then SIGKILL after the grace period or a second signal. It also copies the command's output
-to the log, so that ``print`` cannot fail on a full disk. It only imports the standard library and uses 10 MB of memory.
+to the log, so that ``print`` cannot fail on a full disk. It kills a learner that hangs. It only imports the standard
+library and uses 10 MB of memory.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import enum
 import math
@@ -25,6 +27,7 @@ from hf_diloco.processes import lifecycle, tree
 from hf_diloco.processes.learner_processes import LearnerProcesses
 from hf_diloco.processes.memory_file import create_memory_file
 from hf_diloco.processes.tree import is_launcher as is_launcher
+from hf_diloco.processes.watchdog import Watchdog
 
 _PR_SET_CHILD_SUBREAPER = 36
 _TICK_SECONDS = 0.1
@@ -49,6 +52,7 @@ class State(enum.Enum):
     ==================  =====================================================  =========
     RUNNING             The command exits, but some of its processes remain.   LINGERING
     RUNNING, LINGERING  A stop is requested, or a signal kills the command.    STOPPING
+    RUNNING             The learner hangs.                                     KILLING
     any                 The deadline passes, or a stop is requested again.     KILLING
     ==================  =====================================================  =========
     """
@@ -93,12 +97,23 @@ class Guard:
         events = _open_lifecycle_file()
         processes = LearnerProcesses(self._spawn(events), self._command, events, is_managed=self._is_managed)
         wakeup = _wake_on_signals()
+        watchdog = Watchdog(events)
         while processes.reap():
+            if self._state is State.RUNNING and watchdog.finds_hang(time.monotonic()):
+                self._on_hang(watchdog)
             self._advance(processes)
             self._wait(wakeup)
         if self._log:
             self._log.join(_LOG_SECONDS)
         return processes.result(self._stopped_exit_code if self._is_stop_requested else 0)
+
+    def _on_hang(self, watchdog: Watchdog) -> None:
+        # The log may be on the file system that the learner is stuck on.
+        writer = threading.Thread(target=_write_line, args=(watchdog.describe(),), daemon=True)
+        writer.start()
+        writer.join(_LOG_SECONDS)
+        watchdog.report()
+        self._deadline = time.monotonic()
 
     def _advance(self, processes: LearnerProcesses) -> None:
         now = time.monotonic()
@@ -175,6 +190,11 @@ def _open_lifecycle_file() -> str:
     except OSError:
         descriptor = create_memory_file("lifecycle")
     return f"/proc/{os.getpid()}/fd/{descriptor}"
+
+
+def _write_line(text: str) -> None:
+    with contextlib.suppress(OSError):
+        os.write(2, f"\n{text}\n".encode())
 
 
 def _copy(read_end: int) -> None:

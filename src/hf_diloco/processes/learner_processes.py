@@ -87,6 +87,8 @@ class LearnerProcesses:
         """Return the command's exit code. A graceful stop returns `stopped_exit_code` instead, unless that is 0."""
         code = self.exit_code or 0
         events = lifecycle.read(self._events)
+        if lifecycle.has_hung(events):
+            return KILLED
         states = lifecycle.last_states(events)
         has_launcher = self._has_launcher()
         if code == TERMINATED and self._orphans and has_launcher and not self._nested:

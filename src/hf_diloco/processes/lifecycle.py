@@ -1,7 +1,8 @@
 """Lifecycle events, such as start and exit, that a learner's Python processes report to their supervisor.
 
 A trainer may run under shells and launchers that do not forward signals or exit codes. Each process therefore appends
-JSON lines to the file named by ``HF_DILOCO_LIFECYCLE_FILE``. If the variable is unset, nothing is reported.
+JSON lines to the file named by ``HF_DILOCO_LIFECYCLE_FILE``. If the variable is unset, nothing is reported. A
+heartbeat only updates the modification time of the file, so that the file does not grow with the length of a run.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import errno
 import functools
 import json
 import os
+import signal
 import sys
 import traceback
 from collections.abc import Iterable
@@ -40,7 +42,7 @@ _NETWORK_ERRNOS = (errno.EADDRINUSE, errno.EAGAIN, errno.EHOSTUNREACH, errno.ENE
 
 
 class EventKind(enum.IntEnum):
-    """The type of a lifecycle event. All but the last two change the state of the process."""
+    """The type of a lifecycle event. Those before `EXIT_CODE` change the state of the process."""
 
     STARTED = 0  # as a rank of the learner
     TRAINING = 1  # it now stops gracefully on SIGTERM
@@ -50,6 +52,8 @@ class EventKind(enum.IntEnum):
     LOST_RANK = 5  # failed after another rank was killed
     EXIT_CODE = 6  # the learner's exit code, which a launcher would replace by its own
     SAVED_LOCAL = 7  # the script saved its local parameters, not the run's result
+    WATCHED = 8  # the rank sends heartbeats, and dumps its stacks on `stack_signal`
+    HUNG = 9  # the guard is about to kill the learner for lack of progress
 
 
 FAILURES = (EventKind.FAILED, EventKind.DISRUPTED, EventKind.LOST_RANK)
@@ -60,7 +64,7 @@ class Event(NamedTuple):
 
     kind: EventKind
     pid: int
-    detail: str = ""  # `Failure.error`, the exit code, or the path of the saved parameters
+    detail: str = ""  # `Failure.error`, the exit code, the path of the saved parameters, or the hang timeout
 
 
 class Failure(NamedTuple):
@@ -69,14 +73,43 @@ class Failure(NamedTuple):
     has_killed_rank: bool = False  # a rank ended without running its exit handlers
     is_external: bool = False  # a killed rank or a network error, so a retry may succeed
     error: str = ""  # the type of the script's exception and the file and line that raised it, if known
+    has_hung: bool = False  # the guard killed it for lack of progress
 
 
 def report(kind: EventKind, detail: str = "") -> None:
     """Append an event for this process to the lifecycle file, and register the exit handler."""
     if path := os.environ.get(VARIABLE):
         watch_exit()
-        with contextlib.suppress(OSError), open(path, "ab", buffering=0) as file:  # /proc may hide the guard
-            file.write(json.dumps(Event(kind, os.getpid(), detail)).encode() + b"\n")
+        _append(path, kind, detail)
+
+
+def report_hang(path: str) -> None:
+    """Record in a guard's lifecycle file that its learner hangs."""
+    _append(path, EventKind.HUNG)
+
+
+def _append(path: str, kind: EventKind, detail: str = "") -> None:
+    with contextlib.suppress(OSError), open(path, "ab", buffering=0) as file:  # /proc may hide the guard
+        file.write(json.dumps(Event(kind, os.getpid(), detail)).encode() + b"\n")
+
+
+def beat() -> None:
+    """Tell the guard that this process is making progress."""
+    with contextlib.suppress(OSError):  # there is no guard
+        os.utime(os.environ.get(VARIABLE, ""))
+
+
+def last_beat(path: str) -> int:
+    """Return a number that changes with each heartbeat or event."""
+    try:
+        return os.stat(path).st_mtime_ns
+    except OSError:
+        return 0
+
+
+def stack_signal() -> int:
+    """Return the signal that makes a rank dump its stacks. Schedulers and scripts already use SIGUSR1 and SIGUSR2."""
+    return signal.SIGRTMIN + 7
 
 
 def report_exit_code(code: int) -> None:
@@ -109,6 +142,16 @@ def trainers(events: Iterable[Event]) -> set[int]:
     return {event.pid for event in events if event.kind is EventKind.TRAINING}
 
 
+def watched(events: Iterable[Event]) -> dict[int, float]:
+    """Return the hang timeout that each rank has last asked for, by process id. It is 0 if the rank wants none."""
+    return {event.pid: float(event.detail) for event in events if event.kind is EventKind.WATCHED}
+
+
+def has_hung(events: Iterable[Event]) -> bool:
+    """Return whether the guard has killed the learner for lack of progress."""
+    return any(event.kind is EventKind.HUNG for event in events)
+
+
 def exit_code(events: Iterable[Event]) -> int | None:
     """Return the first exit code that was passed to `report_exit_code`, if any."""
     return next((int(event.detail) for event in events if event.kind is EventKind.EXIT_CODE), None)
@@ -121,6 +164,8 @@ def local_saves(events: Iterable[Event]) -> list[str]:
 
 def find_failure(events: list[Event]) -> Failure:
     """Return the cause of a failure. The first process that failed determines it, because the others follow."""
+    if has_hung(events):
+        return Failure(has_killed_rank=True, is_external=True, has_hung=True)
     first = next((event for event in events if event.kind in FAILURES), None)
     if first is None:
         has_killed_rank = bool(_without_exit(events))

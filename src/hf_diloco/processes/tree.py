@@ -33,13 +33,14 @@ def children(*pids: int) -> set[int]:
     return {pid for pid, parent in parents().items() if parent in pids}
 
 
-def descendants() -> set[int]:
-    """Return all descendants of the current process."""
+def descendants(root: int | None = None) -> set[int]:
+    """Return all descendants of a process, by default of the current one."""
+    root = root or os.getpid()
     parent_of = parents()
-    found = {os.getpid()}
+    found = {root}
     while grown := {pid for pid, parent in parent_of.items() if parent in found} - found:
         found |= grown
-    return found - {os.getpid()}
+    return found - {root}
 
 
 def command_of(pid: int) -> list[str]:

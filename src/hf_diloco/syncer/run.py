@@ -42,6 +42,7 @@ from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.disk.tape import Tape, read_events
 from hf_diloco.syncer.evaluation import EvaluationSchedule
 from hf_diloco.syncer.evictions import Evictions, eviction_notice
+from hf_diloco.syncer.hangs import Hangs
 from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.mirror.background import Mirror
 from hf_diloco.syncer.pump import EventPump
@@ -118,6 +119,7 @@ class RunCoordinator:
             remote_fragments=self.state.remote,
         )
         self._evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
+        self._hangs = Hangs(self.rounds.members, tape)
 
     def _resume(self, saved: SavedRun, history: History, directory: RunDirectory, incarnation: int) -> Recovered:
         recovery = recover(saved, history, directory.journal, self.state, self._pump, self._tape, incarnation)
@@ -165,6 +167,7 @@ class RunCoordinator:
         plan = self.data.join(learner_id, hello, has_started=self.rounds.started)
         to_welcome = [learner_id]
         self._evaluations.forget(learner_id)
+        self._hangs.forget(learner_id)
         if self.rounds.phase == "training" and self.run_spec.extend(learner_id, hello):
             logger.info("[syncer · step %d] Extended the run to %d steps.", self.outer_step, hello.total_steps)
             to_welcome += [who for who, member in self.rounds.members.items() if member.linked and who != learner_id]
@@ -199,6 +202,7 @@ class RunCoordinator:
             )
         )
         self._evaluations.forget(learner_id)
+        self._hangs.forget(learner_id)
         self._constants.forget(learner_id)
         self._shards.close_session(learner_id)
         self._handle(learner_id, goodbye)
@@ -227,7 +231,12 @@ class RunCoordinator:
         if not self._is_connected(learner_id):
             return  # it was rejected, or has not sent its Hello
         self.ledger.bytes_received += 0 if payload is None else payload.numel()
+        if isinstance(message, ms.Alive | ms.Progress | ms.DataReport):
+            self._hangs.record_progress(learner_id, time.monotonic())
         match message:
+            case ms.Alive():
+                if message.begins_evaluation:
+                    self._evaluations.confirm(learner_id)
             case ms.Progress():
                 self.ledger.account(learner_id).report(message)
                 self._handle(learner_id, message)
@@ -296,7 +305,10 @@ class RunCoordinator:
 
     def tick(self) -> None:
         """Execute any protocol actions that are due, such as timeouts."""
-        self._perform(self.rounds.tick(time.monotonic()))
+        now = time.monotonic()
+        self._hangs.check(now)
+        self._evaluations.withdraw_if_stuck(self._hangs.hung, now)
+        self._perform(self.rounds.tick(now))
 
     def poll(self) -> None:
         """Process pending shard reports. Call this after every event and at :meth:`wake_at`."""
@@ -461,7 +473,11 @@ class RunCoordinator:
             who: (member.state(now), "" if is_over else member.note(now)) for who, member in self.rounds.members.items()
         }
         if (evaluator := self._evaluations.evaluator) is not None and not is_over:
-            members[evaluator] = members[evaluator][0], "evaluating the global model"
+            state, note = members[evaluator]
+            if self._evaluations.has_begun or not note:
+                members[evaluator] = state, "evaluating the global model"
+        for learner_id, note in self._hangs.notes(now).items():
+            members[learner_id] = members[learner_id][0], note
         assert self.run_spec.config.total_steps is not None
         steps_per_second = self.ledger.rate("steps", self.outer_step, now)
         steps_left = self.run_spec.config.total_steps - self.outer_step

@@ -34,6 +34,7 @@ from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
 from hf_diloco.syncer.extension import extend, longer_spec
+from hf_diloco.syncer.hangs import only_stalled_remain
 from hf_diloco.syncer.mirror.background import Mirror
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import RunCoordinator
@@ -133,20 +134,22 @@ class Syncer:
             self.mirror.announce()
             if saved is not None and not self._awaits_extension:
                 self._run = self._resume()
-            self._serve()
+            self._serve(self._may_export)
             if self._stopping.is_set():
                 self._handle_backlog()
-            has_ended = self._is_over() or self._awaits_extension
+            has_ended = self._may_export() or self._awaits_extension
             if self._run is not None:
                 self._run.save()
             self._write_status()
             if self.has_model:
                 self._export()
+            self._serve(self._is_over)  # a stalled learner may be evaluating, and still needs the final parameters
             if leave_model is not None:
                 leave_model()
             if has_ended and self.config.linger_seconds:
                 logger.info("[syncer] Waiting %g s for late learners (linger_seconds).", self.config.linger_seconds)
-                self._serve(at_least_until=time.monotonic() + self.config.linger_seconds)
+                until = time.monotonic() + self.config.linger_seconds
+                self._serve(lambda: self._is_over() and time.monotonic() >= until)
                 self._write_status()
             num_merges = self._run.ledger.num_merges if self._run is not None else 0
             coverage = self._run.data.coverage() if self._run is not None else ()
@@ -222,13 +225,18 @@ class Syncer:
     def _is_over(self) -> bool:
         return self._run is not None and self._run.rounds.done(time.monotonic())
 
+    def _may_export(self) -> bool:
+        if self._run is None or self._run.rounds.phase != "finished":
+            return False
+        return self._is_over() or only_stalled_remain(self._run.rounds.members, time.monotonic())
+
     def _refresh_status(self) -> None:
         if (now := time.monotonic()) >= self._status_at:
             self._write_status()
             self._status_at = now + _STATUS_EVERY_SECONDS
 
-    def _serve(self, at_least_until: float = 0.0) -> None:
-        while not self._stopping.is_set() and (not self._is_over() or time.monotonic() < at_least_until):
+    def _serve(self, is_done: Callable[[], bool]) -> None:
+        while not self._stopping.is_set() and not is_done():
             self._refresh_status()
             self.mirror.poll(self._tape)
             now = time.monotonic()

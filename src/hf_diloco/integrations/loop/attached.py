@@ -168,8 +168,10 @@ class AttachedLoop:
 
     def _end_batch(self, loader: Any, *, is_fed: bool) -> None:
         self._checkpoints.check_renamed()
-        # A step involves all ranks, but rank 0 may evaluate alone.
         training = self.training
+        if training:
+            training.member.heartbeat.beat()
+        # A step involves all ranks, but rank 0 may evaluate alone.
         if training and (loader is training.dataloader or training.num_ranks == 1 or self._trains_on_others):
             training.end_batch(is_fed=is_fed)
 

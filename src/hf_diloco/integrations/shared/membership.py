@@ -10,6 +10,7 @@ import time
 import warnings
 import weakref
 from collections.abc import Callable
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -36,7 +37,7 @@ from hf_diloco.learner.agreement import ranks_of_this_learner
 from hf_diloco.learner.data.feed import DataFeed, SpanFeed
 from hf_diloco.learner.data.file_feed import ShardFeed
 from hf_diloco.learner.follower import Follower
-from hf_diloco.learner.groups import new_gloo_group
+from hf_diloco.learner.groups import hang_timeout_of_rank, new_gloo_group
 from hf_diloco.learner.joining import has_ended
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.preemption import Preemption
@@ -44,6 +45,7 @@ from hf_diloco.learner.randomness import LearnerRandomness
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.processes.heartbeat import Heartbeat
 
 logger = logging.getLogger(__name__)
 
@@ -102,6 +104,8 @@ class Membership:
         self._is_training = is_training
         self._thread = threading.get_ident()
         self.preemption = Preemption(is_training)
+        self.heartbeat = Heartbeat()
+        self._interrupted = partial(_poll, self.preemption, self.heartbeat)  # the learner must not refer to `self`
         self.has_ended = False  # the learner has finished or left
         self.holds_global = False  # the model holds the final global parameters
         self._plugin = plugin
@@ -148,13 +152,15 @@ class Membership:
         self.learner.flush_count = self._counter.flush
         self._pruning = refuse_pruning(model)
         self._close = weakref.finalize(self, self.learner.close)
+        self._stop_heartbeat = weakref.finalize(self, self.heartbeat.stop)
 
     def join(self) -> None:
         """Join the run and block until it starts. Raises ``JoinError`` on failure and ``SystemExit`` if preempted."""
         try:
             _memberships[self._plugin.syncer, self._plugin.learner_id] = self
             self.preemption.watch()
-            if not self.learner.join(interrupted=self.preemption.requested):
+            self.heartbeat.start(hang_timeout_of_rank(self._plugin.hang_timeout_seconds), self.learner.report_alive)
+            if not self.learner.join(interrupted=self._interrupted):
                 self.drain()
                 self.preemption.exit()
             first_step = 0 if self._is_resumed else self.learner.global_step
@@ -320,7 +326,7 @@ class Membership:
     def finish(self) -> None:
         """Wait for the final global parameters, unless preempted."""
         self._update_files()
-        self.holds_global = self.learner.finish(interrupted=self.preemption.requested)
+        self.holds_global = self.learner.finish(interrupted=self._interrupted)
         self.has_ended = self.holds_global or not self.stop_requested
         if self.holds_global:
             has_ended(self._plugin.syncer)
@@ -366,6 +372,7 @@ class Membership:
     def end(self) -> None:
         """Remove the hooks and close the connection to the syncer. Safe to call more than once."""
         self.has_ended = True
+        self._stop_heartbeat()
         self._counter.detach()
         if self._pruning is not None:
             self._pruning.remove()
@@ -384,6 +391,12 @@ class Membership:
 
 # The latest membership of each learner in this process.
 _memberships: weakref.WeakValueDictionary[tuple[str | None, int | None], Membership] = weakref.WeakValueDictionary()
+
+
+def _poll(preemption: Preemption, heartbeat: Heartbeat) -> bool:
+    """Return whether this rank must stop. The learner asks at each step and during its waits, which are no hangs."""
+    heartbeat.beat()
+    return preemption.requested()
 
 
 def _check_alone(plugin: DiLoCoPlugin) -> None:

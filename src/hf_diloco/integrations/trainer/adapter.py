@@ -152,7 +152,10 @@ class TrainerAdapter:
 
     def after_prediction(self) -> None:
         """Abort the evaluation if the learner is being preempted."""
-        if self.member is not None and self.member.stop_requested:
+        if self.member is None:
+            return
+        self.member.heartbeat.beat()
+        if self.member.stop_requested:
             if self._evaluations.is_swapped:
                 raise EvaluationAborted
             self._exit_preempted(self.member, after=None)
