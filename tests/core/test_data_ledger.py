@@ -35,3 +35,14 @@ def test_rejected_steps_do_not_count_as_progress():
     assert [progress_after(2), progress_after(3)] == [0, 0]
     ledger.merged(0, "a", 0, at_step=3, num_steps=1)  # it started over before step 3
     assert progress_after(4) == 8
+
+
+def test_data_of_a_hung_learner_is_leased_to_another():
+    ledger = DataLedger(SyncerConfig())
+    members = {who: Member(who, "a", []) for who in (0, 1)}
+    for who in members:
+        ledger.join(who, "a", DataSpec("data", "random", 100, 4))
+    request = DataRequest(number=1, first_record=0, held=(), num_wanted=8)
+    assert ledger.lease(0, request, members, 0.0).spans == ((0, 8),)
+    ledger.revoke(0)
+    assert ledger.lease(1, request, members, 0.0).spans == ((0, 8),)

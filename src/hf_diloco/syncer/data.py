@@ -192,6 +192,10 @@ class Distribution:
             self._links.send([learner_id], lease)
         return message
 
+    def revoke(self, learner_id: int) -> None:
+        """Let other learners lease the data of a learner that hangs."""
+        self._ledger.revoke(learner_id)
+
     def rejected(self, learner_id: int) -> None:
         """Exclude the steps of a rejected update from the run's progress."""
         self._ledger.rejected(learner_id)

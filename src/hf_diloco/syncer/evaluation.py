@@ -29,7 +29,7 @@ class EvaluationSchedule:
         self._tape = tape
         self._ledger = ledger
         self._last_step: float = outer_step  # infinite if the learners cannot evaluate
-        self._step_before_request = self._last_step
+        self._step_before_request: float = outer_step
 
     def request_if_due(self, outer_step: int) -> None:
         """Request an evaluation from the available learner with the lowest ID, if one is due and none is running."""

@@ -307,6 +307,8 @@ class RunCoordinator:
         """Execute any protocol actions that are due, such as timeouts."""
         now = time.monotonic()
         self._hangs.check(now)
+        for learner_id in self._hangs.hung:
+            self.data.revoke(learner_id)
         self._evaluations.withdraw_if_stuck(self._hangs.hung, now)
         self._perform(self.rounds.tick(now))
 

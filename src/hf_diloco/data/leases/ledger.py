@@ -328,6 +328,13 @@ class DataLedger:
         trial = () if free and self._out_of_reach(reader).common(trial) else trial
         return trial + _first(count - size_of(trial), free, data, data.spec.block_size or reader.step_size)
 
+    def revoke(self, learner_id: int) -> None:
+        """Let other learners lease the data of a learner that hangs."""
+        if learner_id in self._readers and learner_id not in self._expired:
+            self._on_lost(learner_id)
+            self._expired.add(learner_id)
+            self._taken.clear()
+
     def _expire(self, members: Mapping[int, Member], now: float, *, wanted: str | None) -> None:
         """Release the data of disconnected or stalled learners, using a shorter timeout for the ``wanted`` dataset."""
         for learner_id in self._readers.keys() - self._expired:
