@@ -16,17 +16,6 @@ markdown_extensions:
   - toc: {permalink: true}
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [src]
-          options:
-            filters: ["!^_", "!^on_"]
-            merge_init_into_class: true
-            separate_signature: true
-            show_root_heading: true
-            show_source: false
-            docstring_options: {warn_missing_types: false}
 nav:
   - Get started: [Overview: README.md, quickstart.md, pretraining.md, launch.md, support.md]
   - Adapt a script: [trainer.md, accelerate.md, frameworks.md, data.md, differences.md]

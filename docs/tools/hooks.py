@@ -9,7 +9,7 @@ from mkdocs.structure.files import File, Files, InclusionLevel
 from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).parents[2]
-INCLUDED = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "examples/**/*", "benchmarks/*")
+INCLUDED = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "examples/**/*", "benchmarks/**/*")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -27,8 +27,3 @@ def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
     if (ROOT / "docs" / page.file.src_uri).exists():
         return markdown.replace("](../", "](")
     return re.sub(r'((?:\]\(|=")(?:\.\./)*)docs/', r"\1", markdown)
-
-
-def on_page_content(html: str, **_: Any) -> str:
-    """Remove the Sphinx roles of docstrings."""
-    return re.sub(r":(?:attr|class|func|meth|mod):(?=<code>)", "", html)

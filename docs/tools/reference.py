@@ -1,14 +1,17 @@
-"""Generate the settings, CLI and metrics pages from the source. `make docs` runs this script."""
+"""Generate the settings, CLI, metrics and API pages from the source. `make docs` runs this script."""
 
 import dataclasses
 import inspect
+import re
+import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import typer
 
-from hf_diloco import DiLoCoPlugin, SyncerConfig
+import hf_diloco
+from hf_diloco import DiLoCoPlugin, SyncerConfig, errors
 from hf_diloco.cli.app import make_app
 from hf_diloco.cli.options import as_flags
 from hf_diloco.core.learner_counters import Counters
@@ -18,6 +21,7 @@ from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
 
 DOCS = Path(__file__).parents[1]
 NOTICE = "<!-- Generated from the source by `make docs`. Do not edit. -->"
+_MAX_SIGNATURE_COLUMNS = 100
 APP: Any = typer.main.get_command(make_app())
 SETTINGS = {field.name: field for field in dataclasses.fields(SyncerConfig)}
 
@@ -108,7 +112,69 @@ def _metrics() -> Iterator[str]:
     yield f"Each entry of `learners` has these: {_code(LearnerStatus.__struct_fields__)}."
 
 
+def _signature(name: str, function: Any) -> str:
+    signature = inspect.signature(function)
+    parts: list[str] = []
+    for one in signature.parameters.values():
+        if one.kind is one.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
+            parts.append("*")
+        if one.name not in ("self", "cls"):
+            stars = {one.VAR_POSITIONAL: "*", one.VAR_KEYWORD: "**"}.get(one.kind, "")
+            annotation = "" if one.annotation is one.empty else f": {one.annotation}"
+            default = "" if one.default is one.empty else " = " + re.sub(r"<.*>", "...", repr(one.default))
+            parts.append(f"{stars}{one.name}{annotation}{default}")
+    returns = "" if inspect.isclass(function) else f" -> {signature.return_annotation}"
+    arguments = ", ".join(parts)
+    if len(name + arguments + returns) > _MAX_SIGNATURE_COLUMNS:
+        arguments = "\n" + "".join(f"    {part},\n" for part in parts)
+    return f"```text\n{name}({arguments}){returns}\n```"
+
+
+def _docstring(value: Any) -> str:
+    """Convert a Google-style docstring to Markdown."""
+
+    def section(match: re.Match[str]) -> str:
+        title, body = match[1], textwrap.dedent(match[2])
+        if title in ("Args", "Attributes", "Raises"):
+            body = re.sub(r"(?m)^(\S+):", r"- `\1`:", body)
+        return f"**{title.replace('Args', 'Arguments')}**\n\n{body}"
+
+    text = re.sub(r":(?:attr|class|func|meth|mod):`~?|(?<!`)``(?!`)", "`", inspect.getdoc(value) or "")
+    return re.sub(r"(?m)^(\w+):\n((?:(?:    .*)?\n)+)", section, text + "\n").strip()
+
+
+def _api() -> Iterator[str]:
+    yield "# Python API"
+    yield (
+        "Import these names from `hf_diloco`. The guides to [Trainer](trainer.md), [Accelerate loops](accelerate.md) "
+        "and [launching](launch.md) show them in use."
+    )
+    for name in hf_diloco.__all__:
+        value = getattr(hf_diloco, name)
+        if not callable(value) or value.__module__ == errors.__name__ or value.__name__ != name:
+            continue
+        yield f"## {name}"
+        is_settings = value in (DiLoCoPlugin, SyncerConfig)
+        yield "The arguments are listed under [settings](settings.md)." if is_settings else _signature(name, value)
+        yield _docstring(value)
+        for member_name in vars(value):
+            member = getattr(value, member_name)
+            is_documented = (inspect.isroutine(member) or isinstance(member, property)) and member.__doc__
+            if is_documented and not member_name.startswith(("_", "on_")):
+                yield f"### {name}.{member_name}"
+                if not isinstance(member, property):
+                    yield _signature(member_name, member)
+                yield _docstring(member)
+    yield "## Errors and warnings"
+    yield "These are defined in `hf_diloco.errors`."
+    kinds = [kind for kind in vars(errors).values() if inspect.isclass(kind) and issubclass(kind, Exception)]
+    yield _table(
+        ["Class", "Base classes", "Description"],
+        ([_code([kind.__name__]), _code(base.__name__ for base in kind.__bases__), _docstring(kind)] for kind in kinds),
+    )
+
+
 if __name__ == "__main__":
-    for page, blocks in {"settings": _settings(), "cli": _cli(), "metrics": _metrics()}.items():
+    for page, blocks in {"settings": _settings(), "cli": _cli(), "metrics": _metrics(), "api": _api()}.items():
         title, *body = blocks
         (DOCS / f"{page}.md").write_text("\n\n".join([title, NOTICE, *body]) + "\n", encoding="utf-8")
