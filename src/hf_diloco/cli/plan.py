@@ -12,7 +12,6 @@ from rich.console import Console
 from rich.table import Table
 
 from hf_diloco.cli.options import as_flags, with_settings
-from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -137,7 +136,9 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
             yield f"  first {len(early):,} steps", f"up to {_figures(rate * factor)} Mbit/s on average"
     total = needs.traffic(needs.num_merges(site, num_steps))
     yield f"traffic of {num_steps:,} steps", f"up to {_size(total)} per learner each way"
+    yield "  merge interval", f"{_figures(needs.mean_interval(site, num_steps))} steps on average"
     yield "joining", f"{_size(needs.join)} for the first learner and each late one"
+    yield "  download time", f"about {_figures(needs.join_seconds(site))} s at this bandwidth"
     if cpu := site.syncer_cpu:
         source = "measured here" if cpu.num_cores is None else "estimated"
         yield (
@@ -181,14 +182,8 @@ def _size(size_bytes: float) -> str:
 
 def _recommendation(needs: Needs, given: dict[str, Any], num_ranks: int) -> str:
     config = needs.config
-    implied = SyncerConfig(preset=needs.config.preset)
-    chosen = {
-        name: getattr(config, name)
-        for name in ("sync_every", "num_fragments", "syncer_shards", "wire_format")
-        if getattr(config, name) != getattr(implied, name)
-    }
     ranks = {"nproc_per_learner": num_ranks} if num_ranks > 1 else {}
-    flags = as_flags({"num_learners": needs.num_learners, **ranks, **chosen, **given})
+    flags = as_flags({"num_learners": needs.num_learners, **ranks, **needs.chosen_settings, **given})
     return (
         f"Recommended: {needs.layout.num_fragments} fragments, each merged every {config.sync_every} steps in "
         f"{config.wire_format}.\n  hf-diloco launch {' '.join(flags)} train.py"

@@ -32,6 +32,7 @@ from hf_diloco.syncer.shards.capacity import checkpoint_bytes_per_parameter, sta
 
 _FORMATS = ("bf16", "int8", "int4")  # in order of preference
 _BANDWIDTH_FRACTION = 0.5  # the rest is left for joining learners and other traffic
+_PAYLOAD_FRACTION = 0.9  # of the rate of a busy link; the rest goes to headers and congestion control
 _CPU_FRACTION = 0.75  # the rest is left for checkpoints and joining learners
 _RECONFIGURE_SECONDS = 12.0  # of elastic data-parallel training; fitted to arXiv 2604.21428, Table 1
 _NUM_SIMULATED_FAILURES = 1000
@@ -80,6 +81,7 @@ class Site:
     syncer_memory_bytes: float = math.inf  # per host
     syncer_cpu: SyncerCpu | None = None  # None: never the limit
     round_trip_seconds: float = 0.0
+    slowest_step_seconds: float = 0.0  # if some learners are slower than ``step_seconds``
 
     @property
     def connection_mbit(self) -> float:
@@ -158,6 +160,13 @@ class Needs:
         self._num_planned = min(round(lag_steps * len(sizes) / config.sync_every), self._num_in_transit)
         num_open = min(flow.max_open_rounds(), 2 * self._num_in_transit)
         self._open_fraction = min(math.ceil(num_open / config.syncer_shards), num_owned) / len(sizes)
+
+    @property
+    def chosen_settings(self) -> dict[str, Any]:
+        """The settings that `recommended` can choose and that differ from the preset's defaults."""
+        implied = SyncerConfig(preset=self.config.preset)
+        names = ("sync_every", "num_fragments", "syncer_shards", "wire_format")
+        return {name: value for name in names if (value := getattr(self.config, name)) != getattr(implied, name)}
 
     @property
     def network_memory(self) -> int:
@@ -271,6 +280,15 @@ class Needs:
         early = self.early_merges(site)[: num_steps - 1]
         steady = min(self._num_fragments / self.config.sync_every, self._max_merges_per_step(site))
         return sum(early) + (num_steps - 1 - len(early)) * steady + self._num_fragments
+
+    def mean_interval(self, site: Site, num_steps: int) -> float:
+        """Return the mean number of steps between two merges of a fragment over a whole run."""
+        return num_steps * self._num_fragments / self.num_merges(site, num_steps)
+
+    def join_seconds(self, site: Site) -> float:
+        """Estimate how long one learner takes to download the model while the others train."""
+        mbit = min(site.learner_mbit, min(site.syncer_mbit, site.connection_mbit) / self.shard_fraction)
+        return self.join * 8 / (_PAYLOAD_FRACTION * mbit * 1e6) + 2 * site.round_trip_seconds
 
     def _max_merges_per_step(self, site: Site) -> float:
         bytes_per_step = self.available_mbit(site) * 1e6 / 8 * site.step_seconds

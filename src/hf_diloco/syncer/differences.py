@@ -68,7 +68,7 @@ class RecentDifferences:
     def since(self, base: Version | None) -> Tensor | None:
         """Return the differences from ``base`` to the current version, concatenated, or ``None`` if any is gone."""
         bases = [one.base for one in self._chain]
-        if base not in bases:
+        if base is None or base not in bases:
             return None
         needed = list(self._chain)[bases.index(base) :]
         if len(needed) == 1:
