@@ -8,6 +8,7 @@ import pytest
 import torch
 
 import hf_diloco as library
+from hf_diloco.cli.app import COMMANDS
 from hf_diloco.cli.syncer import parse_listen
 from hf_diloco.core.messages import Hello
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
@@ -47,8 +48,15 @@ def untouched_process():
 def test_help_lists_the_commands(hf_diloco):
     code, out, _ = hf_diloco("--help")
     assert code == 0
-    for command in ("launch", "syncer", "export", "chaos"):
-        assert command in out
+    assert [command for command in COMMANDS if f"\n  {command} " not in out] == []
+
+
+@pytest.mark.parametrize("command", ["launch", "syncer"])
+def test_help_starts_with_the_options_of_a_first_run(hf_diloco, command):
+    short, full = (hf_diloco(command, flag)[1] for flag in ("--help", "--help-all"))
+    assert full.startswith(short)
+    assert short.count("\n  -") <= 14 < full.count("\n  -")
+    assert "--help-all" in short
 
 
 def test_version_flag_prints_the_version(hf_diloco):
@@ -57,7 +65,7 @@ def test_version_flag_prints_the_version(hf_diloco):
 
 @pytest.mark.parametrize("command", ["launch", "syncer", "chaos"])
 def test_every_setting_has_a_documented_flag(hf_diloco, command):
-    code, out, _ = hf_diloco(command, "--help")
+    code, out, _ = hf_diloco(command, "--help" if command == "chaos" else "--help-all")
     assert code == 0
     for field in dataclasses.fields(SyncerConfig):
         assert f"--{field.name.replace('_', '-')}" in out

@@ -6,14 +6,14 @@ import importlib
 from typing import Annotated, Any
 
 import typer
-from typer.core import TyperCommand
 
 import hf_diloco
+from hf_diloco.cli.help import COMMON_OPTIONS, GroupedCommands, SectionedCommand
 from hf_diloco.errors import ConfigError
 
 
-class _Command(TyperCommand):
-    """A command that prints its help as plain text, because Rich's tables truncate long option names at 80 columns."""
+class _Command(SectionedCommand):
+    """A command whose errors name settings by their flags."""
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -22,17 +22,6 @@ class _Command(TyperCommand):
             flags = {param.name or "": param.opts[0] for param in self.params if param.opts[0].startswith("--")}
             error.args = (error.render(flags),)
             raise
-
-    def format_options(self, ctx: Any, formatter: Any) -> None:
-        sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": []}
-        for param in self.get_params(ctx):
-            if record := param.get_help_record(ctx):
-                title = getattr(param, "rich_help_panel", None) or f"{param.param_type_name.title()}s"
-                sections.setdefault(title, []).append(record)
-        for title, records in sections.items():
-            if records:
-                with formatter.section(title):
-                    formatter.write_dl(records, col_max=26)
 
 
 class _AddressCommand(_Command):
@@ -79,6 +68,7 @@ def make_app(*names: str) -> typer.Typer:
     """Build the app with the named commands, or all by default. Omitted commands are not imported."""
     app = typer.Typer(
         name="hf-diloco",
+        cls=GroupedCommands,
         no_args_is_help=True,
         add_completion=False,
         pretty_exceptions_enable=False,
@@ -90,9 +80,9 @@ def make_app(*names: str) -> typer.Typer:
         settings: dict[str, Any] = {"cls": _Command, **COMMANDS[name]}
         command = getattr(importlib.import_module(f"hf_diloco.cli.{name}"), name)
         if name in _HAVE_CONNECTIONS:
-            from hf_diloco.cli.options import with_transport  # keeps `guard` lightweight
+            from hf_diloco.cli.options import with_full_help, with_transport  # keeps `guard` lightweight
 
-            command = with_transport(command)
+            command = with_transport(with_full_help(command) if name in COMMON_OPTIONS else command)
         app.command(short_help=(command.__doc__ or "").partition("\n")[0], **settings)(command)
     return app
 
@@ -112,5 +102,7 @@ def _about(
 
     Learners train asynchronously. A syncer on a CPU merges their updates, one fragment of the model at a time.
 
-    Exit codes: 0 success, 1 failure, 2 usage error.
+    Exit codes: 0 for success, 1 for a failure or an unfinished `launch` or `join`, 2 for an invalid option or setting,
+    and 78 if a learner failed in a way that a restart cannot fix. `guard` passes on the code of its command, or exits
+    with 137 if the learner was killed before it had saved. `join` and `guard` have options that set further codes.
     """

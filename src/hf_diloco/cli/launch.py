@@ -31,9 +31,7 @@ def launch(
     script: options.Script,
     settings: dict[str, Any],
     script_args: options.ScriptArgs = None,
-    num_learners: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="Number of learners to start. Required.")
-    ] = None,
+    num_learners: Annotated[int | None, options.job_option("num_learners")] = None,
     run_dir: options.RunDir = None,
     resume: Annotated[
         bool, typer.Option("--resume", help="Resume the run in --run-dir with its stored settings, or extend it.")
@@ -50,28 +48,11 @@ def launch(
     restart: Annotated[
         bool, typer.Option("--restart", help=f"Restart failed learners. Same as --max-restarts {DEFAULT_MAX_RESTARTS}.")
     ] = False,
-    gpus_per_learner: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            min=0,
-            show_default="1 per process, if available",
-            help="GPUs per learner, with one process on each unless --nproc-per-learner is lower. 0 selects the CPU.",
-        ),
-    ] = None,
+    gpus_per_learner: Annotated[int | None, options.job_option("gpus_per_learner")] = None,
     accelerate_config: options.AccelerateConfig = None,
     module: options.Module = False,
-    nproc_per_learner: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            min=1,
-            show_default="from --accelerate-config, or 1",
-            help="Processes per learner. Local learners share GPUs if there are too few.",
-            rich_help_panel=options.LEARNERS,
-        ),
-    ] = None,
-    max_restarts: Annotated[int | None, options.max_restarts_option(f"0, or {DEFAULT_MAX_RESTARTS} on Ray")] = None,
+    nproc_per_learner: Annotated[int | None, options.job_option("nproc_per_learner")] = None,
+    max_restarts: Annotated[int | None, options.job_option("max_restarts")] = None,
     shutdown_seconds: options.ShutdownSeconds = 30.0,
     no_attach: options.NoAttach = False,
     env: Annotated[
@@ -129,15 +110,7 @@ def launch(
             rich_help_panel=_RAY,
         ),
     ] = False,
-    listen: Annotated[
-        str | None,
-        typer.Option(
-            metavar="HOST:PORT",
-            show_default="127.0.0.1:0, or this node's address on Ray",
-            help="Address that the syncer listens on. Use 0.0.0.0:29600 to let other machines join.",
-            rich_help_panel=options.NETWORK,
-        ),
-    ] = None,
+    listen: Annotated[str | None, options.job_option("listen")] = None,
     advertise: options.Advertise = None,
     report_to: options.ReportTo = None,
     metrics_port: options.MetricsPort = None,
@@ -148,8 +121,8 @@ def launch(
 
     Example: hf-diloco launch --num-learners 2 train.py --learning_rate 1e-4
 
-    A Trainer script or Accelerate loop needs no changes. Put options before SCRIPT: everything after it is passed to
-    the script, with {learner_id} replaced by each learner's id.
+    A Trainer script needs no changes, nor does an Accelerate loop that meets the conditions in docs/accelerate.md. Put
+    options before SCRIPT: everything after it is passed to the script, with {learner_id} replaced by each learner's id.
 
     Ctrl-C or SIGTERM stops the run gracefully and saves the global model. A second Ctrl-C kills the learners. The exit
     code is 0 if the run finished and no learner failed permanently, 78 if it did not finish and a learner exited with

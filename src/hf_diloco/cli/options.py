@@ -14,10 +14,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from hf_diloco._deprecated import moved_attributes
+from hf_diloco.cli.help import show_all_options
 from hf_diloco.config import TRANSPORT_VARIABLE, choose_transport
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.launcher.commands import as_flags as as_flags
 from hf_diloco.launcher.config_file import job_defaults, run_settings
+from hf_diloco.launcher.job_options import JobOptions
 
 Command = Callable[..., None]
 
@@ -27,8 +29,9 @@ NETWORK = "Network"
 MONITORING = "Monitoring"
 _SYNCHRONIZATION = "Synchronization"
 _PANELS = {
-    NETWORK: ("wire_format", "link_timeout_seconds"),
-    MONITORING: ("eval_every",),
+    LEARNERS: ("nproc_per_learner", "max_restarts", "shutdown_seconds"),
+    NETWORK: ("wire_format", "link_timeout_seconds", "listen", "advertise", "transport"),
+    MONITORING: ("eval_every", "report_to", "metrics_port"),
     "Start and end of training": (
         "expected_learners",
         "start_timeout_seconds",
@@ -55,6 +58,16 @@ _ALIASES = {
 _DEFAULT_TO_NUM_LEARNERS = ("expected_learners", "num_shards")  # in commands that start the learners
 
 
+def job_option(name: str, *flags: str, **changes: Any) -> Any:
+    """Return the option for a field of `JobOptions`. ``changes`` adapt it to one command."""
+    metadata = JobOptions.__dataclass_fields__[name].metadata
+    return typer.Option(*flags, rich_help_panel=_panel_of(name), **{**metadata, **changes})
+
+
+def _panel_of(name: str) -> str | None:
+    return next((title for title, names in _PANELS.items() if name in names), None)
+
+
 Script = Annotated[
     str, typer.Argument(metavar="SCRIPT", help="Training script, module (with -m), or command such as `trl sft`.")
 ]
@@ -64,61 +77,12 @@ NoAttach = Annotated[
     bool,
     typer.Option("--no-attach", help="Do not attach to the script's Trainer or loop.", rich_help_panel=LEARNERS),
 ]
-Epochs = Annotated[
-    float | None,
-    typer.Option(
-        metavar="N",
-        show_default="the script's length",
-        help="Train N passes over the data with all learners together. Overrides the script's epochs and max_steps.",
-    ),
-]
-ShutdownSeconds = Annotated[
-    float,
-    typer.Option(
-        "--shutdown-seconds",
-        "--grace-seconds",
-        metavar="SECONDS",
-        min=0,
-        help="Time that a stopping learner gets before it is killed: a third to send its updates, the rest to save. "
-        "A launched syncer gets the same time, but at least 300 s.",
-        rich_help_panel=LEARNERS,
-    ),
-]
-RunDir = Annotated[
-    Path | None,
-    typer.Option(
-        metavar="DIR", show_default="runs/<date-time>", help="Directory for logs, checkpoints and the global model."
-    ),
-]
-Advertise = Annotated[
-    str | None,
-    typer.Option(
-        metavar="HOST[:PORT]",
-        show_default="detected",
-        help="Address to show in join commands, for a syncer behind NAT or with several interfaces.",
-        rich_help_panel=NETWORK,
-    ),
-]
-ReportTo = Annotated[
-    str | None,
-    typer.Option(
-        metavar="NAME,...",
-        show_default=False,
-        help="Log run-level metrics to Accelerate trackers, such as tensorboard, wandb or mlflow.",
-        rich_help_panel=MONITORING,
-    ),
-]
-MetricsPort = Annotated[
-    int | None,
-    typer.Option(
-        metavar="PORT",
-        min=1,
-        max=65535,
-        show_default=False,
-        help="Serve Prometheus metrics on this port of the syncer's host.",
-        rich_help_panel=MONITORING,
-    ),
-]
+Epochs = Annotated[float | None, job_option("epochs")]
+ShutdownSeconds = Annotated[float, job_option("shutdown_seconds", "--shutdown-seconds", "--grace-seconds")]
+RunDir = Annotated[Path | None, job_option("run_dir")]
+Advertise = Annotated[str | None, job_option("advertise")]
+ReportTo = Annotated[str | None, job_option("report_to")]
+MetricsPort = Annotated[int | None, job_option("metrics_port")]
 
 
 def read_job_file(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
@@ -156,14 +120,7 @@ AccelerateConfig = Annotated[
 
 def max_restarts_option(show_default: str | bool) -> Any:
     """Return the `--max-restarts` option, whose default depends on the command."""
-    return typer.Option(
-        metavar="N",
-        min=0,
-        show_default=show_default,
-        help="Maximum consecutive restarts of a failed learner, with exponential backoff. A merge resets the count. "
-        "Restarts end early if the script raises the same error four times in a row.",
-        rich_help_panel=LEARNERS,
-    )
+    return job_option("max_restarts", show_default=show_default)
 
 
 def script_command(script: str, script_args: list[str] | None, module: bool) -> list[str]:
@@ -178,23 +135,31 @@ def with_settings(command: Command) -> Command:
 
 def with_transport(command: Command) -> Command:
     """Add the `--transport` option, which sets `HF_DILOCO_TRANSPORT` for this process and its children."""
-    option = typer.Option(
-        metavar="auto|rpc|direct",
-        show_default=f"{TRANSPORT_VARIABLE}, or auto",
-        help="How messages travel. auto uses torch.distributed.rpc if it works on both ends, and otherwise direct.",
-        rich_help_panel=NETWORK,
-    )
 
-    @functools.wraps(command)
-    def wrapped(transport: str | None, **given: Any) -> None:
+    def select(transport: str | None) -> None:
         choose_transport(transport)
         if transport:
             os.environ[TRANSPORT_VARIABLE] = transport
+
+    return _with_option(command, "transport", Annotated[str | None, job_option("transport")], select)
+
+
+def with_full_help(command: Command) -> Command:
+    """Add the `--help-all` option."""
+    option = typer.Option("--help-all", is_eager=True, callback=show_all_options, help="Show all options and exit.")
+    return _with_option(command, "help_all", Annotated[bool | None, option], lambda _: None)
+
+
+def _with_option(command: Command, name: str, annotation: Any, use: Callable[[Any], None]) -> Command:
+    """Add an option whose value is passed to ``use`` instead of the command."""
+
+    @functools.wraps(command)
+    def wrapped(**given: Any) -> None:
+        use(given.pop(name))
         command(**given)
 
     own = inspect.signature(command, eval_str=True).parameters.values()
-    annotation = Annotated[str | None, option]
-    flag = inspect.Parameter("transport", inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+    flag = inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
     return _with_parameters(wrapped, [*own, flag])
 
 
@@ -247,8 +212,7 @@ def _option(field: dataclasses.Field[Any], panel: str, starts_learners: bool) ->
         text = text.partition(" Default:")[0]
         default = "--num-learners"
     names = [_ALIASES[field.name], f"--{field.name.replace('_', '-')}"] if field.name in _ALIASES else []
-    panel = next((title for title, fields in _PANELS.items() if field.name in fields), panel)
-    return typer.Option(*names, help=text, show_default=default, rich_help_panel=panel)
+    return typer.Option(*names, help=text, show_default=default, rich_help_panel=_panel_of(field.name) or panel)
 
 
 def _shown(default: Any) -> str | bool:

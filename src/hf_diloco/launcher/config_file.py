@@ -22,6 +22,7 @@ import yaml
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.job_options import JobOptions
 
 SECTION = "diloco_config"
 
@@ -30,11 +31,7 @@ _LEARNER_SETTINGS = {
     **dict.fromkeys(("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds"), float),
     "distribute_data": bool,
 }
-_OPTIONS = {
-    **dict.fromkeys(("run_dir", "listen", "advertise", "report_to", "token_file", "transport"), str),
-    **dict.fromkeys(("num_learners", "nproc_per_learner", "gpus_per_learner", "max_restarts", "metrics_port"), int),
-    **dict.fromkeys(("epochs", "shutdown_seconds"), float),
-}
+_OPTIONS = {**typing.get_type_hints(JobOptions), "token_file": Path}
 _TYPES = {**_RUN_SETTINGS, **_LEARNER_SETTINGS, **_OPTIONS}
 _ALIASES = {  # names of flags and of DiLoCoPlugin arguments
     "num_epochs": "epochs",
@@ -164,7 +161,7 @@ def _is_null(node: yaml.Node) -> bool:
 
 def _convert(node: yaml.Node, annotation: Any, what: str) -> Any:
     kind = typing.get_args(annotation)[0] if isinstance(annotation, types.UnionType) else annotation
-    expected = {int: "a whole number", float: "a number", bool: "true or false", str: "text"}[kind]
+    expected = {int: "a whole number", float: "a number", bool: "true or false", str: "text", Path: "text"}[kind]
     if not isinstance(node, yaml.ScalarNode):
         raise ConfigError(f"{what} must be {expected}, not a list or mapping.")
     text = node.value.strip()
@@ -173,6 +170,6 @@ def _convert(node: yaml.Node, annotation: Any, what: str) -> Any:
             return _BOOLEANS[text.lower()]
         if kind is int:
             return msgspec.convert(float(text), int, strict=False)
-        return os.path.expanduser(text) if kind is str else float(text)
+        return os.path.expanduser(text) if kind in (str, Path) else float(text)
     except (KeyError, ValueError, msgspec.ValidationError):
         raise ConfigError(f"{what} must be {expected}, not {node.value!r}.") from None

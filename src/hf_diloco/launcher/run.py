@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import concurrent.futures
 import dataclasses
-import math
 import os
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from hf_diloco.config import DiLoCoPlugin, choose_transport, split_address
+from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.settings import SyncerConfig, config_from_dict, minimal_settings
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.launcher.backend import Backend, LaunchPlan
@@ -19,11 +18,12 @@ from hf_diloco.launcher.commands import training_command
 from hf_diloco.launcher.config_file import job_defaults, run_settings
 from hf_diloco.launcher.epochs import store_epochs, stored_epochs
 from hf_diloco.launcher.instructions import advertised_address
+from hf_diloco.launcher.job_options import JobOptions
 from hf_diloco.launcher.learner import as_variables, attach_variable
 from hf_diloco.launcher.local import LocalBackend
 from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.supervisor import RunResult, Supervisor, new_run_dir
-from hf_diloco.launcher.worker import DEFAULT_SHUTDOWN_SECONDS, POLL_SECONDS
+from hf_diloco.launcher.worker import POLL_SECONDS
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.mirror.restore import holds_run, restore_if_empty
@@ -36,6 +36,9 @@ class Run:
 
     A background thread supervises the processes and logs to `hf_diloco.launcher`. The run stops gracefully when the
     `with` block ends or the calling process exits.
+
+    Arguments that are not described below, such as `num_learners` and `run_dir`, have the meaning and the default of
+    the `hf-diloco launch` option of the same name.
 
     Example:
         ```python
@@ -50,11 +53,8 @@ class Run:
     Args:
         command: The path of a script, or a list such as `["train.py", ...]`, `["-m", "module", ...]` or
             `["trl", "sft", ...]`. In its arguments, `{learner_id}` is replaced by each learner's id.
-        num_learners: Number of learners to start. Required, unless the config file sets it.
-        run_dir: Directory for logs, checkpoints and the global model. Defaults to `runs/<date-time>`.
         config: A `SyncerConfig` or a dict of its fields. Only the non-default fields of a `SyncerConfig` are used.
             `expected_learners` and `num_shards` default to `num_learners`.
-        epochs: Number of epochs, counted across all learners. Overrides the script's epochs and `max_steps`.
         resume: Whether to resume the run in `run_dir` with its stored settings. A finished run is extended if the
             number of steps or epochs has been increased.
         rollback_to: With `resume`, continue from the checkpoint of this global step and discard later progress.
@@ -62,21 +62,9 @@ class Run:
         backend: A `RayBackend` to train on a Ray cluster. By default, all processes run on this machine.
         accelerate_config: An Accelerate config file, or one per learner (the last is reused for any remaining ones).
             Its `diloco_config` section provides run settings and defaults for arguments that are None.
-        nproc_per_learner: Processes per learner. Defaults to `gpus_per_learner`, the config file's value, or 1.
-        gpus_per_learner: GPUs per learner, with one process on each unless `nproc_per_learner` is lower. 0 selects the
-            CPU. By default, GPUs are used if there are any.
-        max_restarts: Maximum number of consecutive restarts of each learner without a merge in between. Defaults to
-            0, or 10 on Ray.
-        shutdown_seconds: Time allowed for learners to send their updates and save at shutdown before they are killed.
-            The syncer is then allowed the same time, but at least 300 s, to collect and save the model. Defaults to 30.
         attach: Whether to add DiLoCo to the script's `Trainer` or Accelerate loop, if the script does not do so itself.
             For a script with several stages, `"loop"` or `"trainer"` selects the one that joins the run.
         env: Additional environment variables for the learners.
-        listen: The syncer's address. Use `0.0.0.0:29600` to let other machines join.
-        advertise: The host or `host:port` to show in join commands.
-        report_to: Comma-separated experiment trackers for run-level metrics, such as `"tensorboard,wandb"`.
-        metrics_port: Port for Prometheus metrics.
-        transport: `"rpc"`, `"direct"` or `"auto"`. Defaults to `HF_DILOCO_TRANSPORT`, or `"auto"`.
 
     Attributes:
         run_dir: Absolute path of the run directory.
@@ -112,67 +100,67 @@ class Run:
     ) -> None:
         config_files = [Path(path) for path in _as_list(accelerate_config)]
         inherited = DiLoCoPlugin(syncer=None)
-        defaults = {"shutdown_seconds": DEFAULT_SHUTDOWN_SECONDS} | job_defaults(config_files)
+        defaults = job_defaults(config_files)
         defaults |= _without_none({"epochs": inherited.epochs, "num_shards": inherited.num_shards})
         settings = _explicit_settings(config)
         # either argument overrides the run length in the config file
         if epochs is not None or "total_steps" in settings:
             defaults = {name: value for name, value in defaults.items() if name not in ("epochs", "total_steps")}
-
-        def option(name: str, value: Any) -> Any:
-            return defaults.get(name) if value is None else value
-
-        shutdown_seconds = option("shutdown_seconds", shutdown_seconds)
-        transport = option("transport", transport)
-        choose_transport(transport)
-        run_dir = option("run_dir", run_dir)
-        epochs = option("epochs", epochs)
-        listen = option("listen", listen)
-        advertise = option("advertise", advertise)
-        if resume and run_dir is None:
+        job = JobOptions.resolve(
+            defaults,
+            num_learners=num_learners,
+            run_dir=run_dir,
+            epochs=epochs,
+            gpus_per_learner=gpus_per_learner,
+            nproc_per_learner=nproc_per_learner,
+            max_restarts=max_restarts,
+            shutdown_seconds=shutdown_seconds,
+            listen=listen,
+            advertise=advertise,
+            transport=transport,
+            report_to=report_to,
+            metrics_port=metrics_port,
+        )
+        if resume and job.run_dir is None:
             raise ConfigError("--resume requires the --run-dir of the earlier run.")
         if rollback_to is not None and not resume:
             raise ConfigError("--rollback-to requires --resume.")
         if skip_data and rollback_to is None:
             raise ConfigError("--skip-data requires --rollback-to.")
-        if not isinstance(shutdown_seconds, int | float) or not 0 <= shutdown_seconds < math.inf:
-            raise ConfigError(Setting("shutdown_seconds", shutdown_seconds), " must be a finite number of at least 0.")
-        if epochs is not None and (not isinstance(epochs, int | float) or not 0 < epochs < math.inf):
-            raise ConfigError(f"--epochs {epochs!r} must be a finite number above 0.")
-        if listen is not None:
-            split_address(listen, name="--listen", any_port=True)
-        if advertise is not None:
-            advertised_address(advertise, 0)
+        if job.advertise is not None:
+            advertised_address(job.advertise, 0)
+        if job.num_learners is None:
+            raise ConfigError(Setting("num_learners", None), " must be an integer of at least 1.")
         self._plan = LaunchPlan(
             script=training_command(_as_list(command), attach=bool(attach)),
-            num_learners=option("num_learners", num_learners),
+            num_learners=job.num_learners,
             config_files=config_files,
-            nproc_per_learner=option("nproc_per_learner", nproc_per_learner),
-            gpus_per_learner=option("gpus_per_learner", gpus_per_learner),
-            max_restarts=option("max_restarts", max_restarts),
-            grace_seconds=shutdown_seconds,
-            listen=listen,
+            nproc_per_learner=job.nproc_per_learner,
+            gpus_per_learner=job.gpus_per_learner,
+            max_restarts=job.max_restarts,
+            grace_seconds=job.shutdown_seconds,
+            listen=job.listen,
             environment={name: str(value) for name, value in (env or {}).items()},
         )
         self._variables = attach_variable(attach) | as_variables(num_ranks=self._plan.num_processes)
         self._backend: Backend = backend or LocalBackend()
         self._settings = run_settings(defaults) | settings
-        if epochs is not None and "total_steps" in self._settings:
+        if job.epochs is not None and "total_steps" in self._settings:
             raise ConfigError("--epochs and --total-steps both set the length of the run. Pass only one of them.")
-        self._epochs = epochs
+        self._epochs = job.epochs
         self._resume = resume
         self._syncer_options = {
-            "advertise": advertise,
-            "report_to": option("report_to", report_to),
-            "metrics_port": option("metrics_port", metrics_port),
-            "transport": transport,
+            "advertise": job.advertise,
+            "report_to": job.report_to,
+            "metrics_port": job.metrics_port,
+            "transport": job.transport,
             "rollback_to": rollback_to,
             "skip_data": skip_data or None,
             "extend": (resume and rollback_to is None) or None,
         }
         if not resume:
             self._new_settings(self._plan.num_learners)
-        self.run_dir = Path(run_dir or new_run_dir()).absolute()
+        self.run_dir = Path(job.run_dir or new_run_dir()).absolute()
         self._supervisor: Supervisor | None = None
         self._result: concurrent.futures.Future[RunResult] = concurrent.futures.Future()
         self._stop_requested = False
