@@ -168,8 +168,10 @@ class AttachedLoop:
 
     def _end_batch(self, loader: Any, *, is_fed: bool) -> None:
         self._checkpoints.check_renamed()
-        # A step involves all ranks, but rank 0 may evaluate alone.
         training = self.training
+        if training:
+            training.member.heartbeat.beat()
+        # A step involves all ranks, but rank 0 may evaluate alone.
         if training and (loader is training.dataloader or training.num_ranks == 1 or self._trains_on_others):
             training.end_batch(is_fed=is_fed)
 
@@ -245,7 +247,7 @@ class AttachedLoop:
             self.training = start()  # releases before 0.4.0 started runs without the frozen parameters
         finally:
             self._is_joining = False
-        self._checkpoints.set_aside_rolled_back(self.training.member)
+        self._checkpoints.protect(self._accelerator, self.training.member)
         atexit.register(self._at_exit)
         return True
 
