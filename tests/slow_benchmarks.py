@@ -35,6 +35,13 @@ def test_stream_work_benchmark_meets_its_targets(tmp_path):
     assert figures(output, "100,000 shards: ledger # bytes")[0] < 1e6
 
 
+def test_parquet_memory_benchmark_runs(tmp_path):
+    # With an option, Python starts without the preloaded libraries.
+    output = run_benchmark("parquet_memory.py --megabytes 40", tmp_path, python_options="-u", may_miss_target=True)
+    peak, before = figures(output, "one row group, files of 40 MB: peak # MB, # MB")
+    assert peak > before > 0
+
+
 def test_sorted_files_benchmark_runs(tmp_path):
     output = run_benchmark("sorted_files.py --seeds 1 --steps 50", tmp_path, may_miss_target=True)
     for name in ("sorted", "shuffled"):

@@ -187,7 +187,7 @@ def test_row_that_a_map_rejects_costs_only_that_row(batched):
 
     reader, found = first_epoch(generated().map(check, batched=batched))
     assert sorted(found.values()) == [number for number in EVERY_ID if number != 123]
-    assert [failure.error for failure in reader.skipped if not failure.lease.epoch] == ["ValueError: bad row"]
+    assert [(one.num_bad, one.error) for one in reader.rows if one.num_bad] == [(1, "ValueError: bad row")]
     assert not reader.failed
 
 
@@ -197,7 +197,7 @@ def test_script_that_yields_nothing_is_not_blamed_on_the_data(function, error):
     reader = open_reader(source)
     with pytest.raises(error):
         next(batches(reader, whole_shards(source, 0)))
-    assert reader.failed == reader.skipped == reader.ended == []
+    assert reader.failed == reader.rows == reader.ended == []
 
 
 @pytest.mark.parametrize(("failing_id", "num_errors"), [(20, 3), (250, 3), (250, 99)])

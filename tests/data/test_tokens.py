@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import nn
 from transformers import (
+    BatchEncoding,
     BertConfig,
     BertForSequenceClassification,
     LlamaConfig,
@@ -18,6 +19,7 @@ from transformers import (
 )
 
 from hf_diloco.data.tokens import TokenCounter
+from hf_diloco.integrations.shared.model_group import ModelGroup
 
 pytestmark = pytest.mark.fast
 
@@ -115,11 +117,42 @@ def test_counting_causes_no_graph_breaks(llama):
 
     counter = TokenCounter(llama)
     counter.attach()
-    compiled = torch.compile(llama, backend=backend)
+    compiled = torch.compile(llama, backend=backend, fullgraph=True)
     for _ in range(3):
         compiled(input_ids=IDS, attention_mask=MASK)
     assert counter.take() == 21
     assert len(graphs) == 1
+
+
+class Doubler(nn.Module):
+    def forward(self, batch):
+        return 2 * batch["input_ids"]
+
+
+@pytest.mark.parametrize("fullgraph", [True, False])
+@pytest.mark.parametrize("way", ["wrapped", "in place", "function", "group"])
+def test_compiled_passes_are_counted_outside_the_graph(way, fullgraph):
+    torch.compiler.reset()
+    graphs, model = [], Doubler()
+    options = {"backend": lambda graph, inputs: graphs.append(graph) or graph, "fullgraph": fullgraph}
+    group = ModelGroup({"model": model})
+    if way == "group":
+        group.relay_inputs()
+    counter = TokenCounter(group if way == "group" else model)
+    counter.attach()
+    if way == "in place":
+        model.compile(**options)
+        compiled = model
+    else:
+        compiled = torch.compile((lambda batch: model(batch)) if way == "function" else model, **options)
+    for num_passes in (1, 12, 2):
+        for _ in range(num_passes):
+            compiled(BatchEncoding({"input_ids": IDS, "attention_mask": MASK}))
+        assert counter.take() == 7 * num_passes
+    assert [[node.op for node in one.graph.nodes] for one in graphs] == [["placeholder", "call_function", "output"]]
+    with torch.no_grad():
+        compiled({"input_ids": IDS})
+    assert counter.take() == 0
 
 
 def test_skipped_step_is_not_counted(llama):

@@ -39,6 +39,7 @@ _PANELS = {
         "num_shards",
         "finish_wait_seconds",
         "linger_seconds",
+        "max_skipped_fraction",
         "max_quarantined",
     ),
     "Syncer checkpoints": (

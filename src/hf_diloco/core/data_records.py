@@ -71,8 +71,8 @@ class DataFault(NamedTuple):
     """Positions that were in use when a learner failed, or that would be if it were lost now.
 
     The kinds are: ``lost``, the process ends for any reason; ``load``, loading a batch raised; ``non_finite``, a step
-    made the parameters NaN or infinite; ``shard``, the rest of a shard cannot be read; and ``row``, preprocessing
-    raised on a row near this position, which every reader leaves out.
+    made the parameters NaN or infinite; ``shard``, the rest of a shard cannot be read; and ``row``, one bad row
+    in a run of release 0.4.0, which had no :class:`RowCount`.
     """
 
     kind: FaultKind
@@ -93,6 +93,19 @@ class DataFault(NamedTuple):
             return self._replace(spans=spans)
         names = dict(zip(positions_of(self.spans), self.names, strict=False))
         return self._replace(spans=spans, names=tuple(names[at] for at in positions_of(spans) if at in names))
+
+
+class RowCount(NamedTuple):
+    """The rows of a file that were preprocessed since its previous count.
+
+    A bad row is left out and has no position. All readers of a file make the same counts at the same positions.
+    """
+
+    position: int  # of the example that followed these rows, or of the end of the file
+    num_rows: int  # good and bad
+    num_bad: int = 0
+    file: str = ""  # if any were bad
+    error: str = ""  # of the first bad row
 
 
 class DataSpec(NamedTuple):
@@ -163,6 +176,7 @@ class StepData(NamedTuple):
     num_padded: int = 0  # examples read again to fill a batch
     dropped: Spans = ()  # left out by drop_last, or beyond the end of a shard
     checks: tuple[tuple[int, int], ...] = ()  # keys and digests of data on which all learners must agree
+    rows: tuple[RowCount, ...] = ()  # of a stream that is leased by file
 
 
 class DataPlan(NamedTuple):

@@ -22,7 +22,8 @@ WIRE_FORMATS = {"fp32": (1, 4), "bf16": (1, 2), "int8": (128, 130), "int4": (128
 MAY_CHANGE = (
     "min_quorum", "grace_fraction", "max_grace_seconds", "eval_every", "finish_wait_seconds", "link_timeout_seconds",
     "checkpoint_every_seconds", "keep_checkpoints", "save_every", "linger_seconds", "max_open_rounds",
-    "max_quarantined", "syncer_shards", "rollback_window_seconds", "mirror", "mirror_every_seconds",
+    "max_quarantined", "max_skipped_fraction",
+    "syncer_shards", "rollback_window_seconds", "mirror", "mirror_every_seconds",
     "sync_every", "wire_format", "merge", "outer_lr", "outer_momentum", "outer_boost", "total_steps",
 )  # fmt: skip
 
@@ -132,10 +133,10 @@ class SyncerConfig:
     num_shards: int | None = _setting(
         None, "Number of data shards, for scripts that call shard_dataset. Default: taken from the first learner."
     )
-    max_quarantined: int = _setting(
-        100,
-        "Maximum number of bad batches, bad rows and unreadable files to skip. One more stops the run, so 0 "
-        "stops it at the first. They are listed in quarantine.jsonl in the run directory.",
+    max_quarantined: int | None = _setting(
+        None,
+        "Maximum number of bad batches, bad rows and unreadable files to skip. One more stops the run, so 0 stops it "
+        "at the first. Default: no fixed number, because max_skipped_fraction limits their share.",
     )
     eval_every: int | None = _setting(
         None,
@@ -183,6 +184,11 @@ class SyncerConfig:
         "Number of syncer processes that divide the fragments, and with them memory, disk and traffic. Shard 0 is the "
         "coordinator. `hf-diloco launch` starts the others; with `hf-diloco syncer`, run `hf-diloco shard` for each.",
     )
+    max_skipped_fraction: float | None = _setting(
+        None,
+        "Largest share of the rows, examples or files that may be skipped as bad before the run stops. Up to 100 rows, "
+        "100 batches and 3 files are tolerated whatever their share. Default: 0.01, unless max_quarantined is set.",
+    )
 
     def __post_init__(self) -> None:
         self._resolve_defaults()
@@ -190,7 +196,8 @@ class SyncerConfig:
         for name, kind in annotations_of(self).items():
             if kind.startswith("int") and name != "max_quarantined":  # all of them are counts
                 require(self, name, getattr(self, name) is None or getattr(self, name) >= 1, "at least 1")
-        require(self, "max_quarantined", self.max_quarantined >= 0, "at least 0")
+        require(self, "max_quarantined", (self.max_quarantined or 0) >= 0, "at least 0")
+        require(self, "max_skipped_fraction", 0 <= (self.max_skipped_fraction or 0) <= 1, "between 0 and 1")
         require(self, "start_timeout_seconds", 0 <= self.start_timeout_seconds < math.inf, "at least 0, and finite")
         for name in ("max_grace_seconds", "finish_wait_seconds", "linger_seconds", "rollback_window_seconds"):
             require(self, name, (getattr(self, name) or 0) >= 0, "at least 0")

@@ -54,24 +54,28 @@ class TokenCounter:
     On an accelerator, counts are copied to the host asynchronously and returned by a later call. A step is always
     reported together with its tokens, because the syncer ignores updates with zero steps or zero tokens.
 
+    Under ``torch.compile``, the hook only keeps a reference to the batch, which is counted when the step ends. That
+    neither breaks the graph nor adds to it, whether the script compiles the model or a function that calls it.
+
     Args:
         model: The module whose ``forward`` method receives the batch. :meth:`attach` registers a hook on it.
     """
 
     def __init__(self, model: nn.Module) -> None:
+        self.on_inputs: Callable[[Mapping[str, Any]], None] | None = None  # receives each counted batch
         self._model = model
         self._is_encoder_decoder = bool(getattr(getattr(model, "config", None), "is_encoder_decoder", False))
         self._main_input = getattr(model, "main_input_name", None) or "input_ids"
         self._handle: RemovableHandle | None = None
         self._step = _Step()
         self._ended: list[_Step] = []  # not returned yet
+        # The latest batch of a compiled pass, paired with the earlier ones. Dynamo would recompile as a list grows.
+        self._uncounted: tuple[dict[str, Tensor], Any] | None = None
 
     def attach(self) -> None:
         """Register the forward hook that counts tokens. Does nothing if it is already registered."""
         if self._handle is None:
-            # Dynamo must not trace the hook: it would compile the counter into the graph, or break the graph at it.
-            hook = torch.compiler.disable(self._before_forward)  # type: ignore[no-untyped-call]
-            self._handle = self._model.register_forward_pre_hook(_UncopiedHook(hook), with_kwargs=True)
+            self._handle = self._model.register_forward_pre_hook(_UncopiedHook(self._before_forward), with_kwargs=True)
 
     def detach(self) -> None:
         """Remove the forward hook that counts tokens. Does nothing if it is not registered."""
@@ -81,6 +85,7 @@ class TokenCounter:
 
     def end_step(self, *, wait: bool = False) -> Count:
         """Mark the end of an optimizer step and return the available counts, or all of them if ``wait`` is set."""
+        self._count_compiled()
         self._ended.append(self._step)
         self._step = _Step()
         if wait or not self._ended[-1].downloads:
@@ -97,6 +102,7 @@ class TokenCounter:
 
     def skip_step(self) -> bool:
         """Discard the token count of a skipped optimizer step, and return whether the step had any tokens."""
+        self._count_compiled()
         step, self._step = self._step, _Step()
         return bool(step.tokens or step.downloads)
 
@@ -119,6 +125,23 @@ class TokenCounter:
             inputs = next((value for value in (*args, *kwargs.values()) if isinstance(value, Mapping)), kwargs)
         elif args and isinstance(args[0], Mapping):
             inputs = {**args[0], **kwargs}
+        if torch.compiler.is_compiling():
+            tensors = {name: value for name, value in inputs.items() if isinstance(value, Tensor)}
+            self._uncounted = (tensors, self._uncounted)
+        else:
+            self._count(inputs)
+
+    def _count_compiled(self) -> None:
+        batches = []
+        while self._uncounted is not None:
+            inputs, self._uncounted = self._uncounted
+            batches.append(inputs)
+        for inputs in reversed(batches):
+            self._count(inputs)
+
+    def _count(self, inputs: Mapping[str, Any]) -> None:
+        if self.on_inputs is not None:
+            self.on_inputs(inputs)
         mask, ids, embeddings = (inputs.get(name) for name in ("attention_mask", "input_ids", "inputs_embeds"))
         if isinstance(mask, Tensor) and mask.dim() == 2:
             self._add(mask.sum(dtype=torch.int64))

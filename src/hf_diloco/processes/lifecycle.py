@@ -30,7 +30,7 @@ VARIABLE = "HF_DILOCO_LIFECYCLE_FILE"
 # By module and name, because a process only imports some of these libraries.
 _NETWORK_ERRORS = (
     ("builtins", "ConnectionError"), ("builtins", "TimeoutError"), ("socket", "gaierror"), ("urllib.error", "URLError"),
-    ("httpx", "HTTPError"), ("requests", "RequestException"), ("aiohttp", "ClientError"),
+    ("httpx", "HTTPError"), ("httpx2", "HTTPError"), ("requests", "RequestException"), ("aiohttp", "ClientError"),
     ("huggingface_hub.errors", "HfHubHTTPError"), ("torch.distributed", "DistError"),
 )  # fmt: skip
 # These only say that another process failed, and they are the same whatever the cause.

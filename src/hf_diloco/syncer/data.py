@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import json
 import logging
 import math
 from collections.abc import Iterable, Sequence
@@ -21,6 +20,7 @@ from hf_diloco.data.leases.state import DataState
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.syncer.admission import RunSpec
+from hf_diloco.syncer.bad_data import BadData
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.tape import Tape
 
@@ -28,7 +28,6 @@ logger = logging.getLogger(__name__)
 
 _ESTIMATE_EVERY_SECONDS = 0.5  # an estimate visits every learner
 _MIN_SHARDS_PER_READER = 2
-_QUARANTINE_FILE = "quarantine.jsonl"
 
 
 class Distribution:
@@ -41,9 +40,8 @@ class Distribution:
         self._run_spec = run_spec
         self._links = links
         self._tape = tape
-        self._directory = directory
         self._ledger = DataLedger(run_spec.config)
-        self._stop_reason: str | None = None  # set if bad data exceeds max_quarantined
+        self._bad_data = BadData(run_spec, links, tape, directory)
         self._estimated_at = -math.inf
         self._unsharded: dict[str, int] = {}  # the first learner of each dataset that is not from shard_dataset
 
@@ -59,6 +57,7 @@ class Distribution:
         for event in since:
             match event:
                 case events.Start():
+                    ledger.on_restart()
                     is_void = False
                 case events.Round() if (event.fragment_index, event.version) in kept:
                     self.record_merge(event)
@@ -73,12 +72,13 @@ class Distribution:
                     ledger.record(event.learner_id, event.report)
                 case events.Quarantined() if event.item.dataset in ledger.state.datasets:
                     ledger.skip(event.item)
-        self._write_quarantine()
+        ledger.on_restart()
+        self._bad_data.on_restored(ledger)
 
     def skip(self, later: DataState) -> None:
         """Skip the examples that a rollback undid. Call this after :meth:`restore`, with the state before it."""
         self._ledger.skip_until(copy.deepcopy(later))
-        self._write_quarantine()
+        self._bad_data.on_restored(self._ledger)
 
     def rejection_reason(self, learner_id: int, hello: ms.Hello) -> str | None:
         """Return an error message if a learner's data does not match the run, otherwise ``None``."""
@@ -91,8 +91,8 @@ class Distribution:
                 "or does not distribute its data. Give every learner the same length (--epochs) and distribute_data "
                 "setting."
             )
-        if spec is None or self._stop_reason:
-            return self._stop_reason
+        if spec is None or self._bad_data.stop_reason:
+            return self._bad_data.stop_reason
         spec = self._as_stored(spec)
         if known := state.datasets.get(spec.dataset):
             if spec.order != known.spec.order:
@@ -142,7 +142,7 @@ class Distribution:
             self._tape.warn(warning, sorted([*others, learner_id]))
         case = f"shares its dataset with learners {others}" if others else "is so far the only reader of its dataset"
         logger.info("[syncer] Learner %d %s (%s).", learner_id, case, _describe(spec))
-        self._skip_confirmed()
+        self._bad_data.skip_confirmed(self._ledger)
         return plan
 
     def take(self, learner_id: int, message: ms.DataReport, rounds: Rounds, now: float) -> ms.DataReport:
@@ -156,7 +156,7 @@ class Distribution:
         data = self._ledger.state.datasets[reader.dataset]
         was_consistent = data.is_consistent
         self._ledger.record(learner_id, message)
-        self._skip_confirmed()
+        self._bad_data.on_report(self._ledger, learner_id, message)
         if was_consistent and not data.is_consistent:
             self._tape.warn(
                 f"Learner {learner_id} read other examples than an earlier reader at the same positions, so some may "
@@ -165,13 +165,8 @@ class Distribution:
             )
         lease = None
         if isinstance(message, ms.DataRequest):
-            for fault in message.faults:
-                if fault.is_shard and fault.spans and not data.quarantine.has_skipped(fault):
-                    self._tape.warn(
-                        f"Learner {learner_id} cannot read {', '.join(fault.names)}: {fault.error}", [learner_id]
-                    )
             lease = self._ledger.lease(learner_id, message, rounds.members, now)
-            self._skip_confirmed()
+            self._bad_data.skip_confirmed(self._ledger)
             message = replace(message, is_waiting=message.is_waiting and not lease.spans and not lease.is_complete)
             is_due = lease.is_scarce or now >= self._estimated_at + _ESTIMATE_EVERY_SECONDS
             if is_due and message.steps and self._run_spec.num_epochs is not None:
@@ -230,41 +225,6 @@ class Distribution:
                 "keep at least one learner running to the end.",
                 learner_ids,
             )
-
-    def _skip_confirmed(self) -> None:
-        """Skip the data that the ledger has found to be bad, or stop the learners if that is too much."""
-        while self._ledger.confirmed:
-            item = self._ledger.confirmed.pop(0)
-            if self._ledger.state.datasets[item.dataset].quarantine.has_skipped(item.fault):
-                continue
-            limit = self._run_spec.config.max_quarantined
-            if sum(len(data.quarantine.skipped) for data in self._ledger.state.datasets.values()) < limit:
-                self._ledger.skip(item)
-                self._tape.record(events.Quarantined(item=item), durable=True)
-                self._tape.warn(f"Skipping {item} (listed in {_QUARANTINE_FILE})", item.learner_ids)
-                self._write_quarantine()
-            elif self._stop_reason is None:
-                self._stop_reason = (
-                    f"The run is stopped, because it may skip no more bad data (max_quarantined={limit}). Fix the data "
-                    f"or raise --max-quarantined, and restart the syncer. The bad data is {item}"
-                )
-                self._tape.warn(self._stop_reason, item.learner_ids)
-                self._links.send(sorted(self._ledger.state.readers), ms.Refused(reason=self._stop_reason))
-
-    def _write_quarantine(self) -> None:
-        """List the skipped data in the run directory. A failure is only logged, since the ledger keeps the list."""
-        if self._directory is None:
-            return
-        path = self._directory / _QUARANTINE_FILE
-        items = [item for data in self._ledger.state.datasets.values() for item in data.quarantine.skipped]
-        try:
-            if items:
-                path.with_suffix(".tmp").write_text("".join(json.dumps(item.to_line()) + "\n" for item in items))
-                path.with_suffix(".tmp").replace(path)
-            else:
-                path.unlink(missing_ok=True)
-        except OSError as error:
-            logger.warning("[syncer] %s cannot be written: %s", path, error)
 
     def _as_stored(self, spec: DataSpec) -> DataSpec:
         """Name a learner's dataset as the ledger does, and keep its shards only if it is leased by shard."""

@@ -17,8 +17,8 @@ class Coverage:
         num_repeated: Number of examples that were read again within an epoch, after a failure or to pad a batch.
         num_unread: Number of examples in the requested epochs that have not been trained on. If the run's length is
             set in steps, only the most complete epoch is considered. None if ``num_examples`` is None.
-        num_skipped: Number of examples that were quarantined, or left out after a rollback.
-        num_skipped_files: Number of shards of a stream that were quarantined from their first unreadable example.
+        num_skipped: Number of bad rows, and of examples that were quarantined or left out after a rollback.
+        num_skipped_files: Number of files of a stream that could not be read to their end.
         is_known: False if learners were found to read different examples at the same positions. The other counts then
             say how much was read, but not how much of it was distinct.
     """

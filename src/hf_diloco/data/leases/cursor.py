@@ -13,6 +13,7 @@ from hf_diloco.core.data_records import (
     DataFault,
     DataPlan,
     DataSpec,
+    RowCount,
     ShardLease,
     StepData,
 )
@@ -181,6 +182,7 @@ class DataCursor:
         dropped: Spans = (),
         epoch_ends: tuple[int, ...] = (),
         checks: tuple[tuple[int, int], ...] = (),
+        rows: tuple[RowCount, ...] = (),
     ) -> None:
         """Record the data consumed by an optimizer step. Data of a skipped step (``is_step=False``) is not reread."""
         self.num_steps += is_step
@@ -190,7 +192,9 @@ class DataCursor:
         self._release(spans + dropped)
         self._epoch_ends = epoch_ends
         if self._script is None:
-            self._records.append(StepData(self.num_steps, spans, tuple(self._allotments), num_padded, dropped, checks))
+            self._records.append(
+                StepData(self.num_steps, spans, tuple(self._allotments), num_padded, dropped, checks, rows=rows)
+            )
         self._allotments.clear()
 
     def report(self, *, is_last: bool = False) -> DataReport | None:

@@ -13,25 +13,23 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from hf_diloco.core.data_records import SHARD_SIZE, UNLIMITED, DataFault, DataPlan, DataSpec, ShardLease, StepData
+from hf_diloco.core.data_records import UNLIMITED, DataPlan, DataSpec, ShardLease, StepData
 from hf_diloco.core.members import IDLE_SECONDS, IDLE_STEPS, Member
 from hf_diloco.core.messages import DataLease, DataReport, DataRequest
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
+from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
+from hf_diloco.data.leases import skipping
+from hf_diloco.data.leases.blame import Blame
 from hf_diloco.data.leases.bookmark import write_bookmark
 from hf_diloco.data.leases.catalog import Catalog, Component, span_of
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.file_leases import pick_shards
-from hf_diloco.data.leases.quarantine import Skipped, Suspect
+from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.data.leases.state import DatasetState, DataState, Reader
 
 _MAX_REWIND = 50_000  # examples that a learner re-reads from the start of a stream to fill a gap in mid-epoch
 _MAX_STALL_SECONDS = 600.0  # how long the end of a run waits for a stalled learner that has its own dataset
 _MAX_OPEN_SHARDS = 8
-_WATCHED_STEPS = 8  # how much of each open shard is watched after its reader is lost
-_MAX_TRIALS_PER_STEP = 4  # every trial is a chance for an unrelated failure to be blamed on the data
-_MAX_LAST_SUSPECTS = 2  # see DataLedger._blame
-_EXPLAINED = DataFault("lost", ())  # the attempt of a process that has reported why it ends
 
 
 class DataLedger:
@@ -45,9 +43,7 @@ class DataLedger:
         self._requested_at: dict[int, float] = {}
         self._rejected_until: dict[int, float] = {}  # by learner, the last inner step that may have been rejected
         self._taken: dict[str, SpanSet] = {}  # cache, by dataset, of the positions that are not free
-        self._machines: dict[int, str] = {}
-        self._attempts: dict[int, DataFault] = {}  # by learner, what is blamed if its process is lost
-        self.confirmed: list[Skipped] = []  # bad data; the caller removes each item and may pass it to `skip`
+        self.blame = Blame(self.state, has_free_data=lambda reader: bool(self._free(reader)))
 
     def join(self, learner_id: int, incarnation: str, spec: DataSpec, machine: str = "") -> DataPlan:
         """Register a learner process. Unmerged data of the learner's previous process becomes available again."""
@@ -58,8 +54,8 @@ class DataLedger:
         data.learner_ids = sorted({*data.learner_ids, learner_id})
         if reader is None or reader.incarnation != incarnation:
             if reader is not None and learner_id not in self._expired:
-                self._on_lost(learner_id)
-            self._attempts.pop(learner_id, None)
+                self.blame.on_lost(learner_id)
+            self.blame.forget_attempt(learner_id)
             self._rejected_until.pop(learner_id, None)
             merged_until = [0] * self._config.num_fragments
             self._readers[learner_id] = Reader(incarnation, spec.dataset, spec.step_size, merged_until)
@@ -71,7 +67,9 @@ class DataLedger:
                 del self._datasets[reader.dataset]
         self._expired.discard(learner_id)
         self._taken.clear()
-        self._machines[learner_id] = machine
+        self.blame.locate(learner_id, machine)
+        if data.quarantine.is_retry_due:
+            skipping.retry_files(data)
         if data.catalog is None or spec.shards is None:
             return DataPlan(data.spec, data.epoch_ends)
         self._readers[learner_id].shards = spec.shards.digest
@@ -93,6 +91,8 @@ class DataLedger:
         data.epoch_ends = max(data.epoch_ends, report.epoch_ends, key=len)
         for step in report.steps[max(reader.num_records - report.first_record, 0) :]:
             data.num_repeated += size_of(step.spans) - size_of(data.read.missing(step.spans)) + step.num_padded
+            if step.rows:
+                data.quarantine.rows.add(learner_id, step.rows, data.read)
             data.read.add(step.spans)
             data.compare(step.checks)
             if data.catalog is None:
@@ -103,13 +103,9 @@ class DataLedger:
             reader.held.remove(step.spans + step.dropped)
             reader.unmerged.append(StepData(step.step, step.spans))
             reader.read_until = step.spans[-1][1] if step.spans else reader.read_until
-            if (attempt := self._attempts.get(learner_id)) and attempt.spans:
-                self._attempts[learner_id] = attempt.within(SpanSet.of(step.spans).missing(attempt.spans))
+            self.blame.on_step(learner_id, step.spans)
         reader.num_records = max(reader.num_records, report.first_record + len(report.steps))
-        if isinstance(report, DataRequest):
-            self._record_faults(learner_id, report)
-        elif report.held is not None:  # the learner is leaving
-            self._attempts.pop(learner_id, None)
+        self.blame.on_report(learner_id, report)
         if report.held is not None:
             previous = reader.held
             reader.held = SpanSet.of(report.held)
@@ -177,15 +173,14 @@ class DataLedger:
         )
 
     def skip(self, item: Skipped) -> None:
-        """Exclude bad data from training. A shard that cannot be read stays excluded in later epochs."""
-        data = self._datasets[item.dataset]
-        data.quarantine.skip(item)
-        if item.fault.kind != "row":
-            data.close(item.fault.spans, is_empty=item.fault.is_shard)
-        if item.fault.is_shard and data.catalog is not None:
-            _, shard = next(data.catalog.shards_in(item.fault.spans))
-            data.catalog.components[shard.component].readable[shard.key] = shard.offsets[0][0]
+        """Exclude bad data from training."""
+        skipping.skip(self._datasets[item.dataset], item)
         self._taken.clear()
+
+    def on_restart(self) -> None:
+        """Record a restart of the syncer. Skipped files are tried again once a learner joins."""
+        for data in self._datasets.values():
+            data.quarantine.is_retry_due = True
 
     def skip_until(self, later: DataState) -> None:
         """Skip the examples that a later state of this run, which was rolled back, had trained on."""
@@ -238,6 +233,8 @@ class DataLedger:
             if reader.discarded_steps.missing([(step.step, step.step + 1)]):
                 data.trained.add(step.spans)
                 data.quarantine.clear(step.spans)
+                if data.quarantine.retried:
+                    skipping.forget_repaired(data, SpanSet.of(step.spans))
                 self._taken_of(reader.dataset).add(step.spans)
                 if step.spans and step.step > reader.fault_step:
                     reader.has_trained, reader.num_faults = True, 0
@@ -249,73 +246,9 @@ class DataLedger:
                 if learner_id in self._rejected_until:
                     data.quarantine.watched.add(step.spans)
 
-    def _record_faults(self, learner_id: int, request: DataRequest) -> None:
-        reader = self._readers[learner_id]
-        self._attempts.pop(learner_id, None)
-        if request.attempt is not None and request.attempt.spans:
-            self._attempts[learner_id] = request.attempt
-        for fault in request.faults:
-            if fault.kind == "row" and fault.spans:
-                self.confirmed.append(Skipped(reader.dataset, fault, (learner_id,)))
-            elif fault.spans:
-                self._blame(learner_id, fault)
-                reader.num_faults = 1 if self.confirmed else reader.num_faults + 1  # bad data explains earlier faults
-                reader.fault_step = reader.unmerged[-1].step if reader.unmerged else min(reader.merged_until)
-            if fault.is_fatal:
-                self._attempts[learner_id] = _EXPLAINED
-
-    def _on_lost(self, learner_id: int) -> None:
-        """Record that a process ended or stalled. One that left in good order holds no data and implicates none."""
-        reader = self._readers[learner_id]
-        data = self._datasets[reader.dataset]
-        attempt = self._attempts.pop(learner_id, None)
-        if attempt is not None and attempt.spans:
-            self._blame(learner_id, attempt)
-        elif attempt is not _EXPLAINED and reader.held:
-            spans = tuple(reader.held)
-            if data.catalog is not None:
-                firsts = (shard.spans[0] for _, shard in data.catalog.shards_in(spans))
-                spans = tuple((start, min(stop, start + _WATCHED_STEPS * reader.step_size)) for start, stop in firsts)
-            data.quarantine.watch(spans)
-
-    def _blame(self, learner_id: int, fault: DataFault) -> None:
-        reader = self._readers[learner_id]
-        data = self._datasets[reader.dataset]
-        quarantine = data.quarantine
-        if quarantine.has_skipped(fault):
-            return
-        # At the end of the data, a new process has nothing else on which to show that it is healthy.
-        is_last = len(quarantine.suspects) <= _MAX_LAST_SUSPECTS and data.num_trained > 0 and not self._free(reader)
-        is_healthy = reader.is_healthy or is_last
-        at_step = reader.num_records if fault.is_fatal else 0
-        suspect = quarantine.blame(fault, learner_id, at_step, is_healthy=is_healthy)
-        if is_healthy and quarantine.is_confirmed(suspect, data.num_trained // reader.step_size):
-            self.confirmed.append(Skipped(reader.dataset, suspect.fault, tuple(suspect.learner_ids)))
-
     def _trial(self, learner_id: int, *, is_last: bool = False) -> Spans:
-        """Return one batch of suspect data, or one suspect shard, that a learner should try, if there is any."""
-        reader = self._readers[learner_id]
-        quarantine = self._datasets[reader.dataset].quarantine
-        if reader.held.common(quarantine.withheld):
-            return ()
-        for suspect in quarantine.suspects:
-            is_ready = reader.is_healthy and reader.num_records > suspect.trial_step
-            if (is_ready or is_last) and self._is_most_independent(learner_id, suspect):
-                free = SpanQueue()
-                free.extend(self._taken_of(reader.dataset).missing(suspect.fault.spans))
-                if free and (reader.is_healthy or not reader.failed_twice.common(free)):
-                    size = max(suspect.fault.batch_size, reader.step_size // _MAX_TRIALS_PER_STEP)
-                    return free.take(SHARD_SIZE if suspect.fault.is_shard else size)
-        return ()
-
-    def _is_most_independent(self, learner_id: int, suspect: Suspect) -> bool:
-        """Return whether no other learner is more independent of those that have failed on a suspect."""
-        machines = {self._machines.get(who) for who in suspect.learner_ids}
-
-        def dependence(who: int) -> tuple[bool, bool]:
-            return who in suspect.learner_ids, self._machines.get(who) in machines
-
-        return all(dependence(learner_id) <= dependence(who) for who in self._active(self._readers[learner_id].dataset))
+        dataset = self._readers[learner_id].dataset
+        return self.blame.trial(learner_id, self._active(dataset), self._taken_of(dataset), is_last=is_last)
 
     def _pick_spans(self, learner_id: int, count: int, num_peers: int) -> Spans:
         reader = self._readers[learner_id]
@@ -331,7 +264,7 @@ class DataLedger:
     def revoke(self, learner_id: int) -> None:
         """Let other learners lease the data of a learner that hangs."""
         if learner_id in self._readers and learner_id not in self._expired:
-            self._on_lost(learner_id)
+            self.blame.on_lost(learner_id)
             self._expired.add(learner_id)
             self._taken.clear()
 
@@ -350,7 +283,7 @@ class DataLedger:
                 has_expired = now >= active_at + timeout
             if has_expired:
                 if member is not None and not (member.left or member.finished):
-                    self._on_lost(learner_id)
+                    self.blame.on_lost(learner_id)
                 self._expired.add(learner_id)
                 self._taken.clear()
 

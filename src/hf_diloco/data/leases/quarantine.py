@@ -5,8 +5,9 @@
 | watched | A process that held it was lost, or its steps were rejected. | Anyone. Each use is announced first. |
 | suspect | A learner reported an error on it, or was lost after announcing it. | A healthy learner, batch by batch. |
 | skipped | It failed too often for a coincidence, the last time on a healthy learner. | No learner. |
+| retried | It is a skipped file, and the run has resumed. | Anyone. One failure skips it again. |
 
-Data leaves the first two states when it is trained. A learner is healthy if it has trained other data since its last
+Data leaves the quarantine when it is trained. A learner is healthy if it has trained other data since its last
 failure, so a script that fails on every batch only collects suspects.
 """
 
@@ -17,10 +18,11 @@ from typing import NamedTuple
 
 from hf_diloco.core.data_records import SHARD_SIZE, DataFault
 from hf_diloco.core.spans import Spans, SpanSet, size_of
+from hf_diloco.data.leases.bad_rows import BadRows
 
 _MIN_FAILURES = 3
 _MIN_SHARD_FAILURES = 2  # a kill cannot be mistaken for an error in reading a shard
-_MAX_SUSPECTS = 64  # older ones are released
+_MAX_SUSPECT_BATCHES, _MAX_SUSPECT_FILES = 64, 1024  # older ones are released
 _EXPOSED_STEPS = 8  # steps during which an unrelated failure would be blamed on a suspect
 _MAX_COINCIDENCE = 1e-3  # accepted probability that unrelated failures confirm a suspect
 _TRIAL_STEPS = (64, 200)
@@ -35,11 +37,15 @@ class Skipped(NamedTuple):
     fault: DataFault
     learner_ids: tuple[int, ...]  # that failed on it
 
+    @property
+    def is_batch(self) -> bool:
+        return self.fault.kind not in ("shard", "row")
+
     def __str__(self) -> str:
         fault = self.fault
         names = ", ".join([*fault.names[:_NUM_NAMED], *["..."] * (len(fault.names) > _NUM_NAMED)])
         what = f"a batch of {size_of(fault.spans):,} ({names})"
-        if fault.kind in ("shard", "row"):
+        if not self.is_batch:
             what = f"{'the rest' if fault.is_shard else 'a row'} of {names} at example {self._offset:,}"
         return f"{what}, on which learners {list(self.learner_ids)} failed: {fault.error or _NO_ERROR}"
 
@@ -47,7 +53,7 @@ class Skipped(NamedTuple):
         """Return the entry of this item in the list that is written for the user."""
         fault = self.fault
         what: dict[str, object] = {"kind": "batch", "examples": fault.names}
-        if fault.kind in ("shard", "row"):
+        if not self.is_batch:
             what = {"kind": "file" if fault.is_shard else "row", "file": "".join(fault.names), "offset": self._offset}
         return {**what, "error": fault.error or _NO_ERROR, "dataset": self.dataset, "learner_ids": self.learner_ids}
 
@@ -83,6 +89,20 @@ class Quarantine:
     suspects: list[Suspect] = field(default_factory=list)
     skipped: list[Skipped] = field(default_factory=list)
     num_unrelated: int = 0  # failures that no suspect or skipped data accounts for
+    rows: BadRows = field(default_factory=BadRows)
+    unreadable: SpanSet = field(default_factory=SpanSet)  # the positions that were closed when files were skipped
+    retried: list[Skipped] = field(default_factory=list)
+    is_retry_due: bool = False  # the syncer has restarted, and no learner has joined since
+
+    @property
+    def num_lost_rows(self) -> int:
+        return self.rows.num_bad + sum(item.fault.kind == "row" for item in self.skipped)
+
+    @property
+    def num_lost_files(self) -> int:
+        """The number of files that have failed and not been read since. A run may end before they are confirmed."""
+        faults = [item.fault for item in self.skipped + self.retried] + [suspect.fault for suspect in self.suspects]
+        return len({fault.names for fault in faults if fault.is_shard})
 
     @property
     def withheld(self) -> SpanSet:
@@ -113,7 +133,10 @@ class Quarantine:
         if not fault.is_shard and (common := self.watched.common(fault.spans)):
             suspect = Suspect(fault.within(common), [learner_id], 2, at_step)
             self.num_unrelated = max(self.num_unrelated - 1, 0)
-        self.suspects = [*self.suspects, suspect][-_MAX_SUSPECTS:]
+        self.suspects.append(suspect)
+        alike = [one for one in self.suspects if one.fault.is_shard == fault.is_shard]
+        if len(alike) > (_MAX_SUSPECT_FILES if fault.is_shard else _MAX_SUSPECT_BATCHES):
+            self.suspects.remove(alike[0])
         return suspect
 
     def is_confirmed(self, suspect: Suspect, num_steps: int) -> bool:
@@ -145,23 +168,3 @@ class Quarantine:
             else:
                 self.suspects.remove(suspect)
                 self.num_unrelated += suspect.num_failures if suspect.fault.kind == "lost" else 0
-
-    def has_skipped(self, fault: DataFault) -> bool:
-        """Return whether a fault is already recorded."""
-        return any(_covers(item.fault, fault) for item in self.skipped)
-
-    def skip(self, item: Skipped) -> None:
-        """Record bad data."""
-        self.skipped.append(item)
-        self.suspects = [suspect for suspect in self.suspects if not _covers(item.fault, suspect.fault)]
-
-
-def _covers(known: DataFault, fault: DataFault) -> bool:
-    """Return whether two faults concern the same data. Bad rows and shards are met again in every epoch."""
-    (known_slot, known_offset), (slot, offset) = (divmod(one.spans[0][0], SHARD_SIZE) for one in (known, fault))
-    if "row" in (known.kind, fault.kind):
-        is_same_error = (known.kind, known.names, known.error) == (fault.kind, fault.names, fault.error)
-        return is_same_error and (slot != known_slot or offset == known_offset)
-    if known.is_shard or fault.is_shard:
-        return (known.kind, known.names) == (fault.kind, fault.names) and offset >= known_offset
-    return not SpanSet.of(known.spans).missing(fault.spans)

@@ -74,6 +74,13 @@ class DatasetState:
         self.read.add(new)
         self.quarantine.clear(spans)
 
+    def reopen(self, spans: Spans) -> None:
+        """Free positions that were closed as empty."""
+        self.num_empty -= size_of(spans)
+        self.num_empty_first -= size_of(SpanSet.of(self._first_shards()).common(spans))
+        self.trained.remove(spans)
+        self.read.remove(spans)
+
     def compare(self, checks: tuple[tuple[int, int], ...]) -> None:
         """Compare digests of the data with those that were reported earlier."""
         for key, digest in checks:
@@ -108,7 +115,6 @@ class DatasetState:
             epochs |= {self.epoch_span(stop) for _, stop in epochs}
             num_unread = min(map(self.unread, {(0, size), *epochs}))
         copies = self.spec.num_copies
-        kinds = [item.fault.kind for item in self.quarantine.skipped]
         return Coverage(
             dataset=self.spec.dataset,
             learner_ids=tuple(self.learner_ids),
@@ -116,8 +122,8 @@ class DatasetState:
             num_trained=self.num_trained // copies,
             num_repeated=self.num_repeated // copies,
             num_unread=num_unread and -(-num_unread // copies),
-            num_skipped=-(-self.num_skipped // copies) + kinds.count("row"),
-            num_skipped_files=kinds.count("shard"),
+            num_skipped=-(-self.num_skipped // copies) + self.quarantine.num_lost_rows,
+            num_skipped_files=self.quarantine.num_lost_files,
             is_known=self.is_consistent,
         )
 

@@ -2,34 +2,67 @@
 
 from __future__ import annotations
 
+import enum
+import errno
 import logging
+import re
 import time
 
 logger = logging.getLogger(__name__)
 
 RETRY_SECONDS = (0, 1, 2, 4, 8, 15, 30, 60, 60, 60, 60)  # before each new attempt after an error of the environment
-_ENVIRONMENT_ERRORS = (ConnectionError, TimeoutError, FileNotFoundError, PermissionError, MemoryError, ImportError)
-_NETWORK_PACKAGES = {
-    *("aiobotocore", "aiohttp", "asyncio", "azure", "botocore", "fsspec", "gcsfs", "google", "http", "httpcore"),
-    *("httpx", "huggingface_hub", "requests", "s3fs", "socket", "ssl", "urllib", "urllib3"),
+_ENVIRONMENT_ERRORS = (ConnectionError, TimeoutError, PermissionError, ImportError)
+_NETWORK_PACKAGES = {  # without a version, so that `httpx` also stands for `httpx2`
+    *("adlfs", "aiobotocore", "aiohttp", "asyncio", "azure", "boto", "botocore", "fsspec", "gcsfs", "google", "grpc"),
+    *("hf_xet", "http", "httpcore", "httpx", "huggingface_hub", "requests", "s3fs", "socket", "ssl", "urllib"),
 }
+_BAD_PATH_ERRNOS = (errno.ENOENT, errno.EISDIR, errno.ENOTDIR, errno.ENAMETOOLONG)
+_NOT_FOUND_STATUSES = (404, 410)
+# These errors can only be recognized by their text.
+_TORCH_OUT_OF_MEMORY = "DefaultCPUAllocator"  # a plain RuntimeError
+_GCS_FORBIDDEN = re.compile(r"^(OSError: )?Forbidden: ", re.MULTILINE)  # a plain OSError
+_ERRNO = re.compile(r"\[[Ee]rrno (-?\d+)\]")  # a DataLoader rebuilds the error of a worker from its type and text
+
+
+class Cause(enum.IntEnum):
+    """What an exception says about the data that was being read. In a chain of exceptions, the highest applies."""
+
+    DATA = enum.auto()  # the content is at fault, or the script
+    MISSING = enum.auto()  # a path or URL does not exist: an example names a wrong one, or a volume is not mounted
+    MEMORY = enum.auto()  # an example is too large, or the machine too small
+    ENVIRONMENT = enum.auto()  # the network, the file system or the installation
+
+
+def cause_of(error: BaseException | None) -> Cause:
+    """Classify an exception, together with those that led to it."""
+    causes: dict[int, Cause] = {}
+    while error is not None and id(error) not in causes:
+        causes[id(error)] = _own_cause(error)
+        error = error.__cause__ or error.__context__
+    return max(causes.values(), default=Cause.DATA)
 
 
 def is_environment_error(error: BaseException | None) -> bool:
-    """Return whether an exception, or one that led to it, comes from the network, the file system or the installation.
+    """Return whether an error in reading a file may have any other cause than the content of that file."""
+    return cause_of(error) is not Cause.DATA
 
-    Decompressors and Parquet readers also raise ``OSError`` for corrupt files, but without an ``errno``.
-    """
-    seen = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        packages = {kind.__module__.partition(".")[0] for kind in type(error).__mro__}
-        if isinstance(error, _ENVIRONMENT_ERRORS) or packages & _NETWORK_PACKAGES:
-            return True
-        if isinstance(error, OSError) and error.errno is not None:
-            return True
-        error = error.__cause__ or error.__context__
-    return False
+
+def _own_cause(error: BaseException) -> Cause:
+    packages = {kind.__module__.partition(".")[0].rstrip("0123456789") for kind in type(error).__mro__}
+    if packages & _NETWORK_PACKAGES:
+        status = getattr(getattr(error, "response", None), "status_code", None) or getattr(error, "status", None)
+        return Cause.MISSING if status in _NOT_FOUND_STATUSES else Cause.ENVIRONMENT
+    if isinstance(error, _ENVIRONMENT_ERRORS):
+        return Cause.ENVIRONMENT
+    if isinstance(error, MemoryError) or (isinstance(error, RuntimeError) and _TORCH_OUT_OF_MEMORY in str(error)):
+        return Cause.MEMORY
+    if not isinstance(error, OSError):
+        return Cause.DATA
+    number = error.errno or next(map(int, _ERRNO.findall(str(error))), None)
+    if isinstance(error, FileNotFoundError) or number in _BAD_PATH_ERRNOS:
+        return Cause.MISSING
+    # Decompressors and Parquet readers raise OSError for corrupt files, but without an errno.
+    return Cause.ENVIRONMENT if number or _GCS_FORBIDDEN.search(str(error)) else Cause.DATA
 
 
 def wait_to_retry(error: Exception, label: str, num_retries: int) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
 from torch import nn
 
 
@@ -16,8 +15,7 @@ class ModelGroup(nn.ModuleDict):
 
     def relay_inputs(self) -> list[Any]:
         """Register hooks that pass the inputs of each model to the group for token counting, and return the handles."""
-        hook = torch.compiler.disable(self._relay)  # type: ignore[no-untyped-call]
-        return [model.register_forward_pre_hook(hook, with_kwargs=True) for model in self.values()]
+        return [model.register_forward_pre_hook(self._relay, with_kwargs=True) for model in self.values()]
 
     def _relay(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self(*args, **kwargs)

@@ -13,11 +13,12 @@ from accelerate.utils import send_to_device
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from hf_diloco.core.data_records import Allotment, DataFault, DataSpec, FaultKind
+from hf_diloco.core.data_records import Allotment, DataFault, DataSpec, FaultKind, RowCount
 from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, positions_of, size_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.readers.indexed import TableReader
 from hf_diloco.data.readers.orders import epoch_order
+from hf_diloco.data.readers.read_errors import Cause, cause_of
 from hf_diloco.data.readers.sequential import StreamReader
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import DiLoCoError
@@ -28,7 +29,6 @@ from hf_diloco.learner.leader import Leader
 logger = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
-_NOT_FROM_DATA = (ConnectionError, TimeoutError, DiLoCoError)
 _MAX_ERROR_CHARACTERS = 500
 
 
@@ -72,6 +72,7 @@ class DataFeed(ABC):
         self._read, self._num_padded = SpanQueue(), 0  # since the last step
         self._dropped: list[Span] = []  # likewise
         self._checks: list[tuple[int, int]] = []  # likewise
+        self._rows: list[RowCount] = []  # likewise
         self._epoch_ends = self._plan.epoch_ends
         self._attempt: DataFault | None = None  # announced in this step
         self._was_finite = False  # before this step, if it has an attempt
@@ -125,17 +126,18 @@ class DataFeed(ABC):
                 dropped=tuple(self._dropped),
                 epoch_ends=self._epoch_ends,
                 checks=tuple(self._checks),
+                rows=tuple(self._rows),
             )
             if fault is not None:
                 self._report(fault._replace(is_fatal=False))
         self._read, self._num_padded = SpanQueue(), 0
         self._dropped, self._checks, self._attempt = [], [], None
+        self._rows = []
         self._has_set_aside &= not is_step
 
     def fail(self, error: BaseException) -> None:
         """Tell the syncer about an exception that ends training, so that it can name the error of bad data."""
-        is_blameless = isinstance(error, _NOT_FROM_DATA) or not isinstance(error, Exception)
-        self._report_end(DataFault("lost", (), error="" if is_blameless else describe(error)))
+        self._report_end(DataFault("lost", (), error="" if is_blameless(error) else describe(error)))
 
     def close(self) -> None:
         """Stop the DataLoader workers. Idempotent."""
@@ -325,7 +327,7 @@ class SpanFeed(DataFeed):
         return True
 
     def _load_fault(self, error: Exception) -> DataFault:
-        if isinstance(error, _NOT_FROM_DATA) or not self._reader.loading:
+        if is_blameless(error) or not self._reader.loading:
             return DataFault("lost", ())
         if self.source.loader.num_workers and type(error) is RuntimeError:  # may be a worker that died on a later batch
             return DataFault("lost", (), error=describe(error))
@@ -347,6 +349,14 @@ def _order_of(source: Source, spec: DataSpec, epoch: int) -> Callable[[int], int
     if spec.order == "stream" or source.order is not None:
         return None
     return epoch_order(spec, epoch, len(source.dataset), source.lengths)
+
+
+def is_blameless(error: BaseException) -> bool:
+    """Return whether an exception says nothing about the batch in use.
+
+    A batch may name a missing file or need too much memory. Other learners confirm that before it is skipped.
+    """
+    return isinstance(error, DiLoCoError) or not isinstance(error, Exception) or cause_of(error) is Cause.ENVIRONMENT
 
 
 def describe(error: BaseException) -> str:

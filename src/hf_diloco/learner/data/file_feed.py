@@ -9,12 +9,12 @@ from typing import NamedTuple
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_diloco.core.data_records import SHARD_SIZE, DataFault, ShardLease
+from hf_diloco.core.data_records import SHARD_SIZE, DataFault, RowCount, ShardLease
 from hf_diloco.core.spans import Spans, SpanSet, positions_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.readers.files.reader import ShardBatch, ShardReader
 from hf_diloco.data.sources.source import Source
-from hf_diloco.learner.data.feed import DataFeed, RankError, describe
+from hf_diloco.learner.data.feed import DataFeed, RankError, describe, is_blameless
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
 
@@ -30,6 +30,7 @@ class _RankState(NamedTuple):
     empty: Spans  # positions beyond the end of a shard
     faults: tuple[DataFault, ...]
     checks: tuple[tuple[int, int], ...]
+    rows: tuple[RowCount, ...]
 
 
 class ShardFeed(DataFeed):
@@ -84,7 +85,7 @@ class ShardFeed(DataFeed):
             try:
                 own = own or (self._reader.next_batch() if self._leases else None)
             except Exception as raised:
-                if not self._reader.loading:
+                if not self._reader.loading or is_blameless(raised):
                     self.fail(raised)
                     raise
                 error = raised
@@ -92,6 +93,7 @@ class ShardFeed(DataFeed):
             for state in states:
                 self._dropped.extend(state.empty)
                 self._checks += state.checks
+                self._rows += state.rows
                 for fault in state.faults:
                     if fault.kind != "load":
                         self._report(fault)
@@ -112,10 +114,7 @@ class ShardFeed(DataFeed):
     def _state(self, batch: ShardBatch | None, error: Exception | None) -> _RankState:
         """Describe this rank's batch or the error in collating it, and take the findings of its reader."""
         reader = self._reader
-        faults = [
-            DataFault("row", ((lease.base + offset, lease.base + offset + 1),), (file,), text, is_fatal=False)
-            for lease, offset, file, text in reader.skipped
-        ]
+        faults = []
         for lease, offset, file, text in reader.failed:
             rest = SpanSet.of(lease.spans).common([(lease.base + offset, lease.base + SHARD_SIZE)])
             faults.append(DataFault("shard", tuple(rest), (file,), text, is_fatal=False))
@@ -129,8 +128,9 @@ class ShardFeed(DataFeed):
             empty=tuple((lease.base + length, lease.base + SHARD_SIZE) for lease, length in reader.ended),
             faults=tuple(faults),
             checks=tuple(reader.checks),
+            rows=tuple(reader.rows),
         )
-        for findings in (reader.ended, reader.failed, reader.skipped, reader.checks):
+        for findings in (reader.ended, reader.failed, reader.rows, reader.checks):
             findings.clear()
         return state
 

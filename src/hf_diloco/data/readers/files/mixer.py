@@ -150,10 +150,11 @@ class ShardMixer(Dataset[Mixed]):
             raise shard.error
         num_shards = sum(len(component.shards) for component in self._stream.components)
         if sum(component.num_finished for component in self._components) > num_shards + _MAX_INITIAL_FAILURES:
-            errors = self._findings.failed + self._findings.skipped
+            errors = [failure.error for failure in self._findings.failed]
+            errors += [count.error for count in self._findings.rows if count.num_bad]
             raise ConfigError(
                 "No shard of the training stream yields an example. Check its files and any filter() or map()."
-                + (f" The first error was {errors[0].error}" if errors else "")
+                + (f" The first error was {errors[0]}" if errors else "")
             )
 
 

@@ -6,13 +6,14 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from hf_diloco.core.data_records import ShardLease
+from hf_diloco.core.data_records import RowCount, ShardLease
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.readers.files.stream_stages import Tally
 from hf_diloco.data.readers.read_errors import describe_error, is_environment_error, wait_to_retry
 from hf_diloco.data.sources.fingerprint import PrivateRandomness, content_of, digest_of
 
 _CHUNK_SIZE = 16  # examples that are read together, because switching the random state is slow
+_ROWS_PER_COUNT = 1024  # while none of them is bad
 
 
 class ReadError(NamedTuple):
@@ -30,13 +31,13 @@ class Findings:
 
     ended: list[tuple[ShardLease, int]] = field(default_factory=list)  # with the length of the shard
     failed: list[ReadError] = field(default_factory=list)  # nothing from this offset on can be read
-    skipped: list[ReadError] = field(default_factory=list)  # one row was left out, close to this offset
+    rows: list[RowCount] = field(default_factory=list)
     checks: list[tuple[int, int]] = field(default_factory=list)
 
     def take(self) -> Findings:
         """Return the findings so far, and forget them."""
-        taken = Findings(self.ended, self.failed, self.skipped, self.checks)
-        self.ended, self.failed, self.skipped, self.checks = [], [], [], []
+        taken = Findings(self.ended, self.failed, self.rows, self.checks)
+        self.ended, self.failed, self.rows, self.checks = [], [], [], []
         return taken
 
 
@@ -65,7 +66,8 @@ class OpenShard:
         self._ready: deque[Example] = deque()
         self._unread = deque(lease.offsets)
         self._has_ended = False
-        self._num_errors_seen = self._num_attempts = 0
+        self._num_retries = 0  # after errors of the environment, since the last example
+        self._has_failed = False  # with any other error, likewise
         self._open()
 
     def next_example(self) -> Example | None:
@@ -83,7 +85,7 @@ class OpenShard:
         if self._ready:
             return self._ready.popleft()
         if self.error is not None:
-            failure = ReadError(self.lease, self._unread[0][0], self._shard.label, describe_error(self.error))
+            failure = ReadError(self.lease, self._offset, self._shard.label, describe_error(self.error))
             self._findings.failed.append(failure)
         elif self._has_ended:
             self._findings.ended.append((self.lease, self._offset))
@@ -117,10 +119,10 @@ class OpenShard:
     def _read_one(self, chunk: list[tuple[int, Any]]) -> None:
         offset, (start, stop) = self._offset, self._unread[0]
         value = next(self._examples, self)
-        if offset >= start:  # errors before that were reported by an earlier reader
-            errors = self._tally.errors[self._num_errors_seen :]
-            self._findings.skipped += [ReadError(self.lease, offset, self._shard.label, text) for text in errors]
-        self._num_errors_seen = max(self._num_errors_seen, len(self._tally.errors))
+        if self._tally.num_bad or self._tally.num_tried >= _ROWS_PER_COUNT or value is self:
+            count = self._tally.take_count(self.lease.base + offset, self._shard.label)
+            if count is not None and (offset >= start or value is self):  # the others belong to another lease
+                self._findings.rows.append(count)
         if value is self:
             self._has_ended = True
             return
@@ -129,17 +131,19 @@ class OpenShard:
             self._findings.checks.append((self._seed, digest_of(content_of(value))))
         if offset >= start:
             chunk.append((offset, value))
-            self._num_attempts = 0
+            self._num_retries, self._has_failed = 0, False
             self._unread.popleft()
             if offset + 1 < stop:
                 self._unread.appendleft((offset + 1, stop))
 
     def _retry(self, error: Exception) -> None:
         """Start the shard again. An error that is not known to be transient gets one more attempt."""
-        if is_environment_error(error):
-            wait_to_retry(error, self._shard.label, self._num_attempts)
-        elif self._num_attempts:
+        if is_environment_error(error) or not self._shard.is_reachable():
+            wait_to_retry(error, self._shard.label, self._num_retries)
+            self._num_retries += 1
+        elif self._has_failed:
             self.error = error
             return
-        self._num_attempts += 1
+        else:
+            self._has_failed = True
         self._open()

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
-from hf_diloco.core.data_records import DataPlan, ShardLease
+from hf_diloco.core.data_records import DataPlan, RowCount, ShardLease
 from hf_diloco.core.spans import Spans
 from hf_diloco.data.readers.files.mixer import Mixed, Reads, ShardMixer
 from hf_diloco.data.readers.files.open_file import ReadError
@@ -46,7 +46,7 @@ class ShardReader:
     Attributes:
         ended: Leases whose shard has ended, with its length.
         failed: Leases that cannot be read from some offset on.
-        skipped: Rows on which a ``map`` or ``filter`` function raised. They are left out, and have no position.
+        rows: Counts of the rows that were preprocessed, and of those that raised and were left out.
         checks: Keys and digests of data on which all learners must agree.
         loading: The positions of a batch whose collation raised.
     """
@@ -55,7 +55,7 @@ class ShardReader:
         assert source.split is not None
         self.ended: list[tuple[ShardLease, int]] = []
         self.failed: list[ReadError] = []
-        self.skipped: list[ReadError] = []
+        self.rows: list[RowCount] = []
         self.checks: list[tuple[int, int]] = []
         self.loading: Spans = ()
         loader, num_components = source.loader, len(source.split.components)
@@ -127,12 +127,14 @@ class ShardReader:
         findings = mixed.findings
         self.ended += findings.ended
         self.failed += findings.failed
-        self.skipped += findings.skipped
+        self.rows += findings.rows
         self.checks += findings.checks
+        # The syncer warns the user, once for all learners.
         for failure in findings.failed:
-            logger.warning("Cannot read %s from example %d on: %s", failure.file, failure.offset, failure.error)
-        for failure in findings.skipped:
-            logger.warning("Skipped a row of %s: %s", failure.file, failure.error)
+            logger.info("Cannot read %s from example %d on: %s", failure.file, failure.offset, failure.error)
+        for count in findings.rows:
+            if count.num_bad:
+                logger.info("Skipped bad rows of %s (%d): %s", count.file, count.num_bad, count.error)
 
 
 def _requests(workers: list[_Worker]) -> Iterator[list[ShardLease]]:

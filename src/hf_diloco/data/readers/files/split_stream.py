@@ -17,10 +17,13 @@ from typing import Any, NamedTuple
 import datasets
 import numpy as np
 import xxhash
+from datasets.features.features import require_decoding
 
 from hf_diloco.core.data_records import MAX_COMPONENTS
 from hf_diloco.data.readers.files.names import keys_of, name_of
-from hf_diloco.data.readers.files.stream_stages import CountedRows, GuardedMap, Tally
+from hf_diloco.data.readers.files.parquet import read_on_demand
+from hf_diloco.data.readers.files.storage import is_reachable
+from hf_diloco.data.readers.files.stream_stages import CountedRows, GuardedDecoding, GuardedMap, Tally, decode_each
 from hf_diloco.data.readers.read_errors import is_environment_error
 from hf_diloco.data.sources.fingerprint import content_of, seeded
 
@@ -49,6 +52,10 @@ class Shard(NamedTuple):
     stages: tuple[Any, ...] = ()
     label: str = ""
 
+    def is_reachable(self) -> bool:
+        """Return False if the store refuses this file, in which case an error says nothing about its content."""
+        return is_reachable(_own_reader(self))
+
 
 class WeightedShards(NamedTuple):
     """One source of a mixture, or the whole stream if it is not a mixture."""
@@ -63,6 +70,8 @@ class SplitStream:
     Attributes:
         components: The sources of a mixture, in the order of the script.
         ends_with_first: Whether an epoch of a mixture ends when its first component does, rather than its last.
+        is_legacy: Set this to replay a tape of release 0.4.0. There, a row that could not be decoded ended its file,
+            and the turns of a mixture could depend on the size of Parquet row groups.
 
     Raises:
         NotSplittableError: Reading the shards separately would change which examples the stream yields.
@@ -74,6 +83,7 @@ class SplitStream:
         if dataset._distributed or dataset._starting_state_dict:
             raise NotSplittableError("it uses split_dataset_by_node or load_state_dict")
         self.ends_with_first = True
+        self.is_legacy = False
         self.components = [_component(weight, shards) for weight, shards in self._split(dataset._ex_iterable)]
         if len(self.components) > MAX_COMPONENTS:
             raise NotSplittableError(f"it mixes more than {MAX_COMPONENTS} datasets")
@@ -88,9 +98,14 @@ class SplitStream:
     def examples(self, shard: Shard, seed: int, tally: Tally) -> Iterator[Any]:
         """Yield the preprocessed examples of one shard."""
         dataset = self._template.skip(0)
-        dataset._ex_iterable = _pipeline(shard, seed, tally)
-        # Unlike __iter__, iter() does not divide the shard among DataLoader workers.
-        for batch in dataset.iter(batch_size=1):
+
+        def batches(pipeline: Any) -> Any:
+            dataset._ex_iterable = pipeline
+            return dataset.iter(batch_size=1)  # unlike __iter__, this does not divide it among DataLoader workers
+
+        pipeline = _pipeline(shard, seed, tally, is_legacy=self.is_legacy)
+        is_guarded = _decodes(dataset) and not self.is_legacy
+        for batch in decode_each(pipeline, batches, tally) if is_guarded else batches(pipeline):
             yield {name: column[0] for name, column in batch.items()} if isinstance(batch, dict) else batch
 
     def samples(self) -> tuple[tuple[str, str], ...]:
@@ -195,10 +210,23 @@ def _own_lists(shard: Shard) -> dict[str, list[Any]]:
     return {name: values[shard.number : shard.number + 1] for name, values in lists.items()}
 
 
-def _pipeline(shard: Shard, seed: int, tally: Tally) -> Any:
+def _own_reader(shard: Shard) -> Any:
+    """Return a copy of the first stage that reads only ``shard``."""
+    reader = copy(shard.reader)
+    reader.kwargs, reader._state_dict = {**reader.kwargs, **_own_lists(shard)}, None
+    return reader
+
+
+def _decodes(stage: Any) -> bool:
+    """Return whether a stage or a dataset has a column that is decoded on access, such as an image."""
+    return bool(stage.features and require_decoding(stage.features))
+
+
+def _pipeline(shard: Shard, seed: int, tally: Tally, *, is_legacy: bool = False) -> Any:
     """Build a copy of the script's pipeline that reads only ``shard``."""
-    pipeline = copy(shard.reader)
-    pipeline.kwargs, pipeline._state_dict = {**pipeline.kwargs, **_own_lists(shard)}, None
+    pipeline = _own_reader(shard)
+    if not is_legacy:
+        read_on_demand(pipeline)
     for depth, original in enumerate(shard.stages):
         kind = type(original).__name__
         if kind in _MIXTURES:
@@ -209,8 +237,11 @@ def _pipeline(shard: Shard, seed: int, tally: Tally) -> Any:
         if kind == _SHUFFLE:
             stage.buffer_size = max(stage.buffer_size // MAX_OPEN_SHARDS, 1)
             stage.generator = np.random.default_rng([seed, depth])
-        is_guarded = kind in _MAPS and not stage.iter_arrow and not inspect.iscoroutinefunction(stage.function)
-        pipeline = GuardedMap(stage, tally) if is_guarded else stage
+        if kind in _MAPS and not stage.iter_arrow and not inspect.iscoroutinefunction(stage.function):
+            stage = GuardedMap(stage, tally)
+        elif kind == "FormattedExamplesIterable" and _decodes(stage) and not is_legacy:
+            stage = GuardedDecoding(stage, tally)
+        pipeline = stage
     return pipeline
 
 

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from copy import copy
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Any
 
 from datasets.iterable_dataset import _BaseExamplesIterable
 
-from hf_diloco.data.readers.read_errors import describe_error, is_environment_error
+from hf_diloco.core.data_records import RowCount
+from hf_diloco.data.readers.read_errors import Cause, cause_of, describe_error
 
 _MAX_CONSECUTIVE_ERRORS = 32  # more than this suggests a bad file or a bad script, rather than bad rows
 
@@ -20,7 +23,60 @@ class Tally:
     """What the stages of one pipeline have observed so far."""
 
     num_rows: int = 0  # that have entered the mixture
-    errors: list[str] = field(default_factory=list)  # one for each row that was left out
+    # The rest is since the last count.
+    tried: Counter[object] = field(default_factory=Counter)  # the rows that each guarded stage has received
+    num_bad: int = 0
+    error: str = ""  # of the first bad row
+
+    @property
+    def num_tried(self) -> int:
+        """The rows of the file that were preprocessed. Later stages receive the same rows, filtered or packed."""
+        return next(iter(self.tried.values()), 0)
+
+    def take_count(self, position: int, file: str) -> RowCount | None:
+        """Return the good and bad rows since the last call, or None if there were none."""
+        count = RowCount(position, self.num_tried, self.num_bad, file if self.num_bad else "", self.error)
+        self.tried = Counter(dict.fromkeys(self.tried, 0))  # keeps the order of the stages
+        self.num_bad, self.error = 0, ""
+        return count if count.num_rows or count.num_bad else None
+
+
+class RowGuard:
+    """Applies one stage to rows, and leaves out those on which it raises.
+
+    Args:
+        apply: Returns the outputs of the stage for a list of rows.
+        tally: Counts the rows.
+    """
+
+    def __init__(self, apply: Callable[[list[Any]], list[Any]], tally: Tally) -> None:
+        self._apply = apply
+        self._tally = tally
+        self._key = object()  # a reference cycle through the tally would keep the file open
+        self._num_consecutive = 0
+
+    def __call__(self, rows: list[Any]) -> list[Any]:
+        """Return the outputs of the stage for the good rows."""
+        self._tally.tried[self._key] += len(rows)
+        outputs = self._try(rows)
+        if outputs is None and len(rows) > 1:
+            return self._apply([row for row in rows if self._try([row]) is not None])
+        return outputs or []
+
+    def _try(self, rows: list[Any]) -> list[Any] | None:
+        try:
+            outputs = self._apply(rows)
+        except Exception as error:
+            self._num_consecutive += 1
+            # A row may name a file that does not exist. If a whole volume is missing, the errors are consecutive.
+            if cause_of(error) not in (Cause.DATA, Cause.MISSING) or self._num_consecutive > _MAX_CONSECUTIVE_ERRORS:
+                raise
+            if len(rows) == 1:
+                self._tally.num_bad += 1
+                self._tally.error = self._tally.error or describe_error(error)
+            return None
+        self._num_consecutive = 0
+        return outputs
 
 
 class _Stage(_BaseExamplesIterable):  # type: ignore[misc]
@@ -73,27 +129,61 @@ class GuardedMap(_Stage):
         rows = iter(stage.ex_iterable)
         stage._state_dict = None
         size = max(stage.batch_size or 0, 0) or None if stage.batched else 1
-        self._num_consecutive = 0
+        guard = RowGuard(partial(_apply, stage), self._tally)
         while batch := list(islice(rows, size)):
-            outputs = self._try(stage, batch)
-            if outputs is None and len(batch) > 1:
-                outputs = _apply(stage, [row for row in batch if self._try(stage, [row]) is not None])
-            yield from outputs or ()
-
-    def _try(self, stage: Any, rows: list[Any]) -> list[Any] | None:
-        try:
-            outputs = _apply(stage, rows)
-        except Exception as error:
-            self._num_consecutive += 1
-            if is_environment_error(error) or self._num_consecutive > _MAX_CONSECUTIVE_ERRORS:
-                raise
-            if len(rows) == 1:
-                self._tally.errors.append(describe_error(error))
-            return None
-        self._num_consecutive = 0
-        return outputs
+            yield from guard(batch)
 
 
-def _apply(stage: Any, rows: list[Any]) -> list[Any]:
+class GuardedDecoding(_Stage):
+    """Runs a stage that decodes images or audio, and leaves out the rows that cannot be decoded."""
+
+    @property
+    def iter_arrow(self) -> Any:
+        """The method that yields Arrow tables, if the stage has one. They hold the bytes, so nothing is decoded."""
+        return self.ex_iterable.iter_arrow
+
+    def _iter_arrow(self) -> Any:
+        return self.iter_arrow()
+
+    def __iter__(self) -> Iterator[Any]:
+        stage = copy(self.ex_iterable)
+        return decode_each(stage.ex_iterable, partial(_apply, stage), self._tally)
+
+
+class _GivenRows(_Stage):
+    """Stands in for a stage, and yields some rows that were taken from it."""
+
+    def __init__(self, ex_iterable: Any, tally: Tally, rows: list[Any]) -> None:
+        super().__init__(ex_iterable, tally)
+        self._rows = rows
+
+    @property
+    def iter_arrow(self) -> Callable[[], Iterator[Any]] | None:
+        return self._iter_arrow if self.ex_iterable.iter_arrow else None
+
+    def __iter__(self) -> Iterator[Any]:
+        if self.iter_arrow:
+            return ((key, row) for key, table in self._rows for row in table.to_pylist())
+        return iter(self._rows)
+
+    def _iter_arrow(self) -> Iterator[Any]:
+        return iter(self._rows)
+
+    def _init_state_dict(self) -> Any:
+        self._state_dict = {"type": type(self).__name__}  # the state of the running stage must not be reset
+        return self._state_dict
+
+
+def decode_each(source: Any, decode: Callable[[Any], Iterable[Any]], tally: Tally) -> Iterator[Any]:
+    """Pass each row of the stage ``source`` to ``decode``, as a stage of its own, and leave out those that raise."""
+    guard = RowGuard(lambda rows: list(decode(_GivenRows(source, tally, rows))), tally)
+    rows = source
+    if source.iter_arrow:
+        rows = ((key, table.slice(row, 1)) for key, table in source.iter_arrow() for row in range(len(table)))
+    for row in rows:
+        yield from guard([row])
+
+
+def _apply(stage: Any, rows: Iterable[Any]) -> list[Any]:
     stage.ex_iterable = rows
     return list(stage)
