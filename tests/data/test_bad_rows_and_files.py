@@ -13,7 +13,6 @@ import pytest
 import torch
 from fsspec.implementations.memory import MemoryFileSystem
 from huggingface_hub.utils import httpx
-from PIL import Image
 from torch._utils import ExceptionWrapper
 
 from hf_diloco.core.data_records import SHARD_SIZE, ShardLease
@@ -31,7 +30,7 @@ pytestmark = pytest.mark.fast
 def load(tmp_path, monkeypatch):
     """Return a function that writes columns to a Parquet file and streams it."""
 
-    def load(columns, protocol="", row_group_size=40, **options):
+    def load(columns, /, protocol="", row_group_size=40, **options):
         path = f"{protocol}{tmp_path}/0.parquet"
         with fsspec.open(path, "wb") as file:
             pq.write_table(pa.table(columns), file, row_group_size=row_group_size, write_batch_size=10)
@@ -90,8 +89,11 @@ IMAGE_PIPELINES = {
 }
 
 
+@pytest.mark.long  # needs Pillow
 @pytest.mark.parametrize("name", IMAGE_PIPELINES)
 def test_image_that_cannot_be_decoded_or_found_costs_one_row(load, tmp_path, name):
+    from PIL import Image
+
     Image.new("RGB", (8, 8)).save(buffer := io.BytesIO(), "png")
     images = [{"bytes": buffer.getvalue(), "path": None}] * 12
     images[3], images[7] = {"bytes": b"broken", "path": None}, {"bytes": None, "path": str(tmp_path / "absent.png")}
