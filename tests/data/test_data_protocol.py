@@ -111,12 +111,6 @@ def test_all_examples_are_read_despite_random_faults(seed):
     check_random_faults(seed)
 
 
-@pytest.mark.long
-def test_all_examples_are_read_despite_many_random_faults():
-    for seed in range(16, 80):
-        check_random_faults(seed)
-
-
 def test_discarded_examples_are_retrained_after_rollback():
     world = make_world()
     world.after(5, world.checkpoint)

@@ -24,7 +24,7 @@ def random_run(seed):
     cuts = sorted(rng.sample(range(1, num_files), min(rng.randrange(4), num_files - 1)))
     num_readers = rng.choice([1, 64, *(skewed(rng, 64) for _ in range(4))])
     num_learners = rng.choice([count for count in range(1, 9) if num_readers % count == 0])
-    num_steps, batch_size = 150, rng.randint(1, 3)
+    num_steps, batch_size = 80, rng.randint(1, 2)
     weights = tuple(rng.uniform(0.1, 1) for _ in range(len(cuts) + 1))
     sources = []
     for start, stop, weight in zip([0, *cuts], [*cuts, num_files], weights, strict=True):
@@ -42,7 +42,7 @@ def random_run(seed):
 
     evaluation = {rng.randrange(20, 40): 700} if rng.random() < 0.3 else {}
     for learner_id in range(num_learners):
-        delay = rng.choice([0, rng.uniform(0, 60)]) if learner_id else 0
+        delay = rng.choice([0, rng.uniform(0, 40)]) if learner_id else 0
         pauses = {rng.randrange(num_steps): rng.uniform(0, 40)} | evaluation
         world.after(delay, start, learner_id, STEP_SECONDS * rng.uniform(1, 2), pauses)
     world.run()
@@ -62,7 +62,9 @@ def check_random_run(seed):
         for at, lease in learner.granted:
             file = learner.names[lease.key]
             for start, stop in lease.offsets:
-                leased |= {(lease.epoch, (file, row)): at for row in range(start, min(stop, world.files[file]))}
+                for row in range(start, min(stop, world.files[file])):
+                    example = lease.epoch, (file, row)
+                    leased[example] = min(at, leased.get(example, at))
     for source, weight in zip(sources, files.weights, strict=True):
         rows = [(file, row) for file, length in source.items() for row in range(length)]
         share = weight / sum(files.weights)

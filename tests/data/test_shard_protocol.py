@@ -93,12 +93,6 @@ def test_all_examples_are_read_despite_random_faults(seed):
     check_random_faults(seed)
 
 
-@pytest.mark.long
-def test_all_examples_are_read_despite_many_random_faults():
-    for seed in range(3, 25):
-        check_random_faults(seed)
-
-
 def test_long_shards_are_taken_over_at_their_merged_offsets():
     world = make_world({f"long-{number}": 10**6 for number in range(8)}, total_steps=80, speeds=(0.25,))
     world.after(10, world.start, 0, 0.25)

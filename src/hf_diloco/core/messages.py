@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from hf_diloco.core.ancestry import Ancestry
 from hf_diloco._deprecated import moved_attributes
+from hf_diloco.core.ancestry import Ancestry
 from hf_diloco.core.data_records import DataFault, DataPlan, DataSpec, FileWant, ShardLease, Spare, StepData
 from hf_diloco.core.spans import Spans
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from hf_diloco.core.data_records import DataSpec, StepData
@@ -72,12 +73,22 @@ class DatasetState:
         new = self.trained.missing(spans)
         if is_empty:
             self.num_empty += size_of(new)
-            self.num_empty_first += size_of(SpanSet.of(self.catalog.first_epoch() if self.catalog else ()).common(new))
+            self.num_empty_first += self._num_in_first_epoch(new)
         else:
             self.num_skipped += size_of(new)
         self.trained.add(new)
         self.read.add(new)
         self.quarantine.clear(spans)
+
+    def reopen(self, spans: Spans) -> None:
+        """Free positions that were closed as empty."""
+        self.num_empty -= size_of(spans)
+        self.num_empty_first -= self._num_in_first_epoch(spans)
+        self.trained.remove(spans)
+        self.read.remove(spans)
+
+    def _num_in_first_epoch(self, spans: Iterable[Span]) -> int:
+        return size_of(SpanSet.of(self.catalog.first_epoch() if self.catalog else ()).common(spans))
 
     def compare(self, checks: tuple[tuple[int, int], ...]) -> None:
         """Compare digests of the data with those that were reported earlier."""
@@ -95,7 +106,6 @@ class DatasetState:
     def coverage(self, size: int | None, num_unread: int | None) -> Coverage:
         """Return the counts of this dataset, given the positions in an epoch and the unread ones."""
         copies = self.spec.num_copies
-        kinds = [item.fault.kind for item in self.quarantine.skipped]
         return Coverage(
             dataset=self.spec.dataset,
             learner_ids=tuple(self.learner_ids),
@@ -103,8 +113,8 @@ class DatasetState:
             num_trained=self.num_trained // copies,
             num_repeated=self.num_repeated // copies,
             num_unread=num_unread and -(-num_unread // copies),
-            num_skipped=-(-self.num_skipped // copies) + kinds.count("row"),
-            num_skipped_files=kinds.count("shard"),
+            num_skipped=-(-self.num_skipped // copies) + self.quarantine.num_lost_rows,
+            num_skipped_files=self.quarantine.num_lost_files,
             is_known=self.is_consistent,
         )
 

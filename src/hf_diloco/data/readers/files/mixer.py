@@ -160,10 +160,11 @@ class ShardMixer(Dataset[Mixed]):
         num_finished = sum(component.num_finished for component in self._components)
         has_examples = any(length for _, length in self._findings.ended)  # they were leased to other readers
         if num_finished > num_shards + _MAX_INITIAL_FAILURES and not has_examples:
-            errors = self._findings.failed + self._findings.skipped
+            errors = [failure.error for failure in self._findings.failed]
+            errors += [count.error for count in self._findings.rows if count.num_bad]
             raise ConfigError(
                 "No shard of the training stream yields an example. Check its files and any filter() or map()."
-                + (f" The first error was {errors[0].error}" if errors else "")
+                + (f" The first error was {errors[0]}" if errors else "")
             )
 
 
